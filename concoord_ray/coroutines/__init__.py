@@ -10,8 +10,9 @@ Say that a method runs ``await self.changed.wait()``:
 5. A later command sets the future. The state machine runs the loop's callbacks before it goes on to the next command
    (``state_machine.async_calls``), and the task answers its call when it ends.
 
-Between two steps a frame is only data: a number, and its variables (``kept_values``, ``pickles``). No generator is
-kept. So a restored replica resumes a frame exactly as the others do, and a frame that is dropped runs no ``finally``.
+Between two steps a frame is only data: a number, and its variables (``kept_values``, ``iterators``, ``pickles``).
+No generator is kept. So a restored replica resumes a frame exactly as the others do, and a frame that is dropped runs
+no ``finally``. A value that no snapshot can hold becomes a TypeError (``lost_values``).
 
 **The primitives are asyncio's own**, not classes of ours. They then have the fairness and the corner cases of the
 user's version of Python, a user's subclass works, and nothing in asyncio has to be patched, which matters in a local

@@ -1,4 +1,4 @@
-"""What the decorator does for async code: it attaches the source, and finds the awaits that cannot work."""
+"""Find the async code of a class for the decorator, and in that code the awaits that cannot work."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import dis
 import inspect
 import linecache
 from collections.abc import Callable, Iterable, Iterator
-from types import FunctionType
+from types import CodeType, FunctionType
 
 from concoord_ray.coroutines.compiler import compile_program
 from concoord_ray.coroutines.frames import NO_SOURCE, NO_SOURCE_ADVICE
@@ -33,13 +33,15 @@ def async_functions(cls: type, is_users: Callable[[FunctionType], bool]) -> list
     Other classes are left out, since they may have async methods that only callers use.
     """
     todo = [member for base in cls.__mro__ for member in without_additions(vars(base)).values()]
-    found: dict[FunctionType, None] = {}
+    reached: dict[FunctionType, None] = {}  # A set with a fixed order.
     for member in todo:  # The loop appends to it.
-        for function in functions_in(member) if callable(member) or isinstance(member, (classmethod, property)) else ():
-            if function not in found and is_users(function):
-                found[function] = None
+        if not (callable(member) or isinstance(member, (classmethod, property))):
+            continue
+        for function in functions_in(member):
+            if function not in reached and is_users(function):
+                reached[function] = None
                 todo += (value for value in _named_by(function) if type(value) is FunctionType)
-    return [function for function in found if has_async_code(function.__code__)]
+    return [function for function in reached if has_async_code(function.__code__)]
 
 
 def _named_by(function: FunctionType) -> Iterator[object]:
@@ -52,15 +54,17 @@ def _named_by(function: FunctionType) -> Iterator[object]:
             continue
 
 
-def shared_primitives(cls: type, found: Iterable[FunctionType]) -> Iterator[str]:
+def shared_primitives(cls: type, user_functions: Iterable[FunctionType]) -> Iterator[str]:
     """Yield a sentence for each primitive of asyncio that is a class attribute, or a global of these functions.
 
     Such a variable is stored with the code, where the tasks that wait in it cannot be.
     """
     variables = {name: value for base in cls.__mro__ for name, value in vars(base).items()}
-    for function in found:
-        steps = (step for code in nested_code(function.__code__) for step in dis.get_instructions(code))
-        names = [step.argval for step in steps if step.opname == "LOAD_GLOBAL"]
+    for function in user_functions:
+        instructions = (
+            instruction for code in nested_code(function.__code__) for instruction in dis.get_instructions(code)
+        )
+        names = [instruction.argval for instruction in instructions if instruction.opname == "LOAD_GLOBAL"]
         variables |= {name: function.__globals__.get(name) for name in names}
     for name, value in variables.items():
         if issubclass(type(value), _PRIMITIVES):
@@ -70,31 +74,35 @@ def shared_primitives(cls: type, found: Iterable[FunctionType]) -> Iterator[str]
             )
 
 
-def refusals(found: Iterable[FunctionType], *, uses_asyncio: bool) -> Iterator[str]:
+def refusals(user_functions: Iterable[FunctionType], *, uses_asyncio: bool) -> Iterator[str]:
     """Yield a sentence for each await in these functions that cannot work.
 
     Without asyncio nothing can suspend a function. It then needs no source, and may have any construct.
     """
-    for function in found:
+    for function in user_functions:
         for code in nested_code(function.__code__):
-            if not can_suspend(code) or code.co_name in ("<listcomp>", "<setcomp>", "<dictcomp>"):
-                continue
-            linecache.checkcache(code.co_filename)
-            source = attached_source(code) or read_source(code)
-            where = f"{code.co_filename}:{code.co_firstlineno}"
-            if source is not None:
-                yield from _awaits_of_outside(source)
-            if not uses_asyncio:
-                continue
-            if code.co_flags & inspect.CO_ASYNC_GENERATOR:
-                yield (
-                    f"{code.co_name} is an async generator with an await, and cannot be suspended: {where}. Return a "
-                    f"list, or write a class with __aenter__ and __aexit__, or with __aiter__ and __anext__."
-                )
-            elif source is None:
-                yield f"{code.co_name} cannot be suspended, because it {NO_SOURCE}: {where}. {NO_SOURCE_ADVICE}."
-            else:
-                yield from _unsupported(source)
+            # The await in a comprehension is checked with the function around it.
+            if can_suspend(code) and code.co_name not in ("<listcomp>", "<setcomp>", "<dictcomp>"):
+                yield from _refusals_of(code, uses_asyncio=uses_asyncio)
+
+
+def _refusals_of(code: CodeType, *, uses_asyncio: bool) -> Iterator[str]:
+    linecache.checkcache(code.co_filename)
+    source = attached_source(code) or read_source(code)
+    if source is not None:
+        yield from _awaits_of_outside(source)
+    if not uses_asyncio:
+        return
+    where = f"{code.co_filename}:{code.co_firstlineno}"
+    if code.co_flags & inspect.CO_ASYNC_GENERATOR:
+        yield (
+            f"{code.co_name} is an async generator with an await, and cannot be suspended: {where}. Return a "
+            f"list, or write a class with __aenter__ and __aexit__, or with __aiter__ and __anext__."
+        )
+    elif source is None:
+        yield f"{code.co_name} cannot be suspended, because it {NO_SOURCE}: {where}. {NO_SOURCE_ADVICE}."
+    else:
+        yield from _unsupported(source)
 
 
 def _awaits_of_outside(source: AsyncSource) -> Iterator[str]:
@@ -112,6 +120,6 @@ def _unsupported(source: AsyncSource) -> Iterator[str]:
         compile_program(source)
     except Unsupported as error:
         yield (
-            f"{source.qualname} cannot be suspended, because it has {error.what}: {source.file}:{error.line}. Give the "
-            f"await a statement of its own."
+            f"{source.qualname} cannot be suspended, because it has {error.construct}: {source.file}:{error.line}. "
+            f"Give the await a statement of its own."
         )

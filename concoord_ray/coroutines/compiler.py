@@ -174,6 +174,7 @@ class _Emitter:
         #: The keys of the saved values that the statements around the present one need.
         self._needed: list[int] = []
         names = (node for node in ast.walk(function) if isinstance(node, ast.Name))
+        #: Each use of a name, in the order of the text: its line, its column, the name, and whether it is read.
         self._mentions = sorted((node.lineno, node.col_offset, node.id, type(node.ctx) is ast.Load) for node in names)
 
     @contextmanager
@@ -215,9 +216,11 @@ class _Emitter:
 
     def _emit_await(self, awaitable: ast.expr, at: ast.expr) -> _SavedValue:
         end = at.end_lineno or 0, at.end_col_offset or 0
+        # The first mention of a name after the await decides whether its value is still needed.
         is_read = {name: reads for line, column, name, reads in reversed(self._mentions) if (line, column) >= end}
+        read_later = frozenset(name for name in is_read if is_read[name])
         number = len(self.sites) + 1
-        self.sites[number] = AwaitSite(at.lineno, frozenset(self._needed), frozenset(filter(is_read.get, is_read)))
+        self.sites[number] = AwaitSite(at.lineno, frozenset(self._needed), read_later)
         result = self._new_saved(at)
         template = """
             if our_at:
@@ -308,11 +311,11 @@ class _Expressions(_Emitter):
             replaced[operand] = self._save(whole)
         replaced[operands[last]] = self._value(operands[last])
         for field, old in ast.iter_fields(node):
-            setattr(
-                node, field, [replaced.get(part, part) for part in old] if type(old) is list else replaced.get(old, old)
-            )
+            new = [replaced.get(part, part) for part in old] if type(old) is list else replaced.get(old, old)
+            setattr(node, field, new)
 
     def _conditional(self, node: ast.BoolOp | ast.IfExp) -> _SavedValue:
+        """Compile ``and``, ``or`` and ``if else`` as statements, since they skip the awaits of some operands."""
         result = self._new_saved(node)
         if isinstance(node, ast.IfExp):
             template = """
@@ -336,6 +339,7 @@ class _Expressions(_Emitter):
         return self._conditional(ast.copy_location(ast.BoolOp(ast.And(), [first, rest]), node))
 
     def _comprehension(self, node: Any) -> _SavedValue:
+        """Compile a comprehension as nested loops that fill a saved list, set or dict."""
         result = self._new_saved(node)
         self.added_variables |= rename_variables(node, f"${self._n_saved}")
         if isinstance(node, ast.DictComp):
@@ -350,9 +354,8 @@ class _Expressions(_Emitter):
         for loop in reversed(node.generators):
             for test in reversed(loop.ifs):
                 body = statements("if TEST: BODY", test, TEST=test, BODY=body)
-            body = [
-                ast.copy_location((ast.AsyncFor if loop.is_async else ast.For)(loop.target, loop.iter, body, []), node)
-            ]
+            statement = ast.AsyncFor if loop.is_async else ast.For
+            body = [ast.copy_location(statement(loop.target, loop.iter, body, []), node)]
         self._statement(body[0])
         return result
 
@@ -371,11 +374,11 @@ class _Statements(_Expressions):
         if not awaits(node):
             self._emit("BODY", node, BODY=[node])
             return
-        compile_it = getattr(self, f"_compile_{type(node).__name__.lower()}", None)
-        if compile_it is None:
+        compile_statement = getattr(self, f"_compile_{type(node).__name__.lower()}", None)
+        if compile_statement is None:
             raise Unsupported("an await in this kind of statement", node.lineno)
         with self._own_values():
-            compile_it(node)
+            compile_statement(node)
 
     def _compile_expr(self, node: ast.stmt) -> None:
         self._operands(node)
@@ -421,6 +424,7 @@ class _Statements(_Expressions):
         self._emit_if(test, body, last_in_body, self.block(node.orelse))
 
     def _compile_match(self, node: ast.Match) -> None:
+        """Let the ``match`` only choose a case, whose body follows as an ``if``. A resumption must not match again."""
         if awaits(*(case.guard for case in node.cases)):
             raise Unsupported("an await in the guard of a case", node.lineno)
         node.subject = self._value(node.subject)
@@ -523,7 +527,10 @@ class _Statements(_Expressions):
             final = node.finalbody
             node.finalbody = []
             protected = self.block([node] if node.handlers else node.body)
-            (self._waiting_finally if awaits(*final) else self._plain_finally)(node, protected, final)
+            if awaits(*final):
+                self._waiting_finally(node, protected, final)
+            else:
+                self._plain_finally(node, protected, final)
             return
         if awaits(*(handler.type for handler in node.handlers)):
             raise Unsupported("an await in the class of an except clause", node.lineno)
@@ -566,6 +573,7 @@ class _Statements(_Expressions):
         self._needed.pop()
 
     def _plain_finally(self, node: ast.Try, protected: list[Any], final: list[Any]) -> None:
+        """Compile a ``finally`` without an await. A suspension, which sets ``$at`` to -1, must not run it."""
         template = """
             try: PROTECTED
             finally:

@@ -75,6 +75,7 @@ class Definition:
         return is_imported(self.namespace)
 
     def _compile(self) -> tuple[AsyncSource | None, Program | str | None]:
+        """Return the values of ``source`` and ``program``, and keep them for as long as the bytecode exists."""
         code = self.code
         source = attached_source(code) or (read_source(code) if self.is_installed else None)
         program: Program | str | None = None
@@ -82,7 +83,7 @@ class Definition:
             try:
                 program = program_for(source, code) if source else f"it {NO_SOURCE}. {NO_SOURCE_ADVICE}"
             except Unsupported as error:
-                program = f"it has {error.what} in line {error.line}. Give the await a statement of its own"
+                program = f"it has {error.construct} in line {error.line}. Give the await a statement of its own"
         _compiled[identity(code)] = source, program
         weakref.finalize(code, _compiled.pop, identity(code)).atexit = False
         return source, program
@@ -173,7 +174,7 @@ class Frame:
         except Exception as failure:
             if self.is_foreign:
                 raise asyncio.CancelledError from failure
-            for name, text in self.losses.items():
+            for name, text in self.losses.items():  # Say why a variable is unbound, if that is the failure.
                 if isinstance(failure, NameError) and repr(name) in str(failure):
                     raise TypeError(text).with_traceback(failure.__traceback__) from None
             raise
@@ -256,7 +257,7 @@ def frame_for(coroutine: Any) -> Frame | None:
 
 def run_to_end(coroutine: Any) -> Any:
     """Run a coroutine or generator that has no frame. If it has to wait, that await raises TypeError."""
-    why = _why_without_frame(coroutine)
+    place = _why_without_frame(coroutine)
     try:
         asyncio_private.forget_await(next(coroutine) if hasattr(coroutine, "__next__") else coroutine.send(None))
     except StopIteration as end:
@@ -264,7 +265,7 @@ def run_to_end(coroutine: Any) -> Any:
     with contextlib.suppress(asyncio.CancelledError, StopIteration, StopAsyncIteration, AttributeError):
         asyncio_private.forget_await(coroutine.throw(asyncio.CancelledError()))  # Lets asyncio's classes clean up.
         coroutine.close()
-    raise TypeError(f"This await has to wait, but a replicated method cannot be suspended in {why}.")
+    raise TypeError(f"This await has to wait, but a replicated method cannot be suspended in {place}.")
 
 
 def _why_without_frame(coroutine: Any) -> str:

@@ -71,11 +71,11 @@ class Callback(Primitive):
             current().effects.schedule(self)
 
 
-def _refusal(what: str) -> Callable[..., NoReturn]:
+def _refusal(facility: str) -> Callable[..., NoReturn]:
     def refuse(*_: object, **__: object) -> NoReturn:
         raise TypeError(
-            f"A replicated method cannot use {what}: it runs on every replica, and again in a replay. Do that in the "
-            f"caller, and pass the result as an argument."
+            f"A replicated method cannot use {facility}: it runs on every replica, and again in a replay. Do that in "
+            f"the caller, and pass the result as an argument."
         )
 
     return refuse

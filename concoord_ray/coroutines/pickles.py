@@ -61,9 +61,11 @@ def _new_future(cls: Any, number: Any) -> Any:
 
 
 @stored("fill_future")
-def _fill_future(future: Any, both: tuple[tuple[Any, ...], dict[str, Any]]) -> None:
-    state = asyncio_private.FutureState(*both[0])
-    asyncio_private.attributes_of(future).update(both[1])
+def _fill_future(future: Any, saved: tuple[tuple[Any, ...], dict[str, Any]]) -> None:
+    """Give a new future its state and its attributes. It uses the base's methods: a task refuses ``set_result``."""
+    fields, attributes = saved
+    state = asyncio_private.FutureState(*fields)
+    asyncio_private.attributes_of(future).update(attributes)
     if state.state == "CANCELLED":
         asyncio.Future.cancel(future, state.cancel_message)
     elif state.exception is not None:
@@ -126,11 +128,11 @@ _former_code = functools.lru_cache(compile_original)
 def _installed_code(module: str, qualname: str) -> CodeType | None:
     """Find the bytecode of a function, or of one that is nested in it. None if there is not exactly one."""
     outer, _, inner = qualname.partition(".<locals>.")
-    found: Any = importlib.import_module(module)
+    owner: Any = importlib.import_module(module)
     for name in outer.split("."):
-        found = getattr(found, name, None)
+        owner = getattr(owner, name, None)
     name = qualname.rpartition(".")[2]
-    codes = [function.__code__ for function in functions_in(found)]
+    codes = [function.__code__ for function in functions_in(owner)]
     if inner:
         codes = [nested for code in codes for nested in nested_code(code)]
     codes = [code for code in codes if code.co_name == name]

@@ -90,15 +90,15 @@ def read_source(code: CodeType) -> AsyncSource | None:
         return None
     # From Python 3.13 on, the interpreter keeps what was typed into it, apart from the files.
     lines = linecache.getlines(code.co_filename) or getattr(linecache, "_getlines_from_code", lambda _: [])(code)
-    found = _async_functions("".join(lines)).get((code.co_name, code.co_firstlineno))
-    if found is None or not _fits(found.node, code):
+    function = _async_functions("".join(lines)).get((code.co_name, code.co_firstlineno))
+    if function is None or not _fits(function.node, code):
         return None
     return AsyncSource(
         file=code.co_filename,
-        line=found.node.lineno,
-        text="".join(lines[found.node.lineno - 1 : found.node.end_lineno]),
-        qualname=found.qualname,
-        class_name=found.class_name,
+        line=function.node.lineno,
+        text="".join(lines[function.node.lineno - 1 : function.node.end_lineno]),
+        qualname=function.qualname,
+        class_name=function.class_name,
         free_variables=code.co_freevars,
         future_flags=code.co_flags & __future__.annotations.compiler_flag,
     )
@@ -123,19 +123,19 @@ def _async_functions(text: str) -> dict[tuple[str, int], _FoundFunction]:
         todo: list[tuple[ast.AST, str, str]] = [(_parse(text), "", "")]
     except (SyntaxError, ValueError):  # The file is being edited.
         return {}
-    found = {}
+    by_place = {}
     while todo:
         node, prefix, class_name = todo.pop()
         if isinstance(node, ast.AsyncFunctionDef):
             first_line = node.decorator_list[0].lineno if node.decorator_list else node.lineno
-            found[node.name, first_line] = _FoundFunction(node, prefix + node.name, class_name)
+            by_place[node.name, first_line] = _FoundFunction(node, prefix + node.name, class_name)
         if isinstance(node, ast.ClassDef):
             prefix += f"{node.name}."
             class_name = node.name
         elif isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
             prefix += f"{node.name}.<locals>."
         todo += ((child, prefix, class_name) for child in ast.iter_child_nodes(node))
-    return found
+    return by_place
 
 
 def _fits(function: ast.AsyncFunctionDef, code: CodeType) -> bool:

@@ -19,9 +19,9 @@ _OURS = "our_"
 class Unsupported(Exception):
     """A function has a construct in which it cannot be suspended."""
 
-    def __init__(self, what: str, line: int) -> None:
-        super().__init__(what, line)
-        self.what = what
+    def __init__(self, construct: str, line: int) -> None:
+        super().__init__(construct, line)
+        self.construct = construct
         self.line = line
 
 
@@ -40,11 +40,10 @@ def own_nodes(node: ast.AST) -> Iterator[ast.AST]:
 
 def awaits(*nodes: ast.AST | None) -> bool:
     """Return whether the function may be suspended in one of these nodes."""
+    parts = (part for node in nodes if node is not None for part in own_nodes(node))
+    # ``is_async`` marks the ``async for`` of a comprehension.
     return any(
-        isinstance(part, (ast.Await, ast.AsyncFor, ast.AsyncWith)) or getattr(part, "is_async", False)
-        for node in nodes
-        if node is not None
-        for part in own_nodes(node)
+        isinstance(part, (ast.Await, ast.AsyncFor, ast.AsyncWith)) or getattr(part, "is_async", False) for part in parts
     )
 
 
@@ -69,6 +68,8 @@ def expression(template: str, at: Any, **parts: Any) -> ast.expr:
 
 
 class _Filler(ast.NodeTransformer):
+    """Puts the parts into a parsed template, and gives the variables with the prefix ``our_`` their real names."""
+
     def __init__(self, parts: dict[str, Any]) -> None:
         self._parts = parts
 
@@ -118,7 +119,8 @@ def local_variables(function: ast.AsyncFunctionDef) -> set[str]:
         elif isinstance(node, ast.GeneratorExp):
             names.update(part.target.id for part in ast.walk(node) if isinstance(part, ast.NamedExpr))
         else:  # A definition, an ``except ... as``, or a pattern.
-            names.update(name for field in ("name", "rest") if isinstance(name := getattr(node, field, None), str))
+            bound = getattr(node, "name", None), getattr(node, "rest", None)
+            names.update(name for name in bound if isinstance(name, str))
     return names.difference(*(node.names for node in nodes if isinstance(node, ast.Global)))
 
 
@@ -154,6 +156,7 @@ class ForClosure(ast.NodeTransformer):
         self.generic_visit(node)
         name = getattr(node.func, "id", None) or getattr(node.func, "attr", None)
         if isinstance(node.func, ast.Name) and name == "super" and not node.args and self._first_parameter:
+            # A bare ``super()`` takes the function's first argument, which in the compiled function is the frame.
             node.args = [
                 expression("__class__", node),
                 ast.copy_location(ast.Name(self._first_parameter, ast.Load()), node),

@@ -181,18 +181,27 @@ class Task(Future, Owned):
             self.owner.ended(self)
 
     def _advance(self, error: BaseException | None) -> None:
+        """Run the coroutine, whose last await raises ``error``. Then wait for its next await, or set the result."""
+        if type(self.coroutine) is not Frame:
+            if error is not None:  # It is cancelled before it has begun.
+                self.coroutine.close()
+                raise error
+            self._finish(run_to_end(self.coroutine))
+            return
         frame = self.coroutine
-        is_frame = type(frame) is Frame
-        if error is not None and not (is_frame and frame.position):  # It is cancelled before it has begun.
-            if not is_frame:
-                frame.close()
+        if error is not None and not frame.position:  # The same.
             raise error
-        result = frame.run(error) if is_frame else run_to_end(frame)
-        while is_frame and frame.awaited is not None and keep_values(self.frames):
+        result = frame.run(error)
+        # If a frame cannot be kept, a cancellation makes those within it clean up. Its await then raises TypeError.
+        while frame.awaited is not None and keep_values(self.frames):
             result = frame.run(asyncio.CancelledError())
-        if is_frame and frame.awaited is not None:
+        if frame.awaited is None:
+            self._finish(result)
+        else:
             self._wait_for(self.frames[-1].awaited)
-        elif self._must_cancel:
+
+    def _finish(self, result: Any) -> None:
+        if self._must_cancel:  # It was cancelled during its last step.
             asyncio.Future.cancel(self, self._message)
         else:
             asyncio.Future.set_result(self, result)
@@ -247,8 +256,8 @@ class CallTask(Task):
     def outcome(self) -> Any:
         """Return the result of the call, or a ``Raised``. The task must have ended."""
         if self.cancelled():
-            why = asyncio_private.state_of(self).cancel_message or "It has raised asyncio.CancelledError."
-            return Raised(CallCancelled(f"The call of {self.method} was cancelled. {why} {_REMAINS}"))
+            reason = asyncio_private.state_of(self).cancel_message or "It has raised asyncio.CancelledError."
+            return Raised(CallCancelled(f"The call of {self.method} was cancelled. {reason} {_REMAINS}"))
         error = self.exception()
         return self.result() if error is None else Raised(error)
 

@@ -29,9 +29,8 @@ class NewCode:
         for function in functions:
             for code in nested_code(function.__code__):
                 if (source := attached_source(code)) is not None:
-                    self._by_name.setdefault(source.name, []).append(
-                        (source, Definition.of(code, function.__globals__))
-                    )
+                    definition = Definition.of(code, function.__globals__)
+                    self._by_name.setdefault(source.name, []).append((source, definition))
 
     def carry_over(self, tasks: Tasks, *, is_other_python: bool) -> list[str]:
         """Move an object's tasks to the new code, or cancel them. Return the await of each that is cancelled."""
@@ -54,9 +53,11 @@ class NewCode:
         if old.is_installed or old.source is None:
             return True
         candidates = self._by_name.get(old.source.name, [])
-        # The new class may have another name.
+        # The new class may have another name. So without a namesake, a function of any class will do.
         namesakes = [
-            (it, new) for it, new in candidates if it.qualname == old.source.qualname and new.module == old.module
+            (source, new)
+            for source, new in candidates
+            if (source.qualname, new.module) == (old.source.qualname, old.module)
         ]
         for source, definition in namesakes or candidates:
             if _meaning(source) == _meaning(old.source):
