@@ -82,7 +82,7 @@ class RunInfo(msgspec.Struct, frozen=True):
 def numeric_settings(config: Config) -> dict[str, int | float]:
     """Return the value for ``RunInfo.settings``."""
     defaults = msgspec.structs.asdict(_DEFAULTS)
-    values = msgspec.structs.asdict(config)
+    values = {name: getattr(config, name) for name in defaults}
     return {
         name: value for name, value in values.items() if isinstance(value, (int, float)) and value != defaults[name]
     }
