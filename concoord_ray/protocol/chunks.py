@@ -24,6 +24,7 @@ class ChunkedBytes:
     def __init__(self, pieces: Iterable[bytes] = ()) -> None:
         #: The contents in order. No piece is empty.
         self.pieces: list[bytes] = []
+        #: The offset of each piece.
         self._begins: list[int] = []
         self._size = 0
         for piece in pieces:
@@ -89,16 +90,16 @@ class ChunkedBytes:
 class ChunkedReader(io.IOBase):
     """A read-only file over a ``ChunkedBytes``, for ``pickle.Unpickler``."""
 
-    __slots__ = ("_at", "_chunks")
+    __slots__ = ("_chunks", "_offset")
 
     def __init__(self, chunks: ChunkedBytes, begin: int) -> None:
         self._chunks = chunks
-        self._at = begin
+        self._offset = begin
 
     def read(self, size: int, /) -> bytes:
         """Return the next ``size`` bytes, or as many as are left."""
-        data = self._chunks.cut(self._at, size)
-        self._at += len(data)
+        data = self._chunks.cut(self._offset, size)
+        self._offset += len(data)
         return data
 
     def readinto(self, buffer: memoryview, /) -> int:

@@ -25,7 +25,8 @@ from concoord_ray.protocol.tags import stored
 #: A command or batch above this size is sent and decoded without copying it. For smaller ones a copy is faster.
 LARGE_BYTES = 256 << 10
 #: Values of ``FaultRecord.entry`` for faults before a slot's first entry, while timers fire, and after its last entry.
-BEFORE_ENTRIES, AFTER_ENTRIES = -1, 1 << 31
+BEFORE_ENTRIES = -1
+AFTER_ENTRIES = 1 << 31
 #: ``FaultRecord.slot`` of a fault in a read or a snapshot. The leader sets the real slot when it proposes the fault
 #: record.
 OUTSIDE_LOG = -1
@@ -529,7 +530,8 @@ class Call(_Command, frozen=True, array_like=True, tag=6):
     block: BlockId | None = None
     #: Whether the call was first sent as a read, and has to go through the log after all.
     was_read: bool = False
-    #: The key in ``releases.ADDITIONS`` of a keyword in ``args`` that older ensembles lack. Only the caller reads it.
+    #: The key in ``version_compatibility.ADDITIONS`` of a keyword in ``args`` that older ensembles lack. Only the
+    #: caller reads it.
     addition: str = ""
     #: Only an ensemble of release 0.4.0 reads this. If it is False, that chooses grants by an older rule.
     knows_jobs: bool = True
@@ -844,7 +846,8 @@ class Outcome(IntEnum):
 
 #: Shortcuts for the path of every call. Up to Python 3.11, looking up an enum member takes as long as three function
 #: calls.
-PLAIN, REFUSED = Outcome.PLAIN, Outcome.REFUSED
+PLAIN = Outcome.PLAIN
+REFUSED = Outcome.REFUSED
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -867,20 +870,20 @@ class CancelResult(IntEnum):
     APPLIED = 2
 
 
-# Encoding: MessagePack by msgspec, with one decoder per family, made once.
-
-
 #: Types whose values survive MessagePack unchanged, except for a few extreme values.
 PLAIN_TYPES = frozenset({int, float, bool, str, bytes, type(None)})
 
+# Everything is encoded as MessagePack. ``decoding`` has the decoders that only members need.
 encode_message = msgspec.msgpack.Encoder().encode
 encode_plain = encode_message
 decode_plain = msgspec.msgpack.Decoder().decode
 decode_refusal = msgspec.msgpack.Decoder(Refusal).decode
 
 
-#: The beginning of the ``cause`` of a call that has raised only here, and the ``method`` of an upgrade that has.
-RAISES_IN_REPLAY, THE_UPGRADE = "returned when it was called, and raises when it is replayed", "the upgrade"
+#: The beginning of the ``cause`` of a call that has raised only here.
+RAISES_IN_REPLAY = "returned when it was called, and raises when it is replayed"
+#: The ``method`` of an upgrade that has raised only here.
+THE_UPGRADE = "the upgrade"
 
 
 def has_raised(fault: FaultRecord, later: Iterable[Batch]) -> bool | None:
@@ -888,10 +891,11 @@ def has_raised(fault: FaultRecord, later: Iterable[Batch]) -> bool | None:
 
     The leader records this in the ``later`` batches. Returns None if they do not cover that slot.
     """
-    batch = next((each for each in later if each.applied_below > fault.slot), None)
-    if batch is None or fault.slot < batch.applied_below - batch.checked_slots:
-        return None
-    return (fault.slot, fault.objects[0]) in batch.raised
+    for batch in later:
+        if batch.applied_below > fault.slot:  # The first batch that the leader made after executing that slot.
+            is_covered = fault.slot >= batch.applied_below - batch.checked_slots
+            return (fault.slot, fault.objects[0]) in batch.raised if is_covered else None
+    return None
 
 
 def may_be_repaired(fault: FaultRecord) -> bool:
@@ -902,8 +906,10 @@ def may_be_repaired(fault: FaultRecord) -> bool:
 
 def is_repaired(fault: FaultRecord, copies: Iterable[StateCopy]) -> bool:
     """Return whether one of these copies replaces what a call has left that has raised only here (Rule R24)."""
-    return may_be_repaired(fault) and any(it.slot >= fault.slot and fault.objects[0] in it.objects for it in copies)
+    if not may_be_repaired(fault):
+        return False
+    return any(copy.slot >= fault.slot and fault.objects[0] in copy.objects for copy in copies)
 
 
 #: The value that fills a gap in the log.
-NOOP = encode_message(Batch(0, 0, ()))
+NOOP = encode_message(Batch(stamp_ns=0, wall_ns=0, entries=()))

@@ -17,19 +17,8 @@ class _Outline(Batch, frozen=True):
     entries: msgspec.Raw  # type: ignore[assignment]
 
 
-_decode_batch = msgspec.msgpack.Decoder(Batch).decode
-_decode_outline = msgspec.msgpack.Decoder(_Outline).decode
-decode_command = msgspec.msgpack.Decoder(Command).decode
-
-
-def decode_batch(value: bytes) -> Batch:
-    """Decode a slot's value. A stop-sign becomes an empty batch whose ``stop_sign`` is ``value``.
-
-    A command above ``LARGE_BYTES`` is not copied: it is a read-only memoryview of ``value``.
-    """
-    if is_stop_sign(value):
-        return Batch(0, 0, (), value)
-    return _decode_batch(value) if len(value) <= LARGE_BYTES else _decode_large_batch(value)
+# msgspec copies a field of the type ``bytes``, but not one of the type ``memoryview``. So large values are decoded into
+# these subclasses, and then put into records of the ordinary classes.
 
 
 class _EntryView(Entry, frozen=True):
@@ -44,18 +33,40 @@ class _CallView(Call, frozen=True, tag=Call.__struct_config__.tag):
     args: memoryview  # type: ignore[assignment]
 
 
+decode_command = msgspec.msgpack.Decoder(Command).decode
+_decode_batch = msgspec.msgpack.Decoder(Batch).decode
+_decode_outline = msgspec.msgpack.Decoder(_Outline).decode
 _decode_batch_view = msgspec.msgpack.Decoder(_BatchView).decode
 _decode_command_view = msgspec.msgpack.Decoder(
-    Union[tuple(_CallView if each is Call else each for each in get_args(Command))]
+    Union[tuple(_CallView if kind is Call else kind for kind in get_args(Command))]
 ).decode
+
+
+def decode_batch(value: bytes) -> Batch:
+    """Decode a slot's value. A stop-sign becomes an empty batch whose ``stop_sign`` is ``value``.
+
+    A command above ``LARGE_BYTES`` is not copied: it is a read-only memoryview of ``value``.
+    """
+    if is_stop_sign(value):
+        return _wrap_stop_sign(value)
+    return _decode_batch(value) if len(value) <= LARGE_BYTES else _decode_large_batch(value)
+
+
+def decode_outline(value: bytes) -> Batch:
+    """Decode a slot's value, but leave its entries encoded."""
+    return _wrap_stop_sign(value) if is_stop_sign(value) else _decode_outline(value)
+
+
+def _wrap_stop_sign(value: bytes) -> Batch:
+    return Batch(stamp_ns=0, wall_ns=0, entries=(), stop_sign=value)
 
 
 def _decode_large_batch(value: bytes) -> Batch:
     batch = Batch(*astuple(_decode_batch_view(value)))
     entries = []
-    for each in batch.entries:
-        command = each.command if len(each.command) > LARGE_BYTES else bytes(each.command)
-        entries.append(Entry(each.session, each.seq, each.acks, command, each.after, each.may_defer))
+    for view in batch.entries:
+        command = view.command if len(view.command) > LARGE_BYTES else bytes(view.command)
+        entries.append(replace(Entry(*astuple(view)), command=command))
     return replace(batch, entries=tuple(entries))
 
 
@@ -67,12 +78,8 @@ def decode_large_command(encoded: bytes) -> Command:
 
 def command_of(entry: Entry) -> Command | None:
     """Decode an entry's command as the state machine does. Return None if that refuses it."""
+    decode = decode_command if len(entry.command) <= LARGE_BYTES else decode_large_command
     try:
-        return (decode_command if len(entry.command) <= LARGE_BYTES else decode_large_command)(entry.command)
+        return decode(entry.command)
     except (ValueError, RecursionError):  # ValueError: also msgspec's errors and broken UTF-8.
         return None
-
-
-def decode_outline(value: bytes) -> Batch:
-    """Decode a slot's value, but leave its entries encoded."""
-    return Batch(0, 0, (), value) if is_stop_sign(value) else _decode_outline(value)

@@ -35,7 +35,7 @@ class Delivery(Generic[T_co]):
 def receipt_of(value: Any) -> Any:
     """Return the receipt of a delivery, the ids of a collection of dead letters, and any other value unchanged."""
     if type(value) in (list, tuple, set):  # Not a subclass: the placeholder for an ObjectRef is a named tuple.
-        return [each.id if isinstance(each, DeadLetter) else each for each in value]
+        return [item.id if isinstance(item, DeadLetter) else item for item in value]
     return value.receipt if isinstance(value, Delivery) else value
 
 

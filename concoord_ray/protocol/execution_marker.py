@@ -45,8 +45,17 @@ class Position(NamedTuple):
 
     def fault(self, cause: str, *, is_missing_code: bool = False) -> FaultRecord:
         """Return a fault record that blames this code."""
+        # The text may come from a user's exception, and have surrogates that MessagePack could not encode.
         cause = cause[:_CAUSE_CHARACTERS].encode(errors="backslashreplace").decode()
-        return FaultRecord((self.object_id,), self.method, cause, self.slot, self.entry, self.kind, is_missing_code)
+        return FaultRecord(
+            objects=(self.object_id,),
+            method=self.method,
+            cause=cause,
+            slot=self.slot,
+            entry=self.entry,
+            kind=self.kind,
+            is_missing_code=is_missing_code,
+        )
 
 
 class Marker:
@@ -58,7 +67,10 @@ class Marker:
         self.memory: Any = bytearray(SIZE_BYTES)
         self.slot = OUTSIDE_LOG
         self.entry = BEFORE_ENTRIES
-        self.session = self._step = self._blamed = 0
+        self.session = 0
+        self._step = 0
+        #: The object that ``blaming`` has named; 0 outside of such a block.
+        self._blamed = 0
 
     def mark(self, object_id: int, method: str, kind: FaultKind = FaultKind.OTHER) -> None:
         """Blame an object's method for whatever happens until the next mark, and restart ``method_timeout_s``."""
@@ -69,7 +81,7 @@ class Marker:
 
     @contextmanager
     def blaming(self, object_id: int) -> Iterator[None]:
-        """Blame one object for all user code that runs in a block."""
+        """Blame one object for all user code that runs in a block. Of nested blocks, the outermost counts."""
         before = self._blamed
         self._blamed = self._blamed or object_id
         try:
@@ -89,9 +101,16 @@ class Marker:
 def position_in(memory: Any) -> Position:
     """Decode the memory of a ``Marker``, which says what user code was started last."""
     step, slot, entry, object_id, method, kind, session = _LAYOUT.unpack_from(memory)
-    name = method.rstrip(b"\0").decode(errors="ignore")
-    is_collecting = bool(memory[SIZE_BYTES - 1])
-    return Position(step, slot, entry, object_id, name, FaultKind(kind), is_collecting, session)
+    return Position(
+        step=step,
+        slot=slot,
+        entry=entry,
+        object_id=object_id,
+        method=method.rstrip(b"\0").decode(errors="ignore"),  # A long name may be cut in the middle of a character.
+        kind=FaultKind(kind),
+        is_collecting=bool(memory[SIZE_BYTES - 1]),
+        session=session,
+    )
 
 
 #: This process's marker.

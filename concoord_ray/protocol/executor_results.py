@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from concoord_ray.errors import (
-    FrameTooLarge,
-)
+from concoord_ray.errors import FrameTooLarge
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import FaultRecord, Quarantine, SlotDigests, StateCopy
@@ -60,6 +58,7 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
 
     #: Every slot below this one is applied.
     next_slot: int = 0
+    #: The ensemble time of the state after them.
     time_ns: int = 0
     #: The ensemble time of the next deadline; None if there is none.
     next_deadline_ns: int | None = None
@@ -85,6 +84,7 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     #: One fault record for each command that raised. It applies only if the command did not raise on the leader (Rule
     #: R24).
     raised: list[FaultRecord] = []
+    #: The last fencing token that the state has issued.
     last_token: int = 0
     #: The result of the last ``Flush`` among these slots; 0 if there was none.
     flushed_slot: int = 0
@@ -127,15 +127,15 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     uncommitted: tuple[int, ...] = ()
     #: The status's notes on objects that have differed; None if they have not changed.
     notes: tuple[Divergence, ...] | None = None
-    #: What user code has printed in these slots, unless a reply has it.
+    #: The text that user code has printed in these slots, unless a reply has it.
     output: tuple[LooseOutput, ...] = ()
 
 
-def too_large(seq: int, what: str, size_bytes: int, limit_bytes: int) -> FrameTooLarge:
+def too_large(seq: int, subject: str, size_bytes: int, limit_bytes: int) -> FrameTooLarge:
     """Return the error for a call, or the result of a read, that is too large to be sent."""
     return FrameTooLarge(
-        f"Call {seq}: {what} has {size_bytes} bytes, at most {limit_bytes} fit. Nothing has changed. Pass large data "
-        f"by reference, as a path or a key, or raise max_frame_bytes with concoord.restart()."
+        f"Call {seq}: {subject} has {size_bytes} bytes, at most {limit_bytes} fit. Nothing has changed. Pass large "
+        f"data by reference, as a path or a key, or raise max_frame_bytes with concoord.restart()."
     )
 
 

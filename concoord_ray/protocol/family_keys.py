@@ -17,7 +17,8 @@ from concoord_ray.errors import ConfigurationError
 FamilyKey = tuple[int, str]
 
 #: The methods of a family itself. No class has methods of these names.
-CONTAINS, CONFIGURE = "family.contains", "family.configure"
+CONTAINS = "family.contains"
+CONFIGURE = "family.configure"
 #: The name of a family's ``idle_ttl`` in ``ObjectInfo.given``. No parameter has this name.
 IDLE_TTL = "option idle_ttl"
 #: The most characters in the name of a new object, and in a key. Listings have thousands of names in one message.
@@ -29,7 +30,7 @@ _KEYED_NAME = re.compile(r"(.+?)\[(0|-?[1-9][0-9]*|'.*')\]", re.DOTALL)
 def text_of_key(key: Any) -> str:
     """Return the text of a key. Raises TypeError, or ValueError for a string that has no UTF-8 encoding."""
     if isinstance(key, str):
-        str.encode(key)
+        str.encode(key)  # Only for its error. A subclass may have overridden the methods, so use those of ``str``.
         return f"'{str.__str__(key)}'"  # Not ``repr``, which depends on the version of Unicode.
     if type(key).__name__ in ("bool", "bool_") or not hasattr(key, "__index__"):  # True, also NumPy's, would be 1.
         raise TypeError(f"a key is a string or an integer, and {key!r} is a {type(key).__name__}: write str(key)")
@@ -53,7 +54,10 @@ def keyed_name(family_name: str | None, key_text: str) -> str:
 
 def shortened(name: str | None) -> str | None:
     """Return a name for a listing. Only names that are too long to be given to a new object are cut."""
-    return name if name is None or len(name) <= 2 * LONGEST_NAME + 4 else f"{name[:LONGEST_NAME]}..."
+    longest_keyed_name = 2 * LONGEST_NAME + len("['']")
+    if name is None or len(name) <= longest_keyed_name:
+        return name
+    return f"{name[:LONGEST_NAME]}..."
 
 
 def split_name(name: str) -> tuple[str, str]:
@@ -64,7 +68,8 @@ def split_name(name: str) -> tuple[str, str]:
 
 def other_list(name: str | None, created: tuple[str, ...], asked: tuple[str, ...]) -> ConfigurationError:
     """Return the error for a family that is asked for with another list of ensembles. Empty means one ensemble."""
-    theirs, ours = (list(each) or "one ensemble" for each in (created, asked))
+    theirs = list(created) or "one ensemble"
+    ours = list(asked) or "one ensemble"
     return ConfigurationError(
         f"The family {name!r} was created for {theirs}, and is asked for with {ours}. Its list of ensembles cannot be "
         f"changed, since a key would then have two objects. Give the same ensemble=, in the same order, or use another "

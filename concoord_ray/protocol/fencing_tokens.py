@@ -19,7 +19,10 @@ LOST_TOKENS = 10**6
 _SECONDS_BELOW = 2**33
 _TOKENS_PER_OLD_SECOND = 2**31
 #: A clock that is far off counts as the year 2001 or 2223.
-_EARLIEST, _LATEST = 10**15, 8 * 10**15
+_EARLIEST_US = 10**15
+_LATEST_US = 8 * 10**15
+#: A lineage whose tokens have reached this is on the scale of those earlier releases.
+_OLD_SCALE_FROM = 2**53
 #: More tokens than a run is assumed to have drawn, if the clock cannot tell.
 _LEAP = 2**31
 
@@ -36,5 +39,10 @@ def next_generation(wall_s: float, known: Iterable[int] = (), last_token: int = 
     has a part in the leap, which sets two recoveries from one backup apart.
     """
     highest = max([last_token, *map(token_floor, known)])
-    now = min(max(int(wall_s * 10**6), _EARLIEST), _LATEST) if highest < 2**53 else int(wall_s * _TOKENS_PER_OLD_SECOND)
-    return max(now, highest + LOST_TOKENS) if now > highest else highest + _LEAP + now % _LEAP
+    if highest < _OLD_SCALE_FROM:
+        by_clock = min(max(int(wall_s * 10**6), _EARLIEST_US), _LATEST_US)
+    else:
+        by_clock = int(wall_s * _TOKENS_PER_OLD_SECOND)
+    if by_clock > highest:
+        return max(by_clock, highest + LOST_TOKENS)
+    return highest + _LEAP + by_clock % _LEAP

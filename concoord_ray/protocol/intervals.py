@@ -17,16 +17,17 @@ class Intervals:
         self._lasts = [last for _, last in ranges]
 
     def __contains__(self, number: int) -> bool:
-        if not self._lasts or number > self._lasts[-1]:
+        if not self._lasts or number > self._lasts[-1]:  # The usual case: a new call has the highest number.
             return False
-        at = bisect_right(self._firsts, number) - 1
-        return at >= 0 and number <= self._lasts[at]
+        index = bisect_right(self._firsts, number) - 1
+        return index >= 0 and number <= self._lasts[index]
 
     def add(self, first: int, last: int) -> None:
         """Add every number from ``first`` to ``last``."""
-        if self._lasts and first == self._lasts[-1] + 1:
+        if self._lasts and first == self._lasts[-1] + 1:  # The usual case: replies are acknowledged in order.
             self._lasts[-1] = last
             return
+        # The ranges from ``low`` up to ``high`` overlap or touch the new one, and merge with it.
         low = bisect_right(self._lasts, first - 2)
         high = bisect_right(self._firsts, last + 1)
         if low < high:

@@ -59,18 +59,18 @@ def decode_segments(data: bytes, origin: str) -> Iterator[Segment]:
     view = memoryview(data)
     begin = 0
     while begin < len(view):
-        body = begin + _PREFIX.size
-        if body > len(view):
+        body_begin = begin + _PREFIX.size
+        if body_begin > len(view):
             raise StorageCorrupt(f"{origin}: the segment at byte {begin} is incomplete.")
         magic, version, body_bytes = _PREFIX.unpack_from(view, begin)
-        end = body + body_bytes
+        end = body_begin + body_bytes
         if magic != _MAGIC or view[end : end + _CHECKSUM_BYTES] != _checksum(view[begin:end]):
             raise StorageCorrupt(f"{origin}: the segment at byte {begin} is incomplete or does not match its checksum.")
         if not 1 <= version <= SEGMENT_FORMAT:
             raise StorageError(
                 f"{origin} is of format {version}, not 1 to {SEGMENT_FORMAT}: read it with the version that wrote it."
             )
-        yield _decode(view[body:end])
+        yield _decode(view[body_begin:end])
         begin = end + _CHECKSUM_BYTES
 
 

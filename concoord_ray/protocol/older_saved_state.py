@@ -1,7 +1,8 @@
-"""A release begins with the last release's snapshot, and never executes its log.
+"""Decide whether this release can start from the state that an earlier release has saved.
 
-So the rules for commands may change with each release, and no old rule has to be kept for a replay. A restart, a
-hand-over, a shutdown and a backup all end in a snapshot. Only a crash leaves a log that is needed.
+A release begins with the last release's snapshot, and never executes its log. So the rules for commands may change
+with each release, and no old rule has to be kept for a replay. A restart, a hand-over, a shutdown and a backup all end
+in a snapshot. Only a crash leaves a log that is needed.
 
 After the last snapshot of a shutdown, the leader still logs a few slots before it is killed: they have digests, move
 the clock for timers, or end a session. Nobody is answered from them any more. These slots are left out, and their
@@ -23,8 +24,9 @@ class OlderLog:
     """Finds out which slots of an earlier release's log a snapshot must have, so that the rest can be left out."""
 
     def __init__(self) -> None:
+        #: All slots with fault records, or with commands other than ``ExpireSession``, are below this one.
         self._commands_below = 0
-        #: The ensemble time of each slot that has one.
+        #: Each slot that has an ensemble time, with that time.
         self._stamps: list[tuple[int, int]] = []
 
     def add(self, slot: int, value: bytes) -> None:
@@ -33,7 +35,7 @@ class OlderLog:
         has_commands = any(type(command_of(entry)) is not ExpireSession for entry in batch.entries)
         if has_commands or batch.fault_records:
             self._commands_below = max(self._commands_below, slot + 1)
-        if batch.wall_ns:
+        if batch.wall_ns:  # A batch that only fills a gap, or carries digests or copies, has no time.
             self._stamps.append((slot, batch.stamp_ns))
 
     @property

@@ -54,16 +54,17 @@ def payload_of(record: Any) -> Any:
     return vars(record)[PAYLOAD_FIELDS[type(record)]]
 
 
-def _fields(record: Any) -> dict[str, Any]:
-    names = (field.name for field in dataclasses.fields(record))
-    return {
-        name: payload_of(record) if name == PAYLOAD_FIELDS[type(record)] else getattr(record, name) for name in names
-    }
+def _unopened_fields(record: Any) -> dict[str, Any]:
+    """Return a record's fields by name. Printing or comparing a record must not fail for a value that is ``Closed``."""
+    payload_name = PAYLOAD_FIELDS[type(record)]
+    names = [field.name for field in dataclasses.fields(record)]
+    return {name: payload_of(record) if name == payload_name else getattr(record, name) for name in names}
 
 
 def _repr(record: Any) -> str:
-    return f"{type(record).__name__}({', '.join(f'{name}={value!r}' for name, value in _fields(record).items())})"
+    fields = ", ".join(f"{name}={value!r}" for name, value in _unopened_fields(record).items())
+    return f"{type(record).__name__}({fields})"
 
 
 def _equals(record: Any, other: Any) -> Any:
-    return _fields(record) == _fields(other) if type(other) is type(record) else NotImplemented
+    return _unopened_fields(record) == _unopened_fields(other) if type(other) is type(record) else NotImplemented

@@ -106,22 +106,26 @@ class SavedState(msgspec.Struct, frozen=True):
         """
         first_slot = self.first_slot
         values = self.values[: max(0, slot - first_slot)]
-        end = first_slot + len(values)
-        dropped = list(map(decode_outline, self.values[len(values) :]))
-        digests = tuple(each for batch in dropped for each in batch.digests if each.slot < end)
-        copies = tuple(each for batch in dropped for each in batch.copies if each.slot < end)
-        fault_records = tuple(
-            replace(each, answered_below=min(each.answered_below, end)) if each.slot >= first_slot else each
-            for batch in dropped
-            for each in batch.fault_records
-            if each.slot < end
-        )
-        added = (value_with(fault_records, digests, copies),) if fault_records or digests or copies else ()
-        return replace(self, values=(*values, *added))
+        end_slot = first_slot + len(values)
+        fault_records: list[FaultRecord] = []
+        digests: list[SlotDigests] = []
+        copies: list[StateCopy] = []
+        for dropped in map(decode_outline, self.values[len(values) :]):
+            digests += (digest for digest in dropped.digests if digest.slot < end_slot)
+            copies += (copy for copy in dropped.copies if copy.slot < end_slot)
+            for fault in dropped.fault_records:
+                if fault.slot < first_slot:
+                    fault_records.append(fault)
+                elif fault.slot < end_slot:  # The calls of the dropped slots are gone, whether answered or not.
+                    fault_records.append(replace(fault, answered_below=min(fault.answered_below, end_slot)))
+        if fault_records or digests or copies:
+            values += (value_with(tuple(fault_records), tuple(digests), tuple(copies)),)
+        return replace(self, values=values)
 
 
 def value_with(
     fault_records: tuple[FaultRecord, ...], digests: tuple[SlotDigests, ...] = (), copies: tuple[StateCopy, ...] = ()
 ) -> bytes:
     """Return the value of a slot that only tells of earlier slots, and has neither commands nor a time."""
-    return encode_message(Batch(0, 0, (), fault_records=fault_records, digests=digests, copies=copies))
+    batch = Batch(stamp_ns=0, wall_ns=0, entries=(), fault_records=fault_records, digests=digests, copies=copies)
+    return encode_message(batch)

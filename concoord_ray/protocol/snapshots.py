@@ -74,12 +74,14 @@ def encode_header(head: SnapshotHeader) -> bytes:
 
 def header(data: bytes | ChunkedBytes) -> SnapshotHeader:
     """Return the header of a snapshot. Raises SnapshotUnusable."""
-    return split_header(ChunkedBytes.of(data))[0]
+    decoded, _ = split_header(ChunkedBytes.of(data))
+    return decoded
 
 
 def format_of(snapshot: bytes) -> int:
     """Return the format of a snapshot whose header is sound."""
-    return int(_PREFIX.unpack_from(snapshot)[1])
+    _, version, _ = _PREFIX.unpack_from(snapshot)
+    return int(version)
 
 
 def split_header(chunks: ChunkedBytes) -> tuple[SnapshotHeader, int]:
@@ -93,14 +95,13 @@ def split_header(chunks: ChunkedBytes) -> tuple[SnapshotHeader, int]:
         )
     if len(prefix) < _PREFIX.size or not prefix.startswith(_MAGIC):
         raise SnapshotUnusable("These bytes are not a snapshot.")
-    _, version, size = _PREFIX.unpack(prefix)
+    _, version, header_bytes = _PREFIX.unpack(prefix)
     if not 1 <= version <= STATE_FORMAT:
         raise SnapshotUnusable(
             f"The snapshot has format {version}, and this release has format {STATE_FORMAT}. Nothing was changed. "
             f"Use the release of concoord_ray that wrote it."
         )
-    body = _PREFIX.size + size
     try:
-        return _decode_header(chunks.cut(_PREFIX.size, size)), body
+        return _decode_header(chunks.cut(_PREFIX.size, header_bytes)), _PREFIX.size + header_bytes
     except msgspec.MsgspecError as error:
         raise SnapshotUnusable(f"The header of the snapshot is damaged: {error}") from error

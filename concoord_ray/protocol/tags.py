@@ -18,7 +18,7 @@ from __future__ import annotations
 import importlib
 import pickle
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 _Code = TypeVar("_Code", bound=Callable[..., Any])
 
@@ -26,8 +26,15 @@ PACKAGE = __name__.partition(".")[0]
 #: Modules with tags that a process may not have imported yet. They are imported, in this order, to find an unknown tag.
 _IMPORTED_ON_DEMAND = ("objects", "classic.samples", "classic.endpoints", "coroutines.pickles", "coroutines.tasks")
 
-#: The class or function of each tag, with its version.
-_by_tag: dict[str, tuple[Any, int]] = {}
+
+class _Tagged(NamedTuple):
+    """The class or function that has a tag, and its present version."""
+
+    code: Any
+    version: int
+
+
+_by_tag: dict[str, _Tagged] = {}
 #: The tag and version of each class or function, by its module and name.
 _by_name: dict[tuple[str, str], tuple[str, int]] = {}
 
@@ -37,9 +44,11 @@ def stored(tag: str, *, version: int = 1) -> Callable[[_Code], _Code]:
 
     def declare(code: _Code) -> _Code:
         name = code.__module__, code.__name__
-        if tag in _by_tag and _by_name.get(name) != (tag, _by_tag[tag][1]):  # Else its module was loaded again.
-            raise ValueError(f"{code.__name__} needs another tag than {tag!r}, which {_by_tag[tag][0]!r} has.")
-        _by_tag[tag] = (code, version)
+        holder = _by_tag.get(tag)
+        # If the holder has the same module and name, that module is merely being loaded again.
+        if holder is not None and _by_name.get(name) != (tag, holder.version):
+            raise ValueError(f"{code.__name__} needs another tag than {tag!r}, which {holder.code!r} has.")
+        _by_tag[tag] = _Tagged(code, version)
         _by_name[name] = (tag, version)
         return code
 
@@ -60,6 +69,6 @@ def tagged(tag: str, version: int) -> Any:
     for module in _IMPORTED_ON_DEMAND:
         if tag not in _by_tag:
             importlib.import_module(f"{PACKAGE}.{module}")
-    if tag not in _by_tag or version > _by_tag[tag][1]:
+    if tag not in _by_tag or version > _by_tag[tag].version:
         raise pickle.UnpicklingError(f"version {version} of {tag} is from a later release: update {PACKAGE} here")
-    return _by_tag[tag][0]
+    return _by_tag[tag].code

@@ -54,24 +54,33 @@ ADDITIONS: dict[str, Addition] = {
 @functools.cache
 def is_older(release: str, other: str) -> bool:
     """Return whether ``release`` came before ``other``. Only the first two numbers count: a patch adds nothing."""
-    first, second = (tuple(map(int, re.findall(r"\d+", each)[:2])) for each in (release, other))
-    return first < second
+    return _major_and_minor(release) < _major_and_minor(other)
+
+
+def _major_and_minor(release: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", release)[:2]]
 
 
 def addition_in(info: ObjectInfo | Create, method: str, keywords: Mapping[str, Any]) -> str:
     """Return the key in ``ADDITIONS`` of a shipped class's method, or of a keyword that its call gives; or empty."""
-    for given in ("", *(f"({name})" for name, value in keywords.items() if value is not None and value is not False)):
-        if (key := f"{info.class_name}.{method}{given}") in ADDITIONS:
-            return "" if method in info.about.help else key  # Only a user's own method has a help text.
+    given = [f"({name})" for name, value in keywords.items() if value is not None and value is not False]
+    for suffix in ("", *given):
+        key = f"{info.class_name}.{method}{suffix}"
+        if key in ADDITIONS:
+            # A user's class may have the name of a shipped one. Only a user's own method has a help text.
+            return "" if method in info.about.help else key
     return ""
 
 
 def refusal_of(command: msgspec.Struct, release: str) -> OtherVersion | None:
     """Return the error for a command that an ensemble of ``release`` would not understand; None if it would."""
-    return next(filter(None, (lack_of(key, release) for key in _used_in(command))), None)
+    for key in _keys_used_in(command):
+        if (error := _refusal_of_addition(key, release)) is not None:
+            return error
+    return None
 
 
-def lack_of(key: str, release: str) -> OtherVersion | None:
+def _refusal_of_addition(key: str, release: str) -> OtherVersion | None:
     """Return the error for the use of an addition with an ensemble of ``release``; None if that has it."""
     added = ADDITIONS.get(key)
     if added is None or not added.feature or not is_older(release, added.release):
@@ -82,20 +91,22 @@ def lack_of(key: str, release: str) -> OtherVersion | None:
     )
 
 
-def _used_in(record: msgspec.Struct) -> Iterator[str]:
+def _keys_used_in(record: msgspec.Struct) -> Iterator[str]:
     """Yield the keys under which a command, and the fields that are set in it, would be in ``ADDITIONS``."""
     name = type(record).__name__
-    yield from (name, getattr(record, "addition", ""))
+    yield name
+    yield getattr(record, "addition", "")  # The result of ``addition_in``, in a ``Call`` or a ``Create``.
     for field, default in _defaults_of(type(record)):
         if (value := getattr(record, field)) != default:
             yield f"{name}.{field}"
             if isinstance(value, msgspec.Struct):
-                yield from _used_in(value)
+                yield from _keys_used_in(value)
 
 
 @functools.cache
 def _defaults_of(kind: type[msgspec.Struct]) -> list[tuple[str, Any]]:
+    """Return the name and the default of each field of a record."""
     return [
-        (each.name, each.default if each.default_factory is msgspec.NODEFAULT else each.default_factory())
-        for each in msgspec.structs.fields(kind)
+        (field.name, field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory())
+        for field in msgspec.structs.fields(kind)
     ]

@@ -1,7 +1,7 @@
 """Keep a replica's objects equal to the leader's, by digests, repairs and copies (Rules R25 to R31). It does no I/O.
 
-1. The leader logs digests of its replies and states (``DigestLog``), and every executor checks its own against them
-   (``state_machine.divergence_checks``).
+1. The leader logs digests of its replies and states (``unlogged_digests``), and every executor checks its own
+   against them (``state_machine.divergence_checks``).
 2. A follower that differs goes on executing, and tells the leader, again and again until the log has dealt with it.
 3. The leader has an object examined if only its answer has differed, and repaired if its state has (``repairs``).
 4. A repair is a copy of the leader's state, like those that follow each call of an object that is replicated by state
@@ -13,23 +13,19 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 from itertools import islice
-from math import inf
 from typing import Any, cast
 
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import Send
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.commands import Batch, FaultKind, FaultRecord, SlotDigests, may_be_repaired
+from concoord_ray.protocol.commands import Batch, FaultKind, FaultRecord, may_be_repaired
 from concoord_ray.protocol.executor_results import Applied, Differences, Divergence
 from concoord_ray.replication.repairs import Examinations, Repairs
 from concoord_ray.replication.uncommitted_copies import Copies
+from concoord_ray.replication.unlogged_digests import UnloggedDigests
 
 logger = logging.getLogger(__name__)
 
-#: Digests wait this long for a batch of calls. After that, the next tick gives them a batch of their own.
-_DIGESTS_WAIT_S = 0.005
-#: The size that is allowed for one object's digest in a batch.
-_DIGEST_BYTES = 128
 #: One report names at most this many objects whose states differ, and as many whose answers do.
 _MOST_REPORTED = 1000
 _OTHER_VARIABLES = (
@@ -39,74 +35,14 @@ _OTHER_VARIABLES = (
 )
 
 
-class DigestLog:
-    """A replica's digests until the log has the leader's, and the time of the next comparison of states."""
-
-    def __init__(self, config: Config) -> None:
-        #: This replica's digests, by slot. Any follower may become the leader that has to log them.
-        self.unchecked: dict[int, SlotDigests] = {}
-        #: The ensemble time at which states should be compared, None if no object waits for that; and the first slot
-        #: that does.
-        self.compare_at_ns: int | None = None
-        self._uncompared_slot = -1
-        #: This leadership has proposed the digests below this slot. The others have waited since ``_digested_at_s``.
-        self._proposed_below = 0
-        self._digested_at_s = inf
-        #: The last slot that this leadership has proposed for a comparison.
-        self.comparing_slot = -1
-        self._max_digests = (config.max_frame_bytes - config.max_payload_bytes) // _DIGEST_BYTES
-
-    def executed(self, applied: Applied, now_s: float) -> None:
-        """Keep the executor's new digests, and drop those that it has checked."""
-        self.compare_at_ns = applied.compare_at_ns
-        self._uncompared_slot = applied.uncompared_slot
-        while self.unchecked and (slot := next(iter(self.unchecked))) < applied.unchecked_slot:
-            del self.unchecked[slot]
-        for digests in applied.digests:
-            if digests.slot >= applied.unchecked_slot:
-                self.unchecked[digests.slot] = digests
-                self._digested_at_s = min(self._digested_at_s, now_s)
-
-    def open_slots(self) -> list[int]:
-        """Return the slots that are not yet known to have left the leader's state."""
-        if self.compare_at_ns is None:
-            return list(self.unchecked)
-        return [*self.unchecked, self._uncompared_slot]
-
-    def begin_leading(self, now_s: float) -> None:
-        """Propose everything again, since the slots of an earlier leadership may be lost."""
-        self._proposed_below = 0
-        self._digested_at_s = now_s
-        self.comparing_slot = -1
-
-    def have_waited(self, now_s: float) -> bool:
-        """Return whether digests have waited so long for a call that they need a batch of their own."""
-        return now_s - self._digested_at_s >= _DIGESTS_WAIT_S
-
-    def take(self, *, is_alone: bool = False) -> tuple[SlotDigests, ...]:
-        """Return the digests to propose next: as many as fit into a frame beside the entries, or one slot's alone."""
-        taken: list[SlotDigests] = []
-        room = self._max_digests
-        for slot in sorted(self.unchecked):
-            if slot >= self._proposed_below:
-                room -= len(self.unchecked[slot].by_object) + len(self.unchecked[slot].states)
-                if room < 0 and (taken or not is_alone):
-                    break
-                taken.append(self.unchecked[slot])
-                self._proposed_below = slot + 1
-        else:
-            self._digested_at_s = inf
-        return tuple(taken)
-
-
 class AntiEntropy:
     """Owns all that one replica knows of digests, differences, repairs and copies.
 
-    The supervisor tells it what the executor has done, and the service asks it what to propose.
+    The supervisor tells it what the executor has done, and the ``Batcher`` asks it what to propose.
     """
 
     def __init__(self, config: Config) -> None:
-        self.digests = DigestLog(config)
+        self.digests = UnloggedDigests(config)
         self.copies = Copies()
         #: The executor's ``Applied.differences``. It goes on with slots meanwhile, but not with reads.
         self.differences: tuple[FaultRecord, ...] = ()
@@ -118,6 +54,7 @@ class AntiEntropy:
         self._other_replies: dict[int, None] = {}
         self._report_interval_s = config.heartbeat_interval_s / 2
         self._report_at_s = 0.0
+        #: The variables that the log of this process has warned of.
         self._warned_of: set[str] = set()
 
     @property
@@ -141,7 +78,7 @@ class AntiEntropy:
     def decided(self, slot: int, batch: Batch) -> None:
         """Read the next decided batch, before it is executed."""
         self.copies.chain.add(slot, batch)
-        if self._other_replies:
+        if self._other_replies:  # The log has dealt with these objects, so they need no more reports.
             for object_id in (*batch.examines, *(fault.objects[0] for fault in batch.differences)):
                 self._other_replies.pop(object_id, None)
 
@@ -169,8 +106,8 @@ class AntiEntropy:
         if not replica.is_leader:
             self._repairs.clear()
             self._examinations.clear()
-        self._repairs.progress(self.copies.committed_below, now_s)
-        self._examinations.progress(replica.progress.applied_slot, now_s)
+        self._repairs.note_committed(self.copies.committed_below, now_s)
+        self._examinations.note_executed(replica.progress.applied_slot, now_s)
         if (self.differences or self._other_replies or fault) and now_s >= self._report_at_s:
             self._report(replica, fault, now_s)
 
@@ -190,14 +127,16 @@ class AntiEntropy:
         self._examinations.add(report.replies, report.slot)
         for fault in report.states:
             if may_be_repaired(fault):  # The follower cannot get any further without a copy.
-                self._repairs.add(fault, fault.slot)
+                self._repairs.add(fault, seen_slot=fault.slot)
             elif report.slot >= adopted_below:  # Otherwise an earlier leader's repair may lie ahead of the follower.
-                self._repairs.add(fault, report.slot - 2)  # The copy of a slot comes in the next one at the earliest.
+                # The follower has executed ``report.slot - 1``. The copy of a slot comes in the next one at the
+                # earliest, so it has at most the repairs up to the slot before that.
+                self._repairs.add(fault, seen_slot=report.slot - 2)
 
     def repair_own(self, faults: Iterable[FaultRecord], replica: Replica) -> None:
         """Make this leader's state the ensemble's, for objects in which it differs from an earlier leader's."""
         for fault in faults:
-            self._repairs.add(fault, replica.leader.next_slot)
+            self._repairs.add(fault, seen_slot=replica.leader.next_slot)
 
     def take_work(self, replica: Replica, now_s: float, *, may_compare: bool) -> dict[str, Any]:
         """Return the fields of a batch that compares, examines or repairs in the leader's next slot; or none.
@@ -206,35 +145,41 @@ class AntiEntropy:
         """
         slot = replica.leader.next_slot
         applied_slot = replica.progress.applied_slot
-        work: dict[str, Any] = {}
         differences, repairs = self._repairs.take(slot, applied_slot, now_s)
         if differences or repairs:
             self._examinations.forget(fault.objects[0] for fault in differences)
-            work.update(differences=differences, repairs=repairs, compares=True)
-        elif not self.differences and (examines := self._examinations.take(slot, now_s)):
-            work.update(examines=examines)
-        if may_compare and not self.differences and self.digests.comparing_slot < applied_slot:
-            work.update(compares=True)
-        if "compares" in work:
             self.digests.comparing_slot = slot
-        return work
+            return {"differences": differences, "repairs": repairs, "compares": True}
+        fields: dict[str, Any] = {}
+        if self.differences:  # This leader's own state is in doubt, so it is no measure for the others'.
+            return fields
+        if examines := self._examinations.take(slot, now_s):
+            fields["examines"] = examines
+        is_last_comparison_done = self.digests.comparing_slot < applied_slot
+        if may_compare and is_last_comparison_done:
+            self.digests.comparing_slot = slot
+            fields["compares"] = True
+        return fields
 
-    def _report(self, replica: Replica, stop: FaultRecord | None, now_s: float) -> None:
+    def _report(self, replica: Replica, stopping_fault: FaultRecord | None, now_s: float) -> None:
+        """Tell the leader which objects have other states here than the log says, and which have replied otherwise."""
         states = [fault for fault in self.differences if fault.kind is FaultKind.STATE][:_MOST_REPORTED]
         # A call may have raised only here because the state has differed since a moment before.
-        if stop is not None and may_be_repaired(stop):
-            states.append(stop)
+        if stopping_fault is not None and may_be_repaired(stopping_fault):
+            states.append(stopping_fault)
         replies = tuple(islice(self._other_replies, _MOST_REPORTED))
-        report = Differences(replica.progress.applied_slot, tuple(states), replies)
         if not (states or replies):
             return
         self._report_at_s = now_s + self._report_interval_s
+        applied_slot = replica.progress.applied_slot
         if replica.is_leader:  # Its own states are for ``QuarantineProposer`` to judge.
-            self._examinations.add(replies, report.slot)
+            self._examinations.add(replies, applied_slot)
         elif replica.election.leader is not None:
+            report = Differences(applied_slot, tuple(states), replies)
             replica.outputs.send.append(Send((replica.election.leader,), cast("Any", report)))
 
     def _update_notes(self, notes: tuple[Divergence, ...], replica: Replica) -> None:
+        """Keep the notes for the status. The leader also logs those that are new."""
         known = {note.text for note in self.notes}
         for note in notes:
             if replica.is_leader and note.text not in known:

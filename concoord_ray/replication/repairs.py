@@ -28,20 +28,23 @@ class _TimeShare:
         self._paused_until_s = -inf
 
     def is_free(self, now_s: float) -> bool:
+        """Return whether no slot is under way, and the pause after the last one is over."""
         return self.slot is None and now_s >= self._paused_until_s
 
     def begin(self, slot: int, now_s: float) -> None:
         self.slot = slot
         self._began_s = now_s
 
-    def progress(self, done_below: int, now_s: float) -> None:
-        """Begin the pause if the slot is done."""
+    def note_done(self, done_below: int, now_s: float) -> None:
+        """Begin the pause if the slot is done. If the slot has not waited for the last pause, the two add up."""
         if self.slot is not None and self.slot < done_below:
             self.slot = None
-            self._paused_until_s = max(self._paused_until_s, self._began_s) + (now_s - self._began_s) / SHARE
+            took_s = now_s - self._began_s
+            self._paused_until_s = max(self._paused_until_s, self._began_s) + took_s / SHARE
 
 
 def _remember(slots: dict[int, int], object_id: int, slot: int) -> None:
+    """Record an object's slot, and forget the object that was recorded longest ago if there are too many."""
     slots.pop(object_id, None)
     slots[object_id] = slot
     if len(slots) > _MOST_OBJECTS:
@@ -58,9 +61,11 @@ class Repairs:
     def __init__(self) -> None:
         #: The head of that queue: ``Applied.unrepaired``.
         self.unrepaired: tuple[tuple[int, int], ...] = ()
+        #: By object id, the differences that replicas have reported, and that are not proposed yet.
         self._reported: dict[int, FaultRecord] = {}
         #: By object id, the last slot that this leadership has proposed to log its difference or to repair it.
         self._handled_slots: dict[int, int] = {}
+        #: The last of those slots.
         self._last_slot = -1
         self._share = _TimeShare()
 
@@ -83,30 +88,27 @@ class Repairs:
         if self._handled_slots.get(object_id, -inf) <= seen_slot:
             self._reported.setdefault(object_id, fault)
 
-    def progress(self, committed_below: int, now_s: float) -> None:
+    def note_committed(self, committed_below: int, now_s: float) -> None:
         """Record that the slots below this one are executed, and their copies committed."""
-        self._share.progress(committed_below, now_s)
+        self._share.note_done(committed_below, now_s)
 
     def take(self, slot: int, applied_slot: int, now_s: float) -> tuple[tuple[FaultRecord, ...], tuple[int, ...]]:
         """Return the ``Batch.differences`` and ``Batch.repairs`` of the leader's next slot."""
         if applied_slot <= self._last_slot:  # Calls get their turn between two such slots.
             return (), ()
-        differences, repairs = self._take_reported()
+        faults = self._reported.values()
+        large = [fault for fault in faults if fault.size_bytes > SMALL_COPY_BYTES]
+        small = [fault for fault in faults if fault.size_bytes <= SMALL_COPY_BYTES]
+        repairs = _choose_for_slot((fault.objects[0], fault.size_bytes) for fault in small)
+        differences = (*large, *small[: len(repairs)])
         if not differences and self.unrepaired and self._share.is_free(now_s):
-            repairs = _fitting(self.unrepaired)
+            repairs = _choose_for_slot(self.unrepaired)
             self._share.begin(slot, now_s)
         for object_id in (*repairs, *(fault.objects[0] for fault in differences)):
             self._reported.pop(object_id, None)
             _remember(self._handled_slots, object_id, slot)
             self._last_slot = slot
         return differences, repairs
-
-    def _take_reported(self) -> tuple[tuple[FaultRecord, ...], tuple[int, ...]]:
-        """Return the differences of all large objects and of the small ones that fit into a slot, and the latter."""
-        large = [fault for fault in self._reported.values() if fault.size_bytes > SMALL_COPY_BYTES]
-        sizes = ((object_id, fault.size_bytes) for object_id, fault in self._reported.items())
-        small = _fitting((object_id, size_bytes) for object_id, size_bytes in sizes if size_bytes <= SMALL_COPY_BYTES)
-        return (*large, *(self._reported[object_id] for object_id in small)), small
 
     def clear(self) -> None:
         """Forget the reports and proposals, because another replica leads."""
@@ -116,8 +118,8 @@ class Repairs:
         self._share.slot = None
 
 
-def _fitting(sizes: Iterable[tuple[int, int]]) -> tuple[int, ...]:
-    """Return the ids of the first objects, as many as one slot repairs. That is at least one."""
+def _choose_for_slot(sizes: Iterable[tuple[int, int]]) -> tuple[int, ...]:
+    """Given the ids and sizes of objects, return the first ids, as many as one slot repairs. That is at least one."""
     object_ids: list[int] = []
     room = REPAIR_SLOT_BYTES
     for object_id, size_bytes in sizes:
@@ -136,6 +138,7 @@ class Examinations:
     """
 
     def __init__(self) -> None:
+        #: The ids of the objects that wait for their first examination, and for a further one, in order.
         self._first: dict[int, None] = {}
         self._repeated: dict[int, None] = {}
         #: By object id, the last slot that this leadership has proposed to examine it.
@@ -151,8 +154,10 @@ class Examinations:
         """Queue the objects of a replica that is at ``applied_slot``, unless an examination lies ahead of it."""
         for object_id in object_ids:
             examined_slot = self._examined_slots.get(object_id)
+            if examined_slot is not None and examined_slot >= applied_slot:
+                continue
             queue = self._first if examined_slot is None else self._repeated
-            if (examined_slot is None or examined_slot < applied_slot) and len(queue) < _MOST_OBJECTS:
+            if len(queue) < _MOST_OBJECTS:
                 queue[object_id] = None
 
     def forget(self, object_ids: Iterable[int]) -> None:
@@ -162,9 +167,9 @@ class Examinations:
             self._repeated.pop(object_id, None)
             self._examined_slots.pop(object_id, None)
 
-    def progress(self, applied_slot: int, now_s: float) -> None:
+    def note_executed(self, applied_slot: int, now_s: float) -> None:
         """Record that the slots below this one are executed."""
-        self._share.progress(applied_slot, now_s)
+        self._share.note_done(applied_slot, now_s)
 
     def take(self, slot: int, now_s: float) -> tuple[int, ...]:
         """Return the ``Batch.examines`` of the leader's next slot."""

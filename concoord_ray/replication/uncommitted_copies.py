@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -21,15 +22,31 @@ from concoord_ray.protocol.copy_chain import CopyChain, CopyPlan
 from concoord_ray.protocol.executor_results import Applied
 
 
+class _HeldRead(NamedTuple):
+    """The reply to a read that has seen an uncommitted state; and the read, in case it has to run again."""
+
+    reply: Reply
+    reading: Reading
+
+
 @dataclass(slots=True)
-class _Own:
-    """A copy of this replica's, and what waits until it is committed."""
+class _OwnCopy:
+    """A copy of this replica's, and all that waits until it is committed."""
 
     copy: StateCopy
+    #: How much of its data this leadership has proposed.
     proposed_bytes: int = 0
+    #: The ids of the objects whose states depend on it.
     uncommitted: set[int] = field(default_factory=set)
     replies: list[Reply] = field(default_factory=list)
-    reads: list[tuple[Reply, Reading]] = field(default_factory=list)
+    reads: list[_HeldRead] = field(default_factory=list)
+
+
+class Overruled(NamedTuple):
+    """An own copy that can no longer be committed, and the copy that the log has in its place, if any."""
+
+    own: StateCopy
+    decided: StateCopy | None
 
 
 class Copies:
@@ -40,9 +57,9 @@ class Copies:
         #: The executor's next slot, and the checksum of the last copy that its state has.
         self.next_slot = 0
         self.last = b""
-        #: Replies that need wait no longer, and reads that have to run again. The service takes them.
+        #: Replies that need wait no longer, and reads that have to run again. ``ReplicaCore`` takes them.
         self.released: list[Reply | Reading] = []
-        self._own: deque[_Own] = deque()
+        self._own: deque[_OwnCopy] = deque()
 
     @property
     def first_own(self) -> StateCopy | None:
@@ -74,29 +91,33 @@ class Copies:
         if self.chain.is_empty and not self._own:  # As for every call, unless some object is replicated by state.
             return CopyPlan([], self.chain.complete_below)
         copies = list(self.chain.after(self.last, end_slot))
+        last = copies[-1].checksum if copies else self.last
         for own in self._own:
-            if own.copy.previous == (copies[-1].checksum if copies else self.last):
+            if own.copy.previous == last:
                 copies.append(own.copy)
-        complete_below = max(self.chain.complete_below, copies[-1].slot if copies else 0)
-        uncommitted = {object_id for own in self._own for object_id in own.uncommitted}
-        return CopyPlan([each for each in copies if each.slot < end_slot], complete_below, uncommitted)
+                last = own.copy.checksum
+        return CopyPlan(
+            copies=[copy for copy in copies if copy.slot < end_slot],
+            complete_below=max(self.chain.complete_below, copies[-1].slot if copies else 0),
+            uncommitted={object_id for own in self._own for object_id in own.uncommitted},
+        )
 
     def executed(self, applied: Applied) -> None:
         """Handle the executor's results. Call ``commit`` afterwards."""
         self.next_slot = applied.next_slot
         self.last = applied.last_copy
         if applied.copy is not None:
-            self._own.append(_Own(applied.copy))
+            self._own.append(_OwnCopy(applied.copy))
         if self._own:
             self._own[-1].uncommitted.update(applied.uncommitted)
             self._own[-1].replies += applied.held
-        elif applied.held:
+        elif applied.held:  # The copies for which they would wait are committed already.
             self.released += applied.held
 
     def hold(self, reply: Reply, reading: Reading) -> None:
         """Hold back the reply to a read until all copies so far are committed."""
         if self._own:
-            self._own[-1].reads.append((reply, reading))
+            self._own[-1].reads.append(_HeldRead(reply, reading))
         else:
             self.released.append(reply)
 
@@ -108,31 +129,32 @@ class Copies:
         """
         if not (self._own or self.released):
             return False
-        held = [*self.released, *(other for own in self._own for other, _ in own.reads)]
+        held = [*self.released, *(read.reply for own in self._own for read in own.reads)]
         # Reads are numbered from -1 downwards.
         return any(type(other) is Reply and other.session == reply.session and other.seq < reply.seq for other in held)
 
-    def commit(self) -> tuple[StateCopy, StateCopy | None] | None:
+    def commit(self) -> Overruled | None:
         """Release what has waited for copies that are committed now.
 
-        If the oldest of the others can no longer be committed, drop them all. Then return that copy, and the one that
-        the log has in its place, if any.
+        If the oldest of the others can no longer be committed, drop them all, since each builds on the one before.
         """
         while (own := self.first_own) is not None:
-            decided = next(self.chain.after(own.previous, 0), None)
-            if decided is None and own.slot >= self.chain.complete_below:
+            decided = self.chain.successor_of(own.previous)
+            if decided is None and own.slot >= self.chain.complete_below:  # The log may yet get it.
                 break
             if decided is None or decided.checksum != own.checksum:
                 self.drop_from(0)
-                return own, decided
+                return Overruled(own, decided)
             committed = self._own.popleft()
-            self.released += (*committed.replies, *(reply for reply, _ in committed.reads))
+            self.released += committed.replies
+            self.released += (read.reply for read in committed.reads)
         return None
 
     def drop_from(self, slot: int) -> None:
         """Drop the own copies from this slot on, with their replies. The reads that have seen them run again."""
         while self._own and self._own[-1].copy.slot >= slot:
-            self.released += (reading for _, reading in self._own.pop().reads)
+            dropped = self._own.pop()
+            self.released += (read.reading for read in dropped.reads)
 
     def propose_anew(self) -> None:
         """Have all own copies proposed from their beginning, because a leadership begins."""
@@ -142,10 +164,11 @@ class Copies:
     def take_pieces(self, piece_bytes: int) -> tuple[StateCopy, ...]:
         """Return the pieces for the next batch, which have ``piece_bytes`` of data at most."""
         pieces = []
-        room = piece_bytes
+        room_bytes = piece_bytes
         for own in self._own:
             data = own.copy.data[own.proposed_bytes : own.proposed_bytes + piece_bytes]
-            if (room := room - len(data)) < 0:
+            room_bytes -= len(data)
+            if room_bytes < 0:
                 break
             if data:
                 pieces.append(replace(own.copy, data=data, offset=own.proposed_bytes))

@@ -15,9 +15,10 @@ from concoord_ray.protocol.client_messages import NotLeader, Read, Reply, Reques
 from concoord_ray.protocol.commands import Batch, FaultRecord, Outcome, SlotDigests, StateCopy
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.executor_results import Applied
-from concoord_ray.replication.anti_entropy import _DIGEST_BYTES, AntiEntropy
+from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.snapshot_transfer import Snapshot
 from concoord_ray.replication.state_replacement import StateReplacement
+from concoord_ray.replication.unlogged_digests import _DIGEST_BYTES
 from tests.paxos.pieces import follower, replica, sent
 from tests.support.cluster import Client, Cluster, entry_of
 

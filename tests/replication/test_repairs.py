@@ -46,9 +46,9 @@ def test_large_repairs_take_their_share_of_the_time_and_small_ones_do_not_wait_f
     repairs.unrepaired = ((1, REPAIR_SLOT_BYTES), (2, REPAIR_SLOT_BYTES))
     assert repairs.take(10, 10, 100.0) == ((), (1,))
     repairs.unrepaired = repairs.unrepaired[1:]
-    repairs.progress(10, 101.0)
+    repairs.note_committed(10, 101.0)
     assert repairs.take(11, 11, 1000.0) == NOTHING, "its copy is not committed yet"
-    repairs.progress(11, 102.0)
+    repairs.note_committed(11, 102.0)
     repairs.add(difference(3), 11)
     assert repairs.take(12, 12, 102.0)[1] == (3,)
     assert repairs.take(13, 13, 99.0 + 2.0 / SHARE) == NOTHING
@@ -60,14 +60,14 @@ def test_only_a_repeated_examination_waits_and_only_until_the_state_has_differed
     examinations.add([1], 0)
     assert examinations.take(10, 100.0) == (1,)
     examinations.add([1], 10)
-    examinations.progress(11, 101.0)
+    examinations.note_executed(11, 101.0)
     assert not examinations.has_work, "that replica had yet to execute the examination"
     examinations.add([1, 2], 11)
     assert examinations.take(11, 101.0) == (2,)
-    examinations.progress(12, 101.0)
+    examinations.note_executed(12, 101.0)
     assert examinations.take(12, 99.0 + 1.0 / SHARE) == ()
     assert examinations.take(12, 101.0 + 1.0 / SHARE) == (1,)
-    examinations.progress(13, 102.0 + 1.0 / SHARE)
+    examinations.note_executed(13, 102.0 + 1.0 / SHARE)
     examinations.forget([1])
     examinations.add([1], 13)
     assert examinations.take(13, 102.0 + 1.0 / SHARE) == (1,)

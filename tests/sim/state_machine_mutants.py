@@ -444,7 +444,7 @@ def _blames_replies_alone(original: Any, state: Any) -> Any:
 
 
 @mutant(Repairs, "add", Kind.FICKLE, "ModesFollowTheRules", seeds=20)
-def _counts_twice(self: Repairs, fault: Any, _seen_slot: int) -> None:
+def _counts_twice(self: Repairs, fault: Any, seen_slot: int) -> None:
     """A report from before a repair counts as another difference."""
     self._reported.setdefault(fault.objects[0], fault)
 

@@ -1,0 +1,87 @@
+"""Keep a replica's digests of replies and states until the log has the leader's, and say when to propose them.
+
+Every execution of a slot is checked against the leader's digests in the log (Rule R25). They go into the leader's next
+batch, or into one of their own if no call follows. Followers keep their digests too: if the leader dies before it has
+logged its own, the next leader logs those that it has.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from concoord_ray.config import Config
+from concoord_ray.protocol.commands import SlotDigests
+from concoord_ray.protocol.executor_results import Applied
+
+#: Digests wait this long for a batch of calls. After that, the next tick gives them a batch of their own.
+_DIGESTS_WAIT_S = 0.005
+#: The size that is allowed for one object's digest in a batch.
+_DIGEST_BYTES = 128
+
+
+class UnloggedDigests:
+    """A replica's digests of the slots for which the log has none yet, and the time of the next comparison."""
+
+    def __init__(self, config: Config) -> None:
+        #: This replica's digests, by slot, in order.
+        self.unchecked: dict[int, SlotDigests] = {}
+        #: The ensemble time at which states should be compared, None if no object waits for that; and the first slot
+        #: that does.
+        self.compare_at_ns: int | None = None
+        self._uncompared_slot = -1
+        #: The last slot that this leadership has proposed for a comparison.
+        self.comparing_slot = -1
+        #: This leadership has proposed the digests below this slot. The others have waited since ``_waiting_since_s``.
+        self._proposed_below = 0
+        self._waiting_since_s = inf
+        #: So many objects' digests fit into a frame beside the largest entries.
+        self._max_digests = (config.max_frame_bytes - config.max_payload_bytes) // _DIGEST_BYTES
+
+    def executed(self, applied: Applied, now_s: float) -> None:
+        """Keep the executor's new digests, and drop those that it has checked against the log's."""
+        self.compare_at_ns = applied.compare_at_ns
+        self._uncompared_slot = applied.uncompared_slot
+        while self.unchecked:
+            oldest_slot = next(iter(self.unchecked))
+            if oldest_slot >= applied.unchecked_slot:
+                break
+            del self.unchecked[oldest_slot]
+        for digests in applied.digests:
+            if digests.slot >= applied.unchecked_slot:
+                self.unchecked[digests.slot] = digests
+                self._waiting_since_s = min(self._waiting_since_s, now_s)
+
+    def open_slots(self) -> list[int]:
+        """Return the slots that are not yet known to have left the leader's state."""
+        if self.compare_at_ns is None:
+            return list(self.unchecked)
+        return [*self.unchecked, self._uncompared_slot]
+
+    def begin_leading(self, now_s: float) -> None:
+        """Propose everything again, since the slots of an earlier leadership may be lost."""
+        self._proposed_below = 0
+        self._waiting_since_s = now_s
+        self.comparing_slot = -1
+
+    def have_waited(self, now_s: float) -> bool:
+        """Return whether digests have waited so long for a call that they need a batch of their own."""
+        return now_s - self._waiting_since_s >= _DIGESTS_WAIT_S
+
+    def take(self, *, is_alone: bool = False) -> tuple[SlotDigests, ...]:
+        """Return the digests to propose next: as many as fit into a frame beside the entries.
+
+        ``is_alone`` says that the batch has no entries. It then takes one slot's digests at least, however many.
+        """
+        taken: list[SlotDigests] = []
+        room = self._max_digests
+        for slot in sorted(self.unchecked):
+            if slot < self._proposed_below:
+                continue
+            digests = self.unchecked[slot]
+            room -= len(digests.by_object) + len(digests.states)
+            if room < 0 and (taken or not is_alone):
+                return tuple(taken)  # The rest goes on waiting.
+            taken.append(digests)
+            self._proposed_below = slot + 1
+        self._waiting_since_s = inf
+        return tuple(taken)
