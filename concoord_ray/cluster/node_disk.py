@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from concoord_ray.disk.acceptor_state import EnsembleMetadata
+from concoord_ray.disk.acceptor_state import EnsembleMetadata, Reach
 from concoord_ray.disk.acceptor_storage import Votes, read_votes
 from concoord_ray.disk.data_directories import directories_of, is_locked
 from concoord_ray.disk.durable_writes import machine_faults
@@ -129,9 +129,9 @@ class _DataReader:
         copies = [votes for directory in directories for votes in self._votes_in(directory)]
         if not copies:
             return
-        # The acceptor will choose in the same way: the highest epoch, and then the latest directory.
+        # The acceptor will choose in the same way: the highest reach, and then the latest directory.
         readable = [votes for votes in reversed(copies) if votes is not None]
-        self._acceptors[index] = max(readable, key=lambda votes: votes.epoch, default=None)
+        self._acceptors[index] = max(readable, key=lambda votes: Reach.of(votes.epoch, votes.commit), default=None)
         if any(votes.joined for votes in readable):
             self._may_have_begun = True
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Union
+from typing import NamedTuple, Union
 
 import msgspec
 
@@ -50,6 +50,21 @@ class EnsembleMetadata(msgspec.Struct, frozen=True, array_like=True, tag_field="
 
 #: Only an acceptor with ``storage=`` writes the last two.
 Stored = Union[Record, DataIdentity, EnsembleMetadata]
+
+
+class Reach(NamedTuple):
+    """How recent an acceptor's data are. Of a member's directories, the one with the highest reach is used."""
+
+    #: The last epoch that the acceptor has joined, -1 if it never took part.
+    epoch: int
+    #: The end of its log. Somebody may have copied ``acceptor-0`` to ``acceptor-0.1``. Both then have one incarnation
+    #: and often one epoch, but the copy lacks the later promises.
+    position: int
+
+    @classmethod
+    def of(cls, epoch: int, end: int) -> Reach:
+        """Return the reach of a log. Those that never took part all reach equally far, since they promise nothing."""
+        return cls(epoch, end if epoch >= 0 else 0)
 
 
 class AcceptorState:

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from concoord_ray.disk.acceptor_state import AcceptorState, DataIdentity, EnsembleMetadata, Stored
+from concoord_ray.disk.acceptor_state import AcceptorState, DataIdentity, EnsembleMetadata, Reach, Stored
 from concoord_ray.disk.data_directories import DirectoryLock, is_locked
 from concoord_ray.disk.durable_writes import machine_faults, make_directory, sync_directory
 from concoord_ray.disk.snapshot_format import FILE_FORMAT, OtherFormat
@@ -85,9 +85,9 @@ class DurableStorage:
             self._opened = opened.pop_all()
 
     @property
-    def reach(self) -> int:
-        """The last epoch that the acceptor has joined, -1 if it never took part."""
-        return self._state.epoch
+    def reach(self) -> Reach:
+        """How recent the data are."""
+        return Reach.of(self._state.epoch, self._end)
 
     @property
     def metadata(self) -> EnsembleMetadata | None:

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from concoord_ray.disk.durable_writes import open_privately
 from concoord_ray.errors import StorageBusy, StorageError
@@ -97,8 +97,8 @@ class Opened(Protocol):
     """A member's data in one directory, which this process has locked."""
 
     @property
-    def reach(self) -> int:
-        """How recent the data are: an acceptor's last epoch, or the slot of a replica's snapshot; else -1."""
+    def reach(self) -> Any:
+        """How recent the data are, as a value with an order: an acceptor's ``Reach``, or the slot of a snapshot."""
 
     def close(self) -> None:
         """Close the data, and unlock their directory."""

@@ -32,7 +32,7 @@ from concurrent import futures
 from pathlib import Path
 from typing import NamedTuple
 
-from concoord_ray.disk.acceptor_state import AcceptorState, Stored
+from concoord_ray.disk.acceptor_state import AcceptorState, Reach, Stored
 from concoord_ray.disk.durable_writes import machine_faults
 from concoord_ray.disk.journal_tail import Tail
 from concoord_ray.disk.temp_storage import TempDirectory, tail_of
@@ -124,8 +124,9 @@ class Journal:
             self._file.close()
             raise
         self.incarnation = self._tail.incarnation
-        #: The last epoch that the acceptor had joined when the journal was opened, -1 if none.
-        self.reach = max((record.view.epoch for record in self._found if type(record) is Joined), default=-1)
+        epoch = max((record.view.epoch for record in self._found if type(record) is Joined), default=-1)
+        #: How recent the data were when the journal was opened.
+        self.reach = Reach.of(epoch, self._end)
 
     @property
     def fault(self) -> str:

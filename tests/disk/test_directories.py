@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import shutil
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from concoord_ray.disk.acceptor_storage import retire_data
+from concoord_ray.disk.acceptor_storage import DurableStorage, retire_data
 from concoord_ray.disk.data_directories import DirectoryLock, directories_of, locked_by_others, open_furthest
 from concoord_ray.errors import StorageFailed
-from concoord_ray.paxos.messages import Role
+from concoord_ray.paxos.messages import Promised, Role
+from tests.disk import pieces
 
 
 class Kept:
@@ -62,6 +65,23 @@ def test_the_unlocked_directory_with_the_newest_data_is_opened(own: Path, first:
         each.close()
     assert opened(own).directory == directories_of(own)[chosen - 1].directory
     assert not locked_by_others(directories_of(own)[chosen - 1].directory)  # The others are unlocked again.
+
+
+def test_a_stale_copy_beside_an_acceptors_directory_is_not_opened(own: Path) -> None:
+    """It has the same incarnation and epoch, and a higher number. The acceptor would take back a promise."""
+    later_promise = Promised(0, pieces.HIGH)
+    with pieces.opened(own) as storage:
+        storage.append(pieces.START)
+        shutil.copytree(own, own.with_name("acceptor-1.20250101"))
+        storage.append([later_promise])
+
+    def open_storage(directory: Path) -> DurableStorage:
+        return DurableStorage(directory, ensemble="e", role=Role.ACCEPTOR, index=0, incarnation=1)
+
+    for _ in range(2):  # Opening the copy must not make it look newer.
+        with closing(open_furthest(own, open_storage)) as storage:
+            assert storage.directory == own
+            assert later_promise in storage.load()
 
 
 def test_no_new_directory_is_made_if_one_cannot_be_opened(own: Path) -> None:
