@@ -8,6 +8,8 @@ with and without ``storage=``, and so is the ``vote_log`` in which an acceptor k
 - With ``storage=`` they are in the user's directory, are synced, and are always trusted. An acceptor writes through
   ``acceptor_storage``, and a replica has ``snapshot_files``.
 
+Either way a member's directory is locked (``data_directories``), and a snapshot file has the ``snapshot_format``.
+
 Ray's disk may be full or stalled, so no event loop touches it. An acceptor writes to a ring in shared memory, which a
 thread copies to the journal's file. A replica whose snapshot fails keeps the log for a while. Even the output of
 members and executors goes through a queue (``console``). Members check regularly that their files are still there, and

@@ -4,8 +4,9 @@ Invariants:
 
 - records are on disk when ``append`` returns, and either come back from ``load`` or are reported as lost;
 - the records of one ``append`` are stored all or none;
-- **damaged data are never used**: they raise ``StorageCorrupt``. The log detects a changed or missing part before its
-  end. The ``Watermark`` detects a lost end, and the log of another incarnation;
+- **damaged data are never used**: they raise ``StorageCorrupt``. The log detects damage in a head, and a damaged or
+  missing earlier segment. The ``watermark`` detects a damaged or lost frame in the last segment, and the log of another
+  incarnation;
 - after the first error nothing is written any more, since a later sync may succeed without the data (Rule P2).
 """
 
@@ -60,14 +61,14 @@ class DurableStorage:
         self.directory = directory
         self._failure: Exception | None = None
         self._is_closed = False
-        with machine_faults(directory), ExitStack() as opened:
+        with machine_faults(directory), ExitStack() as opened:  # An error closes all that was opened so far.
             make_directory(directory)
             self._lock = DirectoryLock(directory)
             opened.callback(self._lock.release)
             mark = _served_mark(directory) or _create(directory, asked)
             if mark.format != FILE_FORMAT:
                 raise OtherFormat(f"{directory} has the votes of an earlier release, which only that one may open.")
-            contents = _sound_log(directory)
+            contents = _read_sound_log(directory)
             _refuse_strangers(directory, asked, contents.state.identity, mark.identity)
             _check_mark(directory, contents.state.identity, contents.end, mark)
             self.incarnation = mark.identity.incarnation
@@ -78,8 +79,10 @@ class DurableStorage:
             self._log = opened.enter_context(closing(VoteLog(directory, is_synced=True)))
             self._log.resume(contents)
             sync_directory(directory)  # An earlier process may have died before the name of a segment was durable.
+            # The frames beyond the watermark may never have been synced, and are answered from now on.
             self._log.write_again(mark.position, contents.end)
-            #: Whether the watermark on the disk may not reveal the loss of the whole last segment.
+            #: Whether the next commit syncs the watermark. Otherwise, after a power failure, it might still point into
+            #: the segment before, and would not reveal the loss of the whole last one.
             self._is_segment_new = True
             self._append([])  # Find out now whether the data can be written.
             self._opened = opened.pop_all()
@@ -159,6 +162,7 @@ class DurableStorage:
             ) from error
 
     def _append(self, records: Sequence[Stored]) -> None:
+        """Sync one frame, raise the watermark, and begin a new segment if a truncation makes that worthwhile."""
         header, content, end = frame_of(records, self._end)
         self._log.append(self._end, (header, content))
         self._end = end
@@ -229,19 +233,21 @@ def read_votes(directory: Path) -> Votes | None:
             with _as_corruption(directory):
                 state, end = read_database(directory / DATABASE_NAME)
         else:
-            _, state, end = _sound_log(directory)
+            _, state, end = _read_sound_log(directory)
     _check_mark(directory, state.identity, end, mark)
-    pvalues = [vote.pvalue for vote in state.votes.values()]
-    proposed = [Proposal(pvalue.ballot, view) for pvalue in pvalues if (view := following_view(pvalue.value))]
+    proposed = []
     older_log = OlderLog()
-    if mark.format != FILE_FORMAT:
-        for pvalue in pvalues:
-            if following_view(pvalue.value) is None:
-                older_log.add(pvalue.slot, pvalue.value)
+    for vote in state.votes.values():
+        pvalue = vote.pvalue
+        view = following_view(pvalue.value)
+        if view is not None:
+            proposed.append(Proposal(pvalue.ballot, view))
+        elif mark.format != FILE_FORMAT:
+            older_log.add(pvalue.slot, pvalue.value)
     return Votes(
-        mark.identity.incarnation,
-        end,
-        state.metadata,
+        incarnation=mark.identity.incarnation,
+        commit=end,
+        metadata=state.metadata,
         joined=tuple(state.joined[epoch] for epoch in sorted(state.joined)),
         proposed=tuple(proposed),
         dropped_below=state.truncated.below,
@@ -251,13 +257,13 @@ def read_votes(directory: Path) -> Votes | None:
     )
 
 
-def set_aside(directory: Path, why: str = "corrupt") -> Path:
-    """Rename a directory whose data must not be used any more, and return its new path.
+def set_aside(directory: Path, label: str = "corrupt") -> Path:
+    """Rename a directory whose data must not be used any more to ``NAME.LABEL-N``, and return its new path.
 
     Only the last few renamed directories are kept, so that repeated damage does not fill the disk. Raises
     ``StorageError`` if a process has locked the directory, ``StorageFailed`` if the directory cannot be renamed.
     """
-    prefix = f"{directory.name}.{why}-"
+    prefix = f"{directory.name}.{label}-"
     with machine_faults(directory):
         lock = DirectoryLock(directory)
         try:
@@ -266,7 +272,7 @@ def set_aside(directory: Path, why: str = "corrupt") -> Path:
             aside = directory.with_name(f"{prefix}{max(numbers, default=0) + 1}")
             directory.rename(aside)
             sync_directory(directory.parent)
-            for number in numbers[: 1 - _KEPT_ASIDE]:
+            for number in numbers[: 1 - _KEPT_ASIDE]:  # The new one counts too.
                 shutil.rmtree(directory.with_name(f"{prefix}{number}"), ignore_errors=True)
         finally:
             lock.release()
@@ -282,8 +288,8 @@ def retire_data(root: Path, role: Role, indices: Collection[int]) -> None:
     """
     with machine_faults(root):
         for directory in sorted(root.glob(f"{role}-*")):
-            found = re.fullmatch(rf"{role}-(\d+)(\.\d+)?", directory.name)
-            if found is not None and int(found[1]) in indices and not is_locked(directory):
+            match = re.fullmatch(rf"{role}-(?P<index>\d+)(\.\d+)?", directory.name)
+            if match is not None and int(match["index"]) in indices and not is_locked(directory):
                 set_aside(directory, "retired")
         retired = sorted(root.glob(f"{role}-*.retired-*"), key=lambda path: path.stat().st_ctime_ns)
         for directory in retired[:-_KEPT_ASIDE]:
@@ -328,13 +334,14 @@ def _refuse_other_data(directory: Path) -> None:
     mark = read_watermark(directory)
     if mark is not None:
         try:
-            found = _sound_log(directory)
+            contents = _read_sound_log(directory)
         except StorageCorrupt:
             return
-        _check_mark(directory, found.state.identity, found.end, mark)
+        _check_mark(directory, contents.state.identity, contents.end, mark)
 
 
-def _sound_log(directory: Path) -> LogContents:
+def _read_sound_log(directory: Path) -> LogContents:
+    """Read the log of a directory that must have one. Raises ``StorageCorrupt`` if it is damaged or gone."""
     with _as_corruption(directory):
         contents = read_log(directory)
     if contents is None:
@@ -357,12 +364,12 @@ def _corrupt(directory: Path, reason: str) -> StorageCorrupt:
     )
 
 
-def _refuse_strangers(directory: Path, asked: DataIdentity, *found: DataIdentity | None) -> None:
-    """Raise ``StorageError`` if any of the identities found is another member's.
+def _refuse_strangers(directory: Path, asked: DataIdentity, *stored: DataIdentity | None) -> None:
+    """Raise ``StorageError`` if any of the stored identities is another member's.
 
     The files are left in place, because that other member may need them, and the mistake can then be corrected.
     """
-    for identity in found:
+    for identity in stored:
         if identity is not None and _member_of(identity) != _member_of(asked):
             raise StorageError(
                 f"{directory} holds the data of {_member_of(identity)}, not of {_member_of(asked)}. Give each member "

@@ -37,19 +37,25 @@ class QueuedConsole:
         self._is_active = False
         #: Descriptors and their output. An item stays here while it is written.
         self._queue: deque[tuple[int, bytes]] = deque()
-        self._queued_bytes = self._dropped_bytes = 0
+        self._queued_bytes = 0
+        self._dropped_bytes = 0
         self._changed = threading.Condition()
 
     def take_over(self) -> None:
         """Send ``sys.stdout``, ``sys.stderr`` and the log handlers that use them through the queue, for good."""
         self._is_active = True
         threading.Thread(target=self._run, name="concoord-console", daemon=True).start()
-        before = sys.stdout, sys.stderr
-        sys.stdout, sys.stderr = after = self._stream(1), self._stream(2)
+        old_stdout = sys.stdout
+        old_stderr = sys.stderr
+        sys.stdout = self._stream(1)
+        sys.stderr = self._stream(2)
         for handler in logging.getLogger().handlers:
-            if isinstance(handler, logging.StreamHandler) and handler.stream in before:
-                handler.setStream(after[before.index(handler.stream)])
-        self._at_exit = _AtExit(self)
+            if isinstance(handler, logging.StreamHandler):
+                if handler.stream is old_stdout:
+                    handler.setStream(sys.stdout)
+                elif handler.stream is old_stderr:
+                    handler.setStream(sys.stderr)
+        self._at_exit = _AtExit(self)  # ``logging`` keeps only a weak reference to a handler.
 
     @contextlib.contextmanager
     def pipe_to(self, descriptor: int) -> Iterator[int | None]:

@@ -52,7 +52,8 @@ class DirectoryLock:
 
     def __init__(self, directory: Path) -> None:
         """Lock the directory. Raises ``StorageBusy`` if it is locked already, even by this process."""
-        self._path = path = directory / LOCK_NAME
+        path = directory / LOCK_NAME
+        self._path = path
         self._descriptor = open_privately(path, os.O_RDWR | os.O_CREAT)
         try:
             self._acquire(path)
@@ -122,9 +123,12 @@ def directory_of(storage: str, name: str, ensemble: str) -> Path:
 def directories_of(directory: Path) -> list[DataDirectory]:
     """Return all directories of a member. The first is ``directory``, even if that does not exist yet."""
     prefix = f"{directory.name}."
-    beside = directory.parent.glob(f"{prefix}*") if directory.parent.is_dir() else ()
-    numbers = [(path.name.removeprefix(prefix), path) for path in beside]
-    more = [DataDirectory(int(number), path) for number, path in numbers if number.isdigit()]
+    more = []
+    if directory.parent.is_dir():
+        for path in directory.parent.glob(f"{prefix}*"):
+            suffix = path.name.removeprefix(prefix)
+            if suffix.isdigit():
+                more.append(DataDirectory(int(suffix), path))
     return [DataDirectory(1, directory), *sorted(more)]
 
 
@@ -141,29 +145,30 @@ def open_furthest(directory: Path, opener: Callable[[Path], T], patience_s: floa
     If ``opener`` raises ``StorageBusy`` for an existing directory, that directory is skipped. Other errors propagate.
     """
     until_s = time.monotonic() + patience_s
-    while (found := _open_free(directories_of(directory), opener)) is None:
+    while (furthest := _open_free(directories_of(directory), opener)) is None:
         if time.monotonic() >= until_s:
-            fresh = directory.with_name(f"{directory.name}.{directories_of(directory)[-1].number + 1}")
+            last_number = directories_of(directory)[-1].number
+            fresh = directory.with_name(f"{directory.name}.{last_number + 1}")
             logger.warning("other processes have every directory of this member; it starts with %s", fresh)
             return opener(fresh)
         time.sleep(_LOOK_AGAIN_S)
-    return found
+    return furthest
 
 
 def _open_free(candidates: list[DataDirectory], opener: Callable[[Path], T]) -> T | None:
     """Open the unlocked candidate with the highest ``reach``. Returns None if all candidates are locked."""
     best: T | None = None
-    with ExitStack() as opened:
+    with ExitStack() as opened:  # It holds the best so far, and closes that after an error.
         for _, directory in reversed(candidates):  # With equal ``reach``, the later directory wins.
             try:
-                found = opener(directory)
+                data = opener(directory)
             except StorageBusy:
                 continue
-            if best is None or found.reach > best.reach:
+            if best is None or data.reach > best.reach:
                 opened.close()
-                best = found
+                best = data
                 opened.callback(best.close)
             else:
-                found.close()
+                data.close()
         opened.pop_all()
     return best

@@ -55,7 +55,7 @@ from concoord_ray.thread_pool import ThreadPool
 
 logger = logging.getLogger(__name__)
 
-#: It is followed by the next incarnation in the names of segments that are set aside.
+#: A segment that is set aside gets this suffix, followed by the next incarnation.
 _ASIDE = ".before-"
 #: The longest wait for the disk, well below an election timeout; and the speed by which large values prolong it.
 _PATIENCE_S = 0.5
@@ -105,17 +105,24 @@ class Journal:
         self._file = _JournalFile(self._temp_dir, limits.reserved_bytes)
         self._thread: futures.Executor = ThreadPool(1, "concoord-journal")
         self._job: _FileJob | None = None
-        place = "" if os.path.lexists(tail_of(directory, "")) else shared_memory
-        self._tail = Tail(tail_of(directory, place), incarnation, limits.ring_bytes)
+        tail_path = tail_of(directory, "")
+        if not os.path.lexists(tail_path):  # Otherwise an earlier process has found no room in shared memory.
+            tail_path = tail_of(directory, shared_memory)
+        self._tail = Tail(tail_path, incarnation, limits.ring_bytes)
         #: The file has all frames before ``_written``. The job and then the backlog have the others, up to ``_end``.
-        self._written = self._end = 0
+        self._written = 0
+        self._end = 0
         self._backlog: list[bytes] = []
         #: Whether the backlog cannot continue the log, so that the whole state has to be written.
         self._needs_rewrite = False
+        #: Whether the next job is to begin a segment. A truncation beyond the position ``_compact_at`` asks for that.
         self._wants_segment = False
         self._compact_at = limits.growth_bytes
-        self._check_at_s = self._rewrite_at_s = 0.0
-        self._found: list[Record] = []
+        #: When the files are next checked, and the earliest time for another attempt at a rewrite.
+        self._check_at_s = 0.0
+        self._rewrite_at_s = 0.0
+        #: The records of an earlier process, until ``load`` takes them.
+        self._loaded: list[Record] = []
         self._is_closed = False
         try:
             if self._temp_dir.fault or not self._resume():
@@ -124,7 +131,7 @@ class Journal:
             self._file.close()
             raise
         self.incarnation = self._tail.incarnation
-        epoch = max((record.view.epoch for record in self._found if type(record) is Joined), default=-1)
+        epoch = max((record.view.epoch for record in self._loaded if type(record) is Joined), default=-1)
         #: How recent the data were when the journal was opened.
         self.reach = Reach.of(epoch, self._end)
 
@@ -135,9 +142,9 @@ class Journal:
 
     def load(self) -> list[Record]:
         """Return the records that the journal had when it was opened, in the order of writing. Call this only once."""
-        found = self._found
-        self._found = []
-        return found
+        records = self._loaded
+        self._loaded = []
+        return records
 
     def append(self, records: Sequence[Record], everything: Callable[[], Iterable[Record]]) -> None:
         """Write records, all or none. ``everything`` returns the acceptor's whole state, these records included."""
@@ -149,7 +156,7 @@ class Journal:
             if self._has_gap() and self._end - self._written > self._limits.growth_bytes:  # This bounds the backlog.
                 self._backlog = []
                 self._needs_rewrite = True
-        if 4 * (end - self._written) > self._tail.size_bytes:
+        if 4 * (end - self._written) > self._tail.size_bytes:  # A quarter of the ring is not in the file yet.
             self._make_room(everything)
         self._tail.add(header, content, end)
 
@@ -158,7 +165,7 @@ class Journal:
         self._collect(0.0)
         self._temp_dir.notice_stall()
         if self._backlog or self._needs_rewrite or time.monotonic() >= self._check_at_s:
-            self._start(everything)
+            self._start_job(everything)
 
     def close(self) -> None:
         """Close the files, and unlock the directory. If the disk is stalled, the thread does that later."""
@@ -170,6 +177,7 @@ class Journal:
                 closing.result(_CLOSE_S)
 
     def _begin(self) -> None:
+        """Write the empty log and the tail of a new incarnation. If the disk fails, go on in memory."""
         try:
             self._file.rewrite(self._tail.incarnation, 0, ())
             self._begin_tail()
@@ -182,7 +190,8 @@ class Journal:
         try:
             self._tail.keep()
         except OSError as error:
-            if self._tail.path == (path := tail_of(self.directory, "")):
+            path = tail_of(self.directory, "")
+            if self._tail.path == path:
                 raise
             logger.warning(
                 "%s cannot be written (%s), so a stall of the disk will hold up calls", self._tail.path, error
@@ -194,20 +203,20 @@ class Journal:
         """Go on from the files. Return False if there are none, or if they lack anything."""
         with machine_faults(self.directory):
             try:
-                found = read_journal(self.directory, self._tail.path)
+                contents = read_journal(self.directory, self._tail.path)
             except ValueError as error:
                 logger.critical("%s is incomplete: %s. This acceptor comes back as a new one.", self.directory, error)
                 for path in segment_paths(self.directory):
                     path.rename(path.with_suffix(f"{_ASIDE}{self._tail.incarnation}"))
                 return False
-            if found is None:
+            if contents is None:
                 return False
-            self._file.log.resume(found.log)
-        self._tail = found.tail
-        self._found = found.records
-        self._written = found.log.end
-        self._backlog = [found.unwritten]
-        self._end = self._written + len(found.unwritten)
+            self._file.log.resume(contents.log)
+        self._tail = contents.tail
+        self._loaded = contents.records
+        self._written = contents.log.end
+        self._backlog = [contents.unwritten]
+        self._end = self._written + len(contents.unwritten)
         self._plan_segment()
         self._tail.move_to(self._end)  # Records that were never answered may be answered from now on.
         return True
@@ -219,12 +228,12 @@ class Journal:
     def _make_room(self, everything: Callable[[], Iterable[Record]]) -> None:
         """Keep the thread busy. If the newest frame would open a gap, wait for the thread."""
         if self._collect(0.0) or not self._temp_dir.fault:  # After an error, the next attempt waits for a tick.
-            self._start(everything)
-        if self._has_gap():
+            self._start_job(everything)
+        if self._has_gap():  # Waiting is only worth it while the journal is still complete.
             return
         until_s = time.monotonic() + _PATIENCE_S + (self._end - self._written) / _SLOW_BYTES_PER_S
         while self._end - self._written > self._tail.size_bytes:
-            self._start(everything)
+            self._start_job(everything)
             if not self._collect(max(0.0, until_s - time.monotonic())):
                 if not self._temp_dir.fault:
                     self._temp_dir.failed(TimeoutError("the disk does not keep up"))
@@ -234,14 +243,14 @@ class Journal:
     def _enlarge_ring(self) -> None:
         """Put off the gap that the newest frame would open. Without room in shared memory, it opens now."""
         tail = self._tail
-        usual_bytes = self._limits.ring_bytes
-        if tail.size_bytes <= usual_bytes and tail.path.parent != self.directory:
+        is_in_shared_memory = tail.path.parent != self.directory
+        if is_in_shared_memory and tail.size_bytes <= self._limits.ring_bytes:
             with contextlib.suppress(OSError):
                 size_bytes = min(self._limits.large_ring_bytes, shutil.disk_usage(tail.path.parent).free // 8)
                 if self._end - self._written <= size_bytes:
                     tail.resize(size_bytes, self._written)
 
-    def _start(self, everything: Callable[[], Iterable[Record]]) -> None:
+    def _start_job(self, everything: Callable[[], Iterable[Record]]) -> None:
         """Give the thread its next job, unless it has one."""
         now_s = time.monotonic()
         if self._job is not None or (self._needs_rewrite and now_s < self._rewrite_at_s):
@@ -254,7 +263,8 @@ class Journal:
             future = self._thread.submit(self._file.compact, self._written, pieces, self._end, list(everything()))
         else:
             future = self._thread.submit(self._file.append, self._written, pieces)
-        self._job = _FileJob(future, pieces, self._end, begins_segment=self._needs_rewrite or self._wants_segment)
+        begins_segment = self._needs_rewrite or self._wants_segment
+        self._job = _FileJob(future=future, pieces=pieces, end=self._end, begins_segment=begins_segment)
         self._needs_rewrite = False
         self._wants_segment = False
         self._check_at_s = now_s + self._limits.check_interval_s
@@ -274,11 +284,16 @@ class Journal:
             return True
         if not isinstance(error, (OSError, StorageError)):
             raise error
+        return self._failed(job, error)
+
+    def _failed(self, job: _FileJob, error: Exception) -> bool:
+        """Arrange for a failed job to be repeated. Return whether the next job is another kind, and so may succeed."""
         self._backlog = job.pieces + self._backlog
         if self._file.log.is_open and job.begins_segment:  # The old file goes on, and may have space reserved.
             return True
         self._temp_dir.failed(error)
-        self._needs_rewrite |= not self._file.log.is_open
+        if not self._file.log.is_open:  # Its files were removed, or a rewrite has failed.
+            self._needs_rewrite = True
         if job.begins_segment:
             self._rewrite_at_s = min(self._check_at_s, time.monotonic() + _RETRY_S)
         return self._needs_rewrite and not job.begins_segment
@@ -288,12 +303,15 @@ class Journal:
         self._compact_at = self._written + self._limits.growth_bytes - self._file.log.size_bytes
 
     def _succeeded(self, job: _FileJob) -> None:
+        """Note what a job has written, shrink an enlarged ring, and end the fault unless there is still a gap."""
         self._written = job.end
         if job.begins_segment:
             self._plan_segment()
         try:
             self._tail.keep()  # Only now: the job has shown that the directory is this process's.
-            if self._tail.size_bytes > self._limits.ring_bytes >= 2 * (self._end - self._written):
+            is_enlarged = self._tail.size_bytes > self._limits.ring_bytes
+            has_caught_up = 2 * (self._end - self._written) <= self._limits.ring_bytes
+            if is_enlarged and has_caught_up:
                 self._tail.resize(self._limits.ring_bytes, self._written)
         except OSError as error:
             self._temp_dir.failed(error, self._tail.path)
@@ -358,7 +376,7 @@ class _JournalFile:
             self.log.reserve(self._reserved_bytes)
 
 
-class Found(NamedTuple):
+class JournalContents(NamedTuple):
     """A complete journal that an earlier process has left."""
 
     tail: Tail
@@ -369,7 +387,7 @@ class Found(NamedTuple):
     records: list[Record]
 
 
-def read_journal(directory: Path, tail_path: Path) -> Found | None:
+def read_journal(directory: Path, tail_path: Path) -> JournalContents | None:
     """Read a journal, and change nothing. Returns None if there is none. Raises ValueError if it lacks anything."""
     log = read_log(directory)
     if log is None:
@@ -380,17 +398,19 @@ def read_journal(directory: Path, tail_path: Path) -> Found | None:
     ring = tail.read_from(log.end)
     in_ring = list(frames_in(memoryview(ring), log.end))
     unwritten = ring[: length_of(in_ring)]
-    if (missing := tail.end - log.end - len(unwritten)) > 0:
+    missing = tail.end - log.end - len(unwritten)
+    if missing > 0:
         raise ValueError(f"the last {missing} bytes have not reached the disk, or are damaged")
     later = (record for frame in in_ring for record in decode_records(frame))
-    return Found(tail, log, unwritten, AcceptorState([*log.state.records(), *later]).records())
+    state = AcceptorState([*log.state.records(), *later])
+    return JournalContents(tail=tail, log=log, unwritten=unwritten, records=state.records())
 
 
 def read_all_votes(run: Path) -> list[set[Stored]]:
     """Return the records that each acceptor of a run has in its files on this node, even if later ones are missing."""
-    found: dict[int, set[Stored]] = {}
+    by_incarnation: dict[int, set[Stored]] = {}
     for path in run.glob(f"*/{SEGMENT_PREFIX}*"):
         with machine_faults(path), contextlib.suppress(FileNotFoundError, ValueError):  # Just deleted, or just begun.
             segment, records, _ = read_segment(path)
-            found.setdefault(segment.start.incarnation, set()).update(records)
-    return list(found.values())
+            by_incarnation.setdefault(segment.start.incarnation, set()).update(records)
+    return list(by_incarnation.values())

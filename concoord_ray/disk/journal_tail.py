@@ -15,6 +15,8 @@ from concoord_ray.disk.vote_log import (
 
 #: The header of a tail: the acceptor's incarnation, and the position of the end.
 _HEADER = struct.Struct("QQ")
+_INCARNATION = 0
+_END = 1
 
 
 class Tail:
@@ -33,11 +35,11 @@ class Tail:
         except FileNotFoundError:
             raise ValueError(f"its newest part, {path}, is gone") from None
         try:
-            found = os.fstat(descriptor)
-            if found.st_uid != os.geteuid() or found.st_size <= _HEADER.size:  # Anybody may write to /dev/shm.
+            file = os.fstat(descriptor)
+            if file.st_uid != os.geteuid() or file.st_size <= _HEADER.size:  # Anybody may write to /dev/shm.
                 raise ValueError(f"{path} is not its newest part")
             tail = cls(path, 0, 0)
-            tail._use(memoryview(mmap.mmap(descriptor, 0)), found)
+            tail._use(memoryview(mmap.mmap(descriptor, 0)), file)
             return tail
         finally:
             os.close(descriptor)
@@ -46,9 +48,10 @@ class Tail:
         self._memory = memory
         self._file = file
         self._ring = memory[_HEADER.size :]
-        self._numbers = memory[: _HEADER.size].cast("Q")  # Each is stored by one instruction, which no kill can split.
-        self.incarnation: int = self._numbers[0]
-        self.end: int = self._numbers[1]
+        #: The incarnation and the end. Each is stored by one instruction, which no kill can split.
+        self._numbers = memory[: _HEADER.size].cast("Q")
+        self.incarnation: int = self._numbers[_INCARNATION]
+        self.end: int = self._numbers[_END]
         self.size_bytes = len(self._ring)
 
     def add(self, header: bytes, content: bytes, end: int) -> None:
@@ -62,11 +65,11 @@ class Tail:
             frame = memoryview(header + content)
             self._ring[start:] = frame[:room]
             self._ring[: length - room] = frame[room:]
-        self._numbers[1] = self.end = end
+        self._numbers[_END] = self.end = end  # Last, so that a kill never leaves an end without its frame.
 
     def move_to(self, end: int) -> None:
         """Set the end, after frames that the file or the ring has already."""
-        self._numbers[1] = self.end = end
+        self._numbers[_END] = self.end = end
 
     def read_from(self, position: int) -> bytes:
         """Return the whole ring, beginning at the place of ``position``."""
@@ -93,5 +96,5 @@ class Tail:
             write_at(descriptor, 0, (content,))  # This allocates all pages, so that no later store can fail.
             memory = memoryview(mmap.mmap(descriptor, 0))
             file = os.fstat(descriptor)
-        self._numbers[0] = 0  # The old tail may only have been moved. No process must ever go on from it.
+        self._numbers[_INCARNATION] = 0  # The old tail may only have been moved. No process must ever go on from it.
         self._use(memory, file)

@@ -12,7 +12,7 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import pairwise
+from itertools import pairwise, zip_longest
 from pathlib import Path
 
 from concoord_ray.disk.durable_writes import machine_faults, open_privately, sync, sync_directory
@@ -50,7 +50,8 @@ class LogFiles:
         Files that begin at that slot or later are deleted.
         """
         with machine_faults(self._directory):
-            end = max((each.next_slot for each in _segments(self._directory, snapshot_slot)), default=snapshot_slot)
+            segments = _segments(self._directory, snapshot_slot)
+            end = max((segment.next_slot for segment in segments), default=snapshot_slot)
             for path in _oldest_first(self._directory):
                 if slot_of(path) >= end:
                     path.unlink()
@@ -100,7 +101,8 @@ def read_saved(directory: Path) -> SavedState | None:
     with machine_faults(directory):
         for path in newest_first(directory):
             try:
-                saved = SavedState.of(read_file(path)[1])
+                _, snapshot = read_file(path)
+                saved = SavedState.of(snapshot)
             except StorageCorrupt as error:
                 logger.warning("%s", error)
             else:
@@ -112,8 +114,8 @@ def read_saved(directory: Path) -> SavedState | None:
 def _segments(directory: Path, slot: int) -> Iterator[Segment]:
     """Yield the segments that continue the log from a slot on. A file counts up to its first damaged segment."""
     paths = _oldest_first(directory)
-    for path, following in zip(paths, [*paths[1:], None], strict=False):
-        if following is not None and slot_of(following) <= slot:
+    for path, following in zip_longest(paths, paths[1:]):
+        if following is not None and slot_of(following) <= slot:  # This file has only earlier slots.
             continue
         with suppress(StorageCorrupt, FileNotFoundError):  # Cut short by a crash, or just deleted by its replica.
             for segment in decode_segments(path.read_bytes(), str(path)):

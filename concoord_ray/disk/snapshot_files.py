@@ -46,8 +46,8 @@ def verify_snapshot(path: Path, until_s: float) -> None:
 
 def newest_first(directory: Path) -> list[Path]:
     """Return the snapshot files and seed files in a replica's directory, newest first, without checking them."""
-    found = (path for path in directory.iterdir() if _NAME.fullmatch(path.name))
-    return sorted(sorted(found), key=slot_of, reverse=True)  # A snapshot comes before its spare copy.
+    by_name = sorted(path for path in directory.iterdir() if _NAME.fullmatch(path.name))
+    return sorted(by_name, key=slot_of, reverse=True)  # So a snapshot comes before its spare copy.
 
 
 def snapshot_path(directory: Path, slot: int) -> Path:
@@ -89,15 +89,16 @@ class SnapshotFiles:
             make_directory(directory)
             self._lock = DirectoryLock(directory)
             opened.callback(self._lock.release)
-            for partial in [each for kind in _KINDS for each in directory.glob(f"{kind}-*.tmp")]:
-                partial.unlink()
+            for kind in _KINDS:
+                for partial in list(directory.glob(f"{kind}-*.tmp")):
+                    partial.unlink()
             sync_directory(directory)  # An earlier process may have died before it did.
             opened.pop_all()
 
     @property
     def reach(self) -> int:
         """The slot of the newest snapshot file, even if that file is damaged. -1 if there is none."""
-        return max(map(slot_of, newest_first(self.directory)[:1]), default=-1)
+        return max(map(slot_of, newest_first(self.directory)), default=-1)
 
     @property
     def oldest_slot(self) -> int:
@@ -106,14 +107,17 @@ class SnapshotFiles:
         The log below this slot is no longer needed.
         """
         with machine_faults(self.directory):
-            found = newest_first(self.directory)
-        return slot_of(found[-1]) if len(found) >= _KEPT else 0
+            paths = newest_first(self.directory)
+        return slot_of(paths[-1]) if len(paths) >= _KEPT else 0
 
     @property
     def is_intact(self) -> bool:
         """Whether the directory and the last snapshot are still there."""
         last = self._last
-        return self._lock.is_in_place() and (last is None or os.path.exists(last) or last is not self._last)
+        if not self._lock.is_in_place():
+            return False
+        # The other thread may have written a newer snapshot meanwhile, and deleted this one.
+        return last is None or os.path.exists(last) or last is not self._last
 
     def lock_again(self) -> None:
         """Make and lock the directory again after files were removed. Raises ``StorageFailed`` or ``StorageBusy``."""
@@ -136,7 +140,8 @@ class SnapshotFiles:
         self._last = path
         with machine_faults(self.directory):
             enough_bytes = len(data) + max(_WASTED_BYTES, len(data) // 8)
-            if any(each.stat().st_size > enough_bytes for each in newest_first(self.directory)[1:_KEPT]):
+            kept_before = newest_first(self.directory)[1:_KEPT]
+            if any(older.stat().st_size > enough_bytes for older in kept_before):
                 write_file(self.directory / f"spare-{slot:020}", data, ensemble=self._ensemble, slot=slot)
             for old in newest_first(self.directory)[_KEPT:]:
                 old.unlink()
@@ -161,9 +166,11 @@ class SnapshotFiles:
         self.adopt_seed()
         with machine_faults(self.directory):
             (self.directory / HAS_BEGUN).touch()
-        if known is not None:
-            self._last = snapshot_path(self.directory, known[0])
-        return known or self.newest()
+        if known is None:
+            return self.newest()
+        slot, _ = known
+        self._last = snapshot_path(self.directory, slot)
+        return known
 
     def newest(self) -> tuple[int, bytes] | None:
         """Return the slot and content of the newest undamaged snapshot, or None if there is none.
@@ -186,10 +193,14 @@ class SnapshotFiles:
     def preserve_newest(self, prefix: str) -> None:
         """Copy the newest snapshot, if there is one, to a file that is never removed."""
         with machine_faults(self.directory):
-            for path in newest_first(self.directory)[:1]:
-                if not (kept := self.directory / f"{prefix}-{slot_of(path)}").exists():
-                    with path.open("rb") as file:
-                        replace_file(kept, iter(lambda: file.read(BLOCK_BYTES), b""))
+            paths = newest_first(self.directory)
+            if not paths:
+                return
+            newest = paths[0]
+            kept = self.directory / f"{prefix}-{slot_of(newest)}"
+            if not kept.exists():
+                with newest.open("rb") as file:
+                    replace_file(kept, iter(lambda: file.read(BLOCK_BYTES), b""))
 
     def close(self) -> None:
         """Unlock the directory."""

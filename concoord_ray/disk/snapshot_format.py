@@ -76,7 +76,14 @@ def write_file(path: Path, data: bytes | ChunkedBytes, *, ensemble: str, slot: i
 def file_pieces(data: bytes | ChunkedBytes, *, ensemble: str, slot: int, version: int = 0) -> list[bytes]:
     """Return the content of a snapshot file, in pieces."""
     pieces = [data] if isinstance(data, bytes) else data.pieces
-    encoded = _encode(FileHeader(ensemble, slot, sys.version_info.minor, len(data), _digest(pieces, _DIGEST_BYTES)))
+    header = FileHeader(
+        ensemble=ensemble,
+        slot=slot,
+        python=sys.version_info.minor,
+        length_bytes=len(data),
+        digest=_digest(pieces, _DIGEST_BYTES),
+    )
+    encoded = _encode(header)
     preamble = _PREAMBLE.pack(MAGIC, version or FILE_FORMAT, len(encoded))
     return [preamble, _digest((preamble, encoded), _CHECKSUM_BYTES), encoded, *pieces]
 
@@ -95,8 +102,8 @@ def checked_target(path: str | Path) -> Path:
         raise ConfigurationError(f"path={path!r}: give the path of the file to write.")
     target = Path(path)
     if target.exists() and not target.is_file():
-        what = "a directory" if target.is_dir() else "no ordinary file"
-        raise ConfigurationError(f"path={str(path)!r}: this is {what}. Give the path of the file to write.")
+        kind = "a directory" if target.is_dir() else "no ordinary file"
+        raise ConfigurationError(f"path={str(path)!r}: this is {kind}. Give the path of the file to write.")
     if not target.parent.is_dir():
         raise ConfigurationError(
             f"path={str(path)!r}: there is no directory {target.parent} on this machine. Create it."
@@ -140,6 +147,7 @@ def _read(path: Path | str, file: BinaryIO) -> tuple[FileHeader, bytes]:
 
 
 def _read_header(path: Path | str, file: BinaryIO) -> FileHeader:
+    """Read and check the header, and check the file's length. The file is then at the start of the snapshot."""
     preamble = file.read(_PREAMBLE.size)
     if len(preamble) < _PREAMBLE.size or not preamble.upper().startswith(MAGIC):
         raise corrupt_file(path, "it does not start with a snapshot header")

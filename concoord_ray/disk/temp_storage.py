@@ -63,7 +63,7 @@ def tail_of(directory: Path, shared_memory: str) -> Path:
 
 def delete(directory: Path, shared_memory: str) -> None:
     """Delete a directory with members' data, and their tails. Errors are ignored: others may be deleting it too."""
-    tails = [tail_of(Path(each), shared_memory) for each, _, _ in os.walk(directory)]
+    tails = [tail_of(Path(folder), shared_memory) for folder, _, _ in os.walk(directory)]
     shutil.rmtree(directory, ignore_errors=True)
     for tail in tails:
         with contextlib.suppress(OSError):
@@ -84,13 +84,19 @@ def sweep(session: Path, dead_nodes: Collection[str], shared_memory: str) -> Non
             has_ended = node_id in dead_nodes or not _has_raylet(temp_dir.parent)
             if has_ended and not any(is_locked(lock.parent) for lock in temp_dir.glob(f"*/*/{LOCK_NAME}")):
                 delete(temp_dir, shared_memory)
-    for tail in Path(shared_memory).glob(f"{_TAIL_PREFIX}*") if shared_memory else ():
+    if shared_memory:
+        _delete_abandoned_tails(Path(shared_memory))
+
+
+def _delete_abandoned_tails(shared_memory: Path) -> None:
+    for tail in shared_memory.glob(f"{_TAIL_PREFIX}*"):
         with contextlib.suppress(OSError):
             if time.time() - tail.stat().st_mtime > _ABANDONED_S:  # Somebody else has deleted its directory.
                 tail.unlink()
 
 
 def _has_raylet(session: Path) -> bool:
+    """Return whether a raylet listens at one of the sockets of a Ray session."""
     for path in session.glob("sockets/raylet*"):
         with socket.socket(socket.AF_UNIX) as probe, contextlib.suppress(ConnectionRefusedError):
             probe.setblocking(False)
@@ -136,8 +142,8 @@ class TempDirectory:
             self.close()
             temp_dir = self.path.parents[1]
             temp_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-            found = temp_dir.lstat()
-            if found.st_uid != os.geteuid() or found.st_mode & 0o077:  # Anybody may write to Ray's directories.
+            status = temp_dir.lstat()
+            if status.st_uid != os.geteuid() or status.st_mode & 0o077:  # Anybody may write to Ray's directories.
                 raise StorageFailed(f"{temp_dir} is not private to this user. Remove it.")
             self.path.mkdir(parents=True, exist_ok=True)
             self._lock = DirectoryLock(self.path)
@@ -178,9 +184,12 @@ class TempDirectory:
         """Set ``fault``, and log a warning if there was none. ``path`` names another place of the error."""
         if not self.fault:
             logger.warning("%s has its data only in memory, until it can write them: %s", self.path.name, error)
-        self.fault = f"{path or self.path}: {getattr(error.__cause__ or error, 'strerror', None) or error}"
+        cause = error.__cause__ or error  # A ``StorageFailed`` wraps the ``OSError``.
+        reason = getattr(cause, "strerror", None) or error
+        self.fault = f"{path or self.path}: {reason}"
 
     def _has_data(self) -> bool:
         with machine_faults(self.path):
-            paths = self.path.iterdir() if os.path.isdir(self.path) else ()
-            return any(path.name != LOCK_NAME and path.stat().st_size > 0 for path in paths)
+            if not os.path.isdir(self.path):
+                return False
+            return any(path.name != LOCK_NAME and path.stat().st_size > 0 for path in self.path.iterdir())

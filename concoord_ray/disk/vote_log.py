@@ -75,9 +75,12 @@ def frames_in(data: memoryview, position: int) -> Iterator[memoryview]:
     offset = 0
     while offset + HEADER_BYTES <= len(data):
         length, end, checksum = _FRAME.unpack_from(data, offset)
-        offset += HEADER_BYTES + length
-        content = data[offset - length : offset]
-        if end != position + offset or offset > len(data) or crc32(content) != checksum:
+        content_offset = offset + HEADER_BYTES
+        offset = content_offset + length
+        content = data[content_offset:offset]
+        is_in_place = end == position + offset
+        is_cut = offset > len(data)
+        if not is_in_place or is_cut or crc32(content) != checksum:
             return
         yield content
 
@@ -107,7 +110,7 @@ class SegmentFile(NamedTuple):
 
 
 class LogContents(NamedTuple):
-    """All that a log has."""
+    """The result of reading a log."""
 
     #: The segments that are needed, the oldest first.
     segments: list[SegmentFile]
@@ -131,21 +134,23 @@ def read_segment(path: Path) -> tuple[SegmentFile, list[Stored], int]:
     data = memoryview(path.read_bytes())
     head = []
     for frame in frames_in(data, 0):
-        if not frame:
+        if not frame:  # An empty frame ends the head.
             break
         head.append(frame)
     else:
         raise ValueError(f"the head of {path.name} is damaged")
-    segment = SegmentFile(path, _decode_start(head[0]), length_of(head) + HEADER_BYTES)
+    start_frame, *record_frames = head
+    segment = SegmentFile(path, _decode_start(start_frame), head_bytes=length_of(head) + HEADER_BYTES)
     later = list(frames_in(data[segment.head_bytes :], segment.start.position))
-    records = [record for frame in (*head[1:], *later) for record in decode_records(frame)]
+    records = [record for frame in (*record_frames, *later) for record in decode_records(frame)]
     return segment, records, segment.start.position + length_of(later)
 
 
 def read_log(directory: Path) -> LogContents | None:
     """Read a log, and change nothing. Return None if there is none.
 
-    Raises ValueError if anything before its last whole frame is damaged or missing, or ``OSError``.
+    The log ends before the first frame of its last segment that is cut or damaged. Raises ValueError if a head is
+    damaged, or an earlier segment with a vote that still counts is damaged or missing. Raises ``OSError``.
     """
     paths = segment_paths(directory)
     if not paths:
@@ -239,7 +244,8 @@ class VoteLog:
     def begin_segment(self, position: int, state: Sequence[Stored]) -> None:
         """Begin a segment after the frames just appended, and delete those whose votes are all truncated.
 
-        ``state`` has the records that count at that position. If the new file cannot be written, the old one goes on.
+        ``state`` has the records that count at that position. If the new file cannot be written, the old one stays
+        open.
         """
         start = self._segments[-1].start._replace(position=position)
         if size_of_votes(state) <= _COPIED_BYTES:
@@ -281,6 +287,7 @@ class VoteLog:
         return SegmentFile(path, start, head_bytes)
 
     def _open(self, segments: list[SegmentFile], end: int) -> None:
+        """Make these the log's segments, and open the last one for frames from the position ``end`` on."""
         self.close()
         self._segments = segments
         self._descriptor = os.open(segments[-1].path, os.O_WRONLY)
@@ -303,6 +310,8 @@ def size_of_votes(state: Iterable[Stored]) -> int:
 
 
 def _head_pieces(start: _Start, records: Sequence[Stored]) -> Iterator[bytes]:
+    """Yield the header and the content of each frame of a head. Their positions count from the start of the file."""
+
     def contents() -> Iterator[bytes]:
         yield _encode(start)
         for first in range(0, len(records), _RECORDS_AT_ONCE):

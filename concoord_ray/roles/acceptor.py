@@ -1,6 +1,6 @@
 """Run an acceptor as a process: step the core (``paxos.acceptor``), persist, then answer.
 
-With ``storage=`` its records are synced to its log, in groups (``GroupCommit``). Otherwise they are appended to an
+With ``storage=`` its records are synced to its log, in groups (``group_commit``). Otherwise they are appended to an
 unsynced ``Journal``, which takes no system call on the event loop.
 
 An acceptor connects only to the registries; replicas connect to it.
@@ -81,7 +81,7 @@ class AcceptorRole(MessageHandler):
                 self._commits = GroupCommit(self._append, loop, self.broken)
             await self.messenger.start()
         except BaseException:  # Otherwise the next attempt would find the data in use, and begin without them.
-            await self._let_go()
+            await self._close_data()
             raise
         if self._core.view is None or self._lacks_metadata:
             self._joining = self.messenger.fail_stop.watch(loop.create_task(self._join()))
@@ -89,7 +89,7 @@ class AcceptorRole(MessageHandler):
     async def stop(self) -> None:
         """Leave the ensemble, and close the data."""
         await self.messenger.stop()
-        await self._let_go()
+        await self._close_data()
 
     def measure(self) -> Meter:
         """Return this member's metrics."""
@@ -97,17 +97,20 @@ class AcceptorRole(MessageHandler):
 
     async def save(self, _slot: int) -> None:
         """At an orderly stop, check once more whether the files were removed, and if so write them again."""
-        self._check_storage()
+        self._repair_if_removed()
         if self._repairing is not None:
             await asyncio.wait([self._repairing])
 
     def _append(self, records: Sequence[Stored]) -> None:
+        """Commit records for ``GroupCommit``, to the storage that is current then: a repair replaces it."""
         with self._storage_lock:
             assert isinstance(self._data, DurableStorage)
             self._data.append(records)
 
-    def _check_storage(self) -> None:
-        if self._commits is None or (self._repairing is not None and not self._repairing.done()):
+    def _repair_if_removed(self) -> None:
+        """With ``storage=``, begin to write the files again if any of them was removed."""
+        is_repairing = self._repairing is not None and not self._repairing.done()
+        if self._commits is None or is_repairing:
             return
         if isinstance(self._data, DurableStorage) and not self._data.is_intact:
             repair = asyncio.to_thread(self._repair, self._data)
@@ -131,7 +134,7 @@ class AcceptorRole(MessageHandler):
                 self._storage_fault = ""
                 logger.warning("files of %s were removed, and are written again", storage.directory)
 
-    async def _let_go(self) -> None:
+    async def _close_data(self) -> None:
         if self._repairing is not None:
             await asyncio.wait([self._repairing])
         if self._commits is not None:
@@ -165,7 +168,10 @@ class AcceptorRole(MessageHandler):
         self._perform()
 
     def _perform(self) -> None:
-        """Send the core's messages after its records are written (Rule P2)."""
+        """Write the core's records, and then send its messages.
+
+        In the other order, a crash in between would take back a promise or a vote that a leader has counted (Rule P2).
+        """
         outputs = self._core.outputs.take()
         if type(self._data) is Journal:
             if outputs.persist:
@@ -174,7 +180,7 @@ class AcceptorRole(MessageHandler):
         elif self._commits is not None and (outputs.persist or outputs.send):
             self._commits.submit(outputs.persist, partial(self._send, outputs.send))
         if outputs.persist and logger.isEnabledFor(logging.DEBUG):
-            logger.debug("%s: %s", self.messenger.me, "; ".join(map(_summary, outputs.persist)))
+            logger.debug("%s: %s", self.messenger.me, "; ".join(map(_describe, outputs.persist)))
 
     def _send(self, sends: list[Send]) -> None:
         self._peer_sender.send(sends, time.monotonic())
@@ -188,7 +194,7 @@ class AcceptorRole(MessageHandler):
         if isinstance(self._data, Journal):
             self._data.tick(self._core.records)
         else:
-            self._check_storage()
+            self._repair_if_removed()
 
     @override
     def broken(self, error: BaseException) -> None:
@@ -202,7 +208,7 @@ class AcceptorRole(MessageHandler):
         return msgspec.structs.replace(report, view=core.view, dropped_below=core.truncated_below, data_fault=fault)
 
 
-def _summary(record: Record) -> str:
+def _describe(record: Record) -> str:
     """Describe a record for a log message. The value is left out, because it may be long."""
     if isinstance(record, Accepted):
         return f"accepted slot {record.pvalue.slot} in ballot {record.pvalue.ballot}"
@@ -211,10 +217,17 @@ def _summary(record: Record) -> str:
 
 def metadata_of(boot: Boot, view: View) -> EnsembleMetadata:
     """Return what is needed to start the ensemble again from disk. ``view`` must be the view of epoch 0."""
-    config = msgspec.msgpack.encode(boot.config)
-    python = sys.version_info.minor
-    identity = boot.name, boot.ensemble, boot.secret
-    return EnsembleMetadata(*identity, config, boot.generation, view, boot.replaced, python, boot.is_first)
+    return EnsembleMetadata(
+        name=boot.name,
+        ensemble=boot.ensemble,
+        secret=boot.secret,
+        config=msgspec.msgpack.encode(boot.config),
+        generation=boot.generation,
+        view=view,
+        replaced=boot.replaced,
+        python=sys.version_info.minor,
+        is_first=boot.is_first,
+    )
 
 
 def _is_current(metadata: EnsembleMetadata | None, boot: Boot) -> bool:
@@ -225,27 +238,27 @@ def _is_current(metadata: EnsembleMetadata | None, boot: Boot) -> bool:
 def _open_journal(boot: Boot, process: ProcessInfo) -> Journal:
     limits = Limits(_TRUNCATIONS_PER_SEGMENT * boot.config.snapshot_log_bytes, boot.config.disk_retry_s)
 
-    def opened(directory: Path) -> Journal:
-        # Each directory gets an incarnation of its own: only one of them will have that incarnation's votes (Rule P3).
+    def open_data(directory: Path) -> Journal:
+        # With a shared incarnation, an empty directory could later pass for the one with the votes (Rule P3).
         return Journal(directory, process.shared_memory, limits, incarnation=secrets.randbits(63))
 
-    return open_furthest(boot.data_directory(process.temp_dir), opened)
+    return open_furthest(boot.data_directory(process.temp_dir), open_data)
 
 
 def _open_storage(boot: Boot) -> DurableStorage:
-    """Open the acceptor's directory. If it is corrupt, rename its directory, and start as a new acceptor."""
+    """Open the acceptor's directory. If it is corrupt, rename it, and start as a new acceptor."""
 
-    def opened(directory: Path) -> DurableStorage:
+    def open_data(directory: Path) -> DurableStorage:
         return DurableStorage(
             directory, ensemble=boot.ensemble, role=boot.role, index=boot.index, incarnation=secrets.randbits(63)
         )
 
-    def opened_or_reset(directory: Path) -> DurableStorage:
+    def open_or_reset(directory: Path) -> DurableStorage:
         try:
-            return opened(directory)
+            return open_data(directory)
         except StorageCorrupt as error:
             aside = set_aside(directory)
             logger.critical("%s The data are kept in %s; this acceptor comes back as a new one.", error, aside)
-            return opened(directory)
+            return open_data(directory)
 
-    return open_furthest(boot.data_directory(), opened_or_reset)
+    return open_furthest(boot.data_directory(), open_or_reset)

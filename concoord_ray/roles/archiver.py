@@ -38,38 +38,55 @@ from concoord_ray.roles.metric_definitions import ARCHIVE_FAILING, ARCHIVE_LAG, 
 #: The longest time between two prunings, which delete what is no longer needed for ``archive_retention_s``.
 _PRUNE_INTERVAL_S = 3600.0
 #: A fenced run tries so often to save its state in the bucket, at this interval, before it also tries its disk.
-_FENCED_ATTEMPTS, _FENCED_RETRY_S = 3, 1.0
+_FENCED_ATTEMPTS = 3
+_FENCED_RETRY_S = 1.0
+#: The activities, of which each has at most one request under way. Log messages have these names.
 _LOG = "log"
 _SNAPSHOT = "snapshot"
 _CHECK = "check"
 _PRUNING = "pruning"
 _TIDYING = "tidying"
 _SAVING = "saving of the last state"
+#: The end of a message about something that was deleted from the archive.
 _REPAIR = "a new snapshot is being uploaded. Earlier states may be lost."
 
 
 def run_info(boot: Boot) -> RunInfo:
     """Return the description of this run that each of its manifests carries as ``owner``."""
-    identity = boot.run_id, boot.ensemble, boot.generation, boot.data_name or boot.ensemble
-    secret_id = blake2b(b"secret id", key=boot.secret, digest_size=8).hexdigest()
-    config = boot.config
-    versions = PROTOCOL_VERSION, PYTHON_MINOR
-    return RunInfo(*identity, *versions, numeric_settings(config), secret_id, config.archive, RELEASE)
+    return RunInfo(
+        run_id=boot.run_id,
+        ensemble=boot.ensemble,
+        generation=boot.generation,
+        data_name=boot.data_name or boot.ensemble,
+        protocol=PROTOCOL_VERSION,
+        python=PYTHON_MINOR,
+        settings=numeric_settings(boot.config),
+        secret_id=blake2b(b"secret id", key=boot.secret, digest_size=8).hexdigest(),
+        url=boot.config.archive,
+        release=RELEASE,
+    )
 
 
 def contacts(reports: Iterable[MemberReport]) -> tuple[Contact, ...]:
     """Return the addresses of the replicas and registries among these members."""
-    found = {each.member: each.address for each in reports if each.member.role in (Role.REPLICA, Role.REGISTRY)}
-    return tuple(Contact(member, *address) for member, address in found.items())
+    addresses = {
+        report.member: report.address for report in reports if report.member.role in (Role.REPLICA, Role.REGISTRY)
+    }
+    return tuple(Contact(member, address.host, address.port) for member, address in addresses.items())
 
 
 def send_to_successor(messenger: Messenger, successor: Successor | None, members: Iterable[Member]) -> None:
     """Send the clients and gateways among ``members`` to a successor's registries, if it names any."""
-    listed = () if successor is None else successor.members
-    found = tuple((each, Address(host, port)) for each, host, port in listed if each.role is Role.REGISTRY)
-    for member in list(members) if found else ():
+    if successor is None:
+        return
+    registries = tuple(
+        (member, Address(host, port)) for member, host, port in successor.members if member.role is Role.REGISTRY
+    )
+    if not registries:
+        return
+    for member in list(members):
         if member.role in (Role.CLIENT, Role.GATEWAY):
-            messenger.send(member, Moved(found))
+            messenger.send(member, Moved(registries))
 
 
 def _delete_released_data(boot: Boot) -> None:
@@ -111,29 +128,60 @@ class Archiver:
         """Begin the requests that are due."""
         replica = self._core.replica
         writer = self.writer
-        writer.has_stopped |= replica.is_ending and not writer.is_over
-        if not (replica.is_leader or writer.is_over):
-            writer.follow(replica.progress.applied_slot)
-            others = (each for each in self._messenger.directory.members if each.member == replica.election.leader)
-            if (leader := next(others, None)) is not None:  # Copy the leader's lag, in case this replica leads next.
-                self._complete_at_s = now_s - (leader.archive.lag_s if leader.archive else 0)
-                writer.may_have_stopped &= not (leader.archive and leader.archive.is_working)
-                self._reported_manifest = (leader.archive and leader.archive.last_manifest) or self._reported_manifest
-            self.report = None
-        else:
-            if _LOG not in self._tasks and writer.may_read_end(now_s):
-                self._begin(_LOG, self._look())
-            elif _LOG not in self._tasks and writer.is_manifest_due(replica, now_s):
-                members = contacts((*self._messenger.directory.members, self._messenger.own_report()))
-                clocks = time.time_ns(), self._core.clock.now_ns(time.monotonic())
-                self._begin(_LOG, self._append(writer.last, *writer.next_manifest(replica, members, now_s, *clocks)))
+        if replica.is_ending and not writer.is_over:
+            writer.has_stopped = True
+        if replica.is_leader or writer.is_over:
+            self._continue_chain(now_s)
             writer.begin_snapshot(replica, now_s)
-            if _CHECK not in self._tasks and writer.last and not replica.is_ending and writer.is_check_due(now_s):
-                self._begin(_CHECK, self._check(writer.last))
-            if now_s >= self._prune_at_s and writer.has_written and not (replica.is_ending or _PRUNING in self._tasks):
-                self._prune(now_s)
+            if not replica.is_ending:
+                self._check_and_prune(now_s)
             self._update_report(now_s)
+        else:
+            writer.follow(replica.progress.applied_slot)
+            self._learn_from_leader(now_s)
+            self.report = None
         replica.truncation.archive_slot = writer.needed_slot(replica.learner)
+
+    def _learn_from_leader(self, now_s: float) -> None:
+        """Copy what the leader reports of the archive, in case this replica leads next."""
+        leader = self._core.replica.election.leader
+        reports = self._messenger.directory.members
+        leader_report = next((report for report in reports if report.member == leader), None)
+        if leader_report is None:
+            return
+        archive = leader_report.archive
+        if archive is None:
+            self._complete_at_s = now_s
+            return
+        self._complete_at_s = now_s - archive.lag_s
+        if archive.is_working:
+            self.writer.may_have_stopped = False
+        if archive.last_manifest:
+            self._reported_manifest = archive.last_manifest
+
+    def _continue_chain(self, now_s: float) -> None:
+        """Read the end of the chain, or append the next manifest to it, if that is due."""
+        replica = self._core.replica
+        writer = self.writer
+        if _LOG in self._tasks:
+            return
+        if writer.may_read_end(now_s):
+            self._begin(_LOG, self._read_end())
+        elif writer.is_manifest_due(replica, now_s):
+            members = contacts((*self._messenger.directory.members, self._messenger.own_report()))
+            previous = writer.last
+            wall_ns = time.time_ns()
+            time_ns = self._core.clock.now_ns(time.monotonic())
+            manifest, segment = writer.next_manifest(replica, members, now_s, wall_ns, time_ns)
+            self._begin(_LOG, self._append(previous, manifest, segment))
+
+    def _check_and_prune(self, now_s: float) -> None:
+        """Check that the archive has all that a restore needs, and delete what none needs, if these are due."""
+        writer = self.writer
+        if _CHECK not in self._tasks and writer.last and writer.is_check_due(now_s):
+            self._begin(_CHECK, self._check(writer.last))
+        if _PRUNING not in self._tasks and writer.has_written and now_s >= self._prune_at_s:
+            self._prune(now_s)
 
     def wants_snapshot(self, applied_slot: int) -> bool:
         """Return whether the replica is to take a snapshot now, and ``offer`` it."""
@@ -163,8 +211,13 @@ class Archiver:
             task.cancel()
 
     def _begin(self, activity: str, work: Coroutine[Any, Any, None]) -> None:
-        task = self._tasks[activity] = self._messenger.fail_stop.watch(asyncio.get_running_loop().create_task(work))
-        task.add_done_callback(lambda _: self._tasks.get(activity) is task and self._tasks.pop(activity))
+        task = self._messenger.fail_stop.watch(asyncio.get_running_loop().create_task(work))
+        self._tasks[activity] = task
+        task.add_done_callback(partial(self._forget_task, activity))
+
+    def _forget_task(self, activity: str, task: asyncio.Task[None]) -> None:
+        if self._tasks.get(activity) is task:  # Another may have begun between its end and this callback.
+            del self._tasks[activity]
 
     async def _request(self, activity: str, *call: Any) -> Any:
         """Run ``call``, a function and its arguments, in a thread. Return its result, or the exception that it raised.
@@ -183,14 +236,14 @@ class Archiver:
             self._log(f"the {activity} succeeds again in {self._chain}")
         return result
 
-    async def _look(self) -> None:
+    async def _read_end(self) -> None:
         known = msgspec.msgpack.decode(self._reported_manifest, type=Manifest) if self._reported_manifest else None
-        self._ended(await self._request(_LOG, self._chain.end, known), None)
+        self._handle_chain_end(await self._request(_LOG, self._chain.end, known), None)
 
     async def _append(self, previous: Manifest | None, manifest: Manifest, segment: Segment | None) -> None:
-        self._ended(await self._request(_LOG, self._chain.append, manifest, previous, segment), manifest)
+        self._handle_chain_end(await self._request(_LOG, self._chain.append, manifest, previous, segment), manifest)
 
-    def _ended(self, result: Any, written: Manifest | None) -> None:
+    def _handle_chain_end(self, result: Any, written: Manifest | None) -> None:
         """Handle the ``result`` of reading or appending to the chain: a ``ChainEnd``, or an exception.
 
         ``written`` is the manifest that the request tried to append, or None if the request only read.
@@ -211,15 +264,15 @@ class Archiver:
             self._core.end(now_s)
             self.redirect(self._messenger.peers.members())
             if not writer.is_released:
-                self._log(self._fenced())
+                self._log(self._fenced_text())
         elif not result.is_whole:
             self._log(f"the newest snapshot or the log in {self._chain} has been deleted; {_REPAIR}")
         elif written is not None and written.follows_gap and before is not None and before.as_of_ns:
             span = f"{time_text(before.as_of_ns)} and {time_text(written.as_of_ns)}"
             self._log(f"{self._chain} goes on from a new snapshot; it cannot restore the times between {span}")
-        self._tell(now_s)
+        self._publish_report(now_s)
 
-    def _tell(self, now_s: float) -> None:
+    def _publish_report(self, now_s: float) -> None:
         if self._core.replica.is_leader or self.writer.is_over:
             self._update_report(now_s)
             self._messenger.tell_registries()
@@ -229,9 +282,10 @@ class Archiver:
         was_whole = self.writer.is_whole
         now_s = time.monotonic()
         self.writer.record_check(manifest, None if isinstance(result, Exception) else result.values(), now_s)
-        if was_whole and not (self.writer.is_whole or self.writer.is_over):
-            self._log(f"{self._chain.bucket.url_of(next(iter(result)))} has been deleted; {_REPAIR}")
-        self._tell(now_s)
+        if was_whole and not self.writer.is_whole and not self.writer.is_over:
+            first_missing = next(iter(result))
+            self._log(f"{self._chain.bucket.url_of(first_missing)} has been deleted; {_REPAIR}")
+        self._publish_report(now_s)
 
     async def _upload(self, named: SnapshotRef, snapshot: Snapshot) -> None:
         ensemble = self._messenger.boot.ensemble
@@ -249,7 +303,9 @@ class Archiver:
         """Save the last state of a fenced run (Rule A10). This never gives up: the members have the only copy."""
         boot = self._messenger.boot
         data = snapshot.data
-        named = SnapshotRef(0, snapshot.slot, boot.run_id, len(data), time.time_ns())
+        named = SnapshotRef(
+            first_manifest=0, slot=snapshot.slot, run_id=boot.run_id, size_bytes=len(data), wall_ns=time.time_ns()
+        )
         path = self._refuge / f"fenced-{boot.name}-{fenced_name(named)}"
 
         def write() -> str:
@@ -258,12 +314,13 @@ class Archiver:
 
         upload = partial(self._chain.upload_fenced, named, data, boot.ensemble)
         for attempt in itertools.chain([upload] * _FENCED_ATTEMPTS, itertools.cycle((write, upload))):
-            if isinstance(result := await self._request(_SAVING, attempt), str):
+            result = await self._request(_SAVING, attempt)
+            if not isinstance(result, Exception):
                 self._saved_to = result
                 break
             await asyncio.sleep(_FENCED_RETRY_S)
-        self._log(self._fenced())
-        self._tell(time.monotonic())
+        self._log(self._fenced_text())
+        self._publish_report(time.monotonic())
 
     def _prune(self, now_s: float) -> None:
         retention_s = self._messenger.boot.config.archive_retention_s
@@ -279,22 +336,24 @@ class Archiver:
             self._complete_at_s = now_s - self._core.clock.age_s(since_ns, now_s)
         snapshot = None if writer.last is None else writer.last.snapshot
         activities = (_SAVING,) if writer.is_over else (_LOG, _SNAPSHOT, _CHECK)
+        errors = [self._errors[activity] for activity in activities if self._errors.get(activity)]
         self.report = ArchiveReport(
             next_slot=writer.next_slot,
             snapshot_slot=0 if snapshot is None else snapshot.slot,
             snapshot_bytes=0 if snapshot is None else snapshot.size_bytes,
             lag_s=max(0.0, now_s - self._complete_at_s),
             has_written=writer.has_written,
-            error=next(filter(None, map(self._errors.get, activities)), ""),
+            error=errors[0] if errors else "",
             is_ending=replica.is_ending,
             is_released=writer.is_released,
-            fenced=self._fenced(),
+            fenced=self._fenced_text(),
             is_saved=bool(self._saved_to),
             checked_slot=writer.checked_slot,
             last_manifest=self._reported_manifest,
         )
 
-    def _fenced(self) -> str:
+    def _fenced_text(self) -> str:
+        """Return the message that another cluster has taken the archive without a release; empty if none has."""
         other = self.writer.successor
         if other is None or self.writer.is_released:
             return ""

@@ -94,15 +94,16 @@ class ExecutorProcess:
 
         The original process responds with ``Forked``.
         """
-        copy = ExecutorProcess(self._receiver)
-        with copy._other_end, contextlib.suppress(ConnectionError):  # ``_read`` reports the death.
-            socket.send_fds(self._socket, [frames(encode_message(Fork()))], [copy._other_end.fileno(), copy._file])
-        return copy
+        child = ExecutorProcess(self._receiver)
+        with child._other_end, contextlib.suppress(ConnectionError):  # ``_read`` reports the death.
+            socket.send_fds(self._socket, [frames(encode_message(Fork()))], [child._other_end.fileno(), child._file])
+        return child
 
     def send(self, request: ExecutorRequest) -> None:
         """Send a request to the executor process, which must be idle."""
         if type(request) is Execute and request.values and not request.reads and len(request.values[-1]) > LARGE_BYTES:
-            # Without reads, the rest of a job is small enough for one frame.
+            # The large value is attached, and so not copied. Without reads, the rest of a job is small enough for one
+            # frame.
             head = encode_message(msgspec.structs.replace(request, values=request.values[:-1]))
             self._unsent += map(memoryview, cut(Attached(head, request.values[-1]), LARGEST_FRAME_BYTES))
             self._loop.add_writer(self._socket.fileno(), self._write)
@@ -138,6 +139,7 @@ class ExecutorProcess:
         return self._state() in (b"S", b"")
 
     def _state(self) -> bytes:
+        """Return the letter that follows the name in /proc/PID/stat; empty if there is no such file."""
         try:
             return Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b") ")[2][:1]
         except OSError:
@@ -145,10 +147,11 @@ class ExecutorProcess:
 
     def cause_of_death(self) -> str:
         """Return a ``FaultRecord.cause`` that says how the process died, from its crash report if there is one."""
-        found = _CRASH.search(os.pread(self._file, 4096, SIZE_BYTES).decode(errors="replace"))
-        if found is None:
+        crash = _CRASH.search(os.pread(self._file, 4096, SIZE_BYTES).decode(errors="replace"))
+        if crash is None:
             return "ended its process (it exited, was killed, or ran out of memory)"
-        return f"crashed its process ({found[1]} at {found[2]}:{found[3]})"
+        signal_name, file, line = crash.groups()
+        return f"crashed its process ({signal_name} at {file}:{line})"
 
     def kill(self) -> None:
         """End the process. The receiver is not called for it again. Safe to repeat."""
@@ -171,6 +174,7 @@ class ExecutorProcess:
             self._spawned = None
 
     def _write(self) -> None:
+        """Send as much as the socket takes: first what is unsent, and then the next request of the stream."""
         if not self._unsent:
             request = next(self._stream, None)
             if request is None:
@@ -196,7 +200,7 @@ class ExecutorProcess:
             self.kill()
             return
         for payload in self._parser.feed(data):
-            if self.is_open:
+            if self.is_open:  # The receiver may have killed this process for an earlier response.
                 self._receiver(self, _decode(cast("bytes", payload)))
 
 

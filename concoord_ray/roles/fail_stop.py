@@ -48,10 +48,10 @@ class FailStop:
 
     def watch(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
         """End the role if this task fails. Return the task."""
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._check_task)
         return task
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _check_task(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self.fail(error)

@@ -48,6 +48,7 @@ class GroupCommit:
         self._failed = failed
         #: Submissions, and None after the last.
         self._queue: SimpleQueue[_Submission | None] = SimpleQueue()
+        #: The number of submissions that are not released yet, and of the latest commits that were all quick.
         self._unreleased = 0
         self._quick_commits = 0
         self._is_broken = False
@@ -123,7 +124,10 @@ class GroupCommit:
     def _release(self, group: Sequence[_Submission], took_s: float) -> None:
         if took_s > 0:
             self.meter.observed[SYNC_DURATION].append(took_s)
-            self._quick_commits = self._quick_commits + 1 if took_s < _QUICK_COMMIT_S else 0
+            if took_s < _QUICK_COMMIT_S:
+                self._quick_commits += 1
+            else:
+                self._quick_commits = 0
         for submission in group:
             if self._is_broken:
                 return

@@ -13,7 +13,8 @@ from concoord_ray.config import Config
 from concoord_ray.roles.member_directory import MemberReport
 
 #: The share of a limit, and of a certificate's life, from which the status warns. The alert rules have the same.
-_LIMIT_SHARE, _LIFE_SHARE = 0.8, 0.9
+_LIMIT_SHARE = 0.8
+_LIFE_SHARE = 0.9
 
 #: By limit: what can be done instead of raising it.
 _REMEDIES = {
@@ -34,21 +35,34 @@ _REMEDIES = {
 
 def life_used(report: MemberReport) -> float:
     """Return the share of its life that a member's TLS certificate has behind it; 0 without one."""
-    return max(((time.time() - begin_s) / max(1, end_s - begin_s) for begin_s, end_s in report.certificates), default=0)
+    now_s = time.time()
+    shares = [(now_s - begin_s) / max(1, end_s - begin_s) for begin_s, end_s in report.certificates]
+    return max(shares, default=0)
 
 
 def limit_warnings(reports: Collection[MemberReport], config: Config) -> tuple[str, ...]:
     """Return a warning for each limit that is near, and for each node whose certificate ends soon."""
-    found = []
-    for name, remedy in _REMEDIES.items():
-        share = max((each.limits.get(name, 0) for each in reports), default=0)
-        limit = getattr(config, name)
+    warnings = []
+    for name in _REMEDIES:
+        share = max((report.limits.get(name, 0) for report in reports), default=0)
         if share >= _LIMIT_SHARE:
-            text = f"{share:.0%} of {name}={limit} is in use, and calls fail at that limit."
-            raising = f", or raise it with concoord.restart({name}={2 * limit})"
-            found.append(f"{text} {remedy}{raising if name in config.__struct_fields__ else ''}.")
-    for report in (each for each in reports if life_used(each) >= _LIFE_SHARE):
-        end = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(min(end_s for _, end_s in report.certificates)))
-        text = f"The TLS certificate on node {report.node_id:.8}, or that of its CA, ends at {end}."
-        found.append(f"{text} No connection can be opened after that. Renew the files, and call concoord.restart().")
-    return tuple(dict.fromkeys(found))
+            warnings.append(_limit_warning(name, share, config))
+    warnings += [_certificate_warning(report) for report in reports if life_used(report) >= _LIFE_SHARE]
+    return tuple(dict.fromkeys(warnings))  # The members of a node share its certificate.
+
+
+def _limit_warning(name: str, share: float, config: Config) -> str:
+    limit = getattr(config, name)
+    remedy = _REMEDIES[name]
+    if name in config.__struct_fields__:  # The other limits are not settings.
+        remedy += f", or raise it with concoord.restart({name}={2 * limit})"
+    return f"{share:.0%} of {name}={limit} is in use, and calls fail at that limit. {remedy}."
+
+
+def _certificate_warning(report: MemberReport) -> str:
+    first_end_s = min(end_s for _, end_s in report.certificates)
+    end = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(first_end_s))
+    return (
+        f"The TLS certificate on node {report.node_id:.8}, or that of its CA, ends at {end}. "
+        "No connection can be opened after that. Renew the files, and call concoord.restart()."
+    )

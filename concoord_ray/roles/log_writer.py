@@ -43,8 +43,11 @@ class StoredLog:
         self._lock = asyncio.Lock()
         #: The slots that wait to be written, their size, and the slot after the last that was added.
         self._waiting: list[Decided] = []
-        self._waiting_bytes = self._next_slot = 0
-        self._written_at_s = self._synced_at_s = 0.0
+        self._waiting_bytes = 0
+        self._next_slot = 0
+        self._written_at_s = 0.0
+        self._synced_at_s = 0.0
+        #: The slot of the durable snapshot for which old log files were last deleted.
         self._dropped_at_slot = 0
 
     def resume(self, snapshot_slot: int) -> None:
@@ -76,16 +79,18 @@ class StoredLog:
             self._waiting = []
             self._waiting_bytes = 0
             first_slot = self._next_slot - len(waiting)
-            if must_sync := must_sync or now_s - self._synced_at_s >= _SYNC_INTERVAL_S:
+            syncs = must_sync or now_s - self._synced_at_s >= _SYNC_INTERVAL_S
+            if syncs:
                 self._synced_at_s = now_s
-            if await asyncio.to_thread(self._write, waiting, self._schedule.durable_slot, must_sync=must_sync):
+            needs_snapshot = await asyncio.to_thread(self._write, waiting, self._schedule.durable_slot, must_sync=syncs)
+            if needs_snapshot:
                 self._schedule.is_missing = True
                 self._schedule.want(first_slot)
 
     def _write(self, waiting: list[Decided], durable_slot: int, *, must_sync: bool) -> bool:
         """Do the work of ``write`` on a thread. Return whether a snapshot is needed to replace removed files."""
         was_removed = bool(self.fault) or not (self._snapshots.is_intact and self._files.is_intact)
-        if was_removed and not self._make_again():
+        if was_removed and not self._recreate_directory():
             return False
         values: list[bytes] = []
         size_bytes = 0
@@ -103,7 +108,7 @@ class StoredLog:
             self._files.sync()
         return was_removed
 
-    def _make_again(self) -> bool:
+    def _recreate_directory(self) -> bool:
         """Create the removed directory again, and return whether that succeeded.
 
         A failure does not end the replica, because its memory may have the last copy of the state.

@@ -24,6 +24,7 @@ from concoord_ray.protocol.commands import Quarantine
 from concoord_ray.protocol.executor_results import Divergence, ExecutorLoad, Sizes
 from concoord_ray.protocol.version_compatibility import UNNAMED
 
+#: An archive that lags by more than this is late.
 _LATE_S = 10.0
 
 
@@ -241,11 +242,14 @@ class Directory(msgspec.Struct, frozen=True, array_like=True, tag=41, tag_field=
 
     def members_of(self, role: Role) -> dict[int, Member]:
         """Return the current member at each index of a role."""
-        return {r.member.index: r.member for r in self.members if r.member.role is role}
+        return {report.member.index: report.member for report in self.members if report.member.role is role}
 
     def find(self, role: Role, index: int) -> MemberReport | None:
         """Return the report of the current member at an index of a role."""
-        return next((r for r in self.members if r.member.role is role and r.member.index == index), None)
+        for report in self.members:
+            if report.member.role is role and report.member.index == index:
+                return report
+        return None
 
     def newest_view(self) -> View | None:
         """Return the newest view that any member knows."""
@@ -296,31 +300,40 @@ class DirectoryCache:
         #: Time when each known member was last named by a registry, or connected to us.
         self._known_at_s: dict[Member, float] = {}
 
-    def told(self, registry: Member, told: Directory, now_s: float, is_connected: Callable[[Member], bool]) -> None:
-        """Merge the directory ``told``, which ``registry`` has pushed, into ``directory``.
+    def merge(self, registry: Member, pushed: Directory, now_s: float, is_connected: Callable[[Member], bool]) -> None:
+        """Merge a directory that ``registry`` has pushed into ``directory``.
 
         ``is_connected`` says whether a member is connected to this process.
         """
-        self._push_periods = {
-            other: report
-            for other, report in self._push_periods.items()
-            if other == registry or now_s - report.until_s <= self._forget_after_s
-        }
-        heard = self._push_periods.get(registry)
-        if heard is None or now_s - heard.until_s > self._silent_after_s:
-            heard = self._push_periods[registry] = _PushPeriod(now_s, now_s)
-        heard.until_s = now_s
-        merged = {(r.member.role, r.member.index): r for r in (*self.directory.members, *told.members)}
-        directory = Directory(tuple(merged.values()))
-        named = {report.member for report in told.members}
-        members = [report.member for report in directory.members]
-        self._known_at_s = {
-            member: now_s if member in named or is_connected(member) else self._known_at_s.get(member, now_s)
-            for member in members
-        }
-        if now_s - heard.since_s >= self._forget_after_s:
+        period = self._note_push(registry, now_s)
+        latest = {}
+        for report in (*self.directory.members, *pushed.members):
+            latest[report.member.role, report.member.index] = report
+        directory = Directory(tuple(latest.values()))
+        named = {report.member for report in pushed.members}
+        known_at_s = {}
+        for report in directory.members:
+            member = report.member
+            is_alive = member in named or is_connected(member)
+            known_at_s[member] = now_s if is_alive else self._known_at_s.get(member, now_s)
+        self._known_at_s = known_at_s
+        if now_s - period.since_s >= self._forget_after_s:
             directory = self._without_the_forgotten(directory, now_s)
         self.directory = directory
+
+    def _note_push(self, registry: Member, now_s: float) -> _PushPeriod:
+        """Prolong a registry's period, or begin another after a gap, and return it. Drop those that ended long ago."""
+        self._push_periods = {
+            other: period
+            for other, period in self._push_periods.items()
+            if other == registry or now_s - period.until_s <= self._forget_after_s
+        }
+        period = self._push_periods.get(registry)
+        if period is None or now_s - period.until_s > self._silent_after_s:
+            period = _PushPeriod(since_s=now_s, until_s=now_s)
+            self._push_periods[registry] = period
+        period.until_s = now_s
+        return period
 
     def _without_the_forgotten(self, directory: Directory, now_s: float) -> Directory:
         kept = [
@@ -332,7 +345,10 @@ class DirectoryCache:
 
 
 def _is_needed(member: Member, directory: Directory) -> bool:
+    """Return whether a member is the newest registry of its ordinal, or is in the newest view."""
     if member.role is Role.REGISTRY:
-        return member.index == max(i for i in directory.registries() if ordinal_of(i) == ordinal_of(member.index))
+        ordinal = ordinal_of(member.index)
+        newest = max(index for index in directory.registries() if ordinal_of(index) == ordinal)
+        return member.index == newest
     view = directory.newest_view()
     return view is not None and view.has(member)

@@ -28,11 +28,27 @@ _SNAPSHOT_FACTOR = 2
 _PROC = "/proc"
 _CGROUP = "/sys/fs/cgroup"
 _FILE_BYTES = 1 << 15
-#: One row each for cgroups v2 and v1: the files with the memory limit, the usage and the statistics, and a pattern for
-#: the statistics that count cached files.
+
+
+class _CgroupFiles(NamedTuple):
+    """The files with a control group's memory limit, its usage and its statistics."""
+
+    limit: str
+    usage: str
+    statistics: str
+    #: A pattern for the names of the statistics that count cached files.
+    cached: str
+
+
+#: For cgroups v2 and v1.
 _CGROUP_FILES = (
-    ("memory.max", "memory.current", "memory.stat", "(?:in)?active_file"),
-    ("memory/memory.limit_in_bytes", "memory/memory.usage_in_bytes", "memory/memory.stat", "total_(?:in)?active_file"),
+    _CgroupFiles(limit="memory.max", usage="memory.current", statistics="memory.stat", cached="(?:in)?active_file"),
+    _CgroupFiles(
+        limit="memory/memory.limit_in_bytes",
+        usage="memory/memory.usage_in_bytes",
+        statistics="memory/memory.stat",
+        cached="total_(?:in)?active_file",
+    ),
 )
 
 
@@ -106,11 +122,12 @@ def left_bytes() -> int:
     machine = _read(f"{_PROC}/meminfo")
     total_bytes = _sum_of("MemTotal:", machine) << 10
     used_bytes = total_bytes - (_sum_of("MemAvailable:", machine) << 10)
-    for limit_file, use_file, details_file, cached in _CGROUP_FILES:
-        limit = _read(f"{_CGROUP}/{limit_file}").strip() if os.access(f"{_CGROUP}/{limit_file}", os.R_OK) else "max"
-        if limit != "max" and int(limit) < total_bytes:
-            total_bytes = int(limit)
-            used_bytes = int(_read(f"{_CGROUP}/{use_file}")) - _sum_of(cached, _read(f"{_CGROUP}/{details_file}"))
+    for files in _CGROUP_FILES:
+        limit = _read_limit(f"{_CGROUP}/{files.limit}")
+        if limit is not None and limit < total_bytes:
+            total_bytes = limit
+            cached_bytes = _sum_of(files.cached, _read(f"{_CGROUP}/{files.statistics}"))
+            used_bytes = int(_read(f"{_CGROUP}/{files.usage}")) - cached_bytes
     threshold_bytes = int(total_bytes * float(os.environ.get("RAY_memory_usage_threshold", "0.95")))  # noqa: SIM112
     free_bytes = int(os.environ.get("RAY_min_memory_free_bytes", "-1"))  # noqa: SIM112
     if free_bytes >= 0:
@@ -121,12 +138,23 @@ def left_bytes() -> int:
 def limit_bytes() -> int:
     """Return the memory at which the kernel kills: that of the machine, or the lowest limit of our control groups."""
     limits = [_sum_of("MemTotal:", _read(f"{_PROC}/meminfo")) << 10]
-    for own in map(PurePosixPath, re.findall(r"(?m)^\d+:(?:memory)?:/(.*)", _read(f"{_PROC}/self/cgroup"))):
+    own_groups = re.findall(r"(?m)^\d+:(?:memory)?:/(.*)", _read(f"{_PROC}/self/cgroup"))
+    for own in map(PurePosixPath, own_groups):
         for group in (own, *own.parents):
-            files = (Path(_CGROUP, each[0]) for each in _CGROUP_FILES)
-            found = (_read(str(path)) for file in files if (path := file.parent / group / file.name).exists())
-            limits += [int(limit) for limit in found if limit.strip() != "max"]
+            for files in _CGROUP_FILES:
+                in_root = Path(_CGROUP, files.limit)
+                limit = _read_limit(str(in_root.parent / group / in_root.name))
+                if limit is not None:
+                    limits.append(limit)
     return min(limits)
+
+
+def _read_limit(path: str) -> int | None:
+    """Return the bytes in a control group's limit file. None if there is no such file, or no limit."""
+    if not os.access(path, os.R_OK):
+        return None
+    text = _read(path).strip()
+    return None if text == "max" else int(text)
 
 
 def _read(path: str) -> str:

@@ -2,7 +2,7 @@
 
 A role consists of a pure core and a ``Messenger``: the latter receives frames and calls the role; the role steps
 its core, and sends what the core asks for. Nothing in between awaits, so no other step runs between a step and its
-sends. An error in a step ends the role, see ``FailStop``.
+sends. An error in a step ends the role, see ``fail_stop``.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import math
 import secrets
 import time
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
 from msgspec.structs import replace
 from typing_extensions import override
@@ -52,6 +53,7 @@ SILENT_AFTER_S = 2.5
 #: Time before a member that no registry names is forgotten. Longer than any running member takes to find a restarted
 #: registry.
 _FORGET_AFTER_S = 60.0
+#: This is on the path of every message, and a global is found faster than a member of an enum.
 _REGISTRY = Role.REGISTRY
 
 
@@ -106,6 +108,7 @@ class Messenger(PeerHandler):
         self.boot = boot
         self.me = Member(boot.role, boot.index, secrets.randbits(63) if incarnation is None else incarnation)
         self._directory_cache = DirectoryCache(SILENT_AFTER_S, _FORGET_AFTER_S)
+        #: The time and the content of the last directory that a registry has pushed.
         self._last_push = 0.0, Directory(())
         self._process = process
         self._discovery = discovery
@@ -114,6 +117,7 @@ class Messenger(PeerHandler):
         self.fail_stop = FailStop(handler.broken)
         self.peers = Peers(PeerIdentity(boot.ensemble, self.me), boot.secret, boot.config, self)
         self._address: Address | None = None
+        #: The connected registries, by index.
         self._registries: dict[int, Member] = {}
         #: Time of each connected registry's last message.
         self._heard_at_s: dict[Member, float] = {}
@@ -121,7 +125,7 @@ class Messenger(PeerHandler):
         self.is_leaderless = False
         #: The registries of the run that has last said ``Moved``. Ray and endpoints may name them for a while longer.
         self._left: set[Member] = set()
-        #: Whether the next registries that are found are of another run than those found before.
+        #: Whether the registries that Ray names next are of another run than those that it has named before.
         self._has_run_changed = False
         self._first_secret = boot.secret
         self._tick_interval_s = tick_interval_s
@@ -210,10 +214,17 @@ class Messenger(PeerHandler):
         """Return this member's current report."""
         if self._address is None or self._process is None:
             raise RuntimeError(f"{self.me} does not listen yet")
-        node_id = self._process.node_id
-        pid = self._process.pid
-        report = MemberReport(self.me, self._address, node_id, pid, release=RELEASE, unreached=self.peers.unreached())
-        return self._handler.report(replace(report, limits=self.peers.limits, certificates=self.peers.certificates))
+        report = MemberReport(
+            member=self.me,
+            address=self._address,
+            node_id=self._process.node_id,
+            pid=self._process.pid,
+            release=RELEASE,
+            unreached=self.peers.unreached(),
+            limits=self.peers.limits,
+            certificates=self.peers.certificates,
+        )
+        return self._handler.report(report)
 
     def registries_sought(self) -> str:
         """Return a text for errors: where each registry is, as far as known, and whether it answers."""
@@ -230,14 +241,16 @@ class Messenger(PeerHandler):
         """Merge a directory from a registry or another member."""
         if source.role is Role.REGISTRY:
             self._last_push = time.monotonic(), directory
-        self._directory_cache.told(source, directory, time.monotonic(), self.peers.is_connected)
+        self._directory_cache.merge(source, directory, time.monotonic(), self.peers.is_connected)
         self._handler.directory_changed(directory)
 
     def follow(self, registries: Sequence[tuple[Member, Address]]) -> None:
         """Leave the members of a run that has handed the ensemble over, and connect to its successor's registries."""
-        self._left = set(self.peers.targets(Role.REGISTRY)).difference(dict(registries)) or self._left
+        left = self.peers.targets(Role.REGISTRY).keys() - dict(registries).keys()
+        if left:  # A repeat of the same ``Moved`` must not clear it.
+            self._left = left
         self._forget_members()
-        self.peers.aim(Role.REGISTRY, (Target(*each) for each in registries))
+        self.peers.aim(Role.REGISTRY, (Target(member, address) for member, address in registries))
 
     def send(self, to: Member, message: WireMessage) -> None:
         """Send a message; it is lost if the member is not connected."""
@@ -247,8 +260,18 @@ class Messenger(PeerHandler):
         """Report to all registries now."""
         if self._process is None or self.has_new_secret:
             return
-        short = replace(self.own_report(), quarantined=(), memory_warning="", load=None, divergences=(), unreached=())
-        report = encode(Report(replace(short, limits={}, sizes=Sizes())))
+        # The registries push every report to every process, so the fields that only the status needs are left out.
+        short = replace(
+            self.own_report(),
+            quarantined=(),
+            memory_warning="",
+            load=None,
+            divergences=(),
+            unreached=(),
+            limits={},
+            sizes=Sizes(),
+        )
+        report = encode(Report(short))
         for registry in self._registries.values():
             self.peers.send(registry, report)
 
@@ -257,9 +280,9 @@ class Messenger(PeerHandler):
         known = self.peers.targets(role)
         targets = []
         for member in members:
-            found = self.directory.find(role, member.index)
-            if found is not None and found.member == member:
-                targets.append(Target(member, found.address))
+            listed = self.directory.find(role, member.index)
+            if listed is not None and listed.member == member:
+                targets.append(Target(member, listed.address))
             elif member in known:
                 targets.append(Target(member, known[member]))
         self.peers.aim(role, targets)
@@ -327,14 +350,23 @@ class Messenger(PeerHandler):
         while True:
             self.tell_registries()
             began_s = time.monotonic()
-            silent_since_s = began_s - SILENT_AFTER_S
-            heard = {index for index, each in self._registries.items() if self._heard_at_s[each] >= silent_since_s}
-            own = {self.me.index} if self.me.role is Role.REGISTRY else set()
-            if self.is_leaderless or set(range(self.boot.config.registries)) - set(map(ordinal_of, own | heard)):
-                await self._look_for_registries(own)
-                if self._process is None:
+            if self.is_leaderless or self._is_any_registry_silent(began_s):
+                await self._look_for_registries()
+                if self._process is None:  # This is a client.
                     self._ask_replicas()
             await asyncio.sleep(max(0.0, began_s + _REPORT_INTERVAL_S - time.monotonic()))
+
+    def _is_any_registry_silent(self, now_s: float) -> bool:
+        """Return whether some ordinal has no registry that was heard from lately. A registry counts itself as heard."""
+        silent_before_s = now_s - SILENT_AFTER_S
+        heard = {
+            ordinal_of(registry.index)
+            for registry in self._registries.values()
+            if self._heard_at_s[registry] >= silent_before_s
+        }
+        if self.me.role is Role.REGISTRY:
+            heard.add(ordinal_of(self.me.index))
+        return not heard.issuperset(range(self.boot.config.registries))
 
     def _ask_replicas(self) -> None:
         """Ask all connected replicas for their directory: a client may have no other way to find a new registry."""
@@ -342,32 +374,39 @@ class Messenger(PeerHandler):
             if member.role is Role.REPLICA:
                 self.send(member, AskDirectory())
 
-    async def _look_for_registries(self, own: set[int]) -> None:
+    async def _look_for_registries(self) -> None:
         """Ask Ray where the registries are now. If Ray cannot reach a registry, keep its last address."""
         try:
-            found = await self._discovery.registries()
+            answering = await self._discovery.registries()
         except MembersChanged as change:
             self._has_run_changed = True
             self._adopt(change.boot or self.boot)
-            await self._look_for_registries(own)
+            await self._look_for_registries()
             return
         except Exception as error:  # Ray raises various errors while its GCS is away.
             logger.warning("%s cannot ask Ray for the registries (%s); trying again", self.me, error)
             return
-        named = {Member(Role.REGISTRY, index, incarnation) for index, (_, incarnation) in found.items()}
-        if not named or named & self._left:
+        named = {
+            Member(Role.REGISTRY, index, incarnation): address for index, (address, incarnation) in answering.items()
+        }
+        if not named or not self._left.isdisjoint(named):
             return
-        if self._has_run_changed and named.isdisjoint(self.peers.targets(Role.REGISTRY)):
+        if self._has_run_changed and named.keys().isdisjoint(self.peers.targets(Role.REGISTRY)):
             self._forget_members()
         self._has_run_changed = False
-        known = self.peers.targets(Role.REGISTRY).items()
-        newest = {ordinal_of(index): index for index in sorted(found)}
-        targets = [
-            Target(each, address) for each, address in known if each.index > newest.get(ordinal_of(each.index), -1)
-        ]
-        for index, (address, incarnation) in found.items():
-            if index not in own:
-                targets.append(Target(Member(Role.REGISTRY, index, incarnation), address))
+        self._connect_to_registries(named)
+
+    def _connect_to_registries(self, named: dict[Member, Address]) -> None:
+        """Connect to the registries that Ray has named, and stay connected to those that none of them replaces."""
+        newest_index = {ordinal_of(index): index for index in sorted(registry.index for registry in named)}
+        targets = []
+        for registry, address in self.peers.targets(Role.REGISTRY).items():
+            if registry.index > newest_index.get(ordinal_of(registry.index), -1):
+                targets.append(Target(registry, address))
+        for registry, address in named.items():
+            has_own_place = self.me.role is Role.REGISTRY and registry.index == self.me.index
+            if not has_own_place:
+                targets.append(Target(registry, address))
         self.peers.aim(Role.REGISTRY, targets)
 
     def _adopt(self, boot: Boot) -> None:
@@ -380,21 +419,22 @@ class Messenger(PeerHandler):
 
     def _forget_members(self, *, keeps_gateways: bool = True) -> None:
         """Disconnect from all members, and forget them. Gateways normally stay: they belong to their nodes."""
-        gateways = tuple(r for r in self.directory.members if keeps_gateways and r.member.role is Role.GATEWAY)
+        gateways = tuple(report for report in self.directory.members if report.member.role is Role.GATEWAY)
         self.peers.aim(Role.REGISTRY, ())
         self._directory_cache = DirectoryCache(SILENT_AFTER_S, _FORGET_AFTER_S)
-        self.learn(self.me, Directory(gateways))
+        self.learn(self.me, Directory(gateways if keeps_gateways else ()))
 
     def _set_ticker(self, delay_s: float) -> None:
         self._tick_at_s = time.monotonic() + delay_s
         self._ticker = asyncio.get_running_loop().call_later(delay_s, self.fail_stop.step, self._tick)
 
-    def _tick(self, has_received: bool = False) -> None:
+    def _tick(self, *, has_received: bool = False) -> None:
         interval_s = self._tick_interval_s
         now_s = time.monotonic()
         assert interval_s is not None
         if self.was_away(now_s) and not has_received:  # Read the sockets before anyone is suspected of silence.
-            self._ticker = asyncio.get_running_loop().call_later(interval_s / 4, self.fail_stop.step, self._tick, True)
+            tick = partial(self._tick, has_received=True)
+            self._ticker = asyncio.get_running_loop().call_later(interval_s / 4, self.fail_stop.step, tick)
         else:
             self._set_ticker(interval_s)
             self._handler.tick(now_s)

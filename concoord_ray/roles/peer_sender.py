@@ -56,7 +56,7 @@ class _LargeMessage(NamedTuple):
     last: int
 
     @property
-    def wanted(self) -> _SlotKey:
+    def first_key(self) -> _SlotKey:
         """The key of this message's first slot. The message is not sent while another with that key is in flight."""
         return self.kind, self.ballot, self.first
 
@@ -69,8 +69,14 @@ class _InFlight(msgspec.Struct, eq=False):
     """A large message that was sent, and probably has not arrived yet."""
 
     large: _LargeMessage
+    #: The place of its end in the connection's stream. None if the connection has closed.
     end: SendProgress | None
     left_at_s: float = 0.0
+
+    @property
+    def has_left(self) -> bool:
+        """Whether the message has left this process, or never will."""
+        return self.end is None or self.end.has_passed
 
 
 class _PeerQueue:
@@ -88,25 +94,25 @@ class _PeerQueue:
     def add(self, sent: _InFlight) -> None:
         """Add a message that was sent."""
         self._waiting.append(sent)
-        for each in sent.large.slots():
-            self._in_flight[each] = sent
+        for key in sent.large.slots():
+            self._in_flight[key] = sent
 
     def update(self, now_s: float, patience_s: float) -> None:
         """Record which messages have left this process. Forget messages that left at least ``patience_s`` ago."""
         waiting = self._waiting
         left = self._left
-        while waiting and ((end := waiting[0].end) is None or end.has_passed):
+        while waiting and waiting[0].has_left:
             waiting[0].left_at_s = now_s
             left.append(waiting.popleft())
         while left and now_s - left[0].left_at_s >= patience_s:
             arrived = left.popleft()
-            for each in arrived.large.slots():
-                if self._in_flight.get(each) is arrived:
-                    del self._in_flight[each]
+            for key in arrived.large.slots():
+                if self._in_flight.get(key) is arrived:
+                    del self._in_flight[key]
 
-    def has(self, wanted: _SlotKey) -> bool:
+    def has(self, key: _SlotKey) -> bool:
         """Return whether a message in flight has this slot."""
-        return wanted in self._in_flight
+        return key in self._in_flight
 
 
 class PeerSender:
@@ -142,9 +148,11 @@ class PeerSender:
         self._queues.pop(member, None)
 
     def _send_large(self, send: Send, large: _LargeMessage, now_s: float) -> None:
-        to = [member for member in send.to if self._may_send(member, large, now_s)]
-        payload = to_payload(send.message) if to else b""
-        for member in to:
+        receivers = [member for member in send.to if self._may_send(member, large, now_s)]
+        if not receivers:
+            return
+        payload = to_payload(send.message)
+        for member in receivers:
             if self._peers.send(member, payload):
                 self._queues.setdefault(member, _PeerQueue()).add(_InFlight(large, self._peers.send_position(member)))
 
@@ -152,7 +160,7 @@ class PeerSender:
         queue = self._queues.get(to)
         if queue is not None:
             queue.update(now_s, self._patience_s)
-            if queue.has(large.wanted):
+            if queue.has(large.first_key):
                 return False
         return self._peers.has_room(to)
 

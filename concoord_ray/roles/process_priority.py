@@ -26,7 +26,8 @@ _THOUSAND = 1000
 _EXECUTOR_HANDICAP_BYTES = 512 << 20
 #: A thread is starved if it has spent this share of its time waiting for a CPU, and this long for its average turn. A
 #: thread that only shares its CPU with a few equals waits often too, but for milliseconds.
-_STARVED_SHARE, _STARVED_WAIT_S = 0.25, 0.05
+_STARVED_SHARE = 0.25
+_STARVED_WAIT_S = 0.05
 
 
 def raise_priority() -> None:
@@ -35,15 +36,15 @@ def raise_priority() -> None:
     Any process may lower its ``oom_score_adj`` to where its parent's is. In a Kubernetes pod it may go no lower.
     """
     with contextlib.suppress(OSError):  # The system is not Linux, or hides the parent.
-        _adjust(os.getpid(), min(_adjustment(os.getpid()), _adjustment(os.getppid())))
+        _set_oom_score_adj(os.getpid(), min(_oom_score_adj(os.getpid()), _oom_score_adj(os.getppid())))
     with contextlib.suppress(OSError):
         wanted = os.getpriority(os.PRIO_PROCESS, os.getppid())
         for _ in range(2):  # A thread may have started another before its own turn came.
             for thread in (_PROC / "self/task").iterdir():
-                _raise_priority(int(thread.name), wanted)
+                _lower_niceness(int(thread.name), wanted)
 
 
-def _raise_priority(thread: int, wanted: int) -> None:
+def _lower_niceness(thread: int, wanted: int) -> None:
     """Lower a thread's niceness towards ``wanted``. Without ``CAP_SYS_NICE``, ``RLIMIT_NICE`` says how far it may."""
     with contextlib.suppress(PermissionError, ProcessLookupError):
         for niceness in reversed(range(wanted, os.getpriority(os.PRIO_PROCESS, thread))):
@@ -54,14 +55,14 @@ def make_expendable(pid: int) -> None:
     """Have the kernel kill this child process, and its later forks, before any member."""
     with contextlib.suppress(OSError):  # The system is not Linux, or the child has died.
         handicap = math.ceil(_THOUSAND * _EXECUTOR_HANDICAP_BYTES / limit_bytes())
-        _adjust(pid, min(_THOUSAND, _adjustment(os.getpid()) + handicap))
+        _set_oom_score_adj(pid, min(_THOUSAND, _oom_score_adj(os.getpid()) + handicap))
 
 
-def _adjustment(pid: int) -> int:
+def _oom_score_adj(pid: int) -> int:
     return int((_PROC / f"{pid}/oom_score_adj").read_bytes())
 
 
-def _adjust(pid: int, adjustment: int) -> None:
+def _set_oom_score_adj(pid: int, adjustment: int) -> None:
     (_PROC / f"{pid}/oom_score_adj").write_bytes(b"%d" % adjustment)
 
 

@@ -38,17 +38,18 @@ class RegistryRole(MessageHandler):
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
         self.messenger = Messenger(boot, process, discovery, self)
         self._discovery = discovery
+        #: By role and index: the last report, and when it came.
         self._members: dict[tuple[Role, int], MemberReport] = {}
         self._heard_at_s: dict[tuple[Role, int], float] = {}
-        self._is_pushing = False
+        self._is_push_scheduled = False
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
         """Start listening, and start the tasks that push the directory and check for a replacement of this registry."""
         await self.messenger.start()
-        self._take(self.messenger.own_report())
+        self._record(self.messenger.own_report())
         loop = asyncio.get_running_loop()
-        self._tasks = [loop.create_task(self._keep_pushing()), loop.create_task(self._keep_asking())]
+        self._tasks = [loop.create_task(self._keep_pushing()), loop.create_task(self._exit_when_replaced())]
         for task in self._tasks:
             self.messenger.fail_stop.watch(task)
 
@@ -63,7 +64,7 @@ class RegistryRole(MessageHandler):
         """Record the reports that a member sends about itself. Ignore all other messages."""
         for message in messages:
             if isinstance(message, Report) and message.report.member == source:
-                self._take(message.report)
+                self._record(message.report)
 
     @override
     def connected(self, member: Member) -> None:
@@ -78,7 +79,8 @@ class RegistryRole(MessageHandler):
             del self._members[key], self._heard_at_s[key]
             self._push_soon()
 
-    def _take(self, report: MemberReport) -> None:
+    def _record(self, report: MemberReport) -> None:
+        """Keep a report, unless another process at the same index is still being heard from."""
         key = (report.member.role, report.member.index)
         known = self._members.get(key)
         now_s = time.monotonic()
@@ -87,22 +89,26 @@ class RegistryRole(MessageHandler):
             return
         self._members[key] = report
         self._heard_at_s[key] = now_s
-        if known is None or _notable(known) != _notable(report):
+        if known is None or _urgent_fields(known) != _urgent_fields(report):
             self._push_soon()
 
     def _directory(self) -> Directory:
         since_s = time.monotonic() - _LATE_AFTER_S
-        late = (self._members[key].member for key, heard_at_s in self._heard_at_s.items() if heard_at_s < since_s)
-        return Directory(tuple(self._members.values()), tuple(each for each in late if each != self.messenger.me))
+        late = []
+        for key, heard_at_s in self._heard_at_s.items():
+            member = self._members[key].member
+            if heard_at_s < since_s and member != self.messenger.me:  # A registry sends itself no reports.
+                late.append(member)
+        return Directory(tuple(self._members.values()), tuple(late))
 
     def _push_soon(self) -> None:
         """Push the directory at the end of the event loop's turn, so that a burst of reports causes only one push."""
-        if not self._is_pushing:
-            self._is_pushing = True
+        if not self._is_push_scheduled:
+            self._is_push_scheduled = True
             asyncio.get_running_loop().call_soon(self.messenger.fail_stop.step, self._push)
 
     def _push(self) -> None:
-        self._is_pushing = False
+        self._is_push_scheduled = False
         self.messenger.peers.broadcast(encode(self._directory()))
 
     async def _keep_pushing(self) -> None:
@@ -110,22 +116,22 @@ class RegistryRole(MessageHandler):
             await asyncio.sleep(_PUSH_INTERVAL_S)
             self._push()
 
-    async def _keep_asking(self) -> None:
+    async def _exit_when_replaced(self) -> None:
         while True:
             await asyncio.sleep(_ASK_INTERVAL_S)
             try:
-                found = await self._discovery.registries()
+                registries = await self._discovery.registries()
             except Exception as error:  # Ray raises various errors while its GCS is away.
                 logger.info("%s cannot ask Ray for itself: %s", self.messenger.me, error)
                 continue
-            _, incarnation = found.get(self.messenger.me.index, ("", self.messenger.me.incarnation))
-            if incarnation != self.messenger.me.incarnation:
-                exit_broken(
-                    self.messenger.me, RuntimeError("Ray has started another registry in the place of this one.")
-                )
+            me = self.messenger.me
+            if me.index in registries:
+                _, incarnation = registries[me.index]
+                if incarnation != me.incarnation:
+                    exit_broken(me, RuntimeError("Ray has started another registry in the place of this one."))
 
 
-def _notable(report: MemberReport) -> tuple[object, ...]:
+def _urgent_fields(report: MemberReport) -> tuple[object, ...]:
     """Return the fields of a report whose change is pushed at once. A replica's progress is not among them."""
     archive = report.archive and (report.archive.is_over, report.archive.fenced, report.archive.checked_slot)
     return report.member, report.address, report.view, report.is_leader, archive

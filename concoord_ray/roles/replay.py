@@ -67,21 +67,26 @@ class _Replay:
         self._is_saving = False
 
     def begin(self) -> None:
+        """Give the supervisor the snapshot and the whole log."""
         saved = self._saved
         if saved.snapshot:
             self.supervisor.restore(ChunkedBytes.of(saved.snapshot))
         else:
             self.applied_slot = 0
-        self.supervisor.execute([Decided(*each) for each in enumerate(saved.values, saved.first_slot)], [])
+        decisions = [Decided(slot, value) for slot, value in enumerate(saved.values, saved.first_slot)]
+        self.supervisor.execute(decisions, [])
 
     def tick(self) -> None:
+        """Add a fault record if the executor waits for one. At the end of the log, take the snapshot."""
         supervisor = self.supervisor
         supervisor.tick(time.monotonic())
         if supervisor.fault is not None:
-            self._add(self._with_kept_calls(supervisor.fault))
+            self._append_slot(self._with_kept_calls(supervisor.fault))
         elif self.applied_slot == self._next_slot and not self._is_saving and not self.result.done():
-            if contradictions := [each for each in self._anti_entropy.differences if each.kind is FaultKind.REPLY]:
-                self._add(*map(self._with_kept_calls, contradictions))
+            # These calls have answered otherwise than the log says that the leader has.
+            contradictions = [fault for fault in self._anti_entropy.differences if fault.kind is FaultKind.REPLY]
+            if contradictions:
+                self._append_slot(*map(self._with_kept_calls, contradictions))
             else:
                 self._is_saving = True
                 supervisor.take_snapshot(self._taken)
@@ -99,7 +104,7 @@ class _Replay:
             return fault
         return replace(fault, answered_below=saved.next_slot, keeps_calls=True)
 
-    def _add(self, *fault_records: FaultRecord) -> None:
+    def _append_slot(self, *fault_records: FaultRecord) -> None:
         self._next_slot += 1
         self.supervisor.execute([Decided(self._next_slot - 1, value_with(fault_records))], [])
 
@@ -112,9 +117,9 @@ class _Replay:
             self._fail(taken)
         elif not taken.faults:
             self.result.set_result(taken.data)
-        else:
+        else:  # Quarantine the groups that cannot be pickled, and try again.
             self._is_saving = False
-            self._add(*(replace(each, slot=self._next_slot, entry=BEFORE_ENTRIES) for each in taken.faults))
+            self._append_slot(*(replace(fault, slot=self._next_slot, entry=BEFORE_ENTRIES) for fault in taken.faults))
 
     def _fail(self, error: BaseException) -> None:
         if not self.result.done():

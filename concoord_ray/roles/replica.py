@@ -527,7 +527,7 @@ class ReplicaRole(MessageHandler):
         supervisor.pace.share = replica.pace
         self._tell_supervisor(replica, supervisor)
         supervisor.tick(now_s)
-        self._monitor.sampled(supervisor.status.slow_log)
+        self._monitor.read_slow_log(supervisor.status.slow_log)
 
     def _tell_supervisor(self, replica: Replica, supervisor: Supervisor) -> None:
         """Tell the supervisor whether the executor's own copies will be the ones that count."""

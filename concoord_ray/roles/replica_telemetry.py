@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from concoord_ray.archive.chain import time_text
 from concoord_ray.paxos.messages import Member, View, ordinal_of
@@ -30,13 +31,22 @@ logger = logging.getLogger(__name__)
 #: The maximum number of commands that are listed in the debug message about one slot.
 _NAMED_COMMANDS = 8
 #: The status names at most this many jumps of the clock, each for this long.
-_NOTED_JUMPS, _JUMP_NOTED_S = 4, 24 * 3600.0
+_NOTED_JUMPS = 4
+_JUMP_NOTED_S = 24 * 3600.0
 #: A follower keeps this many of the latest lines of ``Applied.audited``.
 _KEPT_LINES = 1000
 #: Only this many audit lines in an hour are warnings, for one action from one source line of one process. Ray prints
 #: warnings in a driver, and a program may well clear a map or delete an object in a loop.
-_AUDIT_WARNINGS, _HOUR_NS = 10, 3600 * 10**9
+_AUDIT_WARNINGS = 10
+_HOUR_NS = 3600 * 10**9
 _OUTCOMES = {Outcome.RAISED: "raised", Outcome.REFUSED: "refused"}
+
+
+class _Jump(NamedTuple):
+    """A jump of wall time, and when it was noticed by the monotonic clock."""
+
+    noticed_at_s: float
+    text: str
 
 
 class ReplicaMonitor:
@@ -68,8 +78,7 @@ class ReplicaMonitor:
         #: The last known wall time minus ensemble time, and whether this replica has seen a leader keep ensemble time.
         self._offset_ns: int | None = None
         self._has_kept_time = False
-        #: The last jumps of wall time: when each was noticed, by the monotonic clock, and its description.
-        self._jumps: tuple[tuple[float, str], ...] = ()
+        self._jumps: tuple[_Jump, ...] = ()
         #: The lines of ``Applied.audited`` that an earlier leader was to log, by session and seq. If this replica has
         #: to answer such a call, that leader may have died too soon.
         self._unlogged: dict[tuple[int, int], str] = {}
@@ -80,7 +89,7 @@ class ReplicaMonitor:
     @property
     def clock_jumps(self) -> tuple[str, ...]:
         """The descriptions of the recent jumps of wall time that this replica has seen as the leader."""
-        return tuple(text for _, text in self._jumps)
+        return tuple(jump.text for jump in self._jumps)
 
     def sent(self, messages: list[ToClient]) -> None:
         """Count the replies, by outcome, and the ``Busy`` refusals in messages that are going to clients."""
@@ -99,12 +108,13 @@ class ReplicaMonitor:
         if logger.isEnabledFor(logging.DEBUG):
             _log_slots(core.replica, core.applied_slot, applied.next_slot)
         self._waiters = applied.waiters
+        # Only a batch with a new time shows how long a commit takes, or where wall time is.
         is_stamped = applied.time_ns > self._time_ns
         self._time_ns = applied.time_ns
         # Skip the slots that earlier leaders have proposed: they may be old ones that are replayed after a restart.
         is_own = self._leads and applied.next_slot > core.replica.leader.adopted_below
         if applied.audited:
-            self._audited(applied, is_own=is_own)
+            self._log_or_keep_audits(applied, is_own=is_own)
         if not is_own:
             if is_stamped:
                 self._offset_ns = applied.wall_ns - applied.time_ns
@@ -117,9 +127,9 @@ class ReplicaMonitor:
         if applied.held_s:
             observed[metrics.HOLD_DURATION].extend(applied.held_s)
         for expiry in applied.expired:
-            self._expired(expiry)
+            self._log_expiry(expiry)
         if applied.timer_errors:
-            self._timers_raised(applied)
+            self._log_timer_errors(applied)
 
     def check_clock(self, core: ReplicaCore, now_s: float, wall_ns: int) -> None:
         """Report if the leader's wall clock has jumped since the last call, or differs from the previous leader's.
@@ -127,21 +137,22 @@ class ReplicaMonitor:
         The time in which all replicas were stopped is no jump, although ensemble time has not counted it.
         """
         replica = core.replica
-        if self._jumps and now_s - self._jumps[0][0] > _JUMP_NOTED_S:
+        if self._jumps and now_s - self._jumps[0].noticed_at_s > _JUMP_NOTED_S:
             self._jumps = self._jumps[1:]
         if not replica.is_leader or core.applied_slot < replica.leader.adopted_below:
-            self._has_kept_time |= replica.election.leader not in (None, replica.me)
+            if replica.election.leader not in (None, replica.me):
+                self._has_kept_time = True
             return
         offset_ns = wall_ns - core.clock.now_ns(now_s)
         jump_ns = 0 if self._offset_ns is None else offset_ns - self._offset_ns
         if jump_ns < -SKEW_NS or (jump_ns > SKEW_NS and self._has_kept_time):
             text = f"{jump_text(jump_ns)} to {time_text(wall_ns)}, on the node of replica {replica.me.index}"
-            self._jumps = (*self._jumps, (now_s, text))[-_NOTED_JUMPS:]
+            self._jumps = (*self._jumps, _Jump(now_s, text))[-_NOTED_JUMPS:]
             log_event(EventKind.CLOCK_JUMP, self._boot.name, text)
         self._offset_ns = offset_ns
         self._has_kept_time = True
 
-    def sampled(self, slow_log: SlowLog) -> None:
+    def read_slow_log(self, slow_log: SlowLog) -> None:
         """Count the executor's busy time since the last call, and log the methods that were found to be slow."""
         self._meter.counts[metrics.BUSY, ""] += slow_log.busy_s - self._busy_s
         self._busy_s = slow_log.busy_s
@@ -153,17 +164,17 @@ class ReplicaMonitor:
         """Log elections, view changes and quarantines since the last call."""
         if replica.view is not self._view:
             if self._leads and self._view is not None and not replica.view.is_last:
-                log_event(EventKind.VIEW_CHANGE, self._boot.name, _view_change(self._view, replica.view))
+                log_event(EventKind.VIEW_CHANGE, self._boot.name, _describe_view_change(self._view, replica.view))
             self._view = replica.view
         if replica.is_leader and not self._leads:
-            self._elected(replica)
+            self._log_election(replica)
         self._leads = replica.is_leader or (self._leads and replica.leader.is_scouting)
         self._last_leader = replica.election.leader or self._last_leader
         if self._leads and quarantined is not self._quarantined:
             known = set(self._quarantined)
-            for each in quarantined:
-                if each not in known:
-                    log_event(EventKind.QUARANTINE, self._boot.name, str(each))
+            for quarantine in quarantined:
+                if quarantine not in known:
+                    log_event(EventKind.QUARANTINE, self._boot.name, str(quarantine))
         self._quarantined = quarantined
 
     def measure(self, core: ReplicaCore | None, memory: MemoryUse | None) -> Meter:
@@ -193,12 +204,13 @@ class ReplicaMonitor:
             }
         meter.gauges = {(metric, ""): float(value) for metric, value in gauges.items()}
         if replica.is_leader:
-            slots = {peer.index: progress.applied_slot for peer, progress in replica.progress.reports.items()}
-            for index, slot in sorted((slots | {replica.me.index: core.applied_slot}).items()):
+            applied_slots = {peer.index: progress.applied_slot for peer, progress in replica.progress.reports.items()}
+            applied_slots[replica.me.index] = core.applied_slot
+            for index, slot in sorted(applied_slots.items()):
                 meter.gauges[metrics.LAG, str(ordinal_of(index))] = max(0, replica.learner.next_slot - slot)
         return meter
 
-    def _elected(self, replica: Replica) -> None:
+    def _log_election(self, replica: Replica) -> None:
         last = self._last_leader
         text = f"replica {replica.me.index} leads from slot {replica.learner.next_slot}"
         if last is not None:
@@ -206,7 +218,7 @@ class ReplicaMonitor:
         self._meter.counts[metrics.ELECTIONS, ""] += 1
         log_event(EventKind.ELECTION, self._boot.name, text, is_routine=last is None and not self._is_restarted)
 
-    def _audited(self, applied: Applied, *, is_own: bool) -> None:
+    def _log_or_keep_audits(self, applied: Applied, *, is_own: bool) -> None:
         for session, seq, text in applied.audited:
             line = f"{text}, on {time_text(applied.wall_ns)}"
             if is_own:
@@ -217,21 +229,27 @@ class ReplicaMonitor:
                     del self._unlogged[next(iter(self._unlogged))]
 
     def _log_audit(self, line: str) -> None:
-        if (hour := self._time_ns // _HOUR_NS) != self._audit_hour:
+        """Log an audit line: as a warning, unless its source has had many in this hour."""
+        hour = self._time_ns // _HOUR_NS
+        if hour != self._audit_hour:
             self._audit_hour = hour
             self._audits = Counter()
-        source = line.partition(" ")[0], line.rpartition(", by ")[2].rpartition(", on ")[0]
+        # A line is "ACTION ..., by CALLER, on TIME".
+        action, _, _ = line.partition(" ")
+        _, _, caller_and_time = line.rpartition(", by ")
+        caller, _, _ = caller_and_time.rpartition(", on ")
+        source = (action, caller)
         self._audits[source] += 1
         if self._audits[source] == _AUDIT_WARNINGS:
             line += ". For up to an hour, further such calls from there are logged only at the level INFO"
         log_event(EventKind.AUDIT, self._boot.name, line, is_routine=self._audits[source] > _AUDIT_WARNINGS)
 
-    def _timers_raised(self, applied: Applied) -> None:
+    def _log_timer_errors(self, applied: Applied) -> None:
         self._meter.counts[metrics.TIMER_ERRORS, ""] += applied.timer_errors
         for timer, traceback in applied.tracebacks:
             log_event(EventKind.TIMER_ERROR, self._boot.name, f"{timer} has raised", traceback=traceback)
 
-    def _expired(self, expiry: Expiry) -> None:
+    def _log_expiry(self, expiry: Expiry) -> None:
         self._meter.counts[metrics.EXPIRIES, "died" if expiry.has_died else "silent"] += 1
         cause = "has died" if expiry.has_died else f"was silent for {self._boot.config.session_ttl_s:g} s"
         text = f"session {expiry.session} ({expiry.process}) {cause}; holds: {expiry.holds}, waiters: {expiry.waiters}"
@@ -239,7 +257,7 @@ class ReplicaMonitor:
         log_event(EventKind.SESSION_EXPIRED, self._boot.name, text, is_routine=is_routine)
 
 
-def _view_change(old: View, new: View) -> str:
+def _describe_view_change(old: View, new: View) -> str:
     """Describe the new view, and list its new acceptors. Their indexes alone do not show that they are new."""
     added = [f"acceptor {acceptor.index} is new" for acceptor in new.acceptors if acceptor not in old.acceptors]
     return "; ".join([str(new), *added])

@@ -53,20 +53,21 @@ class Replies:
                 else:
                     self._held[to] = deque((message,))
                     self._crowded(to)
-                    peers.when_room(to, partial(self._go_on, to))
+                    peers.when_room(to, partial(self._drain, to))
 
     def disconnected(self, client: Member) -> None:
         """Drop the queue of a client whose connection has closed."""
         self._held.pop(client, None)
 
-    def _go_on(self, to: Member) -> None:
+    def _drain(self, to: Member) -> None:
+        """Send as much of a client's queue as its connection has room for."""
         held = self._held.get(to)
         if held is None:
             return
         while held and self._peers.has_room(to):
             self._peers.send(to, encode(held.popleft()))
         if held:
-            self._peers.when_room(to, partial(self._go_on, to))
+            self._peers.when_room(to, partial(self._drain, to))
         else:
             del self._held[to]
             self._has_room(to)

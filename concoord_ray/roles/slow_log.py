@@ -75,11 +75,11 @@ class SlowLog:
         #: The object ids and sessions of the samples since the last ``take_sampled``.
         self._sampled: dict[tuple[int, int], None] = {}
 
-    def sample(self, at: Position | None, running_s: float, passed_s: float) -> None:
+    def sample(self, position: Position | None, running_s: float, passed_s: float) -> None:
         """Record what the executor is running at one tick.
 
-        ``at`` is the content of its marker, or None if it is idle. ``running_s`` is the time since a tick first saw the
-        executor at ``at``, and ``passed_s`` is the time since the previous tick.
+        ``position`` is the content of its marker, or None if it is idle. ``running_s`` is the time since a tick first
+        saw the executor at ``position``, and ``passed_s`` is the time since the previous tick.
         """
         if self._periods[-1].length_s >= _PERIOD_S:
             self._periods.append(_Period())
@@ -88,26 +88,32 @@ class SlowLog:
         self._since_slow_s += passed_s
         if not running_s:
             self._counted_s = 0.0
-        if at is not None:
+        if position is not None:
             self.busy_s += passed_s
             period.busy_s += passed_s
-        if at is not None and at.object_id:
-            period.times_s[_name_of(at)] += passed_s
-            period.calls_s[at.object_id, at.session] += passed_s
-            self._sampled[at.object_id, at.session] = None
+        if position is not None and position.object_id:
+            period.times_s[_name_of(position)] += passed_s
+            period.calls_s[position.object_id, position.session] += passed_s
+            self._sampled[position.object_id, position.session] = None
             # A call begins and ends between ticks, so on average it takes one tick longer than it is seen to run.
             if running_s and running_s + passed_s >= self._slow_method_s:
-                self._add_slow(at, running_s + passed_s)
+                self._add_slow(position, running_s + passed_s)
         if self._since_slow_s > _IN_THE_WAY_S:
             self.in_the_way = ""
 
     def take_lines(self) -> list[str]:
         """Return and clear the new warnings about slow methods. Each method gets at most one in about half a minute."""
-        return [self._lines.popleft() for _ in range(len(self._lines))]
+        lines = list(self._lines)
+        self._lines.clear()
+        return lines
 
     def take_sampled(self) -> list[tuple[int, int]]:
         """Return and clear the object ids and sessions of the latest samples. Only the executor knows their names."""
-        return [self._sampled.popitem()[0] for _ in range(len(self._sampled))] if self._sampled else []
+        if not self._sampled:
+            return []
+        sampled = list(reversed(self._sampled))
+        self._sampled.clear()
+        return sampled
 
     def learn_names(self, objects: dict[int, str], sessions: dict[int, str]) -> None:
         """Record the descriptions of objects and sessions that were sampled."""
@@ -120,30 +126,43 @@ class SlowLog:
         if not length_s:
             return ExecutorLoad()
         periods = self._periods
-        calls_s = [each for period in periods for each in period.calls_s.items()]
-        objects = ChainMap(*(each.objects for each in periods))
-        sessions = ChainMap(*(each.sessions for each in periods))
-        methods = _largest((each for period in periods for each in period.times_s.items()), length_s)
+        object_names = ChainMap(*(period.objects for period in periods))
+        session_names = ChainMap(*(period.sessions for period in periods))
+        by_method: list[tuple[str, float]] = []
+        by_object = []
+        by_session = []
+        for period in periods:
+            by_method += period.times_s.items()
+            for (object_id, session), time_s in period.calls_s.items():
+                by_object.append((object_names.get(object_id, f"object {object_id}"), time_s))
+                if session:
+                    by_session.append((session_names.get(session, f"session {session}"), time_s))
+        methods = tuple(
+            MethodTime(name, share, self._longest_s(name))
+            for name, share in _largest(by_method, length_s)
+            if share >= _LEAST_SHARE
+        )
         return ExecutorLoad(
-            length_s,
-            sum(period.busy_s for period in periods) / length_s,
-            tuple(MethodTime(name, share, self._longest_s(name)) for name, share in methods if share >= _LEAST_SHARE),
-            _largest(((objects.get(it, f"object {it}"), time_s) for (it, _), time_s in calls_s), length_s),
-            _largest(((sessions.get(it, f"session {it}"), time_s) for (_, it), time_s in calls_s if it), length_s),
+            period_s=length_s,
+            busy=sum(period.busy_s for period in periods) / length_s,
+            methods=methods,
+            objects=_largest(by_object, length_s),
+            callers=_largest(by_session, length_s),
         )
 
-    def _add_slow(self, at: Position, duration_s: float) -> None:
+    def _add_slow(self, position: Position, duration_s: float) -> None:
+        """Count a slow call that has run for ``duration_s`` so far, and warn of its method if that is due."""
         period = self._periods[-1]
-        method = _name_of(at)
+        method = _name_of(position)
         self.in_the_way = method
         self._since_slow_s = 0.0
         period.slow_s[method] += duration_s - self._counted_s
         period.longest_s[method] = max(duration_s, period.longest_s.get(method, 0.0))
         self._counted_s = duration_s
-        slow_s = sum(each.slow_s[method] for each in self._periods)
+        slow_s = sum(recent.slow_s[method] for recent in self._periods)
         # A class's first constructor also imports the libraries that the class needs.
-        counted_s = slow_s - self._longest_s(method) if at.kind is FaultKind.CONSTRUCTOR else slow_s
-        if counted_s >= _REPORT_FROM_S and not any(method in each.reported for each in self._periods):
+        counted_s = slow_s - self._longest_s(method) if position.kind is FaultKind.CONSTRUCTOR else slow_s
+        if counted_s >= _REPORT_FROM_S and not any(method in recent.reported for recent in self._periods):
             period.reported.add(method)
             longest_s = self._longest_s(method)
             finding = f"{method} has run for {slow_s:.1f} s lately, up to {longest_s:.2f} s a call."
@@ -158,9 +177,10 @@ def _largest(times_s: Iterable[tuple[str, float]], length_s: float) -> tuple[tup
     shares: defaultdict[str, float] = defaultdict(float)
     for name, time_s in times_s:
         shares[name] += time_s / length_s
-    return tuple(sorted(shares.items(), key=lambda each: -each[1])[:_LISTED])
+    names = sorted(shares, key=lambda name: -shares[name])
+    return tuple((name, shares[name]) for name in names[:_LISTED])
 
 
-def _name_of(at: Position) -> str:
+def _name_of(position: Position) -> str:
     """Return "Class.method". For a name without a class, such as "migrate" or "__del__", return "NAME of object ID"."""
-    return at.method if "." in at.method else f"{at.activity} of object {at.object_id}"
+    return position.method if "." in position.method else f"{position.activity} of object {position.object_id}"

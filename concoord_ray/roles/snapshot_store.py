@@ -43,12 +43,17 @@ class SnapshotStore:
     """
 
     def __init__(self, boot: Boot, process: ProcessInfo, fail_stop: FailStop) -> None:
-        def opened(directory: Path) -> SnapshotFiles | TempSnapshots:
-            return (SnapshotFiles if boot.config.storage else TempSnapshots)(directory, ensemble=boot.ensemble)
+        def open_files(directory: Path) -> SnapshotFiles | TempSnapshots:
+            if boot.config.storage:
+                return SnapshotFiles(directory, ensemble=boot.ensemble)
+            return TempSnapshots(directory, ensemble=boot.ensemble)
 
-        self._files = open_furthest(boot.data_directory(process.temp_dir), opened)
+        self._files = open_furthest(boot.data_directory(process.temp_dir), open_files)
         self._check_interval_s = boot.config.disk_retry_s
-        self._checked_at_s = self._ticked_at_s = self._was_sound_at_s = time.monotonic()
+        self._ticked_at_s = time.monotonic()
+        #: Without ``storage=``: when the snapshot file was last checked, and when the disk last had no fault.
+        self._checked_at_s = self._ticked_at_s
+        self._was_sound_at_s = self._ticked_at_s
         self.schedule = SnapshotSchedule(boot.config)
         self._boot = boot
         #: With ``storage=``, the log files, once the first view is decided.
@@ -100,25 +105,27 @@ class SnapshotStore:
 
     def _can_write(self) -> bool:
         """Return whether to try a write. After a fault in Ray's directory, that is when ``_check`` has found room."""
-        return not self.fault or (self._log is None and self.schedule.is_missing)
+        if not self.fault:
+            return True
+        return self._log is None and self.schedule.is_missing
 
     async def sync_log(self) -> None:
         """With ``storage=``, make all logged slots durable. If the disk fails, the role ends."""
         if self._log is not None:
-            await asyncio.wait([self._begin(self._log.write(time.monotonic(), must_sync=True))])
+            await asyncio.wait([self._start_task(self._log.write(time.monotonic(), must_sync=True))])
 
     def tick(self, now_s: float) -> None:
         """Write the log files, and check now and then whether a snapshot has to be written again."""
         self.schedule.add_age(now_s - self._ticked_at_s)
         self._ticked_at_s = now_s
         if self._log is not None and self._log.is_due(now_s):
-            self._begin(self._log.write(now_s))
+            self._start_task(self._log.write(now_s))
         if isinstance(self._files, TempSnapshots):
             if self._tasks:
                 self._files.temp_dir.notice_stall()
             elif now_s - self._checked_at_s >= self._check_interval_s:
                 self._checked_at_s = now_s
-                self._begin(self._check(self._files))
+                self._start_task(self._check(self._files))
             if not self._files.temp_dir.fault:
                 self._was_sound_at_s = now_s
 
@@ -127,19 +134,24 @@ class SnapshotStore:
             self.schedule.is_missing = await asyncio.to_thread(files.needs_repair)
 
     def newest(self, seed: bytes | None = None) -> bytes | None:
-        """Return the snapshot to start from, if any. Call it only after the first view is decided.
+        """Return the snapshot to start from, if any. This blocks. Call it only after the first view is decided.
 
         ``seed`` is the snapshot that was last given to ``begin_with``. It is not read again from its file.
         """
-        known = None if seed is None or header(seed).next_slot != self._files.reach else (self._files.reach, seed)
-        found = self._files.begin(known) if isinstance(self._files, SnapshotFiles) else known or self._files.begin()
-        if isinstance(self._files, SnapshotFiles):
-            log = StoredLog(self._boot, self._files, self.schedule)
-            log.resume(0 if found is None else found[0])
-            self._log = log
-        if found is None:
+        files = self._files
+        known = None
+        if seed is not None and header(seed).next_slot == files.reach:
+            known = (files.reach, seed)
+        if isinstance(files, SnapshotFiles):
+            newest = files.begin(known)
+            log = StoredLog(self._boot, files, self.schedule)
+            log.resume(0 if newest is None else newest[0])
+            self._log = log  # Only now, since the loop uses it at once.
+        else:
+            newest = known or files.begin()
+        if newest is None:
             return None
-        slot, data = found
+        slot, data = newest
         self.schedule.record_durable(slot, len(data))
         return data
 
@@ -153,7 +165,7 @@ class SnapshotStore:
         Does nothing if the disk already has this snapshot or a newer one, or if another write is in progress.
         """
         if self._can_write() and self.schedule.begin_write(snapshot.slot, learner):
-            self._begin(self._write(snapshot, kept))
+            self._start_task(self._write(snapshot, kept))
 
     def preserve(self) -> None:
         """With ``storage=``, copy the newest snapshot to the file ``before-quarantine-SLOT``.
@@ -161,7 +173,7 @@ class SnapshotStore:
         Later snapshots may lack the data of the object that is about to be quarantined.
         """
         if isinstance(self._files, SnapshotFiles):
-            self._begin(self._preserve(self._files))
+            self._start_task(self._preserve(self._files))
 
     async def _preserve(self, files: SnapshotFiles) -> None:
         async with self._disk_lock:
@@ -175,7 +187,7 @@ class SnapshotStore:
             await asyncio.wait(self._tasks)  # Their errors go to the role.
         self._files.close()
 
-    def _begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = self._fail_stop.watch(asyncio.get_running_loop().create_task(work))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -191,6 +203,7 @@ class SnapshotStore:
         self._fail_stop.step(kept)
 
     def _write_file(self, snapshot: Snapshot) -> bool:
+        """Write a snapshot, on a thread. Return False after a fault of Ray's disk; ``storage=`` raises instead."""
         if isinstance(self._files, TempSnapshots):
             return self._files.write(snapshot.slot, snapshot.data)
         was_removed = self._is_removed()  # The directory may be back by the time that the write has failed.

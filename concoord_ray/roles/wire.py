@@ -1,4 +1,9 @@
-"""Define the messages between processes, and their encoding. ``WireMessage`` must list every type of message."""
+"""The list of all messages between processes (``WireMessage``), and their encoding.
+
+A new message must be added to that list. Those of consensus are defined in ``paxos.messages``, those between clients
+and replicas in ``protocol.client_messages``, and those about the directory in ``member_directory``. The messages
+between a client and its gateway are here, because pickles name this module.
+"""
 
 from __future__ import annotations
 
@@ -131,8 +136,10 @@ def to_payload(message: WireMessage) -> Payload:
         value = message.entry.command
     elif type(message) is P2a:
         value = message.value
+    elif type(message) is Decisions and message.values:
+        value = message.values[-1]
     else:
-        value = message.values[-1] if type(message) is Decisions and message.values else b""
+        value = b""
     return encode(message) if len(value) <= LARGE_BYTES else Attached(encode(_with_value(message, b"")), value)
 
 
@@ -175,12 +182,12 @@ def in_bursts(messages: list[tuple[_To, ServiceMessage]], config: Config) -> lis
             room_bytes = 0
             continue
         room_bytes -= size_bytes
-        if room_bytes < 0 or to != receiver:
+        if room_bytes < 0 or to != receiver:  # This message goes alone, unless the next one joins it.
             joined.append((to, message))
             burst = []
             receiver = to
             room_bytes = limit_bytes - size_bytes
         elif len(burst) == 1:
-            joined[-1] = to, Burst(burst)
+            joined[-1] = to, Burst(burst)  # It shares the list, and so gets the later messages too.
         burst.append(message)
     return joined

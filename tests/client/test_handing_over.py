@@ -130,7 +130,7 @@ def test_a_client_that_was_sent_on_goes_to_a_third_run_and_never_back(
             return {0: (answer.address, answer.member.incarnation)}
 
         monkeypatch.setattr(NoDiscovery, "registries", registries)
-        asyncio.run(process.tracker.messenger._look_for_registries(set()))
+        asyncio.run(process.tracker.messenger._look_for_registries())
         return aimed[Role.REGISTRY]
 
     assert after_finding(blue) == dict([blue])

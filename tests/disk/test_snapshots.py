@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -197,9 +198,8 @@ def test_a_snapshot_of_another_ensemble_is_refused_and_left_alone(tmp_path: Path
 def test_another_python_version_is_refused_and_its_file_left_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def from_the_future(*fields: object) -> FileHeader:
-        ensemble, slot, python, *rest = fields
-        return FileHeader(ensemble, slot, python + 1, *rest)  # type: ignore[arg-type, operator]
+    def from_the_future(*, python: int, **others: Any) -> FileHeader:
+        return FileHeader(python=python + 1, **others)
 
     with opened(tmp_path) as files:
         with monkeypatch.context() as patched:

@@ -40,7 +40,7 @@ class Listener:
         while True:
             for registry in by:
                 told = Directory(tuple(report(member, view) for member in (registry, *named)))
-                self.directory_cache.told(registry, told, self.now_s, self.connected.__contains__)
+                self.directory_cache.merge(registry, told, self.now_s, self.connected.__contains__)
             if self.now_s >= until_s:
                 return
             self.now_s += EVERY_S

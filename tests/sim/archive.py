@@ -185,16 +185,16 @@ class WatchedArchiver(Archiver):
 
     stack: ArchivedStack
 
-    def _ended(self, result: Any, written: Manifest | None) -> None:
-        super()._ended(result, written)
+    def _handle_chain_end(self, result: Any, written: Manifest | None) -> None:
+        super()._handle_chain_end(result, written)
         last, me = self.writer.last, self._messenger.me
         if last is not None and last != replace(self.stack.objects.chain[last.number - 1], log=b""):
             raise Broken(WritersKnowTheChain(), f"{me} goes on from a manifest {last.number} that is not the chain's")
         if last is not None and last.owner.run_id == _RIVAL and self._core.is_serving:
             raise Broken(FencedRunsStop(), f"{me} has seen manifest {last.number} of the rival, and serves")
 
-    def _tell(self, now_s: float) -> None:
-        super()._tell(now_s)
+    def _publish_report(self, now_s: float) -> None:
+        super()._publish_report(now_s)
         if self.report is not None and self.report.fenced and self.report.is_over:
             self.stack.check_saved(self._saved_to)
 
