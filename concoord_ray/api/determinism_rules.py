@@ -13,7 +13,7 @@ from concoord_ray.runtime.class_members import find_definition
 class Rule(NamedTuple):
     """A reason why some code is wrong, and what to write instead."""
 
-    why: str
+    reason: str
     instead: str
     #: The names that break the rule, written as "module: name name; module.Class: name".
     names: str = ""
@@ -94,8 +94,8 @@ class Ban(NamedTuple):
 
     #: None if the object is exempt.
     rule: Rule | None
-    #: The object's name in messages.
-    what: str
+    #: The object's name in messages, such as "os.getpid()".
+    code_text: str
     #: It is kept alive, so that no other object gets its ``id``.
     banned: Any
 

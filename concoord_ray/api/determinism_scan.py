@@ -51,12 +51,12 @@ class Finding(NamedTuple):
     file: str
     line: int
     #: The offending code, such as ``os.getpid()``.
-    what: str
+    code_text: str
     rule: Rule
 
     def __str__(self) -> str:
         instead = self.rule.instead[0].upper() + self.rule.instead[1:]
-        return f"{self.method} {self.rule.why}: {self.what} at {self.file}:{self.line}. {instead}."
+        return f"{self.method} {self.rule.reason}: {self.code_text} at {self.file}:{self.line}. {instead}."
 
 
 def findings(cls: type, methods: Mapping[str, int]) -> list[Finding]:
@@ -95,10 +95,10 @@ class _ClassScan:
         except Exception:  # Skip unusual code, and the bytecode of future versions of Python.
             logger.debug("%s could not be read", self._method, exc_info=True)
 
-    def report(self, file: str, line: int, what: str, rule: Rule) -> None:
+    def report(self, file: str, line: int, code_text: str, rule: Rule) -> None:
         """Record a finding for the method that is being read."""
-        finding = Finding(method=self._method, file=file, line=line, what=what, rule=rule)
-        self.findings.setdefault((file, line, what), finding)
+        finding = Finding(method=self._method, file=file, line=line, code_text=code_text, rule=rule)
+        self.findings.setdefault((file, line, code_text), finding)
 
     def read(self, member: Any, cls: type | None) -> None:
         """Check the user's functions in ``member``. ``cls`` is the class that ``member`` belongs to, if known."""
@@ -237,7 +237,7 @@ class _FunctionScan:
             for name in ("__new__", "__init__"):
                 self._scan.read(find_definition(called.__mro__, name)[1], called)
         ban = self._scan.bans.get(id(called))
-        if ban is not None and ban.what == "decimal.getcontext()":
+        if ban is not None and ban.code_text == "decimal.getcontext()":
             self._results[call_offset] = _DECIMAL_CONTEXT
         else:
             self._check_ban(called, step)
@@ -251,7 +251,7 @@ class _FunctionScan:
             return
         # A seed in any other function than a constructor is meant for that call, where it works.
         if ban.rule is not GLOBAL_SEED or self._code.co_name == "__init__":
-            self._note(step, ban.what, ban.rule)
+            self._note(step, ban.code_text, ban.rule)
 
     def _find_call(self, step: _Instruction, following: _Instruction) -> int | None:
         """Return the offset of the instruction that calls what ``step`` has loaded, or None if nothing does."""
@@ -288,8 +288,8 @@ class _FunctionScan:
             if is_called:
                 self._note(step, ".remote()", REMOTE_CALL)
 
-    def _note(self, step: _Instruction, what: str, rule: Rule) -> None:
-        self._scan.report(self._code.co_filename, step.line, what, rule)
+    def _note(self, step: _Instruction, code_text: str, rule: Rule) -> None:
+        self._scan.report(self._code.co_filename, step.line, code_text, rule)
 
 
 class _Instruction(NamedTuple):

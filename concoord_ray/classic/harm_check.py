@@ -65,10 +65,10 @@ class Harm(NamedTuple):
 
     file: Path
     line: int
-    what: str
+    description: str
 
     def __str__(self) -> str:
-        return f"{self.file}, line {self.line}: {self.what}"
+        return f"{self.file}, line {self.line}: {self.description}"
 
 
 def check_harmless(location: ClassLocation) -> None:
@@ -128,8 +128,8 @@ class _HarmFinder(ast.NodeVisitor):
         self._folder = folder
         self.visit(tree)
 
-    def _note(self, node: ast.AST, what: str) -> None:
-        harm = Harm(self._file, getattr(node, "lineno", 1), what)
+    def _note(self, node: ast.AST, description: str) -> None:
+        harm = Harm(self._file, getattr(node, "lineno", 1), description)
         if harm not in self.harms:
             self.harms.append(harm)
 

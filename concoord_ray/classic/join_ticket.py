@@ -147,9 +147,9 @@ def known_token(token: str | Token | None) -> Token:
     return Token(_derive_key(_checked_string("security token", text)))
 
 
-def _checked_string(what: str, value: Any) -> str:
+def _checked_string(name: str, value: Any) -> str:
     if not isinstance(value, str):
-        raise ConfigurationError(f"The {what} must be a string, not {type(value).__name__}.")
+        raise ConfigurationError(f"The {name} must be a string, not {type(value).__name__}.")
     return value
 
 

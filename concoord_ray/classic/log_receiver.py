@@ -83,11 +83,11 @@ class LogReceiver:
         self._handle(record_of(line))
         return True
 
-    def refuse(self, what: str) -> None:
-        """Count an invalid input, described by ``what``. Report it now, unless another was reported a moment ago."""
+    def refuse(self, description: str) -> None:
+        """Count an invalid input. Report its ``description`` now, unless another was reported a moment ago."""
         self._n_junk += 1
         if not self._is_report_recent:
-            self._report_junk(what)
+            self._report_junk(description)
 
     def _report_junk(self, last: str) -> None:
         """Report the invalid lines received so far. Later ones are reported after ``_REPORT_JUNK_EVERY_S``."""

@@ -54,7 +54,7 @@ def test_backup_covers_every_slot_that_a_live_replica_has_applied(
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
 ) -> None:
-    leader = next(each for each in replicas if each.is_leader)
+    leader = next(member for member in replicas if member.is_leader)
     status = EnsembleStatus("here", "e", 0, leader, replicas, (), (), ())
     monkeypatch.setattr(backups, "status", lambda _: status)
     backups.backup(tmp_path / "backup", "here")
@@ -86,7 +86,7 @@ def test_backup_waits_for_a_leader_that_is_too_late_for_one_status(
     asked: list[tuple[int, int]], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     leader = replica(0, 10, is_leader=True)
-    statuses = (EnsembleStatus("here", "e", 0, each, (leader,), (), (), ()) for each in (None, leader))
+    statuses = (EnsembleStatus("here", "e", 0, reported, (leader,), (), (), ()) for reported in (None, leader))
     monkeypatch.setattr(backups, "status", lambda _: next(statuses))
     backups.backup(tmp_path / "backup", "here")
     assert asked == [(0, 10)]

@@ -52,7 +52,7 @@ class Scene:
         return find_deadlocks(self.graph().contended)
 
     def found(self) -> list[tuple[set[str], str]]:
-        return [(callers_in(each), each.doubt) for each in self.deadlocks()]
+        return [(callers_in(deadlock), deadlock.doubt) for deadlock in self.deadlocks()]
 
 
 def callers_in(deadlock: Deadlock) -> set[str]:

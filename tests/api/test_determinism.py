@@ -73,7 +73,7 @@ def findings(cls: type) -> list[Finding]:
 def found(method: Callable[..., Any], **members: Any) -> list[tuple[str, bool]]:
     """Return the findings in a class with this one method, and whether they are certain."""
     cls = type("Ledger", (), {"__module__": __name__, "act": method, **members})
-    return [(finding.what, finding.rule.is_sure) for finding in _findings(cls, {"act": 0})]
+    return [(finding.code_text, finding.rule.is_sure) for finding in _findings(cls, {"act": 0})]
 
 
 # Certain errors.
@@ -417,7 +417,7 @@ def test_a_constructor_that_seeds_a_global_generator_is_warned_of() -> None:
             np.random.seed(seed)
             self.own = random.Random(seed)
 
-    assert [finding.what for finding in findings(Sampler)] == ["random.seed()", "numpy.random.seed()"]
+    assert [finding.code_text for finding in findings(Sampler)] == ["random.seed()", "numpy.random.seed()"]
 
 
 def test_a_setting_that_only_the_caller_has_is_warned_of_if_the_class_uses_that_library() -> None:
@@ -430,7 +430,9 @@ def test_a_setting_that_only_the_caller_has_is_warned_of_if_the_class_uses_that_
     settings = decimal.localcontext(decimal.Context(prec=5))
     with concoord.testing.local(), settings, np.errstate(all="raise"), pytest.warns(concoord.LibraryMismatch) as caught:
         Third.remote()  # type: ignore[attr-defined]
-    assert [("decimal.getcontext()" in str(each.message), each.filename) for each in caught] == [(True, __file__)]
+    assert [("decimal.getcontext()" in str(warning.message), warning.filename) for warning in caught] == [
+        (True, __file__)
+    ]
 
 
 def test_nothing_is_found_in_the_use_of_the_standard_library() -> None:
@@ -494,7 +496,7 @@ class Bank(Base):
 def test_all_code_that_a_method_reaches_is_read() -> None:
     told: dict[str, list[str]] = {}
     for finding in findings(Bank):
-        told.setdefault(finding.method, []).append(finding.what)
+        told.setdefault(finding.method, []).append(finding.code_text)
     assert told == {
         "Bank.__init__": ["os.getpid()"],
         "Bank.begun": ["time.thread_time()"],
@@ -542,7 +544,7 @@ def test_a_readonly_method_is_read_if_another_method_calls_it() -> None:
         def check(self) -> float:
             return self.age()
 
-    assert {finding.what for finding in findings(Less)} == {"time.process_time()", "id()"}
+    assert {finding.code_text for finding in findings(Less)} == {"time.process_time()", "id()"}
 
 
 @dataclasses.dataclass
@@ -572,7 +574,7 @@ def test_a_default_that_objects_replace_is_no_error() -> None:
 
 
 def test_the_constructor_of_a_dataclass_is_read() -> None:
-    assert [finding.what for finding in findings(Record)] == ["time.process_time()"]
+    assert [finding.code_text for finding in findings(Record)] == ["time.process_time()"]
 
 
 # Odd classes.
@@ -645,7 +647,7 @@ def test_odd_classes_raise_nothing() -> None:
     for cls in (Pair, Shape, Box, Suit, Slotted, made, exec_made["NoSource"]):
         assert findings(cls) == []
     assert _findings(Described, {"act": 0, "worse": 0, "partial": 0, "context": 0, "missing": 0}) == []
-    assert [finding.what for finding in findings(OfMeta)] == ["time.process_time()"]
+    assert [finding.code_text for finding in findings(OfMeta)] == ["time.process_time()"]
 
 
 # Decorating.
@@ -674,8 +676,8 @@ def test_a_class_with_certain_errors_is_refused_with_what_to_do() -> None:
 def test_certain_errors_may_be_warned_of_instead() -> None:
     with pytest.warns(NondeterminismWarning) as caught:
         concoord.replicated(determinism="warn")(Clock)
-    assert ["time.process_time()" in str(each.message) for each in caught] == [True, False]
-    assert {each.filename for each in caught} == {__file__}
+    assert ["time.process_time()" in str(warning.message) for warning in caught] == [True, False]
+    assert {warning.filename for warning in caught} == {__file__}
     assert caught[0].lineno == deeper.__code__.co_firstlineno + 1
 
 

@@ -81,7 +81,7 @@ _LONG = "x" * 1000
         (np.eye(99), np.asfortranarray(np.eye(99)), np.eye(99, k=1)),
         (lambda x: x + 1, lambda x: x + 1, lambda x: x + 2),
     ],
-    ids=lambda each: type(each).__name__,
+    ids=lambda value: type(value).__name__,
 )
 def test_any_argument_that_differs_is_warned_of(way: str, first: Any, equal: Any, other: Any) -> None:
     class Quota:
@@ -120,5 +120,5 @@ def test_get_if_exists_warns_once_of_an_edited_class() -> None:
     place = rf"\(version \w+, {__file__}:\d+\)"
     with pytest.warns(concoord.EditedClassWarning, match=rf"'clerk' exists.*{place} than the one here {place}") as told:
         handles = [edited.remote() for _ in range(2)]
-    assert [Path(each.filename) for each in told] == [Path(__file__)]
+    assert [Path(warning.filename) for warning in told] == [Path(__file__)]
     assert handles[0] == handles[1]

@@ -40,7 +40,7 @@ class Account(concoord.Typed):
 
     @concoord.readonly
     def whose(self, *others: Account) -> list[str | int]:
-        return [concoord.key(), *(each.whose()[0] for each in others)]
+        return [concoord.key(), *(other.whose()[0] for other in others)]
 
     @concoord.method
     def note(self, text: str) -> list[str]:
@@ -51,7 +51,7 @@ class Account(concoord.Typed):
     @concoord.method
     @concoord.readonly
     def balance(self, *others: Account) -> int:
-        return sum(each._balance for each in (self, *others))
+        return sum(account._balance for account in (self, *others))
 
 
 @pytest.fixture

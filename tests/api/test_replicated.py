@@ -40,7 +40,7 @@ class Node:
         return f"Node({self.value})"
 
     def grow(self, value: int) -> Node:
-        self.left = [Node(each) for each in (value,)][0]  # noqa: RUF015
+        self.left = [Node(item) for item in (value,)][0]  # noqa: RUF015
         return self.left
 
     def is_empty(self) -> bool:

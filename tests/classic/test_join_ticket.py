@@ -99,7 +99,7 @@ def test_neither_the_token_nor_the_secret_is_sent_in_clear() -> None:
         relaying.join()
     said = b"".join(heard)
     assert len(said) > 1000
-    assert not any(each in said for each in (SECRET, SECRET[:8], TOKEN.encode(), b"counter.Counter"))
+    assert not any(secret in said for secret in (SECRET, SECRET[:8], TOKEN.encode(), b"counter.Counter"))
 
 
 def test_repr_traceback_and_pickle_do_not_reveal_the_token_or_secret() -> None:

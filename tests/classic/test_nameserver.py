@@ -72,7 +72,7 @@ def ask(server: NameServer, name: str, kind: str, *, tcp: bool = False, **option
 
 
 def texts(response: dns.message.Message) -> list[str]:
-    return sorted(each.to_text() for rrset in response.answer for each in rrset)
+    return sorted(rdata.to_text() for rrset in response.answer for rdata in rrset)
 
 
 # Answers.
@@ -261,14 +261,14 @@ def test_answers_follow_the_endpoints_and_members_of_an_ensemble(
     monkeypatch.setattr(nameserver, "_LOOK_S", 0.02)
     first = Terminal(ensemble)
     server, other = NameServer(DOMAIN, "127.0.0.1", 0), NameServer(DOMAIN, "127.0.0.2", 0)
-    followers = [EnsembleWatch(DOMAIN, first.where, None, each, each.address) for each in (server, other)]
+    followers = [EnsembleWatch(DOMAIN, first.where, None, dns_host, dns_host.address) for dns_host in (server, other)]
     is_ended = threading.Event()
-    threads = [threading.Thread(target=each.follow, args=(is_ended,), daemon=True) for each in followers]
+    threads = [threading.Thread(target=watch.follow, args=(is_ended,), daemon=True) for watch in followers]
     for thread in threads:
         thread.start()
 
     def ports() -> set[int]:
-        return {each.port for rrset in ask(server, SERVICE, "SRV").answer for each in rrset}
+        return {rdata.port for rrset in ask(server, SERVICE, "SRV").answer for rdata in rrset}
 
     until(lambda: ports() == {first.endpoint.address[1]})
     until(lambda: len(texts(ask(server, "locks.example", "NS"))) == 2)
@@ -282,7 +282,9 @@ def test_answers_follow_the_endpoints_and_members_of_an_ensemble(
     ensemble.stop(Role.ACCEPTOR, 1)
     shutil.rmtree(ensemble.boot(Role.ACCEPTOR, 1).data_directory(ensemble.temp_dir.name))  # So the view changes.
     ensemble.start(Role.ACCEPTOR, 1)
-    (moved,) = (f"{each.address}" for each in ensemble.directory().members if each.member[:2] == (Role.ACCEPTOR, 1))
+    (moved,) = (
+        f"{report.address}" for report in ensemble.directory().members if report.member[:2] == (Role.ACCEPTOR, 1)
+    )
     news = {'"concoord view 1"', f'"acceptor 1 {moved}"'}
     until(lambda: news <= {*texts(ask(server, "locks.example", "TXT", tcp=True))})
 
@@ -317,7 +319,7 @@ def test_answers_switch_to_the_ensemble_that_replaces_the_first(
             ensemble.stop(Role.REPLICA, index)
         successor.create(objects.Counter, name="counter.Counter")
         terminal = Terminal(successor, other.endpoint.address[1])
-        (replica,) = (each.address for each in successor.directory().members if each.member.role is Role.REPLICA)
+        (replica,) = (report.address for report in successor.directory().members if report.member.role is Role.REPLICA)
         until(lambda: f'"replica 0 {replica}"' in texts(ask(server, "locks.example", "TXT", tcp=True)))
         is_ended.set()
         thread.join()
@@ -412,7 +414,7 @@ def test_master_writes_the_records_by_dns_update(tmp_path: Path) -> None:
 
         def addresses(name: str) -> list[str]:
             found = zone.zone.get_rdataset(dns.name.from_text(name), "A")
-            return sorted(each.to_text() for each in found or ())
+            return sorted(rdata.to_text() for rdata in found or ())
 
         master.publish(WRITTEN[0])
         assert addresses("locks.example") == ["192.0.2.1", "192.0.2.2"]
@@ -463,7 +465,7 @@ def test_route53_writes_the_records_into_its_hosted_zone(aws: Any) -> None:
     for written in (*WRITTEN, WRITTEN[0]):
         Route53(DOMAIN).publish(written)
         assert kept() == {
-            (str(name), RdataType.to_text(kind)): sorted(each.to_text() for each in rdataset)
+            (str(name), RdataType.to_text(kind)): sorted(rdata.to_text() for rdata in rdataset)
             for (name, kind), rdataset in written.items()
         }
     theirs = {"Name": "example.", "Type": "A", "TTL": 60, "ResourceRecords": [{"Value": "192.0.2.80"}]}

@@ -147,7 +147,7 @@ def test_a_proxy_can_submit_many_calls_at_once() -> None:
     with serving(objects.Counter) as served:
         counter = Proxy(served.where)
         sent = [counter._concoord_submit("increment", (), {}) for _ in range(1000)]
-        assert max(each.result(PATIENCE_S) for each in sent) == 1000
+        assert max(future.result(PATIENCE_S) for future in sent) == 1000
         assert counter._concoord_call("getvalue", (), {}) == 1000
 
 
@@ -217,7 +217,7 @@ def test_a_proxy_of_a_key_follows_the_key_as_a_handle_does() -> None:
         client.call(Call(family, "set", "main", b"", family_keys=((family, "1"),)))
         other = Served(served.ensemble, client.call(Lookup("events[1]"), readonly=True))
         event = Proxy(other.where)
-        assert [event._concoord_call(each, (), {}) for each in ("is_set", "clear", "is_set")] == [True, None, False]
+        assert [event._concoord_call(method, (), {}) for method in ("is_set", "clear", "is_set")] == [True, None, False]
         other.endpoint.close()
 
 

@@ -94,7 +94,7 @@ def test_an_edited_file_is_not_overwritten(folder: Path, capsys: pytest.CaptureF
     capsys.readouterr()
     written.write_text(f"{written.read_text()}\nmine")
     assert "was edited" in refusal(capsys, "object", "-o", "lock.Lock")
-    assert [each.name for each in folder.iterdir() if each.is_file()] == ["lockproxy.py"]
+    assert [path.name for path in folder.iterdir() if path.is_file()] == ["lockproxy.py"]
 
 
 def test_a_proxy_has_the_name_that_the_class_was_given_by(folder: Path) -> None:
@@ -167,7 +167,7 @@ def test_errors_have_one_line_and_write_no_file(
     told = refusal(capsys, "object", *arguments)
     assert said in told
     assert len(told.splitlines()) == 1 or "usage" in told
-    assert [each for each in sorted(folder.iterdir()) if each.name != "__pycache__"] == before
+    assert [path for path in sorted(folder.iterdir()) if path.name != "__pycache__"] == before
 
 
 # Harmful code is found before any of it runs; code that replicated classes need is accepted.
@@ -524,7 +524,7 @@ def test_mypy_checks_calls_of_proxies(folder: Path) -> None:
     said = subprocess.run(mypy, cwd=folder, capture_output=True, text=True, timeout=100, check=False).stdout
     errors = re.findall(r"^(\w+proxy|cart|program).py:(\d+): error: .*\[([\w-]+)\]$", said, re.MULTILINE)
     wrong = [(number, line.partition("  # ")[2]) for number, line in enumerate(TYPED.splitlines(), 1) if "  # " in line]
-    assert [(file, int(line), code) for file, line, code in errors] == [("program", *each) for each in wrong], said
+    assert [(file, int(line), code) for file, line, code in errors] == [("program", *error) for error in wrong], said
 
 
 @pytest.mark.parametrize(

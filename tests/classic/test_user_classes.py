@@ -78,7 +78,7 @@ def test_the_semaphore_of_the_tutorial_works(folder: Path) -> None:
 def test_shipped_classes_are_found_by_the_names_of_concoord(name: str) -> None:
     cls = getattr(samples if name in samples.__all__ else objects, name)
     names = [f"{name.lower()}.{name}", f"concoord.object.{name.lower()}.{name}", f"concoord.{name}"]
-    assert [load_class(each) for each in [*names, f"{cls.__module__}.{name}"]] == [cls] * 4
+    assert [load_class(path) for path in [*names, f"{cls.__module__}.{name}"]] == [cls] * 4
 
 
 def test_the_current_directory_precedes_pythonpath_and_shipped_classes(

@@ -52,7 +52,7 @@ def test_the_defaults_are_those_of_the_library() -> None:
     assert (options.placement, options.wait_for_nodes, options.address) == (None, 0, "auto")
 
 
-@pytest.mark.parametrize("arguments", [each for each in SUBCOMMANDS if each != ["ls"]])
+@pytest.mark.parametrize("arguments", [command for command in SUBCOMMANDS if command != ["ls"]])
 def test_subcommands_use_the_ensemble_named_default(arguments: list[str]) -> None:
     """Without a name ``ls`` lists the ensembles instead."""
     assert make_parser().parse_args(arguments).name == "default"

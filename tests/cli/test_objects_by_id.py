@@ -51,7 +51,7 @@ def test_an_object_without_a_name_is_listed_inspected_and_deleted(run: Run) -> N
 def test_a_number_that_is_also_a_name_deletes_nothing(run: Run) -> None:
     unnamed = concoord.Counter.remote()
     concoord.Lock.options(name="1").remote()
-    assert [json.loads(run("inspect", each, "--json"))["class_name"] for each in ("1", "#1")] == ["Lock", "Counter"]
+    assert [json.loads(run("inspect", text, "--json"))["class_name"] for text in ("1", "#1")] == ["Lock", "Counter"]
     with pytest.raises(concoord.ConfigurationError, match="'#2' for the object called '1', or '#1' for that id"):
         run("delete", "1")
     run("delete", "#2")

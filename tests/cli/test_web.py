@@ -115,7 +115,7 @@ def test_the_oldest_connections_make_way_for_new_ones(server: Server, monkeypatc
         address = "127.0.0.1", server.server_port
         idle = [opened.enter_context(socket.create_connection(address, PATIENCE_S)) for _ in range(10)]
         assert get(server, "")[0] == 200
-        assert [each.recv(1) for each in idle[:8]] == [b""] * 8
+        assert [peer.recv(1) for peer in idle[:8]] == [b""] * 8
 
 
 def test_an_unusable_address_or_port_raises_configuration_error(server: Server) -> None:

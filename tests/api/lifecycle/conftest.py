@@ -145,30 +145,32 @@ def state(of: str, slot: int) -> bytes:
 @pytest.fixture
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     """A cluster without actors."""
-    it = Cluster()
-    monkeypatch.setattr(gcs, "records", lambda: it.store)
-    monkeypatch.setattr(gcs_notes, "records", lambda: it.store)
-    monkeypatch.setattr(gcs_register, "records", lambda: it.store)
+    fake = Cluster()
+    monkeypatch.setattr(gcs, "records", lambda: fake.store)
+    monkeypatch.setattr(gcs_notes, "records", lambda: fake.store)
+    monkeypatch.setattr(gcs_register, "records", lambda: fake.store)
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
-    monkeypatch.setattr(apply_layout, "realize", it.realize)
+    monkeypatch.setattr(apply_layout, "realize", fake.realize)
     monkeypatch.setattr(ray_nodes, "find_nodes", lambda *_: {"n": Node("n")})
     monkeypatch.setattr(ray_nodes, "look_for_autoscaler", lambda: True)
     monkeypatch.setattr(apply_layout, "find_unplaced", lambda *_: set())
     monkeypatch.setattr(environment, "is_inheritable", lambda _: True)
     monkeypatch.setattr(
-        environment, "reconciler_of", lambda *_: SimpleNamespace(wake=SimpleNamespace(remote=lambda: it.reach("woken")))
+        environment,
+        "reconciler_of",
+        lambda *_: SimpleNamespace(wake=SimpleNamespace(remote=lambda: fake.reach("woken"))),
     )
-    monkeypatch.setattr(members, "_announce_shutdown", it.take_leave)
+    monkeypatch.setattr(members, "_announce_shutdown", fake.take_leave)
     monkeypatch.setattr(starting, "retry_missing_code", lambda _: None)
-    monkeypatch.setattr(member_requests, "describe", it.describe)
+    monkeypatch.setattr(member_requests, "describe", fake.describe)
     monkeypatch.setattr(member_requests, "find_leader", lambda *_: {})
-    monkeypatch.setattr(member_requests, "snapshot_of", it.snapshot_of)
-    monkeypatch.setattr(member_requests, "seed", it.seed)
+    monkeypatch.setattr(member_requests, "snapshot_of", fake.snapshot_of)
+    monkeypatch.setattr(member_requests, "seed", fake.seed)
     monkeypatch.setattr(member_requests, "announce_view", lambda *_: None)
-    monkeypatch.setattr(named_actors, "kill", it.running.discard)
+    monkeypatch.setattr(named_actors, "kill", fake.running.discard)
     monkeypatch.setattr(member_requests, "delete_temp_data", lambda _: None)
     monkeypatch.setattr(member_requests, "save_storage", lambda _: None)
-    monkeypatch.setattr(named_actors, "all_names", it.all_names)
+    monkeypatch.setattr(named_actors, "all_names", fake.all_names)
     monkeypatch.setattr(named_actors, "gateways_of", lambda _: [])
     monkeypatch.setattr(placement_groups, "group_names", lambda _: [])
     monkeypatch.setattr(recovery_state, "find_in_temp_dirs", lambda _, known: known)
@@ -181,7 +183,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
         monkeypatch.setattr(
             module, "connection_to", lambda name, *_: SimpleNamespace(client=client, plan=gcs.find_plan(name))
         )
-    return it
+    return fake
 
 
 def holder() -> Plan:
