@@ -52,7 +52,7 @@ class CacheSweeper:
         """Drop from the caches of a group and its code what cannot be pickled. Return whether there was any."""
         if group.data is not None:
             return False
-        self._object_id = next(iter(group.objects))
+        self._object_id = group.first_id
         self._records = {identity(record.instance): record for record in group.objects.values()}
         self._has_dropped = False
         codes = [code for code in group.codes if code not in self._swept_codes]

@@ -106,7 +106,7 @@ class Rebuild(Reader):
         self._stored = {code.id: code.stored for code in group.codes}
         #: The group's targets before the swap, in the order in which the copy has theirs.
         self._old_targets: list[Any] = []
-        self._object_id = next(iter(group.objects))
+        self._object_id = group.first_id
 
     def load_upgraded(self, records: Sequence[Record], codes: Sequence[Code], *, migrates: bool) -> Loaded:
         """Load a copy of the group with new code. The first of ``codes`` has the new class of ``records``."""

@@ -80,13 +80,11 @@ class Loaded(NamedTuple):
 
 
 class Reached(NamedTuple):
-    """The replicated objects, primitives and classes that some objects of a group refer to, even indirectly."""
+    """The replicated objects and primitives that some objects of a group refer to, even indirectly."""
 
     objects: set[int]
     #: The ids of the objects whose primitives were reached.
     through_primitives: set[int]
-    #: The classes that are not in the group's code.
-    classes: list[type]
 
 
 class _Input(ChunkedReader):
@@ -148,7 +146,7 @@ class Writer:
         pickler = self._out_of_order()
         value = _contents({object_id: group.objects[object_id] for object_id in roots}, targets)
         self._retried(partial(pickler.write_apart_from_code, group, value), group, targets)
-        return Reached(set(pickler.reached), pickler.through_primitives, pickler.classes)
+        return Reached(set(pickler.reached), pickler.through_primitives)
 
     def _retried(self, attempt: Callable[[], _T], group: Group, targets: Sequence[Any] = ()) -> _T:
         """Return ``attempt()``. If that raises and a sweep drops something, try once more."""
@@ -245,7 +243,7 @@ class Writer:
         """
         if code.cls is None:
             return code.stored
-        mark(next(iter(user.objects)), "__getstate__", FaultKind.PICKLING)
+        mark(user.first_id, "__getstate__", FaultKind.PICKLING)
         try:
             pickled = self._retried(partial(self._pickle_code, code, is_of_group, drops=drops), user)
             return msgspec.structs.replace(self.with_copies(code, user, drops=drops), pickled=pickled)
@@ -339,7 +337,7 @@ class Reader:
 
         ``group`` is one of those groups, and gets the blame if loading crashes the executor.
         """
-        object_id = next(iter(group.objects))
+        object_id = group.first_id
         mark(object_id, "__setstate__")
         with loading(self._effects, object_id):
             self._library.load(code)
@@ -348,7 +346,7 @@ class Reader:
         """Unpickle data of a group and return them, without changing the group. Raises whatever unpickling raises."""
         if not len(data):
             raise StorageError("its data are missing: they could not be written, or its constructor did not finish")
-        self._object_id = next(iter(group.objects))
+        self._object_id = group.first_id
         # Only the group's stored data can be from another state. Data that were just written have the present ids.
         frozen = group.frozen if data is group.data else None
         self._new_ids = {} if frozen is None else frozen.new_ids
@@ -389,7 +387,7 @@ class Reader:
     def load_copy(self, group: Group, data: bytes, results: bytes) -> Loaded:
         """Do ``load`` with what ``Writer.write_copy`` has returned. An equal result stays in its cache, and shared."""
         if results:
-            object_id = next(iter(group.objects))
+            object_id = group.first_id
             mark(object_id, "__setstate__")
             with loading(self._effects, object_id):
                 for (code_id, name, key), result in self._unpickle_value(results).items():

@@ -148,15 +148,14 @@ class DataPickler(StatePickler):
         self.reached: dict[int, Any] = {}
         #: The ids of the objects whose primitives the most recently written data contain.
         self.through_primitives: set[int] = set()
-        #: The classes that were written, and not merely referred to.
-        self.classes: list[type] = []
 
     def _hook_for_every_value(self) -> Callable[[Any], Any]:
+        """Return the ``persistent_id``, which pickle calls even for lists, dicts and sets."""
         return self._sets.note
 
     def write_apart_from_code(self, group: Group, value: Any) -> ChunkedBytes:
         """Do ``write``, with references in place of all that the group's codes export."""
-        mark(next(iter(group.objects)), "__getstate__", FaultKind.PICKLING)
+        mark(group.first_id, "__getstate__", FaultKind.PICKLING)
         self.exports = self._references.of(group.codes)
         with deep_stack(), saving(self._effects):
             return self.write(group, value)
@@ -164,7 +163,7 @@ class DataPickler(StatePickler):
     def write(self, group: Group, value: Any) -> ChunkedBytes:
         """Pickle ``value``, and then the deleted objects of ``group`` that it refers to."""
         self._output.data = ChunkedBytes()
-        self._output.object_id = next(iter(group.objects))
+        self._output.object_id = group.first_id
         self._records = {identity(record.instance): record for record in group.objects.values()}
         alive = {object_id: deleted.instance() for object_id, deleted in group.deleted.items()}
         self._deleted = {identity(instance): object_id for object_id, instance in alive.items()}
@@ -183,6 +182,7 @@ class DataPickler(StatePickler):
 
     @override
     def reducer_override(self, obj: Any) -> Any:
+        """Write stand-ins for code and for the effects, and record which replicated objects the data reach."""
         kind = type(obj)
         address = identity(obj)
         if address in self.by_name:
@@ -203,6 +203,7 @@ class DataPickler(StatePickler):
             return self._reduce_function_or_class(obj)
         elif issubclass(kind, Primitive):
             self.through_primitives.add(obj.object_id)
+
         if kind not in self._runs_to_restore:
             self._runs_to_restore[kind] = runs_to_restore(obj)
         self.restores_itself |= self._runs_to_restore[kind]
@@ -223,10 +224,9 @@ class DataPickler(StatePickler):
         return self.exports[address]
 
     def _reduce_function_or_class(self, obj: Any) -> Any:
+        """Reduce a function or class that the group's code does not export."""
         reduced = super().reducer_override(obj)
-        if type(obj) is not FunctionType:
-            self.classes.append(obj)
-        elif copies_function(reduced) and identity(obj.__globals__) in self.exports:
+        if type(obj) is FunctionType and copies_function(reduced) and identity(obj.__globals__) in self.exports:
             # A function that a method has created keeps sharing the method's globals.
             reduced = with_globals(reduced, _Globals(*self.exports[identity(obj.__globals__)]))
         if reduced is NotImplemented or len(reduced) == 2:  # It has no state, so it is pickled by its name or tag.

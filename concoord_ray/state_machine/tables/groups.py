@@ -165,6 +165,11 @@ class Group:
         return len(self.codes) > 1 or not self.codes[0].is_shipped or bool(self.installed)
 
     @property
+    def first_id(self) -> int:
+        """The id of the object that stands for the group, as when pickling it crashes the executor."""
+        return next(iter(self.objects))
+
+    @property
     def is_running(self) -> bool:
         """Whether the group is loaded, and not frozen."""
         return self.frozen is None and self.data is None
