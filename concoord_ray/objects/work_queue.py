@@ -164,7 +164,7 @@ class _Detached(NamedTuple):
     most: int | None
 
 
-class _Offer(NamedTuple):
+class _PutArguments(NamedTuple):
     """The arguments of a put. Its ``Waiter.note`` is a plain tuple of them, and older ones lack the last two."""
 
     values: tuple[Any, ...]
@@ -174,8 +174,8 @@ class _Offer(NamedTuple):
     is_many: bool = False
 
 
-def _offer_of(putter: Waiter) -> _Offer:
-    return _Offer(*putter.note)
+def _arguments_of(putter: Waiter) -> _PutArguments:
+    return _PutArguments(*putter.note)
 
 
 @stored("PutWork")
@@ -276,7 +276,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         #: Waiting receives. Each ``Waiter.note`` is the ``n`` of ``receive_many``, or None for ``receive``; or it is a
         #: ``_Detached``.
         self._receivers = WaitQueue()
-        #: Waiting puts, each with the fields of its ``_Offer``.
+        #: Waiting puts, each with the fields of its ``_PutArguments``.
         self._putters = WaitQueue()
         self._joiners = WaitQueue()
 
@@ -323,8 +323,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
             self._retry_delay_s if retry_delay is ... else retry_delay,
             self._max_retry_delay_s if max_retry_delay is ... else max_retry_delay,
         )
-        for putter in self._putters.take_if(lambda waiter: 0 < self._maxsize < len(_offer_of(waiter).values)):
-            self._putters.wake(putter, Raised(never_fit(len(_offer_of(putter).values), self._maxsize)))
+        for putter in self._putters.take_if(lambda waiter: 0 < self._maxsize < len(_arguments_of(waiter).values)):
+            self._putters.wake(putter, Raised(never_fit(len(_arguments_of(putter).values), self._maxsize)))
         if self._visibility_timeout_s is None:
             for receiver in self._receivers.take_if(lambda waiter: isinstance(waiter.note, _Detached)):
                 self._receivers.wake(receiver, Raised(_cannot_detach()))
@@ -734,27 +734,27 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         self, values: tuple[Any, ...], delay: float, priority: int, timeout_s: float | None, *, is_many: bool
     ) -> Any:
         """Put items if there is room and no earlier put waits, and otherwise park the call."""
-        offer = _Offer(values, duration_s(delay, "delay"), whole_number(priority, "priority"), is_many)
+        put = _PutArguments(values, duration_s(delay, "delay"), whole_number(priority, "priority"), is_many)
         if self._is_shut_down:
             raise no_more_puts()
         if self._putters.turn() is None and self._has_room(len(values)):
-            result = self._put(current(), offer)
+            result = self._put(current(), put)
             self._serve()
             return result
         if timeout_s == 0:
             raise Full
-        return self._putters.park(self, timeout_s=timeout_s, note=tuple(offer))
+        return self._putters.park(self, timeout_s=timeout_s, note=tuple(put))
 
-    def _put(self, call: CallContext | Waiter, offer: _Offer) -> int | list[int]:
+    def _put(self, call: CallContext | Waiter, put: _PutArguments) -> int | list[int]:
         """Add items, and return the result of their call."""
         effects = current().effects
         effects.changing()
-        ids = effects.new_ids(len(offer.values))
-        items = [_WorkItem(item_id, value, offer.priority) for item_id, value in enumerate(offer.values, ids.start)]
-        self._enqueue(items, offer.delay_s)
+        ids = effects.new_ids(len(put.values))
+        items = [_WorkItem(item_id, value, put.priority) for item_id, value in enumerate(put.values, ids.start)]
+        self._enqueue(items, put.delay_s)
         if isinstance(call, Waiter) or call.may_wait:
             effects.granted(call.session, call.seq, self, _PutWork(ids.start, ids.stop - 1))
-        return list(ids) if offer.is_many else ids.start
+        return list(ids) if put.is_many else ids.start
 
     def _undo_put(self, put: _PutWork) -> None:
         """Remove the items of a cancelled put, except for those that a consumer has begun to work on."""
@@ -956,9 +956,9 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         while True:
             if self._ready and (receiver := self._receivers.pop()) is not None:
                 self._receivers.wake(receiver, self._deliver(receiver, receiver.note))
-            elif (putter := self._putters.turn()) is not None and self._has_room(len(_offer_of(putter).values)):
+            elif (putter := self._putters.turn()) is not None and self._has_room(len(_arguments_of(putter).values)):
                 self._putters.remove(putter)
-                self._putters.wake(putter, self._put(putter, _offer_of(putter)))
+                self._putters.wake(putter, self._put(putter, _arguments_of(putter)))
             else:
                 break
         while not self._has_work() and (joiner := self._joiners.pop()) is not None:

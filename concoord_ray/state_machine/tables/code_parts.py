@@ -218,8 +218,8 @@ class Exports(Parts):
         self._code_id = code_id
         self._classes = classes
         self._names = names
-        self._outside_tables = _Contents.of(self._searched())
-        self._inside_tables = _Contents.of(self._in_tables)
+        self._outside_tables = _SeenItems.of(self._searched())
+        self._inside_tables = _SeenItems.of(self._in_tables)
         #: A cache of the picklers, which would take a quarter of the time of a small copy to fill again.
         self.by_name: dict[int, tuple[Any, Any]] = {}
 
@@ -254,14 +254,14 @@ class Exports(Parts):
         return any(type(value) in (list, dict, set, bytearray) for value in self.values.values())
 
 
-class _Contents(NamedTuple):
+class _SeenItems(NamedTuple):
     """The items that some containers had at one moment."""
 
     lengths: list[int]
     items: list[Any]
 
     @classmethod
-    def of(cls, containers: list[Collection[Any]]) -> _Contents:
+    def of(cls, containers: list[Collection[Any]]) -> _SeenItems:
         """Return the present contents."""
         return cls(list(map(len, containers)), list(chain.from_iterable(containers)))
 

@@ -48,7 +48,6 @@ from concoord_ray.runtime.stack_and_memory_limits import deep_stack, or_nothing
 from concoord_ray.state_machine.tables.cache_sweep import CacheSweeper
 from concoord_ray.state_machine.tables.code_parts import Exports, whole_digest
 from concoord_ray.state_machine.tables.group_picklers import (
-    CodePickler,
     CodeReferences,
     CollectionPickler,
     DataPickler,
@@ -56,6 +55,7 @@ from concoord_ray.state_machine.tables.group_picklers import (
     DroppingDataPickler,
     OutOfOrderPickler,
     Reference,
+    StoredCodePickler,
     fill,
     loading,
     saving,
@@ -254,7 +254,9 @@ class Writer:
 
     def _pickle_code(self, code: Code, is_of_group: Callable[[Any], bool], *, drops: bool) -> bytes:
         file = ChunkedBytes()
-        pickler = DroppingCodePickler(self.dropped, file, is_of_group) if drops else CodePickler(file, is_of_group)
+        pickler = (
+            DroppingCodePickler(self.dropped, file, is_of_group) if drops else StoredCodePickler(file, is_of_group)
+        )
         with deep_stack(), saving(self._effects):
             pickler.write(code)
         if pickler.restores_itself and not drops:

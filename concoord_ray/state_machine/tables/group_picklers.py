@@ -339,7 +339,7 @@ def fill(obj: Any, state: Any) -> None:
         setattr(obj, name, value)
 
 
-class CodePickler(StatePickler):
+class StoredCodePickler(StatePickler):
     """Pickles a ``Code``.
 
     Raises TypeError if the code refers to a group's state, because a restore would turn that reference into a separate
@@ -375,7 +375,7 @@ class DroppingDataPickler(DroppingPickler, OutOfOrderPickler):
         return identity(obj) not in self._records
 
 
-class DroppingCodePickler(DroppingPickler, CodePickler):
+class DroppingCodePickler(DroppingPickler, StoredCodePickler):
     """Pickles as much of a ``Code`` as can be pickled."""
 
 

@@ -13,7 +13,7 @@ import msgspec
 
 from concoord_ray import coroutines
 from concoord_ray.pickling import values
-from concoord_ray.protocol.commands import PLAIN, PLAIN_TYPES, Call, MethodFlag, encode_plain
+from concoord_ray.protocol.commands import PLAIN_TYPES, Call, MethodFlag
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, text_of_key
 from concoord_ray.runtime.context import CallContext, Waiter
@@ -39,8 +39,8 @@ _IN_CALLER_OR_PROPERTY = _IN_CALLER | int(MethodFlag.PROPERTY)
 _WAYS_TO_WAIT = _PARKS | _GUARDED | int(MethodFlag.SUSPENDS)
 
 #: The most common answers.
-_NONE = Answer(PLAIN, encode_plain(None))
-_TRUE = Answer(PLAIN, encode_plain(True))
+_NONE = value(result=None)
+_TRUE = value(result=True)
 
 
 class MethodCaller:
