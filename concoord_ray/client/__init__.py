@@ -1,20 +1,36 @@
 """The client side of an ensemble. It needs no Ray.
 
-- ``calls``: the record of one call, and how its reply becomes a value or an exception.
-- ``call_tracker``: moves each call through its states, and opens and renews this process's session.
-- ``call_order``: keeps calls in the order in which they were made. ``held_calls``: those that wait for ``ObjectRef``s.
-- ``client``: the thread that runs ``call_tracker``, and the ways to wait for a call.
+The way of a call, from its caller to the leader:
+
+- ``client_thread``: ``Client``, the thread that makes the calls of a process, and the ways to wait for a call.
 - ``fast_path``: lets a blocked thread send its call and read the reply itself.
-- ``session``: request numbers, leader tracking and retries, without I/O. ``leader_connection`` connects that to
-  replicas.
+- ``call_lifecycle``: ``CallTracker``, which sends, retries, cancels and acknowledges each call.
+- ``call_order``: keeps calls in the order in which they were made. ``held_calls``: those that wait for ``ObjectRef``s.
+- ``request_retries``: sends a request until it is answered. ``leader_tracking``: who leads. Neither does I/O.
+- ``leader_connection``: connects those two to the replicas.
+
+One call:
+
+- ``pending_call``: its record and its states. ``calls``: its arguments, and its result or exception.
+- ``caller_names``: the thread or task that makes it. ``call_sites``: the line that makes it.
+- ``call_timeouts``: when it is given up. ``in_flight_limit``: how many there may be. ``sleep_and_wake``: waits for it.
+- ``idempotency_keys``: its fingerprint. ``tracing``: its span. ``printed_text_display``: what it has printed.
+
+The process:
+
+- ``session``: its sessions, with their request numbers, acknowledgements and leases.
+- ``loss_errors``: what its callers are told after an expiry, a restart or a recovery.
+- ``ended_tasks``: notices the end of its Ray tasks.
+- ``gateway``: the actor that supplies the ``ObjectRef``s of a node. ``gateway_connection``: the process's side of it.
+  ``process_watching``: how the gateway notices that the process has died.
+
+Methods that run in the caller:
+
+- ``handle_base``: the base of handles and proxies, which supplies these methods.
 - ``context_managers``: ``with`` statements and grants. ``current_grant``: the block and job that a call comes from.
-- ``watch``: the iterator over an object's changes.
+- ``condition_wait_for``: ``Condition.wait_for``. ``watch``: the iterator over an object's changes.
 - ``pagination``: reads the lists of objects and holders, page by page.
 - ``sharded_families``: runs an operation on each shard of a family that spreads over several ensembles.
-- ``call_sites``: finds the line of the user's code that makes a call.
-- ``printed_text_display``: shows what the called methods have printed.
-- ``tracing``: a call's span in an OpenTelemetry trace.
-- ``gateway``: the actor that supplies ``ObjectRef``s and watches the processes of a node.
 
 Terms: an *entry* is a command with its number in a session. A call is *parked* while it waits in the ensemble, for
 example for a lock; the lock, permit or item that it then gets is a *grant*. A *release* is a call that gives a grant
@@ -24,13 +40,13 @@ A call's *ending* is its reply, or the error with which it was given up.
 **A call**, such as ``account.deposit(5)``, goes like this:
 
 1. ``api.handle`` makes it a command: object, method, pickled arguments, and the caller's name.
-2. When ``call_order`` lets it go, ``call_tracker`` numbers it within this process's session, and ``session`` sends it
-   to each new leader until it is answered. If no earlier call is ahead of it, a thread that blocks for it, also briefly
-   in ``.remote()``, first tries to do the I/O itself (``fast_path``).
+2. When ``call_order`` lets it go, the ``CallTracker`` numbers it within this process's session, and
+   ``request_retries`` sends it to each new leader until it is answered. If no earlier call is ahead of it, a thread
+   that blocks for it, also briefly in ``.remote()``, first tries to do the I/O itself (``fast_path``).
 3. The leader has it decided in a slot, and every replica executes it (see ``replication``).
 4. The leader replies, and ``calls`` turns the reply into a value or an exception.
 
-In its process a call is one ``PendingCall``, whose states ``calls.CallState`` draws. There are four ways to wait for
+In its process a call is one ``PendingCall``, whose states ``CallState`` draws. There are four ways to wait for
 it, which differ in the record's ``on_end`` and in what cancels them:
 
 - A blocking call or a ``with`` block waits in a ``Sleeper``, which gives a Ray task's CPU back after 10 ms. Before

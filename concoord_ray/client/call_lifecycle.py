@@ -52,6 +52,7 @@ from concoord_ray.client.pending_call import (
     QUEUED,
     SENT,
     PendingCall,
+    own_reply,
 )
 from concoord_ray.client.request_retries import Ending, Failed, Key
 from concoord_ray.client.session import SessionKeeper
@@ -72,7 +73,6 @@ from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import Kept, Read, Reply, Request
 from concoord_ray.protocol.commands import (
     OWN,
-    PLAIN,
     REFUSED,
     Call,
     Cancel,
@@ -87,7 +87,6 @@ from concoord_ray.protocol.commands import (
     SetLease,
     decode_refusal,
     encode_message,
-    encode_plain,
 )
 from concoord_ray.protocol.lineage import is_recovery
 from concoord_ray.protocol.version_compatibility import is_older
@@ -102,7 +101,7 @@ _LET_GO_AT_ONCE = 1000
 _FIRST_TO_DEFER = "0.5.0"
 
 #: The result of ``lost()``, for when this process knows of the loss by itself.
-_TRUE = Reply(0, 0, PLAIN, encode_plain(True))
+_IS_LOST = own_reply(result=True)
 
 
 class CallTracker(LeaderConnection):
@@ -197,8 +196,8 @@ class CallTracker(LeaderConnection):
                 call.state = CANCELLING
                 self._cancelling[entry.session, entry.seq] = call
                 self._send_own(Cancel(entry.seq), entry.session)
-                self._order.remove(call)  # Only now: later calls wait for the ``Cancel`` in its place.
-            # Only now, or the caller's next call could take effect before this one.
+                self._order.remove(call)  # After the ``Cancel``, for which later calls wait in its place.
+            # Wake the caller last, or its next call could take effect before this one.
             call.fail(error or CallCancelled("The call was cancelled."))
 
     def drop(self, call: PendingCall) -> None:
@@ -216,9 +215,8 @@ class CallTracker(LeaderConnection):
         Without a session or a leader, ``done`` is called at once.
         """
         if self._has_queued or (self.session_id and self.requests.leader is not None):
-            if (
-                self.sessions.current is not None
-            ):  # The leader holds back loose output until it has had a ``KeepAlive``.
+            # The leader holds back loose output until it has had a ``KeepAlive``.
+            if self.sessions.current is not None:
                 self.sessions.current.tick(time.monotonic(), self._limits)
             # The process waits only briefly for its end, and a slow read must not cost it the writes behind that.
             for read in self._order.reads_before_writes():
@@ -328,8 +326,8 @@ class CallTracker(LeaderConnection):
         """Send a call that is not held back, or let it wait for its turn."""
         if call.wait_s is not None and call.wait_timer is None:
             self.timeouts.watch_wait(call, call.wait_s)
-        if call.session and call.session != self.session_id:  # It fails, so it need not wait for a new session.
-            self._send(call)
+        if call.session and call.session != self.session_id:
+            self._send(call)  # Its session has ended, so this fails it at once, without a wait for the next.
         elif not self._order.admit(call):
             call.state = QUEUED
             call.queued_at_s = time.monotonic()
@@ -377,7 +375,7 @@ class CallTracker(LeaderConnection):
 
     def _send_ready(self) -> bool:
         """Send the calls that need not wait any longer. Return whether that has left work for ``perform``."""
-        for call in self._held_calls.free():
+        for call in self._held_calls.take_free():
             self.tasks.watch_again(call.caller)  # It may have ended while there was no session to report that to.
             self._start(call)
         while (ready := self._order.take_next()) is not None:
@@ -476,7 +474,7 @@ class CallTracker(LeaderConnection):
             self._overloaded[call] = None
             return
         elif call.flags & AWAITS_LOSS and is_refused_as(reply, NoSuchObject):
-            call.end(_TRUE)
+            call.end(_IS_LOST)
         # These two refusals take the place of a result, so the method may have run. ``cancel`` gives its grant back.
         may_be_granted = is_refused_as(reply, ResultTooLarge) or is_refused_as(reply, OutcomeUnknown)
         if (may_be_granted or self.requests.is_in_chain(reply.session, reply.seq)) and not call.flags & GIVES_BACK:
@@ -556,7 +554,7 @@ class CallTracker(LeaderConnection):
         queued = (*self._held_calls, *self._order.unsent(), *self._overloaded)
         for call in (*queued, *self._sent.values(), *self.gateway.calls.values()):
             if self.is_gone and call.flags & AWAITS_LOSS:
-                call.end(_TRUE)
+                call.end(_IS_LOST)
             may_have_run = call.entry is not None and self.requests.may_have_run(call.entry.session, call.entry.seq)
             call.fail(error or self.closed_error(may_have_run=may_have_run, gives_back=bool(call.flags & GIVES_BACK)))
             self._leave_state(call)
@@ -648,7 +646,7 @@ class CallTracker(LeaderConnection):
                 self.cancel(call, error)
 
     def _retry_queued(self, now_s: float) -> None:
-        """Start overloaded calls again. Help the calls that wait to be sent, or fail them if they have waited long."""
+        """Start overloaded calls again. Ask for what the unsent calls wait for, and fail those that are overdue."""
         overloaded = self._overloaded
         self._overloaded = {}
         for call in overloaded:
@@ -719,10 +717,10 @@ class CallTracker(LeaderConnection):
             self._start(PendingCall(Keep(OWN, Keeping.LETS_GO, handle_refs), flags=GIVES_BACK))
 
     def _answer_awaited_losses(self) -> None:
-        """End the calls of ``lost()``, since the lease may be over. An ensemble that is out of reach cannot."""
+        """Let the calls of ``lost()`` return: the lease may be over, and the ensemble may be out of reach."""
         awaiting = [call for call in self._sent.values() if call.flags & AWAITS_LOSS]
         for call in awaiting:
-            call.end(_TRUE)
+            call.end(_IS_LOST)
             self.cancel(call)
 
     @override

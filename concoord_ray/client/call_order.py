@@ -91,8 +91,9 @@ class CallOrder:
             if _is_shipped(call):
                 self._last_reads[call] = None
         elif call.is_pipelined and not call.flags & GIVES_BACK:  # Releases come too seldom to be worth a log entry.
-            while self._last_reads:
-                self._last_reads.popitem()[0].send_through_log()
+            while self._last_reads:  # In the log, these reads need not be answered before this write is sent.
+                read, _ = self._last_reads.popitem()
+                read.send_through_log()
         return False
 
     def admit_ahead(self, call: PendingCall) -> None:
@@ -115,8 +116,7 @@ class CallOrder:
         first = self._first_in_line()
         if self._beside:
             read = _first(self._beside)
-            ahead = (first, self._reads and _first(self._reads), self._writes and _first(self._writes))
-            if not any(call and call.place < read.place for call in ahead):
+            if not self._has_call_before(read, first):
                 del self._beside[read]
                 return read
         if first is None or not self._may_send(first):
@@ -147,8 +147,9 @@ class CallOrder:
         """Note that a write was executed behind all that were sent before it, so that those have had their turn too."""
         writes = self._writes
         if write in writes:
-            while writes.popitem(last=False)[0] is not write:
-                pass
+            removed = None
+            while removed is not write:
+                removed, _ = writes.popitem(last=False)
         else:
             while writes and _first(writes).place < write.place:
                 writes.popitem(last=False)
@@ -174,7 +175,14 @@ class CallOrder:
         flags = next(reversed(self._writes)).flags
         return bool(flags & PARKS) or (is_late and not flags & GIVES_BACK)
 
+    def _has_call_before(self, read: PendingCall, first_in_line: PendingCall | None) -> bool:
+        """Return whether a call that was made before this read is in the line, or was sent and is not over."""
+        if first_in_line is not None and first_in_line.place < read.place:
+            return True
+        return any(sent and _first(sent).place < read.place for sent in (self._reads, self._writes))
+
     def _may_send(self, call: PendingCall) -> bool:
+        """Return whether the pipelined calls that were sent allow this one to follow them now."""
         if call.readonly:
             # If it were sent behind other reads again, it could be answered too early again and again.
             return not self._writes and not (call.was_early and self._reads)

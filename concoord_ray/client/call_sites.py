@@ -45,4 +45,13 @@ def call_site(line: SourceLine, task: str, actor: str, *, is_blocked: bool, has_
     file, function, task, actor = (
         text[-_MOST_CHARACTERS:].encode(errors="backslashreplace").decode() for text in (file, function, task, actor)
     )
-    return CallSite(file, number, function, task, actor, in_block, is_blocked, has_timeout)
+    return CallSite(
+        file=file,
+        line=number,
+        function=function,
+        task=task,
+        actor=actor,
+        in_block=in_block,
+        is_blocked=is_blocked,
+        has_timeout=has_timeout,
+    )

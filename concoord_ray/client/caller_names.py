@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import threading
 import weakref
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
 from weakref import WeakKeyDictionary
 
@@ -18,12 +19,13 @@ if TYPE_CHECKING:
 class _ThreadNames(threading.local):
     name = ""
     #: The asyncio task that has last called on this thread, and its name. The next call most often comes from it too.
-    named_task: tuple[weakref.ref[asyncio.Task[object]], str] | None = None
+    last_task: tuple[Callable[[], object], str] = (lambda: None, "")
 
 
 _thread = _ThreadNames()
 
 _serials = itertools.count(1)
+#: The number of each asyncio task that has made a call.
 _tasks: WeakKeyDictionary[asyncio.Task[object], int] = WeakKeyDictionary()
 
 
@@ -77,13 +79,14 @@ def is_resident() -> bool:
 
 
 def _name_of(task: asyncio.Task[object], thread: str) -> str:
-    named = _thread.named_task
-    if named is None or named[0]() is not task:
+    last_task, name = _thread.last_task
+    if last_task() is not task:
         number = _tasks.get(task)
         if number is None:
             number = _tasks[task] = next(_serials)
-        named = _thread.named_task = weakref.ref(task), f"{thread}/{number}"
-    return named[1]
+        name = f"{thread}/{number}"
+        _thread.last_task = weakref.ref(task), name
+    return name
 
 
 def current_owner(*, with_ray_task: bool = True) -> str:
@@ -92,7 +95,7 @@ def current_owner(*, with_ray_task: bool = True) -> str:
     A ``threading.RLock`` is held by a thread; a replicated lock is held by a caller. A caller consists of this name and
     the session, which the ensemble adds. The name has up to three parts: a number for the thread, which is never used
     again; a number for the asyncio task, if there is one; and the name of the Ray task, if there is one (see
-    ``ray_private``).
+    ``ray_private.running_task``).
     """
     name = _thread.name
     if not name:

@@ -68,14 +68,15 @@ _warned: set[tuple[str, int]] = set()
 
 def _warn_of_loop() -> None:
     """Warn, once for each line of user code, of a call that blocks an event loop."""
-    line = calling_line()[:2]
-    if line not in _warned:
-        _warned.add(line)
+    file, line, _, _ = calling_line()
+    if (file, line) not in _warned:
+        _warned.add((file, line))
         logger.warning(
             "%s:%d: a blocking call waits on a running event loop, and holds up all that runs there. If what it waits "
             "for has to come from another coroutine, it never returns. Use 'await handle.method.aio(...)', and 'async "
             "with' instead of 'with'.",
-            *line,
+            file,
+            line,
         )
 
 
@@ -131,7 +132,9 @@ class Client:
         self._is_wanted = is_wanted
         self._is_current = is_current
         self._start_gateway = start_gateway
+        #: Whether the loop has been told to stop, or has stopped.
         self._is_ending = False
+        #: Whether a thread is in ``_ask_ray``.
         self._is_asking = False
         self._loop = new_event_loop()
         self._loop.set_default_executor(ThreadPool())
@@ -155,6 +158,7 @@ class Client:
         self._fast_path = FastPath(self.tracker, self.on_loop)
         #: The functions that ``on_loop`` has queued, with their arguments. Each is removed only after it has run.
         self._inbox: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
+        #: Whether the loop has been woken for ``_inbox`` already.
         self._is_awake = False
         #: Whether a call has begun. Until then, the steps in ``_inbox`` only set the client up.
         self._has_called = False
@@ -179,7 +183,7 @@ class Client:
         self.on_loop(self.tracker.close_session, self._stop)
         if not self.is_on_loop:
             self._thread.join(timeout_s)
-            self.on_loop(self._stop)
+            self.on_loop(self._stop)  # In case the leader has not answered. The session then ends with its lease.
             self._thread.join(timeout_s)
             self._printer.flush()
 
@@ -203,13 +207,17 @@ class Client:
         self.on_loop(self.tracker.messenger.learn, self.tracker.messenger.me, directory)
 
     def _limits(self) -> dict[str, float]:
-        calls, size = map(max, zip(*(window.shares for window in self.windows.values()), strict=True))
-        return {"max_calls_per_process": calls, "max_bytes_per_process": size} if calls else {}
+        """Return the share in use of each limit on calls in flight, by the setting's name; empty without calls."""
+        of_calls = max(window.share_of_calls for window in self.windows.values())
+        of_bytes = max(window.share_of_bytes for window in self.windows.values())
+        return {"max_calls_per_process": of_calls, "max_bytes_per_process": of_bytes} if of_calls else {}
 
     def descriptors(self) -> list[int]:
         """Return the file descriptors of the client's connections, for a forked child to close."""
-        fast = self._fast_path.connection()
-        return [*self.tracker.messenger.peers.descriptors(), *([] if fast is None else [fast.descriptor()])]
+        descriptors = list(self.tracker.messenger.peers.descriptors())
+        if (fast := self._fast_path.connection()) is not None:
+            descriptors.append(fast.descriptor())
+        return descriptors
 
     # Calls. Their ``flags`` are those of ``MethodFlag``.
 
@@ -243,12 +251,14 @@ class Client:
             if call.ending is not None:
                 return
         self.begin(call)
-        if self.is_on_loop:
+        if self.is_on_loop:  # A finalizer has made this call. If it waited, the loop could never send it.
             is_release = call.flags & GIVES_BACK
             call.end(NO_RESULT if is_release else Failed(0, 0, OutcomeUnknown(_IN_FINALIZER)))
             self.cancel(call)
-        elif call.flags & PARKS and asyncio._get_running_loop() is not None and not call.wait(_LOOP_HELD_UP_S):
-            _warn_of_loop()
+        elif call.flags & PARKS and asyncio._get_running_loop() is not None:
+            has_ended = call.wait(_LOOP_HELD_UP_S)
+            if not has_ended:
+                _warn_of_loop()
         call.wait()
         if type(call.ending) is Reply and call.ending.output and not self.is_on_loop:
             self._printer.flush()  # So the method's lines come before the caller's next ones.
@@ -259,7 +269,8 @@ class Client:
         This does not wait on an event loop. Nor does it wait while an earlier call has not had its turn, so only the
         first call of a burst waits.
         """
-        if (self._inbox and self._has_called) or not self.tracker.may_pass(call) or asyncio._get_running_loop():
+        would_overtake = (self._inbox and self._has_called) or not self.tracker.may_pass(call)
+        if would_overtake or asyncio._get_running_loop():
             self.begin(call)
             return False
         until_s = time.monotonic() + wait_s
@@ -313,7 +324,7 @@ class Client:
         return await self.run_async(call)
 
     async def run_async(self, call: PendingCall, begin: Callable[[PendingCall], None] | None = None) -> Any:
-        """Do the same for a call that is made already. ``begin`` starts it, if the method of that name is not to."""
+        """Start a call, and await its result. If ``begin`` is given, it starts the call in place of ``self.begin``."""
         window = self.windows[call.flags & PARKS]
         try:
             window.enter(call)
@@ -337,7 +348,7 @@ class Client:
 
         def ended(call: PendingCall) -> None:
             window.leave(call)
-            self.off_loop(partial(_settle, future, call))
+            self.off_loop(partial(_resolve_future, future, call))
 
         self.check_open()
         window.wait(call)
@@ -367,16 +378,17 @@ class Client:
         while tracker.session_id is None:
             self.check_open()
             if isinstance(sessions.refusal, ConfigurationError):
-                refusal, sessions.refusal = sessions.refusal, None  # The next wait asks again.
+                refusal = sessions.refusal
+                sessions.refusal = None  # The next wait asks again.
                 raise refusal
             if patience.is_over():
                 if isinstance(sessions.refusal, Overloaded):
                     raise sessions.refusal
                 slow = "Its leader does not answer: concoord.status() shows what it is executing. Retry later."
-                why = tracker.requests.leadership.absence() if tracker.requests.leader is None else slow
+                cause = tracker.requests.leadership.absence() if tracker.requests.leader is None else slow
                 raise QuorumLost(
                     f"Ensemble {self.boot.name!r} did not open a session for this process within {timeout_s:.1f} s; "
-                    f"nothing was sent. {why}"
+                    f"nothing was sent. {cause}"
                 )
             self.on_loop(tracker.open_session)
             sleeper.sleep(_POLL_S if sessions.refusal is None else _SUPERVISE_INTERVAL_S)
@@ -438,6 +450,7 @@ class Client:
         self._is_awake = False
         inbox = self._inbox
         while inbox:
+            # The step stays while it runs, or another thread could find the inbox empty and overtake its call.
             step, arguments = inbox[0]
             step(*arguments)
             inbox.popleft()
@@ -464,15 +477,17 @@ class Client:
         self._is_awake = False
         with contextlib.suppress(IndexError):  # It is empty. Other threads may take from it too.
             while True:
-                for call in self._inbox.popleft()[1]:
-                    if isinstance(call, PendingCall):
-                        self._fail_closed(call)
+                _, arguments = self._inbox.popleft()
+                for argument in arguments:
+                    if isinstance(argument, PendingCall):
+                        self._fail_closed(argument)
 
     def _run(self) -> None:
+        """Run the loop on the client's thread until it is stopped. Then end every call, so that no caller hangs."""
         asyncio.set_event_loop(self._loop)
         in_background(self._run_callbacks)
         watch = self.tracker.messenger.fail_stop.watch
-        tasks = [watch(self._loop.create_task(each)) for each in (self.tracker.start(), self._supervise())]
+        tasks = [watch(self._loop.create_task(work)) for work in (self.tracker.start(), self._supervise())]
         try:
             self._loop.run_forever()
         finally:
@@ -508,7 +523,7 @@ class Client:
                 callback()
             except BaseException:  # User code may raise anything, and other calls still need this thread.
                 logger.exception("a callback of a call failed")
-            del callback
+            del callback  # Or what it refers to, such as a handle, would live until the next callback.
 
     def _stop(self) -> None:
         """Stop the client's event loop, but only once: a second stop would interrupt the client's shutdown."""
@@ -522,9 +537,8 @@ class Client:
         while self._is_wanted():
             was_busy = tracker.is_busy
             await asyncio.sleep(_SUPERVISE_INTERVAL_S)
-            needs_gateway = (
-                bool(self._start_gateway) and was_busy and tracker.is_busy and tracker.gateway.member is None
-            )
+            stays_busy = was_busy and tracker.is_busy  # A short task would be over before a gateway has started.
+            needs_gateway = self._start_gateway is not None and stays_busy and tracker.gateway.member is None
             is_leaderless = tracker.requests.leadership.leaderless_s(time.monotonic()) > _LEADERLESS_S
             if (is_leaderless or needs_gateway) and not self._is_asking:
                 self._is_asking = True
@@ -549,7 +563,7 @@ class Client:
         self._is_asking = False
 
 
-def _settle(future: Future[Any], call: PendingCall) -> None:
+def _resolve_future(future: Future[Any], call: PendingCall) -> None:
     """Set the result or exception of a future from a call that has ended, unless the future is cancelled."""
     if not future.set_running_or_notify_cancel():
         return

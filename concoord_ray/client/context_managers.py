@@ -100,7 +100,9 @@ class Taking(NamedTuple):
 
     def is_grant(self, result: Any) -> bool:
         """Return whether the acquire has succeeded with this result. A user's own ``acquire`` may return None or 0."""
-        return result is not False and not (self.calls.grant and result == 0)
+        if result is False:
+            return False
+        return not (self.calls.grant and result == 0)  # In place of a token, 0 is a refusal.
 
     def release(self, block: BlockId, grant: Any, error: BaseException | None) -> Call:
         """Return the command that releases ``grant``, the result of the acquire, after the block's exception."""
@@ -133,8 +135,8 @@ class _BlockState:
     An interrupt can skip from step 2 or 3 to step 5, which then cancels or releases.
 
     Step 2 must find the record of step 1, though Python passes nothing from one to the other. But it does nothing else
-    between them either. So ``_entering`` takes the thread's last lookup, if the same frame made it for the same object.
-    If not, ``__enter__`` was called by hand: it gets a new record, without a finalizer, which waits in
+    between them either. So ``_prepare_entry`` takes the thread's last lookup, if the same frame made it for the same
+    object. If not, ``__enter__`` was called by hand: it gets a new record, without a finalizer, which waits in
     ``ContextManager._blocks``. A call of ``__exit__`` by hand brings a record that is still new, and takes that one.
     """
 
@@ -158,7 +160,7 @@ class _BlockState:
     def abandon(self, client: Client) -> None:
         """Start the release, or cancel the acquire if no release is prepared yet. Runs on the client's loop.
 
-        This has no effect if the release has started already, or if the acquire has raised an error.
+        This has no effect if the release has started already, or if the acquire ``needs_no_cancel``.
         """
         self.context.leave()
         if not self.acquire.needs_no_cancel:
@@ -185,7 +187,8 @@ class _ExitFunction:
     def __get__(self, manager: object, owner: type | None = None) -> Callable[..., Any]:
         given = () if manager is None else (manager,)  # ``contextlib.ExitStack`` asks the class.
         leave = functools.partial(self._leave, *given, block=_BlockState())
-        _last.leave, _last.frame = weakref.ref(leave), id(sys._getframe(1))
+        _last.leave = weakref.ref(leave)
+        _last.frame = id(sys._getframe(1))
         return leave
 
 
@@ -212,12 +215,12 @@ class ContextManager:
     def __enter__(self) -> Any:
         """Acquire the object, and return the result."""
         taking = self.concoord_taking()
-        return self._enter(taking, self._entering(taking))
+        return self._enter(taking, self._prepare_entry(taking))
 
     def _enter(self, taking: Taking, block: _BlockState) -> Any:
         try:
             taking.client.run(block.acquire)
-            return self._entered(taking, block)
+            return self._finish_entry(taking, block)
         except BaseException:
             taking.client.on_loop(block.abandon, taking.client)
             raise
@@ -225,23 +228,23 @@ class ContextManager:
     def __aenter__(self) -> Coroutine[Any, Any, Any]:
         """Acquire the object without blocking the event loop, and return the result."""
         taking = self.concoord_taking()
-        return self._enter_async(taking, self._entering(taking))
+        return self._enter_async(taking, self._prepare_entry(taking))
 
     def _leave(self, *exception: Any, block: _BlockState) -> None:
         error = exception[1] if len(exception) > 1 else None
-        client, block, release = self._leaving(block, error)
+        client, block, release = self._prepare_exit(block, error)
         try:
             if release.ending is None:
                 client.run(release)
         except BaseException:
             client.cancel(release)
             raise
-        self._left(block, release, error)
+        self._finish_exit(block, release, error)
 
     def _leave_async(self, *exception: Any, block: _BlockState) -> Coroutine[Any, Any, None]:
         """Release the object. The call starts at once, before the result is awaited."""
         error = exception[1] if len(exception) > 1 else None
-        client, block, release = self._leaving(block, error)
+        client, block, release = self._prepare_exit(block, error)
         ended = None
         if release.ending is None:
             ended = release.awaitable()
@@ -253,7 +256,7 @@ class ContextManager:
     ) -> None:
         if ended is not None:
             await ended
-        self._left(block, release, error)
+        self._finish_exit(block, release, error)
 
     if TYPE_CHECKING:
 
@@ -267,39 +270,41 @@ class ContextManager:
 
     async def _enter_async(self, taking: Taking, block: _BlockState) -> Any:
         client = taking.client
-        window = taking.client.windows[PARKS]
+        window = client.windows[PARKS]
         try:
             window.wait(block.acquire)
             window.enter(block.acquire)
             ended = block.acquire.awaitable()
             client.begin(block.acquire)
             await ended
-            return self._entered(taking, block)
+            return self._finish_entry(taking, block)
         except BaseException:
             client.on_loop(block.abandon, client)
             raise
         finally:
             window.leave(block.acquire)
 
-    def _entering(self, taking: Taking) -> _BlockState:
-        """Return the state of the block that is being entered. Only ``__enter__`` and ``__aenter__`` may call this.
+    def _prepare_entry(self, taking: Taking) -> _BlockState:
+        """Return the state of the block that is being entered. Call this directly from ``__enter__``: it counts frames.
 
         If the frame that calls ``__enter__`` has just looked up the exit function, this is a ``with`` statement, and
         the state is the one bound to that function. Otherwise ``__enter__`` was called by hand, and the state is new.
         """
         leave = None if _last.leave is None else _last.leave()
         _last.leave = None
+        # ``ExitStack`` looks the function up on the class, and so binds no object to it.
         if leave is not None and _last.frame == id(sys._getframe(2)) and (not leave.args or leave.args[0] is self):
             block: _BlockState = leave.keywords["block"]
             block.is_watched = True
         else:
             block = _BlockState()
-        block.taking, (block.acquire, block.context) = taking, taking.acquire()
+        block.acquire, block.context = taking.acquire()
+        block.taking = taking
         if block.is_watched:
             taking.client.finalize(leave, partial(block.abandon, taking.client))
         return block
 
-    def _entered(self, taking: Taking, block: _BlockState) -> Any:
+    def _finish_entry(self, taking: Taking, block: _BlockState) -> Any:
         """Finish entering a block: prepare its release, mark the grant as received, and return the acquire's result.
 
         Raises CallTimeout if the result is no grant.
@@ -314,7 +319,7 @@ class ContextManager:
             block.acquire.needs_no_cancel = taking.calls.reports_errors
             raise
         if not taking.is_grant(grant):
-            block.acquire.needs_no_cancel = True
+            block.acquire.needs_no_cancel = True  # Nothing was granted.
             within = f" within {taking.kwargs['timeout']} s" if taking.kwargs.get("timeout") else ""
             raise CallTimeout(f"{self!r} was not acquired{within}, so the block was not entered. A retry is safe.")
         release = PendingCall(taking.release(block.context.id, grant, _INTERRUPTED), flags=GIVES_BACK)
@@ -333,7 +338,7 @@ class ContextManager:
                 self._blocks.setdefault(current_owner(), []).append(block)
         return grant
 
-    def _leaving(self, block: _BlockState, error: BaseException | None) -> tuple[Client, _BlockState, PendingCall]:
+    def _prepare_exit(self, block: _BlockState, error: BaseException | None) -> tuple[Client, _BlockState, PendingCall]:
         """Mark a block as left, and return its client, its state and its release call, which may have failed already.
 
         If ``block`` was never entered, or was left already, then ``__exit__`` is being called by hand. The block
@@ -357,7 +362,8 @@ class ContextManager:
         if client.pid != os.getpid():
             raise SessionExpired("This process was forked inside the block: only its parent can release the object.")
         assert type(release.command) is Call
-        if (task := release.command.owner.partition(IN_TASK)[2]) and task not in client.tracker.tasks.idle_ticks:
+        _, _, ray_task = release.command.owner.partition(IN_TASK)
+        if ray_task and ray_task not in client.tracker.tasks.idle_ticks:
             block.acquire.needs_no_cancel = True  # The grant is back already. A release would add a permit.
             release.fail(GrantLost("The Ray task that entered the block has ended, and its grant was released then."))
         elif taking.calls.reports_errors:
@@ -369,7 +375,7 @@ class ContextManager:
         release.deadline_s = time.monotonic() + client.boot.config.quorum_timeout_s
         return client, block, release
 
-    def _left(self, block: _BlockState, release: PendingCall, error: BaseException | None) -> None:
+    def _finish_exit(self, block: _BlockState, release: PendingCall, error: BaseException | None) -> None:
         """Check the result of the release, and raise its error if it failed.
 
         If the block itself raised ``error``, the release's error is added to that exception's ``__notes__`` instead.
@@ -392,13 +398,16 @@ class ContextManager:
                 raise LOST_BY[OutcomeUnknown](f"{self!r} may have been lost during its block. {late}") from None
             logger.warning("%r was not yet released when its with block ended: %s", self, late)
         except Exception as error:
-            rest = block.release_each and partial(block.release_each, block.grant)
-            _raise_if_lost(error, f"{self!r} was no longer held at the end of its block: {error}", rest)
+            release_rest = None if block.release_each is None else partial(block.release_each, block.grant)
+            _raise_if_lost(error, f"{self!r} was no longer held at the end of its block: {error}", release_rest)
             raise
 
 
 def _raise_if_lost(error: Exception, text: str, release_rest: Callable[[], None] | None) -> None:
-    """Raise GrantLost if a call's error shows that its grant is over. ``release_rest`` is ``Taking.release_each``."""
+    """Raise GrantLost if a call's error shows that its grant is over.
+
+    ``release_rest`` is given for a grant over several objects. It releases the others if one of them was deleted.
+    """
     if isinstance(error, SessionExpired):
         raise LOST_BY[SessionExpired](text) from None
     if type(error) is NoSuchObject and (error.__cause__ is None or release_rest is not None):
@@ -456,6 +465,8 @@ class GrantValue(Acquisition):
 
     Its calls carry the ``BlockId`` of its acquire, and a lock's token. It can be entered again and again too, but then
     names no single grant any more.
+
+    A grant can be sent to a process of another release, and its pickle names this module and these attributes.
     """
 
     #: The record of the acquire. A pickle lacks it.
@@ -464,7 +475,8 @@ class GrantValue(Acquisition):
     _id: BlockId | None = None
     _result: Any = None
     #: Whether this process has released the grant, and whether it has entered the value a second time.
-    _is_released = _is_reused = False
+    _is_released = False
+    _is_reused = False
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out the blocks. Another process may now release the grant, so the block's end must not be a signal."""
@@ -481,7 +493,7 @@ class GrantValue(Acquisition):
 
     def _acquire(self, *args: Any, **kwargs: Any) -> bool:
         with contextlib.suppress(CallTimeout):
-            self._enter(*self._acquiring(*args, **kwargs))
+            self._enter(*self._prepare_acquire(*args, **kwargs))
         return self._id is not None
 
     def _acquire_async(self, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, bool]:
@@ -490,20 +502,24 @@ class GrantValue(Acquisition):
                 await self._enter_async(taking, block)
             return self._id is not None
 
-        return wait(*self._acquiring(*args, **kwargs))  # The holder is the calling task, even if another awaits this.
+        return wait(
+            *self._prepare_acquire(*args, **kwargs)
+        )  # The holder is the calling task, even if another awaits this.
 
-    def _acquiring(self, *args: Any, **kwargs: Any) -> tuple[Taking, _BlockState]:
+    def _prepare_acquire(self, *args: Any, **kwargs: Any) -> tuple[Taking, _BlockState]:
         if args or kwargs:
             raise TypeError("acquire() of a grant takes no arguments: write holding(timeout=5).acquire(), or timeout=0")
         if self._id is not None:
-            raise (GrantLost if self._is_released else RuntimeError)(f"This grant was acquired already. {_ONCE}")
-        block = self._entering(taking := self._taking())
+            kind = GrantLost if self._is_released else RuntimeError
+            raise kind(f"This grant was acquired already. {_ONCE}")
+        taking = self._taking()
+        block = self._prepare_entry(taking)
         block.is_bare = True
         return taking, block
 
     @override
-    def _entered(self, taking: Taking, block: _BlockState) -> Any:
-        result = super()._entered(taking, block)
+    def _finish_entry(self, taking: Taking, block: _BlockState) -> Any:
+        result = super()._finish_entry(taking, block)
         self._is_reused = self._id is not None
         if block.release is not None and not self._is_reused:
             self._block = block
@@ -512,17 +528,23 @@ class GrantValue(Acquisition):
         return result
 
     @override
-    def _leaving(self, block: _BlockState, error: BaseException | None) -> tuple[Client, _BlockState, PendingCall]:
+    def _prepare_exit(self, block: _BlockState, error: BaseException | None) -> tuple[Client, _BlockState, PendingCall]:
         self._is_released = self._id is not None
-        return super()._leaving(block, error)
+        return super()._prepare_exit(block, error)
 
     def _call(self, method: str, flags: int, /, *args: Any, **kwargs: Any) -> Any:
-        with contextlib.suppress(*_MEAN_TRUE.get(method, ())), self._calling(method, args, kwargs) as (taking, command):
+        with (
+            contextlib.suppress(*_MEAN_TRUE.get(method, ())),
+            self._command_for(method, args, kwargs) as (taking, command),
+        ):
             return taking.client.call(command, flags=flags, about=taking.objects[0])
         return True
 
     async def _call_async(self, method: str, flags: int, /, *args: Any, **kwargs: Any) -> Any:
-        with contextlib.suppress(*_MEAN_TRUE.get(method, ())), self._calling(method, args, kwargs) as (taking, command):
+        with (
+            contextlib.suppress(*_MEAN_TRUE.get(method, ())),
+            self._command_for(method, args, kwargs) as (taking, command),
+        ):
             return await taking.client.call_async(command, flags=flags, about=taking.objects[0])
         return True
 
@@ -532,32 +554,35 @@ class GrantValue(Acquisition):
     release = _with_aio(_call, _call_async, "release", GIVES_BACK)
 
     @contextlib.contextmanager
-    def _calling(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[tuple[Taking, Call]]:
-        """Give the command for a method, and raise GrantLost in place of an error that shows that the grant is over."""
-        if self._id is None or self._is_reused:
-            raise RuntimeError(f"This grant was entered twice. {_ONCE}" if self._id else "Acquire this grant first.")
+    def _command_for(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[tuple[Taking, Call]]:
+        """Yield the command for a method. An error of the block that shows that the grant is over becomes GrantLost."""
+        if self._id is None:
+            raise RuntimeError("Acquire this grant first.")
+        if self._is_reused:
+            raise RuntimeError(f"This grant was entered twice. {_ONCE}")
         if self._is_released:
             raise GrantLost(f"This grant of {self!r} was released already.")
         is_release = method == "release"
-        rest = None
+        release_rest = None
         if is_release and (args or kwargs):
             raise TypeError("release() of a grant takes no arguments: it releases all of the grant")
         try:
             taking = self._taking()
             if taking.release_each is not None:
-                rest = partial(taking.release_each, self._result) if is_release else lambda: None
+                release_rest = partial(taking.release_each, self._result) if is_release else lambda: None
             if is_release:
                 command = taking.release(self._id, self._result, None)
             else:
                 named = {**kwargs, "token": self._result} if taking.calls.grant else kwargs
-                command = taking.make(f"{method}_all" if taking.args else method, (*taking.args, *args), named)
-            yield taking, self._naming(self._id, taking.client, command, is_release=is_release)
+                name = f"{method}_all" if taking.args else method  # Only a ``MultiLock`` has ``args``: its other locks.
+                command = taking.make(name, (*taking.args, *args), named)
+            yield taking, self._name_grant_in(self._id, taking.client, command, is_release=is_release)
             self._is_released |= is_release
         except Exception as error:
-            _raise_if_lost(error, f"{self!r} is no longer held: {error}", rest)
+            _raise_if_lost(error, f"{self!r} is no longer held: {error}", release_rest)
             raise
 
-    def _naming(self, grant: BlockId, client: Client, command: Call, *, is_release: bool) -> Call:
+    def _name_grant_in(self, grant: BlockId, client: Client, command: Call, *, is_release: bool) -> Call:
         """Return a command with the grant's id. In the holder's process, it is the holder's own call."""
         block = self._block
         if block is None or block.taking is None or block.taking.client is not client:
@@ -583,7 +608,7 @@ class ForWith:
         """Return a context manager that acquires with these arguments, and waits for at most ``timeout`` seconds."""
         name = self._name
         parameters = self._calls.parameters
-        if unknown := next((each for each in kwargs if each not in parameters), None):
+        if unknown := next((keyword for keyword in kwargs if keyword not in parameters), None):
             raise TypeError(
                 f"{name}() got an unexpected keyword argument {unknown!r}; it takes {', '.join(parameters)}. To try "
                 f"without waiting, write {name}(timeout=0)."
@@ -596,7 +621,8 @@ class ForWith:
                 raise ValueError(f"{name}(timeout={timeout!r}): give zero or more seconds, or None for no limit")
             kwargs["timeout"] = float(limit)
         taking = partial(self._target.concoord_taking_by, self._calls, kwargs)
-        return (GrantValue if "ttl" in parameters else Acquisition)(self._target, taking)
+        kind = GrantValue if "ttl" in parameters else Acquisition
+        return kind(self._target, taking)
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:
         """Raise TypeError. This method is only for ``with`` blocks, so it has no ``.remote()`` or ``.aio()``."""

@@ -17,6 +17,7 @@ import weakref
 from collections.abc import Iterable
 from contextvars import ContextVar
 from types import FrameType
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -25,6 +26,16 @@ from concoord_ray.client.pending_call import TAKES
 from concoord_ray.protocol.callers import IN_TASK, NO_JOB, BlockId
 from concoord_ray.protocol.commands import ObjectInfo
 
+
+class _KnownJob(NamedTuple):
+    """A job that has acquired something."""
+
+    caller: str
+    #: The result of ``_future_of_job`` at its first acquire.
+    future: object
+    number: int
+
+
 #: Ended blocks pile up in a chain of tasks. Only the innermost so many stay.
 _MOST_ENDED = 64
 
@@ -32,8 +43,8 @@ _MOST_ENDED = 64
 _numbers = itertools.count(time.time_ns() // 1000)
 #: The blocks of the running code, the innermost last.
 _blocks: ContextVar[tuple[BlockContext, ...]] = ContextVar("concoord_blocks", default=())
-#: The last job that has acquired something in this context: its caller, its ``_future_of_job``, and its number.
-_job: ContextVar[tuple[str, object, int]] = ContextVar("concoord_job", default=("", None, 0))
+#: The last job that has acquired something in this context.
+_job: ContextVar[_KnownJob] = ContextVar("concoord_job", default=_KnownJob("", None, 0))  # noqa: B039  # It is a tuple.
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=lambda: _blocks.set(()))
 
@@ -42,50 +53,63 @@ class BlockContext:
     """One block over some objects of a client, as the code in it sees it."""
 
     def __init__(self, client: object, objects: Iterable[ObjectInfo], holder: str, *, is_exact: bool = False) -> None:
-        self.id = BlockId(holder, next(_numbers), is_exact, job=job_of(holder, is_acquire=True), is_named=True)
-        self.objects = {_key(client, each) for each in objects}
+        self.id = BlockId(holder, next(_numbers), is_exact=is_exact, job=job_of(holder, is_acquire=True), is_named=True)
+        self.objects = {_key(client, info) for info in objects}
 
     def enter(self) -> None:
         """Let the running code, and the tasks that it starts from now on, belong to this block."""
         outer = _blocks.get()
         if len(outer) > _MOST_ENDED:
-            outer = (*(each for each in outer[:-_MOST_ENDED] if each.id.is_open), *outer[-_MOST_ENDED:])
+            still_open = (block for block in outer[:-_MOST_ENDED] if block.id.is_open)
+            outer = (*still_open, *outer[-_MOST_ENDED:])
         _blocks.set((*outer, self))
 
     def leave(self) -> None:
-        """End the block. Tasks that were started in it now mean a grant that is over. Safe to repeat, on any thread."""
+        """End the block. Safe to repeat, on any thread.
+
+        The tasks that were started in the block keep it in their contexts, so their calls refer to a grant that is
+        over.
+        """
         self.id = replace(self.id, is_open=False)
-        _blocks.set(tuple(each for each in _blocks.get() if each is not self))
+        _blocks.set(tuple(block for block in _blocks.get() if block is not self))
 
     def is_left_by(self, caller: str) -> bool:
-        """Return whether this is the holder, past a block that was ended from elsewhere or by its Ray task's end."""
+        """Return whether ``caller`` is past this block, although its context still has it.
+
+        That is so for the holder once the block was ended from elsewhere, and for the holder's thread in a later Ray
+        task. A task that was started in the block is never past it.
+        """
         if caller == self.id.holder:
             return not self.id.is_open
         return caller.partition(IN_TASK)[0] == self.id.holder.partition(IN_TASK)[0]
 
 
 def origin_of(client: Client, info: ObjectInfo, caller: str, flags: int) -> BlockId | None:
-    """Return the ``block`` of a call that names no grant."""
+    """Return the ``block`` of a call that names no grant.
+
+    That is its innermost block over the object; or else its caller's last job; or None if the caller has had no job.
+    """
     key = _key(client, info)
     job = job_of(caller, is_acquire=flags & TAKES != 0)
-    blocks = [each.id for each in _blocks.get() if key in each.objects and not each.is_left_by(caller)]
-    block = BlockId("", _job.get()[2], job=job) if _job.get()[0] == caller else None
-    if blocks:
-        inner = blocks.pop()
-        outer = tuple(each.number for each in blocks if each.is_open and each.holder == inner.holder)
-        block = replace(inner, is_exact=False, job=job, is_named=False, outer=outer)
-    return block
+    around = [block.id for block in _blocks.get() if key in block.objects and not block.is_left_by(caller)]
+    if around:
+        inner = around.pop()
+        outer = tuple(block.number for block in around if block.is_open and block.holder == inner.holder)
+        return replace(inner, is_exact=False, job=job, is_named=False, outer=outer)
+    last_job = _job.get()
+    return BlockId("", last_job.number, job=job) if last_job.caller == caller else None
 
 
 def job_of(caller: str, *, is_acquire: bool) -> int:
     """Return the number of the caller's job. It gets one with its first acquire, and until then has ``NO_JOB``."""
-    known, future, number = _job.get()
-    if known == caller and (future is None or future == _future_of_job()):
-        return number
+    last_job = _job.get()
+    if last_job.caller == caller and (last_job.future is None or last_job.future == _future_of_job()):
+        return last_job.number
     if not is_acquire:
         return NO_JOB
-    _job.set((caller, _future_of_job(), number := next(_numbers)))
-    return number
+    job = _KnownJob(caller, _future_of_job(), next(_numbers))
+    _job.set(job)
+    return job.number
 
 
 def _future_of_job() -> object:
@@ -95,12 +119,13 @@ def _future_of_job() -> object:
     """
     frame: FrameType | None = sys._getframe()
     while frame is not None:
-        is_pools = frame.f_globals.get("__name__") == "concurrent.futures.thread"
-        if is_pools and (future := getattr(frame.f_locals.get("self"), "future", None)) is not None:
+        is_in_pool = frame.f_globals.get("__name__") == "concurrent.futures.thread"
+        if is_in_pool and (future := getattr(frame.f_locals.get("self"), "future", None)) is not None:
             return weakref.ref(future)
         frame = frame.f_back
     return None
 
 
 def _key(client: object, info: ObjectInfo) -> object:
+    """Return a value that is equal for all handles of one object, or of one key of a family."""
     return weakref.ref(client), info.family or info.object_id, info.key_text

@@ -1,8 +1,8 @@
 """The fast path: a thread that blocks for a call sends it and reads the reply itself, so no other thread has to wake.
 
 It is only a shortcut. If the reply is late, or anything unexpected happens, the client's event loop takes over
-the ``PendingCall`` and sends the same entry again, which the log executes once (Rule R2). It is not used with TLS,
-nor through Ray Client.
+the ``PendingCall`` and sends the same entry again, which is safe because the log executes a session's seq only
+once (Rule R2). The fast path is not used with TLS, nor through Ray Client.
 """
 
 from __future__ import annotations
@@ -85,13 +85,14 @@ class FastConnection(BlockingConnection):
             try:
                 payloads = self._read() if wait_s is None else self._read_until(began_s + wait_s)
             except BlockingIOError:  # The time is over.
+                # In a Ray task the socket's timeout is only ``KEEP_CPU_S``, so a call that cannot park reads again.
                 if may_park or wait_s is not None or time.monotonic() - began_s > PATIENCE_S - KEEP_CPU_S:
                     return None
                 continue
             for payload in payloads:
                 message = decode(payload)
                 if type(message) is Burst:
-                    message = next((each for each in message.messages if _answers(each, entry)), message)
+                    message = next((part for part in message.messages if _is_reply_to(part, entry)), message)
                 if type(message) is Reply or type(message) is Busy:
                     # Any other answer is a late one, to a call that the loop has taken over.
                     if message.seq == entry.seq and message.session == entry.session:
@@ -121,7 +122,7 @@ class FastConnection(BlockingConnection):
                 self._sock.shutdown(socket.SHUT_RDWR)
 
 
-def _answers(message: Request | Read | Reply, entry: Entry) -> bool:
+def _is_reply_to(message: Request | Read | Reply, entry: Entry) -> bool:
     return isinstance(message, Reply) and message.seq == entry.seq and message.session == entry.session
 
 
@@ -135,7 +136,9 @@ class FastPath:
         self._free: deque[FastConnection] = deque()
         #: A weak reference to the connection. If an interrupted call drops the connection, it is freed and so closed.
         self.connection: Callable[[], FastConnection | None] = lambda: None
+        #: No connection is opened before this time.
         self._open_at_s = 0.0
+        #: How many calls have found no free connection since the last attempt to open one.
         self._calls_without = 0
         self._is_closed = False
 
@@ -146,7 +149,7 @@ class FastPath:
         """
         tracker = self._tracker
         if call.deadline_s is not None and call.deadline_s - time.monotonic() < PATIENCE_S:
-            return
+            return  # Only the loop has a timer for the deadline.
         if not self._free:
             self._calls_without += 1
             if self._calls_without >= _OPEN_AFTER_CALLS and self._may_open():
@@ -183,7 +186,7 @@ class FastPath:
             return False
         if reply is None:  # Only after the full patience is that a sign of a bad connection.
             return may_park or wait_s is not None
-        if not isinstance(reply, Reply):
+        if not isinstance(reply, Reply):  # The leader is ``Busy``, and has not taken the entry.
             call.may_be_sent = False
             return False
         if reply.outcome is not REFUSED:  # The loop sends a refused call again, and handles the same refusal.
@@ -209,7 +212,8 @@ class FastPath:
     def _open(self) -> None:
         leader = self._tracker.leader_address()
         if leader is not None and self._may_open():
-            self._open_at_s, self._calls_without = math.inf, 0  # One attempt at a time.
+            self._open_at_s = math.inf  # One attempt at a time.
+            self._calls_without = 0
             in_background(self._connect, *leader)
 
     def _connect(self, leader: Member, address: Address) -> None:
@@ -224,7 +228,7 @@ class FastPath:
         self._free.append(connection)
         self.connection = weakref.ref(connection)
         self._open_at_s = 0.0
-        if self._is_closed:
+        if self._is_closed:  # The client was closed while this thread connected.
             self.close()
 
 

@@ -75,6 +75,7 @@ class GatewayRole(LeaderConnection):
         super().__init__(boot, process, discovery)
         self._node_id = process.node_id
         self._mailboxes: dict[str, _Mailbox] = {}
+        #: The number of ``collect`` tasks that wait.
         self._collecting = 0
         #: Whether no more results are expected, after a shutdown.
         self._has_left = False
@@ -178,7 +179,7 @@ class GatewayRole(LeaderConnection):
                     self._discard(key)
             elif type(message) is WatchProcess:
                 self._watches.watch(message)
-            elif type(message) is Request:
+            elif type(message) is Request:  # A new client asks for its session.
                 self._opening[message.entry.seq] = source
                 self.requests.submit(message, time.monotonic())
                 self.perform()
@@ -209,6 +210,7 @@ class GatewayRole(LeaderConnection):
             self._client_died(session)
 
     def _mailbox(self, key: str) -> _Mailbox:
+        """Return the mailbox with this key, which is created if there is none."""
         return self._mailboxes.get(key) or self._mailboxes.setdefault(key, _Mailbox(time.monotonic()))
 
     def _discard(self, key: str) -> None:
@@ -228,16 +230,21 @@ class GatewayRole(LeaderConnection):
         for key, mailbox in list(self._mailboxes.items()):
             if mailbox.client in self._clients:
                 mailbox.wanted_at_s = now_s
-            elif (all_heard_at_s if mailbox.client is None else now_s) - mailbox.wanted_at_s > _ORPHANED_AFTER_S:
+                continue
+            unwanted_until_s = all_heard_at_s if mailbox.client is None else now_s
+            if unwanted_until_s - mailbox.wanted_at_s > _ORPHANED_AFTER_S:
                 self._discard(key)
 
     def _is_beside_members(self) -> bool:
         """Return whether the gateway runs on the node that it serves, and members keep that node from scaling down."""
-        nodes = (each.node_id for each in self.messenger.directory.members if each.member.role is not Role.GATEWAY)
+        nodes = (
+            listed.node_id for listed in self.messenger.directory.members if listed.member.role is not Role.GATEWAY
+        )
         is_wanted = self.messenger.me.index == gateway_index(self._node_id) and not self.messenger.has_new_secret
         return is_wanted and self._node_id in nodes
 
     def _client_died(self, session: int) -> None:
+        """Ask the leader to end the session of a process that has died."""
         nonce = secrets.randbits(62) + 1
         self._dying[nonce] = session
         expiry = Entry(0, nonce, (), encode_message(ExpireSession(session, NO_SLOT_AFTER)))

@@ -28,16 +28,16 @@ _LINGER_S = 1.0
 class GatewayConnection:
     """A process's side of its node's gateway. Runs on the client's loop; other threads may read its attributes."""
 
-    def __init__(self, node: Messenger, index: int | None) -> None:
+    def __init__(self, messenger: Messenger, index: int | None) -> None:
         """``index`` is the index of the gateway. With None, the client uses any gateway on this machine."""
-        self._node = node
+        self._messenger = messenger
         self._index = index
         #: The gateway, while this process is connected to it. The gateway does not retire meanwhile.
         self.member: Member | None = None
         #: ``Serving.has_receipts`` of the last gateway.
         self.has_receipts = False
         #: The client's parameters when it connected to ``member``. The name of that gateway's actor follows from them.
-        self.boot = node.boot
+        self.boot = messenger.boot
         #: The calls whose refs have not resolved, by key.
         self.calls: dict[str, PendingCall] = {}
         #: The keys of those ``calls`` whose results go to the gateway by a Ray call, and not over the connection.
@@ -48,6 +48,7 @@ class GatewayConnection:
         #: The keys of refs that have resolved, to their results or to errors of Ray. Any thread appends.
         self.resolved: deque[str] = deque()
         self._update_at_s = 0.0
+        #: The session that the gateway is to end if this process dies; 0 before the first.
         self._session = 0
         #: When this process disconnects unless it uses the gateway again; None if it has disconnected.
         self._idle_at_s: float | None = time.monotonic() + _LINGER_S
@@ -64,20 +65,20 @@ class GatewayConnection:
 
         A gateway of an earlier secret is no longer listed, but has this process's refs. So the connection to it stays.
         """
-        if self.member is not None and self.boot.secret != self._node.boot.secret:
+        if self.member is not None and self.boot.secret != self._messenger.boot.secret:
             return
-        gateways = [each for each in self._node.directory.members if each.member.role is Role.GATEWAY]
+        gateways = [listed for listed in self._messenger.directory.members if listed.member.role is Role.GATEWAY]
         if self._index is None:
-            self._index = next((each.member.index for each in gateways if is_here(each.address.host)), None)
-        own = [each.member for each in gateways if each.member.index == self._index]
-        self._node.aim(Role.GATEWAY, [] if self._idle_at_s is None else own)
+            self._index = next((listed.member.index for listed in gateways if is_here(listed.address.host)), None)
+        own = [listed.member for listed in gateways if listed.member.index == self._index]
+        self._messenger.aim(Role.GATEWAY, [] if self._idle_at_s is None else own)
 
     def served_by(self, gateway: Member) -> None:
         """Start to use a gateway that has accepted this process's connection.
 
         The gateway may be new. So it is sent this process's pid, and the keys and results of all unresolved refs.
         """
-        self.boot = self._node.boot
+        self.boot = self._messenger.boot
         self.member = gateway
         self._to_announce = list(self.calls)
         self._to_post = deque(key for key, call in self.calls.items() if call.ending is not None)
@@ -87,10 +88,13 @@ class GatewayConnection:
     def watch(self, session: int) -> None:
         """Have the gateway end this session if the process dies. A gateway on another machine cannot do that."""
         self._session = session
-        address = self._node.peers.targets(Role.GATEWAY).get(self.member) if self.member and session else None
-        started = start_time(os.getpid()) if address is not None and is_here(address.host) else None
-        if self.member is not None and started is not None:
-            self._node.send(self.member, WatchProcess(session, os.getpid(), started))
+        if self.member is None or not session:
+            return
+        address = self._messenger.peers.targets(Role.GATEWAY).get(self.member)
+        if address is None or not is_here(address.host):
+            return
+        if (started := start_time(os.getpid())) is not None:
+            self._messenger.send(self.member, WatchProcess(session, os.getpid(), started))
 
     def add(self, key: str, call: PendingCall, send_by_ray: Callable[[], object] | None = None) -> None:
         """When the call ends, send its result to the gateway's ``collect`` task whose task id is ``key``.
@@ -124,6 +128,10 @@ class GatewayConnection:
         elif self._idle_at_s is not None and now_s >= self._idle_at_s:
             self._idle_at_s = self.member = None
             self.dial()
+        self._send_update(now_s)
+
+    def _send_update(self, now_s: float) -> None:
+        """Forget the calls whose refs have resolved, and send a ``RefUpdate`` if there is news or one is due."""
         resolved = [self.resolved.popleft() for _ in range(len(self.resolved))]
         self._sent_by_ray.difference_update(resolved)
         for key in resolved:
@@ -133,20 +141,21 @@ class GatewayConnection:
         self._to_announce = []
         if self.member is not None and (pending or resolved or now_s >= self._update_at_s):
             self._update_at_s = now_s + _UPDATE_INTERVAL_S
-            step = max(1, self._node.boot.config.max_payload_bytes // (2 * _KEY_BYTES))
-            for at in range(0, max(len(pending), len(resolved), 1), step):
-                self._node.send(self.member, RefUpdate(pending[at : at + step], resolved[at : at + step]))
+            per_message = max(1, self._messenger.boot.config.max_payload_bytes // (2 * _KEY_BYTES))
+            for start in range(0, max(len(pending), len(resolved), 1), per_message):  # At least one message.
+                part = slice(start, start + per_message)
+                self._messenger.send(self.member, RefUpdate(pending[part], resolved[part]))
 
     def _send_posts(self) -> None:
         """Send queued results to the gateway until the send buffer is full, and continue when the buffer has room."""
         while self._to_post and self.member is not None:
-            if not self._node.peers.has_room(self.member):
-                self._node.peers.when_room(self.member, self._send_posts)
+            if not self._messenger.peers.has_room(self.member):
+                self._messenger.peers.when_room(self.member, self._send_posts)
                 return
             key = self._to_post.popleft()
             call = self.calls.get(key)
             if call is not None and call.ending is not None and key not in self._sent_by_ray:
                 try:
-                    self._node.send(self.member, Post(key, portable(call.ending)))
+                    self._messenger.send(self.member, Post(key, portable(call.ending)))
                 except FrameTooLarge as error:  # The error of an ObjectRef argument can have any size.
-                    self._node.send(self.member, Post(key, portable(Failed(0, 0, error))))
+                    self._messenger.send(self.member, Post(key, portable(Failed(0, 0, error))))

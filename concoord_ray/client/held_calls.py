@@ -28,7 +28,9 @@ def allows_out_of_order(info: ObjectInfo) -> bool:
     for name, method_flags in info.methods.items():
         if not (is_watched and name == "changes"):
             flags |= method_flags
-    return not flags & MethodFlag.IN_ORDER and bool(flags & (MethodFlag.OUT_OF_ORDER | MethodFlag.PARKS))
+    if flags & MethodFlag.IN_ORDER:
+        return False
+    return bool(flags & (MethodFlag.OUT_OF_ORDER | MethodFlag.PARKS))
 
 
 class HeldCalls:
@@ -77,7 +79,7 @@ class HeldCalls:
         else:
             del self.queues[key]
 
-    def free(self) -> Iterator[PendingCall]:
+    def take_free(self) -> Iterator[PendingCall]:
         """Yield the calls that need not be held any longer, in order.
 
         Each leaves its queue only after the loop's body has run. Otherwise its caller's thread could find it neither
@@ -85,7 +87,8 @@ class HeldCalls:
         """
         while self.changed:
             queue = self.queues.get(self.changed.pop())
-            if queue and not (call := next(iter(queue))).lacks_arguments:
+            call = next(iter(queue)) if queue else None
+            if call is not None and not call.lacks_arguments:
                 yield call
                 self.remove(call)
 
@@ -96,6 +99,6 @@ def _caller_and_object(call: PendingCall) -> Hashable:
         return None
     # The asyncio tasks of a thread count as one caller, or a call in ``asyncio.run`` would pass those made before it.
     caller, _, ray_task = call.caller.partition(IN_TASK)
-    thread = caller.partition("/")[0]
+    thread, _, _ = caller.partition("/")
     # The name tells the keys of a family apart, and is all that ``inspect`` knows.
     return thread, ray_task, call.about.name or call.about.object_id

@@ -47,10 +47,10 @@ def call_key(key: str, info: ObjectInfo, method: str, args: tuple[Any, ...], kwa
         with contextlib.suppress(TypeError):  # The method will refuse these arguments.
             bound = signature.bind(*args, **kwargs).arguments
             arguments = {
-                name: each for name, each in bound.items() if not _is_default(each, signature.parameters[name])
+                name: value for name, value in bound.items() if not _is_default(value, signature.parameters[name])
             }
     try:
-        return CallKey(str.__str__(key), fingerprint(arguments, _instead))
+        return CallKey(str.__str__(key), fingerprint(arguments, _stand_in_for))
     except NoFingerprint as error:
         raise IdempotencyError(
             f"The arguments of {method} cannot be compared with those of a later call: {error}. This call was not "
@@ -72,7 +72,7 @@ def _is_default(value: Any, parameter: Parameter) -> bool:
     return type(value) in PLAIN_TYPES and type(value) is type(parameter.default) and value == parameter.default
 
 
-def _instead(value: Any) -> list[Any] | None:
+def _stand_in_for(value: Any) -> list[Any] | None:
     """Return what stands for a handle or a class in a fingerprint, or None for any other value.
 
     For a handle that is its object's id, without the ensemble's id, which changes in a recovery. For a class it is the
@@ -82,4 +82,7 @@ def _instead(value: Any) -> list[Any] | None:
         return ["handle" if issubclass(value, Reference) or is_actor_handle(value) else value.__name__]
     if is_actor_handle(type(value)):
         return [repr(value)]
-    return [value.concoord_reference()[1]] if isinstance(value, Reference) else None
+    if isinstance(value, Reference):
+        _, object_id = value.concoord_reference()
+        return [object_id]
+    return None

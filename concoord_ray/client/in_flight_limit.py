@@ -41,8 +41,10 @@ class Window:
         self._config = config
         self._is_handing_over = is_handing_over
         self._is_for_parking = is_for_parking
+        #: The calls in flight, with the bytes of their arguments; and the sum of those.
         self._sizes: dict[PendingCall, int] = {}
         self._bytes = 0
+        #: For each event loop, the lock at which its coroutines line up in ``turn``.
         self._queues: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValueDictionary()
         #: The coroutines that are in ``turn``. A new one must not pass them, even if there is room.
         self.waiting: set[object] = set()
@@ -59,9 +61,14 @@ class Window:
         return len(self._sizes) >= config.max_calls_per_process or self._bytes >= config.max_bytes_per_process
 
     @property
-    def shares(self) -> tuple[float, float]:
-        """The shares that are in use of the limit on calls, and of that on bytes."""
-        return len(self._sizes) / self._config.max_calls_per_process, self._bytes / self._config.max_bytes_per_process
+    def share_of_calls(self) -> float:
+        """The share of ``max_calls_per_process`` that is in use."""
+        return len(self._sizes) / self._config.max_calls_per_process
+
+    @property
+    def share_of_bytes(self) -> float:
+        """The share of ``max_bytes_per_process`` that is in use."""
+        return self._bytes / self._config.max_bytes_per_process
 
     def enter(self, call: PendingCall) -> None:
         """Count a call, and the bytes of its arguments, as in flight."""
@@ -85,7 +92,8 @@ class Window:
         sleeper = Sleeper()
         while self.is_full:
             is_late = patience.is_over() or time.monotonic() > (call.deadline_s or math.inf)
-            if self._is_for_parking or asyncio._get_running_loop() is not None or is_late:
+            is_on_event_loop = asyncio._get_running_loop() is not None  # The calls in flight may need it to end.
+            if self._is_for_parking or is_on_event_loop or is_late:
                 raise self._refusal()
             sleeper.sleep(_POLL_S)
 

@@ -1,4 +1,4 @@
-"""``LeaderConnection``, the base of clients and gateways, sends requests to the leader until they are answered."""
+"""The connections from a client or a gateway to all replicas. They carry the messages of a ``RequestSender``."""
 
 from __future__ import annotations
 
@@ -23,15 +23,16 @@ _TICK_INTERVAL_S = 0.1
 
 
 class LeaderConnection(MessageHandler):
-    """Connects to every replica in the directory, and sends requests to the leader."""
+    """Connects to every replica in the directory, and sends requests to the leader. Subclasses get the replies."""
 
     def __init__(self, boot: Boot, process: ProcessInfo | None, discovery: Discovery) -> None:
         self.messenger = Messenger(boot, process, discovery, self, tick_interval_s=_TICK_INTERVAL_S)
-        self.requests = RequestSender(boot.config, time.monotonic(), self.why_unreachable)
+        self.requests = RequestSender(boot.config, time.monotonic(), self.explain_unreachable)
         #: The advice in errors if no replica can be reached; empty for the usual advice.
         self.advice = ""
         #: Shows what replicated code has printed for this process. It must not block the loop.
         self.show_output: Callable[[bytes], None] = write_output
+        #: The connected replicas, by index.
         self._replicas: dict[int, Member] = {}
         #: Messages of the request sender that wait until the connection has room.
         self._held: deque[ToReplica] = deque()
@@ -62,14 +63,14 @@ class LeaderConnection(MessageHandler):
         """Handle the reply to a request, or the request's failure. Subclasses must implement this."""
         raise TypeError(f"{type(self).__name__} does not say what to do with {ending!r}")
 
-    def why_unreachable(self) -> Absence:
+    def explain_unreachable(self) -> Absence:
         """Return why no replica is connected."""
         name = self.messenger.boot.name
         directory = self.messenger.directory
-        if (refusal := self._other_version()) is not None:
+        if (refusal := self._find_version_error()) is not None:
             return Absence(f"ensemble {name!r} has another version", str(refusal))
         status = f"concoord.status({name!r})"
-        addresses = [str(each.address) for each in directory.members if each.member.role is Role.REPLICA]
+        addresses = [str(listed.address) for listed in directory.members if listed.member.role is Role.REPLICA]
         if self.advice:
             return Absence(f"none of the replicas of ensemble {name!r} can be reached from here", self.advice)
         if addresses:
@@ -87,11 +88,12 @@ class LeaderConnection(MessageHandler):
             f"another. Retry then; there is nothing to recover.",
         )
 
-    def _other_version(self) -> OtherVersion | None:
+    def _find_version_error(self) -> OtherVersion | None:
         """Return an error if a member refuses this process because of its protocol or Python version, else None."""
-        found = next((each for each in self.messenger.peers.refusals() if isinstance(each, OtherVersion)), None)
-        name = self.messenger.boot.name
-        return None if found is None else OtherVersion(f"This process cannot use the ensemble {name!r}: {found}")
+        for refusal in self.messenger.peers.refusals():
+            if isinstance(refusal, OtherVersion):
+                return OtherVersion(f"This process cannot use the ensemble {self.messenger.boot.name!r}: {refusal}")
+        return None
 
     def kept(self, message: Kept) -> None:
         """Handle the leader's confirmation that it has renewed a lease. By default this does nothing."""
@@ -106,10 +108,10 @@ class LeaderConnection(MessageHandler):
         while requests.outbox or requests.endings:
             outbox = requests.outbox
             requests.outbox = []
-            for each in in_bursts(outbox, self.messenger.boot.config) if len(outbox) > 1 else outbox:
-                index, message = each
-                if type(message) not in URGENT:
-                    self._held.append(each)
+            for addressed in in_bursts(outbox, self.messenger.boot.config) if len(outbox) > 1 else outbox:
+                index, message = addressed
+                if type(message) not in URGENT:  # A ``KeepAlive`` must not wait behind large calls.
+                    self._held.append(addressed)
                 elif (replica := self._replicas.get(index)) is not None:
                     self.messenger.send(replica, message)
             self._send_held()
@@ -178,7 +180,7 @@ class LeaderConnection(MessageHandler):
 
     @override
     def tick(self, now_s: float) -> None:
-        if not self._replicas and (refusal := self._other_version()) is not None:
+        if not self._replicas and (refusal := self._find_version_error()) is not None:
             self.requests.fail_unsent(refusal)
         self.requests.tick(now_s)
         self.messenger.is_leaderless = self.requests.leadership.leaderless_s(now_s) > SILENT_AFTER_S

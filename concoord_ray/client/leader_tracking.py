@@ -21,6 +21,15 @@ class Absence(NamedTuple):
         return f"No leader was found: {self.reason}. {self.advice}"
 
 
+class _Follower(NamedTuple):
+    """The last news from a replica that does not lead."""
+
+    #: The replica that it follows.
+    leader: int | None
+    #: Whether it reaches a majority of acceptors.
+    has_quorum: bool
+
+
 class Leadership:
     """The leading replica, as far as a client or gateway can tell. ``leader`` is its index, None if there is none.
 
@@ -46,8 +55,8 @@ class Leadership:
         self._silent: dict[int, None] = {}
         #: Connected replicas that have not said yet whether they lead.
         self._unheard: dict[int, None] = {}
-        #: For each connected follower: the replica that it follows, and whether it reaches a majority of acceptors.
-        self._following: dict[int, tuple[int | None, bool]] = {}
+        #: The connected followers.
+        self._following: dict[int, _Follower] = {}
         self._leaderless_since_s = now_s
         #: Time of the leader's last message, or when a call began to wait for it.
         self._heard_at_s = now_s
@@ -75,34 +84,34 @@ class Leadership:
         if self.leader is None:
             self._progress_at_s = max(as_of_s, self._progress_at_s or as_of_s)
 
-    def connected(self, index: int, now_s: float) -> None:
+    def note_connection(self, index: int, now_s: float) -> None:
         """Record a new connection to a replica. Forget what the replica said before: it may be a new incarnation."""
-        self.gone(index, now_s)
+        self.forget(index, now_s)
         self._unheard[index] = None
 
-    def leads(self, index: int, now_s: float) -> None:
+    def note_leader(self, index: int, now_s: float) -> None:
         """Note that a replica says that it leads."""
-        self.gone(index, now_s)
+        self.forget(index, now_s)
         self._leading[index] = None
-        self._choose(now_s)
+        self._choose_leader(now_s)
 
-    def follows(self, index: int, leader: int | None, now_s: float, *, has_quorum: bool) -> None:
+    def note_follower(self, index: int, leader: int | None, now_s: float, *, has_quorum: bool) -> None:
         """Note that the replica at ``index`` is a follower.
 
         ``leader`` is the replica that it follows, and ``has_quorum`` says whether it reaches a majority of acceptors.
         """
-        self.gone(index, now_s)
-        self._following[index] = leader, has_quorum
+        self.forget(index, now_s)
+        self._following[index] = _Follower(leader, has_quorum)
 
-    def gone(self, index: int, now_s: float) -> None:
-        """Note that the connection to a replica is closed."""
+    def forget(self, index: int, now_s: float) -> None:
+        """Forget all that a replica has said, as when its connection is closed."""
         self._silent.pop(index, None)
         self._unheard.pop(index, None)
         self._following.pop(index, None)
         self._leading.pop(index, None)
-        self._choose(now_s)
+        self._choose_leader(now_s)
 
-    def heard(self, index: int, now_s: float) -> None:
+    def note_message(self, index: int, now_s: float) -> None:
         """Note that a replica has sent a message, and so is alive.
 
         If the replica was dropped as leader because it was silent, it counts as the leader again, unless a different
@@ -113,30 +122,33 @@ class Leadership:
         elif index in self._silent:
             del self._silent[index]
             self._leading = {index: None, **self._leading}
-            self._choose(now_s)
+            self._choose_leader(now_s)
 
-    def keeps(self, index: int, now_s: float) -> None:
+    def note_renewal(self, index: int, now_s: float) -> None:
         """Record that a replica has renewed a lease, and treat it as the leader if no leader is known.
 
         Only a leader renews leases, so in that case its ``Leading`` message must have been lost.
         """
-        self.heard(index, now_s)
+        self.note_message(index, now_s)
         if self.leader is None:
-            self.leads(index, now_s)
+            self.note_leader(index, now_s)
 
     def tick(self, now_s: float, *, is_awaited: bool) -> list[int]:
         """Advance time and return the replicas to probe. ``is_awaited`` says whether any call waits for an answer."""
         was_away = now_s - self._ticked_at_s > self._config.election_timeout_s  # This process paused.
         self._ticked_at_s = now_s
-        if was_away or not is_awaited:
+        if was_away or not is_awaited:  # Then silence says nothing about the leader.
             self._heard_at_s = now_s
         if self.leader is not None and now_s - self._heard_at_s > self._silent_after_s:
-            self._fell_silent(self.leader, now_s)
+            self._drop_silent_leader(self.leader, now_s)
+        return self._take_due_probes(now_s) if is_awaited else []
+
+    def _take_due_probes(self, now_s: float) -> list[int]:
         interval_s = min(self._silent_after_s / _PROBES, self._config.election_timeout_s)
         if self._progress_at_s is not None:  # The answers take the place of a leader's renewals of the lease.
             interval_s = min(interval_s, self._config.session_ttl_s / _PROBES)
         quiet_since_s = self._probed_at_s if self.leader is None else max(self._probed_at_s, self._heard_at_s)
-        if not is_awaited or now_s - quiet_since_s < interval_s:
+        if now_s - quiet_since_s < interval_s:
             return []
         self._probed_at_s = now_s
         if self.leader is None:
@@ -144,18 +156,18 @@ class Leadership:
         is_unreachable = now_s - self._heard_at_s >= 2 * self._config.election_timeout_s
         return [self.leader, *self._following] if is_unreachable else [self.leader]
 
-    def _fell_silent(self, index: int, now_s: float) -> None:
+    def _drop_silent_leader(self, index: int, now_s: float) -> None:
         since_s = self._heard_at_s
         self._silent[index] = None
         del self._leading[index]
-        self._choose(now_s)
-        if self.leader is None:
+        self._choose_leader(now_s)
+        if self.leader is None:  # Calls have waited all through the silence, and must not wait as long again.
             self._leaderless_since_s = since_s
 
     def absence(self) -> Absence:
         """Return why there is no leader, and what to do."""
         following = tuple(self._following.values())
-        leaders = {leader for leader, _ in following if leader is not None}
+        leaders = {follower.leader for follower in following if follower.leader is not None}
         if self._progress_at_s is not None:
             return Absence(
                 "it is being handed over to another cluster, or restarted, and the new members do not serve yet",
@@ -184,7 +196,7 @@ class Leadership:
                 f"connected to it",
                 "concoord.status() says where it is. Check that it can be reached from here, and retry.",
             )
-        if any(has_quorum for _, has_quorum in following):
+        if any(follower.has_quorum for follower in following):
             return Absence(
                 "a majority of its acceptors votes, and replicas live, but none of them leads",
                 "They elect a leader by themselves: retry a little later. concoord.status() says who is alive.",
@@ -195,7 +207,7 @@ class Leadership:
             "back. If their data are lost for good, concoord.recover() starts again from what is left.",
         )
 
-    def _choose(self, now_s: float) -> None:
+    def _choose_leader(self, now_s: float) -> None:
         """Set ``leader`` to the replica that has most recently said that it leads.
 
         When that replica stops leading, ``leader`` falls back to the replica that said so before. This is needed

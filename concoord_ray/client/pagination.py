@@ -28,28 +28,30 @@ _Report = TypeVar("_Report", "Uses", "SessionUses")
 def list_all(read: Callable[[ListObjects], Any], command: ListObjects | None) -> Iterator[tuple[int, str]]:
     """Yield the id and name of each object, in order of creation. Objects that are created meanwhile are left out."""
     while command is not None:
-        found, command = _page(command, read(command))
-        yield from found
+        objects, command = _decode_page(command, read(command))
+        yield from objects
 
 
-def _page(command: ListObjects, result: bytes) -> tuple[list[tuple[int, str]], ListObjects | None]:
+def _decode_page(command: ListObjects, result: bytes) -> tuple[list[tuple[int, str]], ListObjects | None]:
     """Return the objects of a page, and the command for the next page, if there is one."""
-    found, after, below = decode_plain(result)
-    return found, replace(command, after=after, below=below) if after else None
+    objects, after, below = decode_plain(result)
+    return objects, replace(command, after=after, below=below) if after else None
 
 
 class KeyIterator(Keys):
     """The result of a family's ``keys()``. If an ensemble cannot be reached, it raises after the keys of the others."""
 
-    def __init__(self, what: str, families: dict[str, int], client_of: Callable[[str], Client]) -> None:
+    def __init__(self, operation: str, families: dict[str, int], client_of: Callable[[str], Client]) -> None:
         """``families`` has the family's id in each ensemble, by the name that ``client_of`` takes."""
+        #: The reads that are still to be made, each with the name of its ensemble.
         self._pages = deque((name, ListObjects(family=family)) for name, family in families.items())
         self._client_of = client_of
-        self._progress = ShardsReached(what, families)
-        self._found: deque[tuple[int, str]] = deque()
+        self._progress = ShardsReached(operation, families)
+        #: The ids and names of the keys that were read, and not yet returned.
+        self._fetched: deque[tuple[int, str]] = deque()
 
     def __next__(self) -> str | int:
-        while self._pages and not self._found:
+        while self._pages and not self._fetched:
             name, command = self._pages[0]
             with self._progress.step(name):
                 self._add(self._client_of(name).call(command, readonly=True))
@@ -57,7 +59,7 @@ class KeyIterator(Keys):
         return self._take(StopIteration)
 
     async def __anext__(self) -> str | int:
-        while self._pages and not self._found:
+        while self._pages and not self._fetched:
             name, command = self._pages[0]
             with self._progress.step(name):
                 self._add(await self._client_of(name).call_async(command, readonly=True))
@@ -65,26 +67,29 @@ class KeyIterator(Keys):
         return self._take(StopAsyncIteration)
 
     def _add(self, result: bytes) -> None:
+        """Keep the result of the first of ``_pages``, and let the same ensemble's next page follow it."""
         name, command = self._pages[0]
-        found, following = _page(command, result)
-        self._found += found
+        objects, following = _decode_page(command, result)
+        self._fetched += objects
         if following is not None:
             self._pages.insert(1, (name, following))
 
     def _take(self, end: type[Exception]) -> str | int:
-        if not self._found:
+        """Return the next key. After the last, raise the error of an ensemble that has failed, or else ``end``."""
+        if not self._fetched:
             self._progress.check()
             raise end
-        return key_of(self._found.popleft()[1])
+        _, name = self._fetched.popleft()
+        return key_of(name)
 
 
 def all_uses(read: Callable[[ListUses], Any], command: ListUses, decode: Callable[[bytes], _Report]) -> _Report:
-    """Return one report for all pages."""
+    """Read all pages, and return one report. Of the used objects it has the ``limit`` with the most waiting calls."""
     page, after = read(command)
     report: _Report = decode(page)
     while after:
         page, after = read(replace(command, after=after))
         more: _Report = decode(page)
-        used = sorted((*report.used, *more.used), key=lambda each: -each.n_waiting)[: command.limit]
+        used = sorted((*report.used, *more.used), key=lambda use: -use.n_waiting)[: command.limit]
         report = dataclasses.replace(more, n_used=report.n_used + more.n_used, used=tuple(used))
     return report

@@ -43,8 +43,15 @@ GIVES_BACK = int(MethodFlag.GIVES_BACK)
 TAKES = int(MethodFlag.TAKES)
 #: The calls that are sent with their ``CallSite``.
 HAS_SITE = int(MethodFlag.PARKS | MethodFlag.AUDITED)
+
+
+def own_reply(result: object) -> Reply:
+    """Return a reply by which this process ends a call itself. The result must be a plain value."""
+    return Reply(0, 0, PLAIN, encode_plain(result))
+
+
 #: The ending of a call whose result nobody reads.
-NO_RESULT = Reply(0, 0, PLAIN, encode_plain(None))
+NO_RESULT = own_reply(result=None)
 
 
 class CallState(Enum):

@@ -20,7 +20,9 @@ def start_time(pid: int) -> int | None:
         stat = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
         return None
-    return int(stat.rpartition(")")[2].split()[19])
+    # The start time is field 22. Field 2 is the name in brackets, which may have spaces, so count from field 3.
+    _, _, after_name = stat.rpartition(")")
+    return int(after_name.split()[22 - 3])
 
 
 class _Watched(NamedTuple):
@@ -42,6 +44,7 @@ class Watches:
     def __init__(self, limit: int, died: Callable[[int], None]) -> None:
         self._limit = limit
         self._died = died
+        #: By pid.
         self._watched: dict[int, _Watched] = {}
 
     def watch(self, watch: WatchProcess) -> None:
@@ -60,7 +63,7 @@ class Watches:
         except OSError as error:
             logger.info("process %d cannot be watched (%s); its session ends with its TTL", watch.pid, error)
             return
-        if start_time(watch.pid) != watch.started:
+        if start_time(watch.pid) != watch.started:  # Only now: the pid could have been reused before it was opened.
             os.close(descriptor)
             return
         if known is not None:  # That process has died, and its pid is already used again.

@@ -7,8 +7,8 @@ Acknowledgements of replies travel with later requests, and are retried with the
 acknowledgements are attached to another request, so none is lost.
 
 When a leader is lost there is no retry delay: the next replica that says that it leads is sent all unanswered requests
-at once (``RequestSender._follow``). How soon this process hears of it depends on ``election_timeout_s``, and on the
-delays of ``net.dialer`` between attempts to connect.
+at once (``RequestSender._follow_leader``). How soon this process hears of it depends on ``election_timeout_s``, and on
+the delays of ``net.dialer`` between attempts to connect.
 
 After ``quorum_timeout_s`` without a leader a request fails: with ``QuorumLost`` if no leader was ever sent it (a retry
 is safe), else with ``OutcomeUnknown``. In a hand-over to another cluster, that time counts from the last sign of
@@ -68,7 +68,9 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.version_compatibility import RELEASE, is_older, refusal_of
 
+#: A request's session and seq.
 Key = tuple[int, int]
+#: Ranges (first, last) of acknowledged seqs.
 Acks = tuple[tuple[int, int], ...]
 
 #: The index of a replica, and a message for that replica.
@@ -83,16 +85,21 @@ class Failed(NamedTuple):
     error: ConcoordError
 
 
+#: How a request has ended.
 Ending = Union[Reply, Failed]
 
 
 class _Pending(msgspec.Struct, gc=False):
+    """A request that is not answered yet."""
+
     message: Request | Read
+    #: When it was submitted; for one that ``persists``, when it was last reported as ``Failed``.
     since_s: float
     #: The request's rank in the order of submission.
     order: int
     #: How often the request was sent, not counting the times that the leader answered ``Busy``.
     sent: int = 0
+    #: Whether it waits for a busy leader to have room.
     is_waiting: bool = False
     #: The entry's command, unless every release knows it.
     command: Command | None = None
@@ -114,7 +121,7 @@ class _Pending(msgspec.Struct, gc=False):
         return self.sent > 0 and isinstance(self.message, Request)
 
 
-#: The number of refused requests that the first retry sends.
+#: The number of refused requests that the first round sends.
 _FIRST_OFFER = 16
 _NO_OP = encode_message(Acknowledge())
 
@@ -139,20 +146,23 @@ class RequestSender:
         #: Set by the session while keepalives go unanswered. The leader is then probed as if a call waited.
         self.is_renewal_late = False
         #: The time of the last reply to a command, and that command's seq.
-        self.replied_at_s, self._replied_seq = -math.inf, 0
+        self.replied_at_s = -math.inf
+        self._replied_seq = 0
         #: The slow method that each replica has last reported, by its index.
         self._in_the_way: dict[int | None, str] = {}
         self._config = config
         self.max_payload_bytes = config.max_payload_bytes
         self.leadership = Leadership(config, now_s, unreachable)
         self._pending: dict[Key, _Pending] = {}
-        self._orders = 0
+        #: The ``order`` of the latest request.
+        self._last_order = 0
         #: By session, the seqs that the next request has to follow. They stand for all earlier ones in the chain.
         self._chain_ends: dict[int, tuple[int, ...]] = {}
         #: Whether a call was ``DEFERRED``, perhaps for the results that this process has not acknowledged yet.
         self.wants_acks = False
         #: Requests that a busy leader refused, and later ones, as a heap of (order, key).
         self._waiting: list[tuple[int, Key]] = []
+        #: How many of them the last round has sent, when the next round is due, and whether any was refused since.
         self._offer = _FIRST_OFFER
         self._offer_at_s = now_s
         self._was_refused = False
@@ -167,15 +177,21 @@ class RequestSender:
         return self._in_the_way.get(self.leader, "")
 
     def refusal_of(self, command: Command | None) -> OtherVersion | None:
-        """Return the error for a command that must not go to the leader, because of its release. Any thread may ask."""
-        if (leading := self.leading) is None or not self.is_other_release:
+        """Return the error for a command that must not go to the leader, because of its release. Any thread may ask.
+
+        None stands for a command that every release knows. Even that is refused if this process is too old.
+        """
+        leading = self.leading
+        if leading is None or not self.is_other_release:
             return None
         if is_older(RELEASE, leading.oldest_caller):
             return OtherVersion(
                 f"The ensemble has concoord_ray {leading.release}, which serves callers from {leading.oldest_caller} "
                 f"on, and this process has {RELEASE}. Nothing was sent. Update the package here."
             )
-        return None if command is None or is_older(RELEASE, leading.release) else refusal_of(command, leading.release)
+        if command is None or is_older(RELEASE, leading.release):  # A newer leader knows all commands of this release.
+            return None
+        return refusal_of(command, leading.release)
 
     def submit(
         self,
@@ -201,23 +217,28 @@ class RequestSender:
             self.save_acks(message.entry)
             self.endings.append(Failed(message.entry.session, message.entry.seq, FrameTooLarge(text)))
             return
-        self._orders += 1
+        self._last_order += 1
         key = message.entry.session, message.entry.seq
         pending = self._pending[key] = _Pending(
-            message, now_s, self._orders, 1 if was_sent else 0, command=command, persists=persists
+            message,
+            since_s=now_s,
+            order=self._last_order,
+            sent=1 if was_sent else 0,
+            command=command,
+            persists=persists,
+            is_pipelined=message.entry.may_defer,
         )
-        pending.is_pipelined = message.entry.may_defer
         if self._waiting:
             self.save_acks(message.entry)  # The requests ahead of it may be waiting for its acknowledgements.
-            self._wait(key, pending)
+            self._make_wait(key, pending)
         else:
             self._send(pending)
 
     def submit_acks(self, entry: Entry, now_s: float) -> None:
         """Send an ``Acknowledge``. It follows no other request, since those may be waiting for it."""
-        self._orders += 1
+        self._last_order += 1
         pending = self._pending[entry.session, entry.seq] = _Pending(
-            Request(entry), now_s, self._orders, has_place=True
+            Request(entry), since_s=now_s, order=self._last_order, has_place=True
         )
         self.wants_acks = False
         self._send(pending)
@@ -269,38 +290,44 @@ class RequestSender:
         """Handle a reply, whoever has brought it."""
         key = reply.session, reply.seq
         pending = self._pending.get(key)
-        if pending is None or (reply.outcome is REFUSED and self._is_to_send_again(pending, reply, now_s)):
+        if pending is None:
+            return
+        if reply.outcome is REFUSED and self._retry_if_unrecorded(pending, reply, now_s):
             return
         del self._pending[key]
-        if pending.is_in_chain and reply.seq in (ends := self._chain_ends.get(reply.session, ())):
-            if len(ends) == 1:
+        if pending.is_in_chain:  # It has been executed, so the next request need not name it.
+            ends = self._chain_ends.get(reply.session, ())
+            if ends == (reply.seq,):
                 del self._chain_ends[reply.session]
-            else:
+            elif reply.seq in ends:
                 self._chain_ends[reply.session] = tuple(seq for seq in ends if seq != reply.seq)
         if not pending.is_void:
             self.endings.append(reply)
         self._busy_since_s = None
-        if reply.seq > 0 and reply.session:
+        if reply.seq > 0 and reply.session:  # The seqs of reads, and those outside of a session, are not comparable.
             self.replied_at_s = now_s
             self._replied_seq = reply.seq
         if self._waiting:
             self._send_waiting(1)
 
-    def _is_to_send_again(self, pending: _Pending, refusal: Reply, now_s: float) -> bool:
-        """Handle the refusals of which the session keeps no record, and return whether this was one of them."""
+    def _retry_if_unrecorded(self, pending: _Pending, refusal: Reply, now_s: float) -> bool:
+        """Send a request again if the session keeps no record of its refusal. Return whether that is so.
+
+        The requests behind it in the chain cannot be executed until the log has something with its seq.
+        """
         key = refusal.session, refusal.seq
         error = decode_refusal(refusal.payload).error
         if error == DEFERRED:
-            self._deferred(key, pending, now_s)
+            self._handle_deferred(key, pending, now_s)
             return True
         if error == FrameTooLarge.__name__ and pending.is_in_chain:  # The leader has kept it out of the log.
             if not pending.is_void:
                 self.endings.append(refusal)
-            self.forget(*key)
+            self.forget(*key)  # A no-op takes its place, and is sent below.
         elif error != OUT_OF_ORDER:
             return False
         if self._waiting:
-            self._wait(key, pending)
+            self._make_wait(key, pending)
         else:  # All that it has to follow has been sent to this leader.
             self._send(pending)
         return True
@@ -310,40 +337,40 @@ class RequestSender:
         if isinstance(message, Reply):
             self.answered(message, now_s)
             if index == self.leader:  # Nothing changes about who leads.
-                self.leadership.heard(index, now_s)
+                self.leadership.note_message(index, now_s)
                 return
         elif isinstance(message, Leading):
             self._in_the_way.pop(index, None)
             self.leading = message
             self.is_other_release = message.release != RELEASE
-            self.leadership.leads(index, now_s)
+            self.leadership.note_leader(index, now_s)
         elif isinstance(message, HeldUp):
             self._in_the_way[index] = message.method
         elif isinstance(message, NotLeader):
-            self.leadership.follows(index, message.leader, now_s, has_quorum=message.has_quorum)
+            self.leadership.note_follower(index, message.leader, now_s, has_quorum=message.has_quorum)
         elif isinstance(message, Busy):
-            self._refused((message.session, message.seq), now_s)
+            self._handle_busy((message.session, message.seq), now_s)
         if isinstance(message, Kept):
-            self.leadership.keeps(index, now_s)
+            self.leadership.note_renewal(index, now_s)
         else:
-            self.leadership.heard(index, now_s)
-        self._follow()
+            self.leadership.note_message(index, now_s)
+        self._follow_leader()
 
     def connected(self, index: int, now_s: float) -> None:
         """Note a new connection to the replica at ``index``, which says at once whether it leads."""
-        self.leadership.connected(index, now_s)
-        self._follow()
+        self.leadership.note_connection(index, now_s)
+        self._follow_leader()
 
     def disconnected(self, index: int, now_s: float) -> None:
         """Note that the connection to the replica at ``index`` was closed."""
-        self.leadership.gone(index, now_s)
-        self._follow()
+        self.leadership.forget(index, now_s)
+        self._follow_leader()
 
     def tick(self, now_s: float) -> None:
         """Advance time: probe replicas, retry refused requests, and fail those that waited too long."""
         for probed in self.leadership.tick(now_s, is_awaited=bool(self._pending) or self.is_renewal_late):
             self.outbox.append((probed, KeepAlive(0, int(now_s * 1e9))))
-        self._follow()
+        self._follow_leader()
         if self.leader is not None:
             self._offer_again(now_s)
         elif self.leadership.is_handing_over(now_s):
@@ -352,15 +379,15 @@ class RequestSender:
             cutoff_s = now_s - self._config.quorum_timeout_s
             for key, pending in list(self._pending.items()):
                 if pending.since_s <= cutoff_s:
-                    self._time_out(key, pending, self._no_leader(may_have_run=pending.may_have_run), now_s)
+                    self._time_out(key, pending, self._no_leader_error(may_have_run=pending.may_have_run), now_s)
 
     def error_for_unsent(self, now_s: float) -> ConcoordError | None:
         """Return the error for a call that has waited ``quorum_timeout_s`` to be submitted; None if it may wait on."""
         timeout_s = self._config.quorum_timeout_s
         if self.leadership.leaderless_s(now_s) > timeout_s and not self.leadership.is_handing_over(now_s):
-            return self._no_leader(may_have_run=False)
+            return self._no_leader_error(may_have_run=False)
         if self._busy_since_s is not None and now_s - self._busy_since_s >= timeout_s:
-            return self._too_busy(may_have_run=False)
+            return self._too_busy_error(may_have_run=False)
         return None
 
     def fail_unsent(self, error: ConcoordError) -> None:
@@ -371,6 +398,7 @@ class RequestSender:
                 self.endings.append(Failed(*key, error))
 
     def _time_out(self, key: Key, pending: _Pending, error: ConcoordError, now_s: float) -> None:
+        """Report a request as ``Failed``, and forget it unless it ``persists``."""
         if pending.is_void:
             return
         self.endings.append(Failed(*key, error))
@@ -381,17 +409,17 @@ class RequestSender:
 
     # Retries while the leader is busy.
 
-    def _refused(self, key: Key, now_s: float) -> None:
+    def _handle_busy(self, key: Key, now_s: float) -> None:
         pending = self._pending.get(key)
         if pending is None:
             return
-        pending.sent = max(0, pending.sent - 1)
+        pending.sent = max(0, pending.sent - 1)  # This copy will not be executed.
         if self._busy_since_s is None:
             self._busy_since_s = now_s
         self.save_acks(pending.message.entry)  # The requests ahead of it may be waiting for its acknowledgements.
         self._back_off(key, pending, now_s)
 
-    def _deferred(self, key: Key, pending: _Pending, now_s: float) -> None:
+    def _handle_deferred(self, key: Key, pending: _Pending, now_s: float) -> None:
         self.wants_acks = True
         pending.deferred_at_s = min(pending.deferred_at_s, now_s)
         if now_s - pending.deferred_at_s >= self._config.quorum_timeout_s:
@@ -405,14 +433,15 @@ class RequestSender:
         if not self._waiting:
             self._offer_at_s = now_s + self._config.retransmit_interval_s
         self._was_refused = True
-        self._wait(key, pending)
+        self._make_wait(key, pending)
 
-    def _wait(self, key: Key, pending: _Pending) -> None:
+    def _make_wait(self, key: Key, pending: _Pending) -> None:
         if not pending.is_waiting:
             pending.is_waiting = True
             heapq.heappush(self._waiting, (pending.order, key))
 
     def _offer_again(self, now_s: float) -> None:
+        """Send the next round of waiting requests, if it is due."""
         if not self._waiting:
             return
         cutoff_s = now_s - self._config.quorum_timeout_s
@@ -444,11 +473,11 @@ class RequestSender:
         for _, key in sorted(self._waiting):
             pending = self._pending.get(key)
             if pending is not None and pending.since_s <= cutoff_s and not pending.is_void:
-                self._time_out(key, pending, self._too_busy(may_have_run=pending.may_have_run), now_s)
+                self._time_out(key, pending, self._too_busy_error(may_have_run=pending.may_have_run), now_s)
         self._waiting = [(order, key) for order, key in self._waiting if key in self._pending]
         heapq.heapify(self._waiting)
 
-    def _too_busy(self, *, may_have_run: bool) -> ConcoordError:
+    def _too_busy_error(self, *, may_have_run: bool) -> ConcoordError:
         text = (
             f"The leader has been too busy to take this call for {self._config.quorum_timeout_s:.0f} s. "
             f"concoord.status() says what it executes, and which replica is behind."
@@ -460,10 +489,12 @@ class RequestSender:
     # Sending to the leader.
 
     def _send(self, pending: _Pending) -> None:
+        """Put a request into the outbox. Without a leader it stays pending, and ``_follow_leader`` sends it later."""
         if self.leader is None:
             return
         if self.is_other_release and (refusal := self.refusal_of(pending.command)) is not None:
             self._hold_back(pending, refusal)
+            # If the request was in the chain, it is a no-op now. That is sent, unless the leader takes nothing at all.
             if not pending.is_void or self.refusal_of(None) is not None:
                 return
         if not pending.has_place:
@@ -497,7 +528,7 @@ class RequestSender:
             # The copy that the fast path has sent follows nothing, so its execution says nothing about the others.
             self._chain_ends[entry.session] = (*ends, entry.seq) if pending.sent else (entry.seq,)
 
-    def _follow(self) -> None:
+    def _follow_leader(self) -> None:
         """Send all unanswered requests to the leader if it has changed."""
         if self.leadership.leader == self.leader:
             return
@@ -508,7 +539,7 @@ class RequestSender:
             pending.is_waiting = False
             self._send(pending)
 
-    def _no_leader(self, *, may_have_run: bool) -> ConcoordError:
+    def _no_leader_error(self, *, may_have_run: bool) -> ConcoordError:
         reason, advice = self.leadership.absence()
         waited = f"No leader was found for {self._config.quorum_timeout_s:.0f} s: {reason}."
         if may_have_run:

@@ -102,13 +102,14 @@ class ClientSession:
         return Entry(self.id, next(self._seqs), self._take_acknowledgements(), encoded, (), is_pipelined)
 
     def _take_acknowledgements(self) -> Acks:
+        """Remove the acknowledgements that are still to be sent, and return them merged into ranges."""
         self._acknowledge_at_s = None  # First, or this could erase a time that another thread has just set.
         if not self._unacknowledged:
             return ()
         taken = []
         try:
             taken.append(self._unacknowledged.popleft())
-            if not self._unacknowledged:
+            if not self._unacknowledged:  # The usual case: each call acknowledges the one before it.
                 return (taken[0],)
             with contextlib.suppress(IndexError):
                 while True:

@@ -16,8 +16,8 @@ from concoord_ray.errors import ConcoordError
 class ShardsReached:
     """The ensembles in which an operation on a whole family has succeeded, and those in which it has failed."""
 
-    def __init__(self, what: str, ensembles: Iterable[str]) -> None:
-        self._what = what
+    def __init__(self, operation: str, ensembles: Iterable[str]) -> None:
+        self._operation = operation
         self._ensembles = sorted(ensembles)
         #: For each ensemble that was tried, its error or None.
         self._errors: dict[str, Exception | None] = {}
@@ -29,7 +29,8 @@ class ShardsReached:
             yield
             self._errors[ensemble] = None
         except Exception as error:
-            if len(self._ensembles) == 1 or not (self._errors or isinstance(error, ConcoordError)):
+            is_users_first_error = not self._errors and not isinstance(error, ConcoordError)
+            if len(self._ensembles) == 1 or is_users_first_error:
                 raise
             self._errors[ensemble] = error
 
@@ -38,16 +39,16 @@ class ShardsReached:
         done = sorted(name for name, error in self._errors.items() if error is None)
         for ensemble, error in self._errors.items():
             if error is not None:
-                left = [each for each in self._ensembles if each not in done]
-                text = f"{self._what} has reached the ensembles {done}, but not {left}. Repeat it to complete it."
-                ours = (each for each in type(error).__mro__ if each.__module__ == ConcoordError.__module__)
+                left = [name for name in self._ensembles if name not in done]
+                text = f"{self._operation} has reached the ensembles {done}, but not {left}. Repeat it to complete it."
+                ours = (kind for kind in type(error).__mro__ if kind.__module__ == ConcoordError.__module__)
                 raise next(ours, ConcoordError)(f"{text} In {ensemble!r}: {type(error).__name__}: {error}") from error
 
 
-def in_each(what: str, ensembles: Iterable[str], do: Callable[[str], object], last: str = "") -> None:
+def in_each(operation: str, ensembles: Iterable[str], do: Callable[[str], object], last: str = "") -> None:
     """Call ``do`` with the name of each ensemble, but with ``last`` only after it has succeeded for all the others."""
-    progress = ShardsReached(what, ensembles)
-    for name in sorted(ensembles, key=lambda each: (each == last, each)):
+    progress = ShardsReached(operation, ensembles)
+    for name in sorted(ensembles, key=lambda name: (name == last, name)):
         if name == last:
             progress.check()
         with progress.step(name):

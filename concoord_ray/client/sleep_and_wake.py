@@ -52,6 +52,7 @@ class Sleeper:
         ray_tasks = caller_names.ray_tasks
         if ray_tasks is None or ray_tasks.is_actor:
             return self._asleep.acquire(timeout=timeout_s)
+        # A Ray task waits in two parts: on the lock, with its CPU; then on a bell, for which Ray takes the CPU back.
         first_s = self._keep_cpu_s if timeout_s < 0 else min(self._keep_cpu_s, timeout_s)
         if self._asleep.acquire(timeout=first_s):
             return True
@@ -64,7 +65,7 @@ class Sleeper:
             return self._asleep.acquire(timeout=rest_s)
         try:
             self._bell = bell
-            if self._asleep.locked():
+            if self._asleep.locked():  # Otherwise ``wake`` has come before there was a bell to ring.
                 bell.wait(None if rest_s < 0 else rest_s)
         finally:
             self._bell = None

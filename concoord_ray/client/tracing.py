@@ -29,7 +29,7 @@ class CallSpan:
         if about.name is not None:
             attributes["concoord.object"] = about.name
         tracer = trace.get_tracer("concoord_ray", RELEASE)
-        #: The span, until it ends.
+        #: The span, until it ends. Two threads may end it, and only one of them can pop it from a list.
         self._open = [tracer.start_span(f"{about.class_name}.{method}", None, trace.SpanKind.CLIENT, attributes)]
 
     def end(self, ending: Ending | None, run: Callable[[Callable[[], None]], None] = lambda step: step()) -> None:
@@ -55,9 +55,11 @@ def _finish(span: trace.Span, ending: Ending | None, end_ns: int) -> None:
 
 def _outcome_of(ending: Ending | None) -> tuple[str, str]:
     """Return how a call has ended, and the name of its error's class, if it has one. This unpickles nothing."""
-    if ending is None or (not isinstance(ending, Reply) and isinstance(ending.error, CallCancelled)):
+    if ending is None:
         return "cancelled", ""
     if not isinstance(ending, Reply):
+        if isinstance(ending.error, CallCancelled):
+            return "cancelled", ""
         return "failed", type(ending.error).__name__
     if ending.outcome == Outcome.RAISED:
         return "raised", re.split(r"[:\s]", error_summary(ending.payload))[0]

@@ -42,7 +42,7 @@ class _WatchByCalls(Watch[K, V]):
         self._timeout_s = timeout
         self._received: deque[Change[K, V]] = deque()
         #: The number of changes in the last reply, and when it arrived.
-        self._count = 0
+        self._n_received = 0
         self._received_s = 0.0
         #: The most changes to ask for. It is lowered if they do not fit into a reply.
         self._most = _MOST
@@ -50,19 +50,19 @@ class _WatchByCalls(Watch[K, V]):
     @override
     def __next__(self) -> Change[K, V]:
         while not self._received:
-            with self._asking() as (client, command):
+            with self._next_command() as (client, command):
                 self._receive(client.call(command, flags=PARKS, wait_s=seconds_of(self._timeout_s)))
         return self._take()
 
     @override
     async def __anext__(self) -> Change[K, V]:
         while not self._received:
-            with self._asking() as (client, command):
+            with self._next_command() as (client, command):
                 self._receive(await client.call_async(command, flags=PARKS, wait_s=seconds_of(self._timeout_s)))
         return self._take()
 
     @contextlib.contextmanager
-    def _asking(self) -> Iterator[tuple[Client, Call]]:
+    def _next_command(self) -> Iterator[tuple[Client, Call]]:
         """Yield the client and the next ``changes`` command, for a ``with`` block that makes the call.
 
         If the block raises ResultTooLarge, the error is suppressed and later commands ask for fewer changes, unless
@@ -70,8 +70,8 @@ class _WatchByCalls(Watch[K, V]):
         """
         began_s = time.monotonic()
         wait_s = seconds_of(self._timeout_s)
-        per_s = self._count / max(began_s - self._received_s, 1e-6)
-        limit = min(max(_FEWEST, int(per_s)), self._most)
+        consumed_per_s = self._n_received / max(began_s - self._received_s, 1e-6)
+        limit = min(max(_FEWEST, int(consumed_per_s)), self._most)
         client, make = self._watched.concoord_caller()
         if client.boot.ensemble != self._ensemble:  # The versions of lost changes are used again.
             raise HistoryLost(
@@ -94,7 +94,7 @@ class _WatchByCalls(Watch[K, V]):
         if not changes:
             raise CallTimeout(f"{self._watched!r} has not changed for {self._timeout_s} s. The watch is still usable.")
         self._received += changes
-        self._count = len(changes)
+        self._n_received = len(changes)
         self._received_s = time.monotonic()
 
     def _take(self) -> Change[K, V]:

@@ -10,9 +10,7 @@ ensemble itself knows of the loss, so it gets that error only if it goes on to u
 A forked child has neither its parent's threads nor a working Ray, and any request to the GCS would hang there. So the
 child makes new connections, with new sessions, from the addresses that its parent knew. For that the parent attaches,
 just before the fork, to the ensembles of its handles. Direct calls work in the child, and ``.remote()`` is refused.
-
-A child that ``multiprocessing`` starts by ``spawn`` or ``forkserver`` gets only the address of its parent's cluster. At
-its first call it joins that as a driver, and reads the secret from the GCS as any other process does.
+For other children, see ``spawned_children``.
 
 A process that is connected by Ray Client has the same connections, which pass through its ``relay``.
 """
@@ -24,7 +22,6 @@ import atexit
 import contextlib
 import functools
 import logging
-import multiprocessing
 import os
 import socket
 import sys
@@ -33,7 +30,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 import ray
 from typing_extensions import override
@@ -43,6 +40,7 @@ from concoord_ray.client.caller_names import name_callers_by
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.client.sleep_and_wake import Sleeper
+from concoord_ray.client_on_ray.spawned_children import join_parents_cluster, pass_address_to_children
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.discovery import RayDiscovery
 from concoord_ray.cluster.member_requests import describe
@@ -59,7 +57,6 @@ from concoord_ray.ray_private.refs_without_tasks import OwnRefs, own_refs
 from concoord_ray.ray_private.running_task import TASKS
 from concoord_ray.ray_private.worker import (
     actor_class,
-    address_for_child,
     connection_check,
     is_forked,
     is_ray_client,
@@ -113,18 +110,16 @@ class EnsembleConnection:
         self._is_inherited = bool(inherited_node_id)
         name_callers()
         discovery = None if self._is_inherited else _OwnDiscovery(boot, worker_id, known)
-        # After ray.shutdown nobody can release what this process holds, so the session ends with the connection to Ray.
-        job = f"job {job_id_of(own_job())}, " if own_job() else ""
-        description = f"{_program()}{job}pid {os.getpid()} on {socket.gethostname()}"
-        description += cluster_label(plan) if plan.config.archive else ""
+        description = _describe_process(plan)
         node_id = inherited_node_id or _node_id()
         self.node_id = node_id
         self._known = known
+        # After ray.shutdown nobody can release what this process holds, so the session ends with the connection to Ray.
         self.client = Client(
             boot,
             discovery,
             description,
-            self._is_connected if relay else lambda: ray_worker_id() == worker_id,
+            is_wanted=self._is_connected if relay else lambda: ray_worker_id() == worker_id,
             gateway=gateway_index(node_id),
             start_gateway=None if self._is_inherited else self._start_gateway,
             is_current=(lambda: True) if self._is_inherited else lambda: self._is_current(worker_id),
@@ -139,7 +134,7 @@ class EnsembleConnection:
         #: The names of the methods whose result, in a driver's ``.remote()`` call, was large or contained handles.
         #: Later refs of these methods come from the gateway.
         self.needs_gateway: set[str] = set()
-        #: The gateway that this process last used, and its actor handle.
+        #: The gateway that this process last used, and its actor handle. One assignment sets both, for other threads.
         self._gateway: tuple[Member | None, Any] = None, None
         if not self._is_inherited and not is_worker():  # A worker may be idle again before a gateway has started.
             self._start_gateway()
@@ -160,6 +155,8 @@ class EnsembleConnection:
     def adopt(self, ensemble: str | None) -> None:
         """Serve the handles of another ensemble from now on, if that is of this lineage."""
         if ensemble is not None and not self.is_for(ensemble) and are_related(ensemble, self.plan.ensemble):
+            # The user goes on with a handle from before this process stopped its ensemble, and so has to hear of the
+            # loss.
             stopped = self.stopped_here
             self.stopped_here = ""
             self.client.tracker.inherit_loss(stopped)
@@ -175,7 +172,8 @@ class EnsembleConnection:
 
     def are_ready(self, refs: list[ray.ObjectRef[Any]]) -> bool:
         """Return whether all these different refs have a value or an error, on whichever node."""
-        return not ray.wait(refs, num_returns=len(refs), timeout=0, fetch_local=False)[1]
+        _, unready = ray.wait(refs, num_returns=len(refs), timeout=0, fetch_local=False)
+        return not unready
 
     @functools.cached_property
     def own_refs(self) -> OwnRefs | None:
@@ -207,12 +205,15 @@ class EnsembleConnection:
             sleeper.sleep(_POLL_S)
         if client.is_closed:  # The client may have left the gateway before this call got its ref.
             raise client.tracker.closed_error(may_have_run=True)
-        if member is None or member != self._gateway[0]:
-            self._gateway = member, self._find_or_start_gateway()
-        return self._gateway[1]
+        last_member, actor = self._gateway
+        if member is None or member != last_member:
+            actor = self._find_or_start_gateway()
+            self._gateway = member, actor
+        return actor
 
     def _is_current(self, worker_id: bytes) -> bool:
-        if _is_current(self.plan, worker_id):
+        """Return whether the ensemble still runs. If not, tell the client which one has taken its name."""
+        if _has_run(self.plan, worker_id):
             return True
         following = gcs.find_plan(self.plan.name)
         self.client.tracker.replaced_by("" if following is None else following.ensemble)
@@ -224,9 +225,10 @@ class EnsembleConnection:
 
     def _find_or_start_gateway(self) -> Any:
         tracker = self.client.tracker
+        # A gateway from before a restart still has this process's refs, and its name follows from the former run.
         plan = Plan.of(tracker.messenger.boot if tracker.gateway.member is None else tracker.gateway.boot)
-        if found := find_actor(plan.actor_name(Role.GATEWAY, self.node_id)):
-            return found
+        if actor := find_actor(plan.actor_name(Role.GATEWAY, self.node_id)):
+            return actor
         from concoord_ray.cluster.environment import start_gateway  # noqa: PLC0415  # It would slow every first call.
 
         return in_cluster(start_gateway, plan, self.node_id)
@@ -258,13 +260,23 @@ class _OwnDiscovery(RayDiscovery):
         return described.reports.get((Role.REGISTRY, index))
 
 
+class _Whereabouts(NamedTuple):
+    """All that a process needs to connect to an ensemble."""
+
+    plan: Plan
+    directory: Directory
+    #: Only in a forked child, which cannot ask Ray for it: the id of this node.
+    inherited_node_id: str = ""
+
+
+#: By name, the connections of this process.
 _connections: dict[str, EnsembleConnection] = {}
 #: By name, the id of the last ensemble that this process has used and then stopped itself.
 _stopped_here: dict[str, str] = {}
 #: The names of the ensembles of which this process has had a handle.
 handled: set[str] = set()
-#: In a forked child: the plan, directory and node id of each of the parent's connections.
-_inherited: dict[str, tuple[Plan, Directory, str]] = {}
+#: In a forked child: the ensembles to which the parent was connected, by name.
+_inherited: dict[str, _Whereabouts] = {}
 #: In a forked child: the parent's connections, referenced here so that they are never finalized.
 _parents: list[EnsembleConnection] = []
 #: Reentrant, since a finalizer may make a call while its thread attaches.
@@ -332,18 +344,19 @@ def stand_in() -> StandIn | None:
     return _stand_ins[-1] if _stand_ins else None
 
 
-def check_has_members(what: str) -> None:
-    """Raise ConfigurationError inside ``testing.local()``. ``what`` names an operation that needs a real ensemble."""
+def check_has_members(operation: str) -> None:
+    """Raise ConfigurationError inside ``testing.local()``. The ``operation`` needs a real ensemble."""
     if _stand_ins:
         raise ConfigurationError(
-            f"{what} needs the members of a real ensemble, and this test has a local one. Use the fixture "
+            f"{operation} needs the members of a real ensemble, and this test has a local one. Use the fixture "
             f"concoord_ensemble for it."
         )
 
 
 def connections() -> list[EnsembleConnection]:
     """Return all connections of this process."""
-    return [*_connections.values(), *(each for block in _stand_ins for each in block.running.copy().values())]
+    local = [connection for block in _stand_ins for connection in block.running.copy().values()]
+    return [*_connections.values(), *local]
 
 
 def find_connection(name: str, ensemble: str | None = None, clients_id: str | None = None) -> EnsembleConnection | None:
@@ -355,48 +368,67 @@ def find_connection(name: str, ensemble: str | None = None, clients_id: str | No
     if _stand_ins:
         return _stand_ins[-1].start(name, {})
     known = _connections.get(name)
-    if known is not None and known.is_usable() and _is_meant(known, ensemble, clients_id):
+    if known is not None and known.is_usable() and _serves(known, ensemble, clients_id):
         return known
     find_relay()  # It raises if Ray Client has lost its connection.
     worker_id = ray_worker_id() or _join_parent()
     if not worker_id:
         return None
     with _lock:
-        known = _connections.get(name)
-        is_usable = known is not None and known.is_usable()
-        if known is not None and is_usable and _is_meant(known, ensemble, clients_id):
-            return known
-        plan, directory, node_id = _inherited.get(name, (None, Directory(()), ""))
-        if plan is None:
-            record = gcs.find_record(name)
-            if record.run is not None and not record.is_ending:
-                plan = record.run.plan
-                directory = record.run.directory
-        if plan is None:
-            return None
-        if known is not None and is_usable and plan.shares_clients(known.plan):
-            known.plan = plan
-            known.adopt(ensemble)  # The caller's ids are out of date.
-            return known
-        if known is not None and is_usable:
-            known.client.on_loop(known.client.tracker.gone, plan.ensemble)
-        elif known is not None:
-            known.client.close()
-        made = EnsembleConnection(plan, worker_id, directory, node_id)
-        if known is not None:
-            old = known.client.tracker  # If this process has closed it, it has given up its session.
-            made.client.tracker.inherit_loss(old.last_used, old.left_session if is_usable or old.is_gone else OWN)
-        made.stopped_here = _stopped_here.pop(name, "")
-        made.adopt(ensemble)
-        _connections[name] = made
-        return made
+        return _attach(name, ensemble, clients_id, worker_id)
 
 
-def _is_meant(known: EnsembleConnection, ensemble: str | None, clients_id: str | None) -> bool:
-    return known.is_for(ensemble) and clients_id in (None, known.plan.clients_id)
+def _join_parent() -> bytes:
+    """In a spawned child, connect to the Ray cluster of its parent. Return this process's worker id, if it has one."""
+    with _lock:
+        join_parents_cluster()
+    return ray_worker_id()
 
 
-def _is_current(plan: Plan, worker_id: bytes) -> bool:
+def _attach(name: str, ensemble: str | None, clients_id: str | None, worker_id: bytes) -> EnsembleConnection | None:
+    """Look an ensemble up, and keep or replace this process's connection for its name. The caller holds ``_lock``."""
+    known = _connections.get(name)
+    is_usable = known is not None and known.is_usable()
+    if known is not None and is_usable and _serves(known, ensemble, clients_id):
+        return known  # Another thread has attached while this one waited for the lock.
+    whereabouts = _inherited.get(name) or _look_up(name)
+    if whereabouts is None:
+        return None
+    plan = whereabouts.plan
+    if known is not None and is_usable and plan.shares_clients(known.plan):
+        known.plan = plan
+        known.adopt(ensemble)  # The caller's ids are out of date.
+        return known
+    if known is not None and is_usable:
+        known.client.on_loop(known.client.tracker.gone, plan.ensemble)
+    elif known is not None:
+        known.client.close()
+    connection = EnsembleConnection(plan, worker_id, whereabouts.directory, whereabouts.inherited_node_id)
+    if known is not None:
+        old = known.client.tracker
+        # If this process has closed the old client itself, it has given up its session, and has lost nothing unawares.
+        left_session = old.left_session if is_usable or old.is_gone else OWN
+        connection.client.tracker.inherit_loss(old.last_used, left_session)
+    connection.stopped_here = _stopped_here.pop(name, "")
+    connection.adopt(ensemble)
+    _connections[name] = connection
+    return connection
+
+
+def _look_up(name: str) -> _Whereabouts | None:
+    """Ask the GCS for the ensemble that has a name. Return None if there is none, or if it is being stopped."""
+    record = gcs.find_record(name)
+    if record.run is None or record.is_ending:
+        return None
+    return _Whereabouts(record.run.plan, record.run.directory)
+
+
+def _serves(connection: EnsembleConnection, ensemble: str | None, clients_id: str | None) -> bool:
+    """Return whether a connection is known to be for an ensemble with these ids. None stands for any id."""
+    return connection.is_for(ensemble) and clients_id in (None, connection.plan.clients_id)
+
+
+def _has_run(plan: Plan, worker_id: bytes) -> bool:
     """Return whether the plan's clients still have a run. Also return True if the GCS cannot be asked."""
     if ray_worker_id() != worker_id:
         return True
@@ -407,6 +439,13 @@ def _is_current(plan: Plan, worker_id: bytes) -> bool:
 def cluster_label(plan: Plan) -> str:
     """Return the end of a session's description, which tells the clusters of one archive apart."""
     return f" in cluster {plan.first_run_id[:8]}"
+
+
+def _describe_process(plan: Plan) -> str:
+    """Return the description of this process's sessions, which ``concoord ps`` shows."""
+    job = f"job {job_id_of(own_job())}, " if own_job() else ""
+    cluster = cluster_label(plan) if plan.config.archive else ""
+    return f"{_program()}{job}pid {os.getpid()} on {socket.gethostname()}{cluster}"
 
 
 def _program() -> str:
@@ -421,33 +460,39 @@ def _node_id() -> str:
 
 def connection_to(name: str, ensemble: str | None = None, clients_id: str | None = None) -> EnsembleConnection:
     """Return the connection to an ensemble. Raises ConfigurationError if there is none."""
-    found = _connections.get(name)
+    known = _connections.get(name)
     if (
-        found is not None
-        and (found.plan.ensemble == ensemble or ensemble in found.relatives)
+        known is not None
+        and (known.plan.ensemble == ensemble or ensemble in known.relatives)
         and clients_id is None
         and not _stand_ins
-        and found.is_usable()
+        and known.is_usable()
     ):
-        return found  # Every call takes this path.
-    found = find_connection(name, ensemble, clients_id)
-    if found is None:
-        if not ray.is_initialized():
-            raise ConfigurationError(
-                "Ray is not initialized here: call ray.init() or concoord.init() first. To join a cluster that another "
-                "program has started, call ray.init('auto')."
-            )
-        if gcs.find_record(name).is_ending:
-            if (known := _connections.get(name)) is not None and known.client.tracker.is_recovered:
-                raise known.client.tracker.closed_error(may_have_run=False)
-            raise ConfigurationError(
-                f"The ensemble {name!r} is being stopped. Call concoord.init({name!r}) to start it again after that."
-            )
-        raise ConfigurationError(
-            f"There is no ensemble called {name!r} on this Ray cluster. Start it with concoord.init(name={name!r}); "
-            f"those that exist: {', '.join(gcs.plan_names()) or 'none'}."
+        return known  # Every call takes this path.
+    connection = find_connection(name, ensemble, clients_id)
+    if connection is None:
+        raise _explain_missing(name)
+    return connection
+
+
+def _explain_missing(name: str) -> ConcoordError:
+    """Return the error that says why this process finds no ensemble with this name."""
+    if not ray.is_initialized():
+        return ConfigurationError(
+            "Ray is not initialized here: call ray.init() or concoord.init() first. To join a cluster that another "
+            "program has started, call ray.init('auto')."
         )
-    return found
+    if gcs.find_record(name).is_ending:
+        known = _connections.get(name)
+        if known is not None and known.client.tracker.is_recovered:
+            return known.client.tracker.closed_error(may_have_run=False)
+        return ConfigurationError(
+            f"The ensemble {name!r} is being stopped. Call concoord.init({name!r}) to start it again after that."
+        )
+    return ConfigurationError(
+        f"There is no ensemble called {name!r} on this Ray cluster. Start it with concoord.init(name={name!r}); "
+        f"those that exist: {', '.join(gcs.plan_names()) or 'none'}."
+    )
 
 
 def ask(
@@ -473,10 +518,12 @@ def ask(
 
 def ask_any(names: tuple[str, ...], question: Command) -> tuple[EnsembleConnection, Any]:
     """Like ``ask``, for a read that any of several ensembles can answer. Those that are connected are asked first."""
-    connected = {each.plan.name for each in connections()}
-    for timeout_s, name in product(_ASK_NEXT_S if names[1:] else (), sorted(names, key=lambda n: n not in connected)):
-        with contextlib.suppress(CallTimeout, ConfigurationError, OutcomeUnknown, QuorumLost):
-            return ask(name, question, timeout_s=timeout_s)
+    if len(names) > 1:
+        connected = {connection.plan.name for connection in connections()}
+        connected_first = sorted(names, key=lambda name: name not in connected)
+        for timeout_s, name in product(_ASK_NEXT_S, connected_first):
+            with contextlib.suppress(CallTimeout, ConfigurationError, OutcomeUnknown, QuorumLost):
+                return ask(name, question, timeout_s=timeout_s)
     return ask(names[0], question)
 
 
@@ -498,39 +545,20 @@ def detach(name: str, following: str = "") -> None:
 
 def _detach_all() -> None:
     while _connections:
-        _connections.popitem()[1].client.close()
-
-
-class _ClusterAddress:
-    """A value that is pickled as the address of this process's cluster at that moment, or as ""."""
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return str, (address_for_child(),)
-
-
-def _for_children() -> dict[str, Any]:
-    """Return the settings that ``multiprocessing`` passes on to every child, however that is started."""
-    return getattr(multiprocessing.current_process(), "_config", {})
-
-
-def _join_parent() -> bytes:
-    """In a spawned child, connect to the Ray cluster of its parent. Return this process's worker id, if it has one."""
-    with _lock:
-        if type(address := _for_children().get(__name__)) is str and address and not ray_worker_id():
-            from concoord_ray.client_on_ray.ray_connection import connect  # noqa: PLC0415  # It would slow every first call.
-
-            connect(address)
-            _for_children()[__name__] = _ClusterAddress()  # After ray.shutdown this process does not join again.
-    return ray_worker_id()
+        _, connection = _connections.popitem()
+        connection.client.close()
 
 
 def _attach_for_child() -> None:
     """Before a fork, find the members of the ensembles that the child may call. It cannot ask Ray for them."""
     runs_program = sys._getframe(1).f_globals.get("__name__") == "subprocess"  # A ``preexec_fn`` triggers this hook.
-    for name in () if runs_program or _stand_ins or is_forked() or not ray_worker_id() else handled.copy():
+    if runs_program or _stand_ins or is_forked() or not ray_worker_id():
+        return
+    for name in handled.copy():
         try:
-            if (found := find_connection(name)) is not None and not found.directory.members:
-                found.client.wait_until_open(found.plan.config.quorum_timeout_s)
+            connection = find_connection(name)
+            if connection is not None and not connection.directory.members:
+                connection.client.wait_until_open(connection.plan.config.quorum_timeout_s)
         except ConcoordError as error:
             logger.warning("a forked child will not reach %r: %s", name, error)
 
@@ -542,7 +570,7 @@ def _forget_in_child() -> None:
     for name, connection in _connections.items():
         if connection.relay is None:
             plan = Plan.of(connection.client.tracker.messenger.boot)
-            _inherited[name] = (plan, connection.directory, connection.node_id)
+            _inherited[name] = _Whereabouts(plan, connection.directory, connection.node_id)
         _parents.append(connection)
         for descriptor in connection.client.descriptors():
             with contextlib.suppress(OSError):
@@ -562,6 +590,6 @@ if is_client_server():
 
     calls.instead_of_decoding = still_encoded
 atexit.register(_detach_all)
-_for_children().setdefault(__name__, _ClusterAddress())
+pass_address_to_children()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(before=_attach_for_child, after_in_child=_forget_in_child)

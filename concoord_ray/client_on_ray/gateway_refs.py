@@ -9,7 +9,7 @@ process holds the receipt, and waits for that.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 
 import ray
 
@@ -18,6 +18,13 @@ from concoord_ray.roles.wire import WITH_RECEIPT
 
 #: Takes the error to which a ref has resolved, or None if it has a value.
 Ended = Callable[[BaseException | None], None]
+
+
+class Resolved(Protocol):
+    """The callback for when a gateway's ref has resolved."""
+
+    def __call__(self, *, is_unseen: bool) -> None:
+        """``is_unseen`` says that the ref has an error in place of the call's result, so nobody learns of a grant."""
 
 
 def new_ref(
@@ -32,7 +39,7 @@ def new_ref(
         ref = receipt = gateway.collect.remote()
     elif has_receipts:
         ref, receipt = gateway.collect.options(name=WITH_RECEIPT, num_returns=2).remote()
-    else:
+    else:  # The gateway is of release 0.4.0.
         ref = gateway.collect.remote()
         receipt = None
     if dropped is not None:

@@ -24,7 +24,7 @@ import ray
 from concoord_ray.client.calls import EncodedError, for_reader, handles_in, has_handles, portable
 from concoord_ray.client.pending_call import GIVES_BACK, PARKS, PendingCall
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection
-from concoord_ray.client_on_ray.gateway_refs import new_ref
+from concoord_ray.client_on_ray.gateway_refs import Resolved, new_ref
 from concoord_ray.client_on_ray.ref_arguments import RefArguments
 from concoord_ray.client_on_ray.reference_counting import token_for
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
@@ -65,9 +65,6 @@ def start_for_ref(
     """
     client = connection.client
     window = client.windows[call.flags & PARKS]
-    wait_s = _WAIT_FOR_GRANT_S if call.flags & _TAKES else _WAIT_FOR_REPLY_S
-    wait_s += _WAIT_FOR_SESSION_S if client.tracker.session_id is None else 0.0
-    needs_gateway = _method_of(call) in connection.needs_gateway
 
     def finished() -> None:
         window.leave(call)
@@ -81,19 +78,14 @@ def start_for_ref(
     span = call.start_span()
     try:
         window.enter(call)
-        made = None if connection.make_ref is None else connection.make_ref(call, finished)
+        local_ref = None if connection.make_ref is None else connection.make_ref(call, finished)
         if arguments is not None and not arguments.fill(call):
             arguments.begin_when_ready(call)
-        elif made is not None:
+            return _by_gateway(connection, call, finished) if local_ref is None else local_ref
+        if local_ref is not None:
             client.begin(call)
-        elif not (call.flags & _CANCELLABLE or is_worker() or needs_gateway) and connection.own_refs is not None:
-            return _by_driver(connection, connection.own_refs, call, finished)
-        elif client.run_briefly(call, wait_s) and _is_simple(call) and connection.own_refs is not None:
-            ref = connection.own_refs.ready(_value_of(call))
-            finished()
-            call.is_taken = True
-            return ref
-        return _by_gateway(connection, call, finished) if made is None else made
+            return local_ref
+        return _start_with_cheapest_ref(connection, call, finished)
     except BaseException:
         if arguments is not None and call.flags & GIVES_BACK and not arguments.is_used:
             arguments.begin_when_ready(call)  # A release is never cancelled.
@@ -101,6 +93,26 @@ def start_for_ref(
             client.cancel(call)
         finished()
         raise
+
+
+def _start_with_cheapest_ref(
+    connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None]
+) -> ray.ObjectRef[Any]:
+    """Start a call that has all its arguments, and return a ref of this process, or else one of the gateway."""
+    client = connection.client
+    needs_gateway = _method_of(call) in connection.needs_gateway
+    if not (call.flags & _CANCELLABLE or is_worker() or needs_gateway) and connection.own_refs is not None:
+        return _by_driver(connection, connection.own_refs, call, finished)
+    wait_s = _WAIT_FOR_GRANT_S if call.flags & _TAKES else _WAIT_FOR_REPLY_S
+    if client.tracker.session_id is None:
+        wait_s += _WAIT_FOR_SESSION_S
+    has_ended = client.run_briefly(call, wait_s)
+    if has_ended and _is_simple(call) and connection.own_refs is not None:
+        ref = connection.own_refs.ready(_value_of(call))
+        finished()
+        call.is_taken = True
+        return ref
+    return _by_gateway(connection, call, finished)
 
 
 def _is_simple(call: PendingCall) -> bool:
@@ -131,6 +143,7 @@ def _method_of(call: PendingCall) -> str:
 def _by_driver(
     connection: EnsembleConnection, own_refs: OwnRefs, call: PendingCall, finished: Callable[[], None]
 ) -> ray.ObjectRef[Any]:
+    """Start a driver's call that cannot park, and return a ref that this process resolves when the call ends."""
     client = connection.client
     ref = own_refs.new()
     key = ref.binary()
@@ -163,14 +176,14 @@ def _by_driver(
 
 
 def _by_gateway(connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None]) -> ray.ObjectRef[Any]:
-    """Return a ref of the gateway."""
+    """Return a ref of the gateway for a call that has started. If the call acquires, dropping the ref cancels it."""
     client = connection.client
     relay = connection.relay
     gateway = connection.gateway()
     drop = partial(client.on_loop, client.tracker.drop, call) if call.flags & _TAKES else None
     deliver = partial(_deliver, connection, gateway, call, finished)
     has_receipts = client.tracker.gateway.has_receipts
-    if relay is not None and drop is not None:
+    if relay is not None and drop is not None:  # Ray reports a drop only to the ref's owner, so the relay must own it.
         ref: ray.ObjectRef[Any] = relay.collect(gateway, _is_unseen, has_receipts=has_receipts)
         relay.follow(ref.hex(), deliver(ref), drop, client.off_loop)
         return ref
@@ -178,7 +191,7 @@ def _by_gateway(connection: EnsembleConnection, call: PendingCall, finished: Cal
 
     def follow() -> None:
         resolved = deliver(ref)
-        on_end(lambda error: resolved(_is_unseen(error)))
+        on_end(lambda error: resolved(is_unseen=_is_unseen(error)))
 
     if relay is None:
         follow()
@@ -193,11 +206,8 @@ def _deliver(
     call: PendingCall,
     finished: Callable[[], None],
     ref: ray.ObjectRef[Any],
-) -> Callable[[bool], None]:
-    """Have a call's result go to the gateway's ``ref``. Return the function for when that has resolved.
-
-    Its argument says whether the ref hides the result from its readers (``_is_unseen``).
-    """
+) -> Resolved:
+    """Have a call's result go to the gateway's ``ref``. Return the function for when that has resolved."""
     client = connection.client
     tracker = connection.client.tracker
     own_refs = connection.own_refs
@@ -205,6 +215,7 @@ def _deliver(
     key = ref.task_id().hex()
 
     def post() -> None:
+        """Send a result with handles by a Ray call. Its token is in a list, or Ray would replace it by its value."""
         assert call.ending is not None
         if relay is not None:
             relay.kept += _handles_of(call)
@@ -214,7 +225,7 @@ def _deliver(
                 if is_open:
                     gateway.post.remote(key, portable(call.ending), [token_for(_handles_of(call))])
 
-    def resolved(is_unseen: bool) -> None:
+    def resolved(*, is_unseen: bool) -> None:
         if is_unseen and not call.flags & GIVES_BACK:
             client.cancel(call)
         else:
@@ -228,4 +239,6 @@ def _deliver(
 
 def _is_unseen(error: BaseException | None) -> bool:
     """Return whether ``error``, to which a ref has resolved, hides from the ref's readers that the call got a grant."""
-    return isinstance(error, _UNSEEN) or (isinstance(error, ray.exceptions.RayError) and not isinstance(error, _SEEN))
+    if isinstance(error, _UNSEEN):
+        return True
+    return isinstance(error, ray.exceptions.RayError) and not isinstance(error, _SEEN)

@@ -27,34 +27,36 @@ def connect(address: str) -> None:
     Raises ConfigurationError if there is no such cluster, or if it refuses this process or has other TLS settings.
     """
     logging.getLogger("ray").setLevel(logging.ERROR)  # Ray's hints would only confuse the user of this command.
-    found = find_cluster(address)
-    if ":" in found and not found.startswith(_RAY_CLIENT):
-        check_tls(Address.parse(found, 0), is_name_checked=True)
+    gcs_address = find_cluster(address)
+    if ":" in gcs_address and not gcs_address.startswith(_RAY_CLIENT):
+        check_tls(Address.parse(gcs_address, 0), is_name_checked=True)
     os.environ.setdefault("RAY_BACKEND_LOG_LEVEL", "fatal")  # The same for Ray's C++ code.
     try:
         with _muted_stderr():  # Ray's C++ code reports there that its log is off.
-            ray.init(address=found, namespace=run_plan.NAMESPACE, log_to_driver=False, logging_level=logging.ERROR)
+            ray.init(
+                address=gcs_address, namespace=run_plan.NAMESPACE, log_to_driver=False, logging_level=logging.ERROR
+            )
     except (ConnectionError, ImportError, ValueError, RuntimeError, ray.exceptions.RayError) as error:
-        more = ""
+        advice = ""
         if "auth_token" not in str(error):  # Up to 2.60, Ray's error does not mention the token.
-            more = ". If it wants a token, copy ~/.ray/auth_token from one of its nodes and set RAY_AUTH_MODE=token."
+            advice = ". If it wants a token, copy ~/.ray/auth_token from one of its nodes and set RAY_AUTH_MODE=token."
         if "ray start" in str(error):  # Ray has looked for a node on this machine.
-            more = f". To make this machine a node of it: ray start --address={found}"
+            advice = f". To make this machine a node of it: ray start --address={gcs_address}"
         reason = " ".join(str(error).split())
-        raise ConfigurationError(f"Cannot join the Ray cluster at {found}: {reason}{more}") from error
+        raise ConfigurationError(f"Cannot join the Ray cluster at {gcs_address}: {reason}{advice}") from error
 
 
 @contextlib.contextmanager
 def _muted_stderr() -> Iterator[None]:
     """Discard everything that this process writes to stderr within the block, including the output of C++ code."""
-    kept = os.dup(2)
+    stderr = os.dup(2)
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, 2)
     try:
         yield
     finally:
-        os.dup2(kept, 2)
-        os.close(kept)
+        os.dup2(stderr, 2)
+        os.close(stderr)
         os.close(nowhere)
 
 
@@ -75,22 +77,23 @@ def find_cluster(address: str) -> str:
         )
     if address != "auto" and not address.rpartition(":")[2].isdigit():
         raise ConfigurationError(f"--address {address}: give host:port, or auto.")
+    # Ray's own record of the current cluster is a file that every user may replace, so this user's nodes come first.
     own = [] if named else list(own_clusters())
     try:
-        found = own[0] if len(own) == 1 else cluster_address(address)
+        gcs_address = own[0] if len(own) == 1 else cluster_address(address)
     except (ConnectionError, ValueError, OSError) as error:
         raise ConfigurationError(
             f"No Ray cluster was found with --address {address} ({error}). Start one with: ray start --head"
         ) from error
-    if own and found not in own:
-        found = own[-1]
-    _check_that_somebody_listens(found)
+    if own and gcs_address not in own:
+        gcs_address = own[-1]
+    _check_that_somebody_listens(gcs_address)
     if not named and not own:
         raise ConfigurationError(
-            f"The Ray cluster at {found} has no node of yours on this machine, and whoever runs it could run code as "
-            f"you. If you trust it, name it: --address {found}"
+            f"The Ray cluster at {gcs_address} has no node of yours on this machine, and whoever runs it could run "
+            f"code as you. If you trust it, name it: --address {gcs_address}"
         )
-    return found
+    return gcs_address
 
 
 def _check_that_somebody_listens(address: str) -> None:

@@ -94,8 +94,12 @@ class RefArguments:
             futures.clear()
             client.on_loop(client.tracker.complete, call, outcome)
 
-        for future in tuple(futures):
-            future.add_done_callback(lambda _: client.off_loop(complete) if next(done) == n_futures else None)
+        def count_done(_: object) -> None:
+            if next(done) == n_futures:  # Ray may call this on several threads, and ``next`` is atomic.
+                client.off_loop(complete)
+
+        for future in tuple(futures):  # A copy, since ``complete`` may clear the list before this loop is over.
+            future.add_done_callback(count_done)
 
     def _with_values(self, call: PendingCall, values: list[Any]) -> Call:
         to_send, key = self._prepare(values)

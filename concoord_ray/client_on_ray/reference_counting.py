@@ -39,7 +39,7 @@ _POLL_S = 0.002
 _numbers = itertools.count(1)
 #: The objects for which this process has sent a token (see ``CountedReference``) that another process may still hold.
 _tokens_out: set[HandleRef] = set()
-#: The arguments that ``watch_end`` has had, each with whether the GCS has them by now.
+#: The ensembles' names and the keepers for which ``watch_end`` was called, each with whether the GCS knows by now.
 _watched: dict[tuple[str, str], bool] = {}
 
 
@@ -78,12 +78,14 @@ class CountedReference:
         self._handle_ref = HandleRef(object_id, 0 if token is None else next(_numbers))
         #: The token that the handle came with, until this process keeps the object itself.
         self._received_token = token
+        #: The ``Keep`` by which this process records that it has the handle, once that is sent.
         self._registration: PendingCall | None = None
         #: The token that this process sends to others.
         self._sent_token: Any = None
         self._is_permanent = False
         #: The job that is known to keep the object until its end.
         self._keeping_job = keeping_job
+        #: Lets the object go when this reference is freed. Once a token was sent, the token's end does that instead.
         self._finalizer: Finalizer | None = None
         self._pid = os.getpid()
         self._lock = threading.RLock()  # A finalizer may use the same handle.
@@ -131,7 +133,9 @@ class CountedReference:
         job = own_job() if is_counted or stays_in_job() else ""
 
         def is_kept() -> bool:
-            return self._is_permanent or self._keeping_job == job != "" or (is_counted and self._sent_token is not None)
+            is_kept_by_job = job != "" and self._keeping_job == job
+            has_token = is_counted and self._sent_token is not None
+            return self._is_permanent or is_kept_by_job or has_token
 
         if not is_kept():
             with ThreadPool(1) as other_thread:  # Attaching may pickle, and Ray's pickler is not reentrant.
@@ -142,11 +146,12 @@ class CountedReference:
         return None if self._is_permanent else (job, self._sent_token)
 
     def _prepare_to_send(self, client: Client, job: str, *, is_counted: bool) -> None:
+        """Record in the log who keeps the object for receivers: a token, the job, or the ensemble itself."""
         token = new_token(partial(_let_go, client, self._handle_ref)) if is_counted else None
         timeout_s = client.boot.config.quorum_timeout_s
         client.wait_until_open(timeout_s)  # The object is kept in the name of a session, so one must be open.
-        what = Keeping.FOR_GOOD if token is None else Keeping.GIVES
-        if not _is_confirmed(client, _keep(client, what, (self._handle_ref,), job), timeout_s):
+        keeping = Keeping.FOR_GOOD if token is None else Keeping.GIVES
+        if not _is_confirmed(client, _keep(client, keeping, (self._handle_ref,), job), timeout_s):
             raise QuorumLost(
                 f"There has been no leader in ensemble {client.boot.name!r} for {timeout_s:.1f} s. Until there is "
                 f"one, the handle of an unnamed object cannot be given to others, since nobody would keep the object "
@@ -173,10 +178,10 @@ def token_for(handles: list[Any]) -> Any:
     return new_token(handles.clear) if handles else None
 
 
-def _keep(client: Client, what: Keeping, handle_refs: tuple[HandleRef, ...], job: str = "") -> PendingCall:
-    """Send a ``Keep`` command that applies ``what`` to these objects, and return the call without waiting for it."""
+def _keep(client: Client, keeping: Keeping, handle_refs: tuple[HandleRef, ...], job: str = "") -> PendingCall:
+    """Send a ``Keep`` command that applies ``keeping`` to these objects, and return the call without waiting for it."""
     watch_end(client, job)
-    call = PendingCall(Keep(OWN, what, handle_refs, job=job), flags=GIVES_BACK)
+    call = PendingCall(Keep(OWN, keeping, handle_refs, job=job), flags=GIVES_BACK)
     client.begin(call)
     return call
 
@@ -186,6 +191,9 @@ def watch_end(client: Client, keeper: str) -> None:
 
     This does not wait for Ray's GCS, since calls go on while that is away.
     """
+    if not keeper:
+        return
+    key = client.boot.name, keeper
 
     def mark() -> None:
         try:
@@ -195,13 +203,14 @@ def watch_end(client: Client, keeper: str) -> None:
             logger.info("the objects of %s may outlive it: %r", keeper, error)
             _watched.pop(key, None)
 
-    if keeper and (key := (client.boot.name, keeper)) not in _watched:
+    if key not in _watched:
         _watched[key] = False
         before_disconnect(_drop_tokens)
         in_background(mark)
 
 
 def _is_confirmed(client: Client, call: PendingCall, timeout_s: float) -> bool:
+    """Wait for a call for ``timeout_s``, not counting a hand-over. Return whether it has got a reply."""
     patience = PausingTimeout(timeout_s, client.tracker.is_handing_over)
     while not (call.wait(timeout_s / 10) or patience.is_over()):
         pass
@@ -230,7 +239,7 @@ def _drop_tokens() -> None:
     for counted_ref in tuple(_counted_refs):
         counted_ref._sent_token = counted_ref._received_token = None
     until_s = time.monotonic() + _HANDOVER_S
-    while (_tokens_out or False in _watched.copy().values()) and time.monotonic() < until_s:
+    while (_tokens_out or not all(_watched.copy().values())) and time.monotonic() < until_s:
         time.sleep(_POLL_S)
     _tokens_out.clear()
 
@@ -242,7 +251,9 @@ def _keep_for_child() -> None:
     explicitly.
     """
     handle_refs = tuple(counted_ref._handle_ref for counted_ref in tuple(_counted_refs))
-    for connection in connections() if handle_refs else ():
+    if not handle_refs:
+        return
+    for connection in connections():
         client = connection.client
         if not _is_confirmed(client, _keep(client, Keeping.FOR_GOOD, handle_refs), client.boot.config.cancel_timeout_s):
             logger.warning("a forked child may lose objects without a name: nobody leads %r", client.boot.name)

@@ -24,14 +24,14 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from concoord_ray.client.calls import Encoded
 from concoord_ray.client.fast_path import in_background
-from concoord_ray.client_on_ray.gateway_refs import new_ref
+from concoord_ray.client_on_ray.gateway_refs import Resolved, new_ref
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S
 from concoord_ray.net.handshake import Address
@@ -54,27 +54,35 @@ _CLOSE_TIMEOUT_S = 5.0
 _MAX_CONCURRENCY = 1_000_000
 
 
+class _Streams(NamedTuple):
+    """The two directions of a connection from the relay to a member."""
+
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+
+
 class RelayActor:
     """The relay's actor. A connection that it does not know, as after a restart, counts as closed."""
 
     def __init__(self) -> None:
-        self._streams: dict[str, tuple[asyncio.StreamReader, asyncio.StreamWriter]] = {}
+        self._streams: dict[str, _Streams] = {}
+        #: By the id of a ref from ``collect``, the results for ``next_event``.
         self._events: dict[str, asyncio.Queue[bool | None]] = {}
 
     async def open(self, key: str, address: Address) -> bool:
         """Open a connection under this key, and return whether that has succeeded."""
         try:
             connecting = asyncio.open_connection(*address, limit=_PIECE_BYTES)
-            self._streams[key] = await asyncio.wait_for(connecting, HANDSHAKE_TIMEOUT_S)
+            self._streams[key] = _Streams(*await asyncio.wait_for(connecting, HANDSHAKE_TIMEOUT_S))
         except (OSError, asyncio.TimeoutError):
             return False
-        tune(self._streams[key][1].transport)
+        tune(self._streams[key].writer.transport)
         return True
 
     async def read(self, key: str) -> bytes:
         """Wait for bytes from a connection. Return none if it is closed."""
         try:
-            return await self._streams[key][0].read(_PIECE_BYTES)
+            return await self._streams[key].reader.read(_PIECE_BYTES)
         except (KeyError, OSError):
             return b""
 
@@ -82,13 +90,13 @@ class RelayActor:
         """Send bytes over a connection, or close it if there are none. Return whether it is still open."""
         try:
             if data:
-                self._streams[key][1].write(data)
-                await self._streams[key][1].drain()
+                self._streams[key].writer.write(data)
+                await self._streams[key].writer.drain()
                 return True
         except (KeyError, OSError) as error:
             logger.info("a connection of Ray Client has ended: %r", error)
         if key in self._streams:
-            self._streams.pop(key)[1].close()
+            self._streams.pop(key).writer.close()
         return False
 
     async def run(self, function: Callable[..., Any], *arguments: Any) -> tuple[Any, Exception | None]:
@@ -99,18 +107,21 @@ class RelayActor:
             return None, error
 
     async def collect(
-        self, gateway: Any, is_unseen: Callable[[BaseException | None], bool], has_receipts: bool = False
+        self, gateway: Any, is_unseen: Callable[[BaseException | None], bool], *, has_receipts: bool = False
     ) -> list[Any]:
         """Start a gateway's ``collect``, and return its ref, in a list. ``next_event`` says what becomes of it."""
         loop = asyncio.get_running_loop()
         events: asyncio.Queue[bool | None] = asyncio.Queue()
 
-        def note(event: bool | None = None) -> None:
-            loop.call_soon_threadsafe(events.put_nowait, event)
+        def dropped() -> None:
+            loop.call_soon_threadsafe(events.put_nowait, None)
 
-        ref, on_end = new_ref(gateway, note, has_receipts=has_receipts)
+        def ended(error: BaseException | None) -> None:
+            loop.call_soon_threadsafe(events.put_nowait, is_unseen(error))
+
+        ref, on_end = new_ref(gateway, dropped, has_receipts=has_receipts)
         self._events[ref.hex()] = events
-        on_end(lambda error: note(is_unseen(error)))
+        on_end(ended)
         return [ref]
 
     async def next_event(self, key: str) -> bool | None:
@@ -127,7 +138,7 @@ class Relay:
         """Start the actor, and wait for it. ``ray.shutdown`` will call ``leave`` first. Raises ConfigurationError."""
 
         def close() -> None:
-            """Ray Client answers a late call by ending whichever connection it has by then, so let none come late."""
+            """Wait for the threads that call the actor. A later call would end Ray Client's next connection."""
             leave()
             deadline_s = time.monotonic() + _CLOSE_TIMEOUT_S
             while self._carried and not self.is_lost and time.monotonic() < deadline_s:
@@ -173,13 +184,12 @@ class Relay:
     ) -> ray.ObjectRef[Any]:
         """Return the ref of a gateway's ``collect``. The relay owns it, and the caller has to ``follow`` it."""
         # Beside a gateway without receipts, the relay may be of release 0.4.0 too, which has no such parameter.
-        arguments = (gateway, is_unseen, True) if has_receipts else (gateway, is_unseen)
-        ref: ray.ObjectRef[Any] = self._wait(self._actor.collect.options(max_task_retries=-1), *arguments)[0]
+        keywords = {"has_receipts": True} if has_receipts else {}
+        ref: ray.ObjectRef[Any]
+        (ref,) = self._wait(self._actor.collect.options(max_task_retries=-1), gateway, is_unseen, **keywords)
         return ref
 
-    def follow(
-        self, key: str, resolved: Callable[[bool], None], dropped: Callable[[], None], run: Callable[[Any], None]
-    ) -> None:
+    def follow(self, key: str, resolved: Resolved, dropped: Callable[[], None], run: Callable[[Any], None]) -> None:
         """Report what becomes of a ref from ``collect``, whose ``hex()`` is ``key``. ``run`` runs what may block.
 
         If the relay dies, so does the ref. It counts as dropped then, and not as unseen: it may have been read.
@@ -188,12 +198,12 @@ class Relay:
         def report(event: Future[bool | None]) -> None:
             if event.exception() is not None:
                 dropped()
-                resolved(False)
+                resolved(is_unseen=False)
             elif (is_unseen := event.result()) is None:
                 dropped()
                 run(lambda: self.follow(key, resolved, dropped, run))
             else:
-                resolved(is_unseen)
+                resolved(is_unseen=is_unseen)
 
         self._actor.next_event.remote(key).future().add_done_callback(report)
 
@@ -210,23 +220,23 @@ class Relay:
 
         def download() -> None:
             with contextlib.suppress(OSError):  # The client has closed its end.
-                while data := self._try("read", key):
+                while data := self._call_once("read", key):
                     far.sendall(data)
             _hang_up(far)
             has_ended.set()
 
         self._carried.add(key)
         with far:
-            if self._try("open", key, address):
+            if self._call_once("open", key, address):
                 has_ended = threading.Event()
                 in_background(download)
-                while self._try("write", key, _receive(far)):
+                while self._call_once("write", key, _receive(far)):
                     pass
                 _hang_up(far)
                 has_ended.wait()
         self._carried.discard(key)
 
-    def _try(self, method: str, *arguments: Any) -> Any:
+    def _call_once(self, method: str, *arguments: Any) -> Any:
         """Call a method once, since a retry could repeat bytes. Return None if the relay or Ray Client is gone."""
         if self._is_closed or not self.is_connected:
             return None
@@ -236,10 +246,10 @@ class Relay:
             logger.info("a connection through Ray Client has ended: %r", error)
             return None
 
-    def _wait(self, method: Any, *arguments: Any) -> Any:
+    def _wait(self, method: Any, *arguments: Any, **keywords: Any) -> Any:
         """Call a method, and wait by a future. ``ray.get`` would take one of 100 threads that all clients share."""
         try:
-            return method.remote(*arguments).future().result()
+            return method.remote(*arguments, **keywords).future().result()
         except ConnectionError:
             self.is_lost |= not self._is_closed
             raise

@@ -29,7 +29,8 @@ _LONGEST_POLL_NS = 2 * 10**7
 #: After ``advance``, the test has this long to check its outcome before the waits of other threads count again.
 _HOLD_NS = 2 * 10**9
 #: Callers poll if they have got this many answers in a row that they had before, and nothing new for this long.
-_POLLS, _POLLING_NS = 10, 2 * 10**9
+_POLLS = 10
+_POLLING_NS = 2 * 10**9
 #: A loop that polls gets no more different answers than this.
 _MOST_ANSWERS = 1000
 #: The names of the clock's thread and of the clients' threads begin with this.
@@ -45,8 +46,11 @@ class _Polling:
     def __init__(self) -> None:
         self._answers: set[int] = set()
         self._n_repeats = 0
-        #: When the latest new answer came, and the latest of all; and the time after which the loop must have ended.
-        self._new_ns = self._latest_ns = self._overdue_ns = 0
+        #: When the latest new answer came, and the latest of all.
+        self._new_ns = 0
+        self._latest_ns = 0
+        #: If no question has come by then, the loop has ended. It allows for twice the loop's last pause.
+        self._overdue_ns = 0
 
     def note(self, answer: Hashable) -> None:
         """Record a question with its answer."""
@@ -71,8 +75,8 @@ class _Polling:
 
     def is_over(self) -> bool:
         """Return whether nobody polls."""
-        has_begun = self._n_repeats >= _POLLS and self._latest_ns - self._new_ns >= _POLLING_NS
-        return not has_begun or monotonic_ns() > self._overdue_ns
+        is_polling = self._n_repeats >= _POLLS and self._latest_ns - self._new_ns >= _POLLING_NS
+        return not is_polling or monotonic_ns() > self._overdue_ns
 
 
 class Clock:
@@ -92,10 +96,13 @@ class Clock:
         self._waits: set[Wait] = set()
         self._polling = _Polling()
         #: For how long callers have waited for the next deadline, and how much of that was after the latest call.
-        self._waited_ns = self._quiet_ns = 0
+        self._waited_ns = 0
+        self._quiet_ns = 0
         #: The thread that called ``hold`` last.
         self._holder: threading.Thread | None = None
+        #: Held by the thread that moves the clock.
         self._moving = threading.RLock()
+        #: Wakes the clock's thread, which rests while nobody waits.
         self._bell: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._is_closed = False
         threading.Thread(target=self._run, name=f"{_OUR_THREADS}clock", daemon=True).start()
@@ -143,7 +150,9 @@ class Clock:
     def hold(self) -> None:
         """Forget how long callers have waited. For ``_HOLD_NS``, only a new wait of this thread moves the clock."""
         with self._moving:
-            self._waited_ns, self._quiet_ns, self._holder = -_HOLD_NS, 0, threading.current_thread()
+            self._waited_ns = -_HOLD_NS
+            self._quiet_ns = 0
+            self._holder = threading.current_thread()
             self._polling.forget()
 
     def advance(self, duration_ns: int) -> None:
@@ -164,7 +173,7 @@ class Clock:
         with self._moving:
             others = set(threading.enumerate()) - {threading.current_thread()}
             self._settle()  # Only now: a thread may end before the calls that it has woken have their replies.
-            return self._next_deadline_ns() is None and all(each.name.startswith(_OUR_THREADS) for each in others)
+            return self._next_deadline_ns() is None and all(other.name.startswith(_OUR_THREADS) for other in others)
 
     def _run(self) -> None:
         while not self._is_closed:
@@ -176,11 +185,11 @@ class Clock:
                 looked_ns = monotonic_ns()
                 try:
                     with self._moving:
-                        self._count(min(looked_ns - before_ns, _LONGEST_POLL_NS))
+                        self._count_wait(min(looked_ns - before_ns, _LONGEST_POLL_NS))
                 except ConcoordError:  # That ensemble has stopped, and its calls fail. The others go on.
                     logger.exception("a local ensemble has stopped in a timer")
 
-    def _count(self, waited_ns: int) -> None:
+    def _count_wait(self, waited_ns: int) -> None:
         """Add real time for which callers have waited, and pass the deadlines for which they have waited long enough.
 
         A call during the wait may have set or renewed a deadline, as ``extend`` does, and a jump would cut that
@@ -193,6 +202,7 @@ class Clock:
         while self._is_waited_for() and (deadline_ns := self._next_deadline_ns(*of_poll)) is not None:
             self._waited_ns += waited_ns
             self._quiet_ns += waited_ns
+            # Both count only in the first round.
             waited_ns = 0
             of_poll = []
             distance_ns = deadline_ns - self.time_ns
@@ -212,13 +222,15 @@ class Clock:
         return bool(self._waits) and not self._is_closed
 
     def _next_deadline_ns(self, *more: int) -> int | None:
+        """Return the earliest deadline of the replicas, of callers' timeouts and of ``more``; now if that is past."""
         deadlines = [*more, *(replica.next_deadline_ns() for replica in self.replicas)]
         for call, (deadline_ns, _) in self._timeouts.copy().items():
             if call.ending is None:
                 deadlines.append(deadline_ns)
             else:
                 del self._timeouts[call]
-        return min((max(each, self.time_ns) for each in deadlines if each is not None), default=None)
+        earliest_ns = min((deadline_ns for deadline_ns in deadlines if deadline_ns is not None), default=None)
+        return None if earliest_ns is None else max(earliest_ns, self.time_ns)
 
     def _move_to(self, time_ns: int) -> None:
         """Set the time, and handle the deadlines that are due. Return when the callers have their replies."""

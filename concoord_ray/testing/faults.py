@@ -31,7 +31,7 @@ class Faults:
 
     def kill_leader(self) -> MemberStatus:
         """Kill the leader's process, and return its last status once it is dead. Ray restarts it as a follower."""
-        return self._kill(next(each for each in self.wait_ready().replicas if each.is_leader))
+        return self._kill(next(replica for replica in self.wait_ready().replicas if replica.is_leader))
 
     def kill_acceptor(self) -> MemberStatus:
         """Kill an acceptor's process, and return its last status once it is dead. Ray restarts it with its votes."""
@@ -54,7 +54,8 @@ class Faults:
     def _kill(self, member: MemberStatus) -> MemberStatus:
         def is_dead(status: EnsembleStatus) -> bool:
             members = (*status.replicas, *status.acceptors)
-            return not any(each.alive and (each.node_id, each.pid) == (member.node_id, member.pid) for each in members)
+            alive = [(other.node_id, other.pid) for other in members if other.alive]
+            return (member.node_id, member.pid) not in alive
 
         name = connection_to(self.ensemble.name).plan.actor_name(Role(member.role), member.index)
         ray.kill(named_actors.find_actor(name), no_restart=False)

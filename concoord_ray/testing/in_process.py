@@ -106,11 +106,14 @@ class _SteppingClient(Client):
         If the call is refused, it stays unanswered, and the client's loop sends it again, as after the fast path.
         """
         self.replica.settle()
-        entry = None if self.is_closed or self.tracker.is_held_back(call) else self.tracker.assign_seq(call)
+        if self.is_closed or self.tracker.is_held_back(call):
+            return
+        entry = self.tracker.assign_seq(call)
         if entry is None or len(entry.command) > self.boot.config.max_payload_bytes:
             return
         call.may_be_sent = not call.readonly
-        for reply in [self.replica.read(entry)] if call.readonly else self.replica.decide(entry):
+        replies = [self.replica.read(entry)] if call.readonly else self.replica.decide(entry)
+        for reply in replies:
             if (reply.session, reply.seq) == (entry.session, entry.seq) and reply.outcome is not REFUSED:
                 self.tracker.answered(call, reply)
                 # Each attempt to acquire is a new block, yet the same question.
@@ -132,9 +135,8 @@ class _LocalConnection(EnsembleConnection):
     def _make_ref(self, call: PendingCall, finished: Callable[[], None]) -> LocalRef:
         client = self.client
         client.with_refs.add(call)
-        client.clock.note_call(
-            call, client.replica
-        )  # A call whose argument has an error does not go through ``begin``.
+        # A call whose argument has an error does not go through ``begin``.
+        client.clock.note_call(call, client.replica)
         return LocalRef(client.replica, client.clock, call, finished)
 
     @override
@@ -169,22 +171,21 @@ class _Ensembles:
         """Return the connection to an ensemble. If it is not running, start it with the ``settings`` of ``init``."""
         if self._pid != os.getpid():
             raise ConfigurationError(_FORKED)
-        if (found := self.running.get(name)) is not None:
-            return found
+        if (connection := self.running.get(name)) is not None:
+            return connection
         if SANDBOX.has_this_thread:
             raise ConfigurationError(_INSIDE)
         with self._lock:
             if name not in self.running:
-                plan = Plan(
-                    name, uuid.uuid4().hex, secrets.token_bytes(32), config_of(**{**settings, **self._settings})
-                )
+                config = config_of(**{**settings, **self._settings})
+                plan = Plan(name=name, ensemble=uuid.uuid4().hex, secret=secrets.token_bytes(32), config=config)
                 self.running[name] = _LocalConnection(plan, self.clock)
             return self.running[name]
 
     def stop(self, name: str) -> None:
         """Stop an ensemble. One that would keep its state on disk or in an archive just goes on."""
-        found = self.running.get(name)
-        if found is not None and not (found.plan.config.storage or found.plan.config.archive):
+        connection = self.running.get(name)
+        if connection is not None and not (connection.plan.config.storage or connection.plan.config.archive):
             self._end(name)
 
     def close(self) -> None:
@@ -194,9 +195,9 @@ class _Ensembles:
             self._end(name)
 
     def _end(self, name: str) -> None:
-        if (found := self.running.pop(name, None)) is not None:
-            found.client.tracker.is_gone = True
-            found.client.close()
+        if (connection := self.running.pop(name, None)) is not None:
+            connection.client.tracker.is_gone = True
+            connection.client.close()
 
 
 class LocalEnsemble:
@@ -245,7 +246,8 @@ class LocalEnsemble:
         until_s = time.monotonic() + timeout
         while True:
             self._clock.hold()
-            if (waiting := sum(replica.n_parked for replica in self._clock.replicas)) >= count:
+            waiting = sum(replica.n_parked for replica in self._clock.replicas)
+            if waiting >= count:
                 return
             if time.monotonic() >= until_s:
                 raise CallTimeout(f"After {timeout} s, {waiting} calls wait in the ensemble, and not {count}.")

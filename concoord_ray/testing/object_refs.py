@@ -45,7 +45,7 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
         self._call = call
         self._future: Future[Any] = Future()
         self._future.set_running_or_notify_cancel()  # Cancelling an ``await`` does not cancel the call.
-        call.on_end = partial(_ended, client, self._future, finished)
+        call.on_end = partial(_resolve_ref, client, self._future, finished)
         if call.flags & MethodFlag.TAKES:
             weakref.finalize(self, client.on_loop, client.tracker.drop, call).atexit = False
 
@@ -73,7 +73,7 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
 
     def cancel(self) -> None:
         """Cancel the call if it still waits."""
-        self._replica.client.on_loop(_cancel, self._replica.client, self._call)
+        self._replica.client.on_loop(_cancel_if_waiting, self._replica.client, self._call)
 
     def settled_future(self) -> Future[Any]:
         """Let the client handle pending replies, then return the future. So it is done if the call was answered."""
@@ -92,12 +92,12 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
             concurrent.futures.wait([self._future])
 
 
-def _cancel(client: Client, call: PendingCall) -> None:
+def _cancel_if_waiting(client: Client, call: PendingCall) -> None:
     if call.ending is None:
         client.tracker.cancel(call)
 
 
-def _ended(client: Client, future: Future[Any], finished: Callable[[], None], call: PendingCall) -> None:
+def _resolve_ref(client: Client, future: Future[Any], finished: Callable[[], None], call: PendingCall) -> None:
     """Resolve ``future`` with the result of ``call``, and then call ``finished``.
 
     Decoding the result runs user code, which must not block the client's loop. So the loop uses another thread for it.
@@ -117,6 +117,7 @@ def _ended(client: Client, future: Future[Any], finished: Callable[[], None], ca
 
 
 def _as_ray_raises(error: BaseException, call: PendingCall) -> BaseException:
+    """Return the exception that ``ray.get`` would raise for a call's error in a real ensemble."""
     if isinstance(error, CallCancelled) and isinstance(call.ending, Failed):
         return ray.exceptions.TaskCancelledError()
     reply = call.ending
@@ -132,15 +133,20 @@ def _as_ray_raises(error: BaseException, call: PendingCall) -> BaseException:
 @contextlib.contextmanager
 def known_to_ray() -> Iterator[None]:
     """Let ``ray.get``, ``ray.wait`` and ``ray.cancel`` handle ``LocalRef``s within the block, without starting Ray."""
-    functions = {"get": partial(_get, ray.get), "wait": partial(_wait, ray.wait), "cancel": partial(_stop, ray.cancel)}
+    functions = {
+        "get": partial(_get, ray.get),
+        "wait": partial(_wait, ray.wait),
+        "cancel": partial(_cancel, ray.cancel),
+    }
     with mock.patch.multiple(ray, **functions):  # type: ignore[call-overload]
         yield
 
 
-def _are_rays(refs: Any) -> bool:
-    """Return whether ``refs`` is anything but a list of refs that is empty or has a ``LocalRef``."""
+def _are_for_ray(refs: Any) -> bool:
+    """Return whether to leave an argument to Ray's own function: it has only Ray's refs, or is no list of refs."""
     if not isinstance(refs, list) or not all(isinstance(ref, ray.ObjectRef) for ref in refs):
         return True
+    # An empty list is handled here, since Ray's function would start Ray.
     return bool(refs) and not any(isinstance(ref, LocalRef) for ref in refs)
 
 
@@ -154,9 +160,10 @@ def _wait_for(refs: list[Any], count: int, timeout: float | None, *, ends_at_err
         for ref in own:
             ref.wait_if_answered()
         done = [future for future in futures if future.done()]
-        return has_returned or len(done) >= count or (ends_at_error and any(future.exception() for future in done))
+        has_failed = ends_at_error and any(future.exception() for future in done)
+        return has_returned or len(done) >= count or has_failed
 
-    if own and timeout == 0:
+    if own and timeout == 0:  # The caller does not wait, but it may be polling.
         own[0].clock.note_answer(tuple(future.done() for future in futures))
     elif own:
         own[0].clock.note_wait(is_over)
@@ -171,18 +178,18 @@ def _wait_for(refs: list[Any], count: int, timeout: float | None, *, ends_at_err
     return futures
 
 
-def _value(ref: Any, future: Future[Any]) -> Any:
-    value = future.result()
+def _value_of(ref: Any, future: Future[Any]) -> Any:
+    value = future.result()  # This raises the ref's error.
     return ref.copy_of_result() if isinstance(ref, LocalRef) else value
 
 
 def _get(of_ray: Callable[..., Any], object_refs: Any, *, timeout: float | None = None, **options: Any) -> Any:
     if isinstance(object_refs, LocalRef):
         return _get(of_ray, [object_refs], timeout=timeout)[0]
-    if _are_rays(object_refs):
+    if _are_for_ray(object_refs):
         return of_ray(object_refs, timeout=timeout, **options)
     futures = _wait_for(object_refs, len(object_refs), timeout, ends_at_error=True)
-    values = [_value(ref, future) for ref, future in zip(object_refs, futures, strict=True) if future.done()]
+    values = [_value_of(ref, future) for ref, future in zip(object_refs, futures, strict=True) if future.done()]
     if len(values) < len(futures):
         raise ray.exceptions.GetTimeoutError("Get timed out: some calls have not ended.")
     return values
@@ -196,20 +203,19 @@ def _wait(
     timeout: float | None = None,
     **options: Any,
 ) -> Any:
-    if _are_rays(ray_waitables):
+    if _are_for_ray(ray_waitables):
         return of_ray(ray_waitables, num_returns=num_returns, timeout=timeout, **options)
     if len(set(ray_waitables)) < len(ray_waitables):
         raise ValueError("ray.wait needs a list of different refs.")
     if ray_waitables and not 0 < num_returns <= len(ray_waitables):
         raise ValueError(f"num_returns={num_returns}: give a number from 1 to {len(ray_waitables)}")
     futures = _wait_for(ray_waitables, num_returns, timeout, ends_at_error=False)
-    ready = dict.fromkeys(
-        [ref for ref, future in zip(ray_waitables, futures, strict=True) if future.done()][:num_returns]
-    )
+    done = [ref for ref, future in zip(ray_waitables, futures, strict=True) if future.done()]
+    ready = dict.fromkeys(done[:num_returns])
     return list(ready), [ref for ref in ray_waitables if ref not in ready]
 
 
-def _stop(of_ray: Callable[..., Any], ray_waitable: Any, **options: Any) -> None:
+def _cancel(of_ray: Callable[..., Any], ray_waitable: Any, **options: Any) -> None:
     if isinstance(ray_waitable, LocalRef):
         ray_waitable.cancel()
     else:

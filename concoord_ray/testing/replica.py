@@ -45,7 +45,9 @@ class InProcessReplica:
         self.began_ns = time.time_ns()
         self.machine.state.last_token = next_generation(self.began_ns / 1e9)
         #: How many callbacks of timers have raised, and the last traceback that a real replica would have logged.
-        self.timer_errors, self.last_traceback = 0, ""
+        self.timer_errors = 0
+        self.last_traceback = ""
+        #: ``Batch.crowded`` for the next slot.
         self._crowded: tuple[int, ...] = ()
         self._lock = threading.RLock()
         client.tracker.messenger.send = self.receive  # type: ignore[method-assign]
@@ -56,8 +58,8 @@ class InProcessReplica:
     def receive(self, to: Member, message: WireMessage) -> None:
         """Handle a message of the client."""
         if isinstance(message, Burst):
-            for each in message.messages:
-                self.receive(to, each)
+            for part in message.messages:
+                self.receive(to, part)
         elif isinstance(message, Request):
             self.decide(message.entry)
         elif isinstance(message, Read):
@@ -85,7 +87,7 @@ class InProcessReplica:
     def acknowledge(self) -> None:
         """Acknowledge the items that were taken from queues. A real client does so once some time has passed."""
         with self._lock:
-            has_items = any(each.primitive._GETS_ITEMS_BACK for each in self.machine.state.revocable_grants())
+            has_items = any(grant.primitive._GETS_ITEMS_BACK for grant in self.machine.state.revocable_grants())
         if has_items:
             self.client.on_loop(self.client.tracker.acknowledge_taken, self.client.tracker.perform)
             self.settle()
@@ -108,7 +110,14 @@ class InProcessReplica:
             wall_ns = self.began_ns + self.time_ns
             entropy = secrets.token_bytes(ENTROPY_BYTES)
             slot = self.machine.next_slot
-            batch = Batch(self.time_ns, wall_ns, entries, b"", self._crowded, slot, entropy=entropy)
+            batch = Batch(
+                stamp_ns=self.time_ns,
+                wall_ns=wall_ns,
+                entries=entries,
+                crowded=self._crowded,
+                applied_below=slot,
+                entropy=entropy,
+            )
             try:
                 self.machine.apply_batch(slot, batch)
                 self.machine.state.unchecked.clear()  # No slot is ever executed again.

@@ -76,6 +76,7 @@ class SharedEnsembles:
                     gcs_notes.set_job_default(ray.get_runtime_context().get_job_id(), "")
 
     def _start_empty(self) -> ensemble.Ensemble:
+        """Start the ensemble of the present size, or delete all objects of the one that runs."""
         name = f"{self._prefix}-{self._size}"
         self._started.add(name)
         detach(name)  # The last test's session ends, with its calls.
@@ -93,7 +94,9 @@ class SharedEnsembles:
             ensemble.shutdown(self._started.pop())
 
     def _on_init(self, *args: Any, **kwargs: Any) -> Any:
-        if self._owns_ray and not (self._size and kwargs.get("ignore_reinit_error")):
+        """Take the place of ``ray.init``. Stop a Ray that this class has started, since the user wants their own."""
+        accepts_running_ray = self._size and kwargs.get("ignore_reinit_error")
+        if self._owns_ray and not accepts_running_ray:
             self._on_shutdown()
         with pytest.MonkeyPatch.context() as patch:
             if self._size:  # Ray's workers would keep the variable after the test.

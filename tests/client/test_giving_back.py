@@ -171,7 +171,7 @@ def test_a_with_block_that_a_slow_signal_handler_interrupts_releases_its_lock(
     """Meanwhile the client says that its process has the lock, so that to cancel the call would not release it."""
 
     def interrupted(*arguments: Any) -> None:
-        monkeypatch.setattr(ContextManager, "_entered", entered)
+        monkeypatch.setattr(ContextManager, "_finish_entry", entered)
         entered(*arguments)
         ensemble.settle()
         raise KeyboardInterrupt
@@ -184,9 +184,9 @@ def test_a_with_block_that_a_slow_signal_handler_interrupts_releases_its_lock(
         with lock:
             pass
 
-    lock, entered = ensemble.make(Lock), ContextManager._entered
+    lock, entered = ensemble.make(Lock), ContextManager._finish_entry
     for use in (hold_in_thread, lambda: asyncio.run(hold())):
-        monkeypatch.setattr(ContextManager, "_entered", interrupted)
+        monkeypatch.setattr(ContextManager, "_finish_entry", interrupted)
         with pytest.raises(KeyboardInterrupt):
             use()
         ensemble.settle()

@@ -210,7 +210,7 @@ def test_processing_hands_its_item_back_if_its_exit_function_never_runs(
 
     jobs = ensemble.make(WorkQueue, retry_delay=0)
     jobs.put("job")
-    monkeypatch.setattr("concoord_ray.client.context_managers.ContextManager._leaving", interrupted)
+    monkeypatch.setattr("concoord_ray.client.context_managers.ContextManager._prepare_exit", interrupted)
     with pytest.raises(KeyboardInterrupt), jobs.processing():
         pass
     assert jobs.receive.options(timeout=20)().attempt == 1

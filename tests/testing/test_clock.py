@@ -135,7 +135,7 @@ def test_a_deadline_that_is_renewed_during_a_wait_is_not_cut_short(concoord_loca
         waiting.future()
         for _ in range(24):
             leases.set("lease", 1, ttl=1)
-            its_clock._count(250_000_000)
+            its_clock._count_wait(250_000_000)
             assert "lease" in leases
     assert (ray.get(waiting, timeout=0), concoord_local.now - began) == (False, 4)
 
