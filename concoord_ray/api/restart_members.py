@@ -62,7 +62,7 @@ from concoord_ray.net.probe import is_member
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.fencing_tokens import next_generation
-from concoord_ray.protocol.saved_state import SavedState, value_with
+from concoord_ray.protocol.saved_state import SavedState, encode_slot_of_records
 from concoord_ray.protocol.snapshots import format_of
 from concoord_ray.protocol.version_compatibility import RELEASE, is_older
 from concoord_ray.ray_private.cluster import session_directory
@@ -259,7 +259,9 @@ def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
     saved = SavedState.of(member_requests.snapshot_of(old, index, slot, _left_s(until_s)))
     check_kept_calls(saved, f"the ensemble {old.name!r}")
     quarantined_before = {quarantine.object_id for quarantine in open_snapshot(saved).quarantined}
-    with_empty_slot = replace(saved, values=(value_with(()),))  # Faults are found only when a slot is executed.
+    with_empty_slot = replace(
+        saved, values=(encode_slot_of_records(()),)
+    )  # Faults are found only when a slot is executed.
     tried = open_snapshot(SavedState.of(replay_log(plan, 0, with_empty_slot, until_s)))
     failed = [quarantine for quarantine in tried.quarantined if quarantine.object_id not in quarantined_before]
     if failed:

@@ -26,7 +26,7 @@ from concoord_ray.client_on_ray.ensemble_connection import (
 from concoord_ray.cluster import gcs_notes
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
 from concoord_ray.protocol.commands import Create, LinkShards, Lookup, ObjectInfo
-from concoord_ray.protocol.family_keys import other_list
+from concoord_ray.protocol.family_keys import other_ensembles_error
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.ray_private.worker import is_forked
 
@@ -126,7 +126,7 @@ def _check_is_deleted(name: str, spread: gcs_notes.Spread, wanted: tuple[str, ..
         except NoSuchObject:
             continue
         if info.shards and list(info.ensembles) == spread.ensembles:
-            raise other_list(name, info.ensembles, wanted if len(wanted) > 1 else ())
+            raise other_ensembles_error(name, info.ensembles, wanted if len(wanted) > 1 else ())
     # An ensemble with storage or an archive may come back with its shard.
     stopped = [ensemble for ensemble in spread.durable if ensemble not in running]
     if stopped:

@@ -33,7 +33,7 @@ from concoord_ray.disk.data_directories import directory_of
 from concoord_ray.disk.log_files import read_saved
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.paxos.messages import Accepted, Joined, Role, is_stop_sign
-from concoord_ray.protocol.older_saved_state import needs_older_log, too_old
+from concoord_ray.protocol.older_saved_state import older_log_error, too_old_error
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
 from concoord_ray.ray_private.cluster import session_directory
@@ -132,11 +132,11 @@ def find_last_snapshot(plan: Plan) -> FoundState:
             f"{LAST_RELEASE}, and then call concoord.restart({plan.name!r}) here."
         )
     if run.release != LAST_RELEASE:
-        raise too_old(f"The state in {root}")
+        raise too_old_error(f"The state in {root}")
     snapshots = [(slot, node) for node, data in scan.finds for slot in data.replicas.values()]
     slot, node = max(snapshots, default=(NO_SNAPSHOT, ""))
     if any(slot < acceptor.needed_below for acceptor in votes):
-        raise needs_older_log(f"The state in {root}")
+        raise older_log_error(f"The state in {root}")
     path, snapshot = disk_scan.read_on(node, read_snapshot_at, root, slot)
     origin = f"{path} on node {node:.8}"
     return FoundState(SavedState.of(snapshot).without_older_log(origin), origin, can_restart=False)

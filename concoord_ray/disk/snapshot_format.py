@@ -19,8 +19,8 @@ import msgspec
 
 from concoord_ray.disk.durable_writes import machine_faults, replace_file
 from concoord_ray.errors import ConfigurationError, StorageCorrupt, StorageError
+from concoord_ray.protocol.batches import RULES_VERSION
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import RULES_VERSION
 
 #: The first bytes of snapshot files and watermarks. Development versions wrote a different magic, so their format
 #: numbers cannot be mistaken for those of releases.

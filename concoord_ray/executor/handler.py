@@ -14,7 +14,6 @@ from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.pickling.state import named
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import OUTSIDE_LOG, FaultRecord
 from concoord_ray.protocol.decoding import command_of, decode_batch
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.executor_messages import (
@@ -30,6 +29,7 @@ from concoord_ray.protocol.executor_messages import (
     Saved,
 )
 from concoord_ray.protocol.snapshots import SnapshotUnusable
+from concoord_ray.protocol.user_code_faults import OUTSIDE_LOG, FaultRecord
 from concoord_ray.runtime.safe_repr import text_of
 from concoord_ray.state_machine.quarantine import CannotExecute
 from concoord_ray.state_machine.state_machine import StateMachine

@@ -41,7 +41,7 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.lineage import recovered_id
-from concoord_ray.protocol.older_saved_state import needs_older_log
+from concoord_ray.protocol.older_saved_state import older_log_error
 from concoord_ray.protocol.version_compatibility import RELEASE
 from concoord_ray.roles.archiver import run_info
 
@@ -77,7 +77,7 @@ def first_run(name: str, config: Config, given: Mapping[str, Any], desired: Desi
 
 def _run_from_disks(on_disks: Run, step: Begin, record: OwnershipRecord, given: Mapping[str, Any]) -> Run:
     if on_disks.release != RELEASE:  # Its orderly stop would have released the archive.
-        raise needs_older_log(f"The state of {on_disks.plan.name!r} in {on_disks.plan.config.storage}")
+        raise older_log_error(f"The state of {on_disks.plan.name!r} in {on_disks.plan.config.storage}")
     run = for_restart(on_disks, given)
     generation = _generation(step, run.plan.generation)
     return replace(run, plan=replace(run.plan, generation=generation, first_run_id=record.cluster, is_first=False))

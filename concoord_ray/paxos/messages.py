@@ -5,7 +5,7 @@ reordered and late: each must be safe to receive any number of times, at any tim
 ensemble and incarnation of the sender are not in the message, since the connection's handshake has authenticated both
 (``net.handshake``).
 
-The ``value`` of a slot is an encoded ``protocol.commands.Batch`` or a stop-sign (``stop_sign``). It stays bytes on its
+The ``value`` of a slot is an encoded ``protocol.batches.Batch`` or a stop-sign (``stop_sign``). It stays bytes on its
 way from the leader to the executor.
 """
 

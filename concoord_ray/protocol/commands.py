@@ -1,22 +1,19 @@
-"""The records of the log: batches, their entries, the commands in these, and fault records.
+"""The commands that clients send, their outcomes, and the descriptions of classes and objects that travel in them.
 
-A client's request is an ``Entry``: one command of one session, numbered by the client. The leader stamps the waiting
-entries as one ``Batch``, the value of one slot. ``Entry.command`` stays bytes until the executor decodes it.
+A client's request is an ``Entry``: one command of one session, numbered by the client. The leader puts the waiting
+entries into the value of one slot (``batches``). ``Entry.command`` stays bytes until the executor decodes it.
 
-Time enters the replicated state only through a batch's stamps: ``stamp_ns`` is ensemble time, which decides deadlines.
-It advances from the last applied stamp at the rate of the leader's monotonic clock. ``wall_ns`` is only a label,
-for ``concoord.now()`` and for restores to a moment (``protocol.clocks``).
+The descriptions, such as ``ObjectInfo`` and ``About``, cannot move to another module: handles are pickled with them,
+and the last release's callers look for them here.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from enum import IntEnum, IntFlag
 from typing import NamedTuple, Union
 
 import msgspec
 
-from concoord_ray.paxos.messages import Member
 from concoord_ray.protocol.callers import BlockId, CallSite, Creator
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.family_keys import FamilyKey
@@ -24,17 +21,6 @@ from concoord_ray.protocol.tags import stored
 
 #: A command or batch above this size is sent and decoded without copying it. For smaller ones a copy is faster.
 LARGE_BYTES = 256 << 10
-#: Values of ``FaultRecord.entry`` for faults before a slot's first entry, while timers fire, and after its last entry.
-BEFORE_ENTRIES = -1
-AFTER_ENTRIES = 1 << 31
-#: ``FaultRecord.slot`` of a fault in a read or a snapshot. The leader sets the real slot when it proposes the fault
-#: record.
-OUTSIDE_LOG = -1
-#: The version of the rules by which commands are executed. Each release has the next one, and executes no slot of
-#: another (``protocol.older_saved_state``). It is also the number of the format of all that a release stores.
-RULES_VERSION = 5
-#: The size of ``Batch.entropy``.
-ENTROPY_BYTES = 32
 #: In place of a session's number: the message or entry belongs to no session.
 NO_SESSION = 0
 
@@ -67,149 +53,6 @@ class Reading(msgspec.Struct, frozen=True, array_like=True, gc=False):
     entry: Entry
     #: Slots from this one on were stamped after the read arrived.
     since_slot: int = -1
-
-
-class FaultKind(IntEnum):
-    """The kind of user code that a fault record blames. The kind determines how the fault record is applied."""
-
-    #: A method, a guard, a timer, or anything else that no longer runs once its object is suspended.
-    OTHER = 0
-    #: A constructor. If it is skipped, the object does not exist, so no quarantine can report the fault to callers.
-    CONSTRUCTOR = 1
-    #: ``__del__``. The object must never be finalized.
-    FINALIZER = 2
-    #: ``__getstate__``, or other code that pickling runs. Snapshots must leave the object's data out.
-    PICKLING = 3
-    #: Loading the object's data from a snapshot. It must not be tried again before the object is resumed.
-    UNPICKLING = 4
-    #: Replaying the answered calls of a quarantined object. The object stays quarantined.
-    REPLAY = 5
-    #: A hook of a primitive, such as the one for an ended session. Hooks stop running only if the group is frozen.
-    HOOK = 6
-    #: A method that has run to its end, but has left another reply and another state than on the leader (Rule R27).
-    REPLY = 7
-    #: A cache of ``functools`` with a result that no snapshot can hold. The result is dropped, and the object goes on.
-    CACHE = 8
-    #: An object has another state than on the leader. That quarantines nothing: see ``Batch.differences``.
-    STATE = 9
-
-
-class FaultRecord(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="type"):
-    """A record of a fault in user code. Once it is in the log, it quarantines ``objects``.
-
-    The quarantine takes effect just before the entry at fault, which has the index ``entry`` in the slot ``slot``. That
-    slot may be earlier than the slot that carries the fault record (Rule R21).
-    """
-
-    objects: tuple[int, ...]
-    #: For people to read: the code at fault, as in "Account.pay", and what it did, as in "crashed its process".
-    method: str
-    cause: str
-    slot: int = OUTSIDE_LOG
-    entry: int = BEFORE_ENTRIES
-    kind: FaultKind = FaultKind.OTHER
-    #: Whether the fault is missing code or data. Another replica may have what is missing, and this replica may have
-    #: had it before a restart.
-    is_missing_code: bool = False
-    #: Calls from ``slot`` up to this slot may have been answered before the fault was found.
-    answered_below: int = 0
-    #: Whether those calls were probably answered. They are then stored, and run when the objects resume (Rule R22).
-    keeps_calls: bool = False
-    #: The replica whose state all others restore (Rule R23), or None.
-    source: Member | None = None
-    #: For the kind ``STATE``: roughly the size of a copy of the object's group.
-    size_bytes: int = 0
-
-    def __str__(self) -> str:
-        where = "" if self.slot == OUTSIDE_LOG else f" in slot {self.slot}"
-        return f"{self.method} of object {', '.join(map(str, self.objects[:8]))}{where} {self.cause}"
-
-
-class Quarantine(msgspec.Struct, frozen=True):
-    """A quarantined object. ``method`` and ``cause`` may be those of another object in its group."""
-
-    object_id: int
-    name: str | None
-    class_name: str
-    method: str
-    cause: str
-
-    def __str__(self) -> str:
-        name = f"#{self.object_id}" if self.name is None else repr(self.name)
-        return f"{self.class_name} {name} is quarantined: {self.method} {self.cause.rstrip('.')}."
-
-
-class SlotDigests(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The digests of the replies in one slot, and of the states that were compared after it (Rule R25)."""
-
-    slot: int
-    #: One digest of all replies of an object, by its id.
-    by_object: dict[int, int]
-    #: By object id: the versions of the packages on which its digest depends, because it has read their pickles.
-    versions: dict[int, dict[str, str]]
-    #: By object id: the budget with which its state was sampled, and the digest. Other keys stand for variables and
-    #: for counters (``state_machine.comparison_keys``).
-    states: dict[int, tuple[int, bytes]] = {}
-
-
-class StateCopy(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The state, after a slot, of the groups that are replicated by state (Rule R28), or a piece of that."""
-
-    slot: int
-    #: The checksum of the copy on which its maker had built, and its own (Rule R30).
-    previous: bytes
-    checksum: bytes
-    #: The ids of the copied objects.
-    objects: tuple[int, ...]
-    #: For each other object that has drawn fencing tokens in the slot: the counter before each draw.
-    tokens: dict[int, list[int]]
-    size_bytes: int
-    #: Only ``state_machine.group_copies`` reads this. A piece has the part from ``offset`` on.
-    data: bytes
-    offset: int = 0
-
-
-class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The value of one slot."""
-
-    stamp_ns: int
-    wall_ns: int
-    entries: tuple[Entry, ...]
-    #: The slot's value if it is a stop-sign; the batch is then otherwise empty.
-    stop_sign: bytes = b""
-    #: Sessions with too many unacknowledged results: their calls in this slot are refused. The leader decides it for
-    #: all replicas, since the pickled sizes of equal results differ between them.
-    crowded: tuple[int, ...] = ()
-    #: The leader had executed every slot below this one.
-    applied_below: int = 0
-    fault_records: tuple[FaultRecord, ...] = ()
-    #: The leader's results, which a replay must reproduce (Rule R24). ``last_token`` is the last fencing token issued
-    #: before slot ``applied_below``, or the first of the leader's generation if that is higher. ``raised`` has (slot,
-    #: object id) of each call that raised in the last ``checked_slots`` slots before ``applied_below``.
-    last_token: int = 0
-    checked_slots: int = 0
-    raised: tuple[tuple[int, int], ...] = ()
-    #: The leader's ``RULES_VERSION``.
-    rules_version: int = RULES_VERSION
-    #: Fresh random bytes of the leader, from which all random values of user code in this slot follow.
-    entropy: bytes = b""
-    #: Whether the replicas compare their states after this slot (Rule R25). The leader decides it, so that even
-    #: replicas that have diverged report on the same slot.
-    compares: bool = False
-    #: The leader's digests of earlier slots, in order.
-    digests: tuple[SlotDigests, ...] = ()
-    #: Deadlines after this time are left to later slots, even if they are due, so that a burst of them does not hold up
-    #: other calls. None leaves none. The leader decides it, so that no object's timers depend on those of the others.
-    horizon_ns: int | None = None
-    #: The objects to compare whole after this slot, because a replica has given another reply for them.
-    examines: tuple[int, ...] = ()
-    #: The objects whose states have differed between replicas. Each needs a repair, now or later (Rule R26).
-    differences: tuple[FaultRecord, ...] = ()
-    #: Copies of earlier slots, or pieces of them. All copies of slots below ``copied_below`` were decided before.
-    copies: tuple[StateCopy, ...] = ()
-    copied_below: int = 0
-    #: The objects that a copy of this slot is to repair.
-    repairs: tuple[int, ...] = ()
 
 
 class MethodFlag(IntFlag):
@@ -831,6 +674,20 @@ class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
         return self.family != 0 and not self.key_text
 
 
+class Quarantine(msgspec.Struct, frozen=True):
+    """A quarantined object. ``method`` and ``cause`` may be those of another object in its group."""
+
+    object_id: int
+    name: str | None
+    class_name: str
+    method: str
+    cause: str
+
+    def __str__(self) -> str:
+        name = f"#{self.object_id}" if self.name is None else repr(self.name)
+        return f"{self.class_name} {name} is quarantined: {self.method} {self.cause.rstrip('.')}."
+
+
 class Outcome(IntEnum):
     """The kind of a command's result."""
 
@@ -878,38 +735,3 @@ encode_message = msgspec.msgpack.Encoder().encode
 encode_plain = encode_message
 decode_plain = msgspec.msgpack.Decoder().decode
 decode_refusal = msgspec.msgpack.Decoder(Refusal).decode
-
-
-#: The beginning of the ``cause`` of a call that has raised only here.
-RAISES_IN_REPLAY = "returned when it was called, and raises when it is replayed"
-#: The ``method`` of an upgrade that has raised only here.
-THE_UPGRADE = "the upgrade"
-
-
-def has_raised(fault: FaultRecord, later: Iterable[Batch]) -> bool | None:
-    """Return whether the leader saw a call raise in the fault's slot and on the fault's object.
-
-    The leader records this in the ``later`` batches. Returns None if they do not cover that slot.
-    """
-    for batch in later:
-        if batch.applied_below > fault.slot:  # The first batch that the leader made after executing that slot.
-            is_covered = fault.slot >= batch.applied_below - batch.checked_slots
-            return (fault.slot, fault.objects[0]) in batch.raised if is_covered else None
-    return None
-
-
-def may_be_repaired(fault: FaultRecord) -> bool:
-    """Return whether a fault is that of a method or timer which has raised only here, perhaps in another state."""
-    is_of_call = fault.kind is FaultKind.OTHER and fault.method not in ("__init__", THE_UPGRADE)
-    return is_of_call and fault.cause.startswith(RAISES_IN_REPLAY)
-
-
-def is_repaired(fault: FaultRecord, copies: Iterable[StateCopy]) -> bool:
-    """Return whether one of these copies replaces what a call has left that has raised only here (Rule R24)."""
-    if not may_be_repaired(fault):
-        return False
-    return any(copy.slot >= fault.slot and fault.objects[0] in copy.objects for copy in copies)
-
-
-#: The value that fills a gap in the log.
-NOOP = encode_message(Batch(stamp_ns=0, wall_ns=0, entries=()))

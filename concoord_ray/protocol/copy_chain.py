@@ -8,7 +8,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from concoord_ray.protocol.commands import Batch, StateCopy
+from concoord_ray.protocol.batches import Batch, StateCopy
 
 #: A copy up to this size costs about as much as a call. Only so small an object is replicated by state unasked.
 SMALL_COPY_BYTES = 32 << 10

@@ -8,7 +8,8 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from concoord_ray.paxos.messages import is_stop_sign
-from concoord_ray.protocol.commands import LARGE_BYTES, Batch, Call, Command, Entry
+from concoord_ray.protocol.batches import Batch
+from concoord_ray.protocol.commands import LARGE_BYTES, Call, Command, Entry
 
 
 class _Outline(Batch, frozen=True):

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from concoord_ray.protocol.commands import BEFORE_ENTRIES, OUTSIDE_LOG, FaultKind, FaultRecord
+from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, OUTSIDE_LOG, FaultKind, FaultRecord
 
 #: Step, slot, entry, object, method, kind and session. ``Marker.collecting`` sets the last byte; a mark clears it.
 _LAYOUT = struct.Struct("=4q126sBqx")

@@ -6,9 +6,11 @@ import msgspec
 
 from concoord_ray.errors import FrameTooLarge
 from concoord_ray.paxos.membership import Size
+from concoord_ray.protocol.batches import SlotDigests, StateCopy
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import FaultRecord, Quarantine, SlotDigests, StateCopy
+from concoord_ray.protocol.commands import Quarantine
 from concoord_ray.protocol.printed_text import LooseOutput
+from concoord_ray.protocol.user_code_faults import FaultRecord
 
 
 class Differences(msgspec.Struct, frozen=True, array_like=True, tag=15, tag_field="type"):
@@ -131,7 +133,7 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     output: tuple[LooseOutput, ...] = ()
 
 
-def too_large(seq: int, subject: str, size_bytes: int, limit_bytes: int) -> FrameTooLarge:
+def too_large_error(seq: int, subject: str, size_bytes: int, limit_bytes: int) -> FrameTooLarge:
     """Return the error for a call, or the result of a read, that is too large to be sent."""
     return FrameTooLarge(
         f"Call {seq}: {subject} has {size_bytes} bytes, at most {limit_bytes} fit. Nothing has changed. Pass large "

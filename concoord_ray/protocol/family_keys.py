@@ -52,7 +52,7 @@ def keyed_name(family_name: str | None, key_text: str) -> str:
     return f"{family_name}[{key_text}]"
 
 
-def shortened(name: str | None) -> str | None:
+def shorten_name(name: str | None) -> str | None:
     """Return a name for a listing. Only names that are too long to be given to a new object are cut."""
     longest_keyed_name = 2 * LONGEST_NAME + len("['']")
     if name is None or len(name) <= longest_keyed_name:
@@ -66,7 +66,7 @@ def split_name(name: str) -> tuple[str, str]:
     return ("", "") if match is None else (match[1], match[2])
 
 
-def other_list(name: str | None, created: tuple[str, ...], asked: tuple[str, ...]) -> ConfigurationError:
+def other_ensembles_error(name: str | None, created: tuple[str, ...], asked: tuple[str, ...]) -> ConfigurationError:
     """Return the error for a family that is asked for with another list of ensembles. Empty means one ensemble."""
     theirs = list(created) or "one ensemble"
     ours = list(asked) or "one ensemble"

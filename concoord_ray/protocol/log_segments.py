@@ -14,7 +14,7 @@ from hashlib import blake2b
 import msgspec
 
 from concoord_ray.errors import StorageCorrupt, StorageError
-from concoord_ray.protocol.commands import RULES_VERSION
+from concoord_ray.protocol.batches import RULES_VERSION
 
 #: The layout is that of format 1. Earlier releases must refuse these segments, since they know only earlier rules.
 SEGMENT_FORMAT = RULES_VERSION

@@ -46,12 +46,12 @@ class OlderLog:
         return max(self._commands_below, max(before_the_stop, default=0))
 
 
-def needs_older_log(origin: str) -> OtherVersion:
+def older_log_error(origin: str) -> OtherVersion:
     """Return the error for saved state that has calls in an earlier release's log, and in no snapshot."""
     return _refusal(f"{origin} has calls in the log of an earlier release, which {RELEASE} does not replay")
 
 
-def too_old(origin: str) -> OtherVersion:
+def too_old_error(origin: str) -> OtherVersion:
     """Return the error for saved state of a release before the last."""
     return _refusal(f"{origin} was written by a release before {LAST_RELEASE}, whose state {RELEASE} does not read")
 

@@ -13,11 +13,13 @@ from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
-from concoord_ray.protocol.commands import RULES_VERSION, Batch, FaultRecord, SlotDigests, StateCopy, encode_message
+from concoord_ray.protocol.batches import RULES_VERSION, Batch, SlotDigests, StateCopy
+from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.log_segments import Segment
-from concoord_ray.protocol.older_saved_state import OlderLog, needs_older_log, too_old
+from concoord_ray.protocol.older_saved_state import OlderLog, older_log_error, too_old_error
 from concoord_ray.protocol.snapshots import LAST_FORMAT, format_of, header
+from concoord_ray.protocol.user_code_faults import FaultRecord
 
 #: These bytes occur in every pickle of a function, or of a class that is sent by value.
 _COMPILED_CODE = b"CodeType"
@@ -78,14 +80,14 @@ class SavedState(msgspec.Struct, frozen=True):
         Raises OtherVersion if it is older than the last release, or needs the log of an earlier release.
         """
         if self.snapshot and format_of(self.snapshot) < LAST_FORMAT:
-            raise too_old(origin)
+            raise too_old_error(origin)
         if all(decode_outline(value).rules_version == RULES_VERSION for value in self.values):
             return self
         log = OlderLog()
         for slot, value in enumerate(self.values, self.first_slot):
             log.add(slot, value)
         if not self.snapshot or log.needed_below > self.first_slot:
-            raise needs_older_log(origin)
+            raise older_log_error(origin)
         return replace(self, values=())
 
     def check_python(self) -> None:
@@ -119,11 +121,11 @@ class SavedState(msgspec.Struct, frozen=True):
                 elif fault.slot < end_slot:  # The calls of the dropped slots are gone, whether answered or not.
                     fault_records.append(replace(fault, answered_below=min(fault.answered_below, end_slot)))
         if fault_records or digests or copies:
-            values += (value_with(tuple(fault_records), tuple(digests), tuple(copies)),)
+            values += (encode_slot_of_records(tuple(fault_records), tuple(digests), tuple(copies)),)
         return replace(self, values=values)
 
 
-def value_with(
+def encode_slot_of_records(
     fault_records: tuple[FaultRecord, ...], digests: tuple[SlotDigests, ...] = (), copies: tuple[StateCopy, ...] = ()
 ) -> bytes:
     """Return the value of a slot that only tells of earlier slots, and has neither commands nor a time."""

@@ -11,8 +11,9 @@ import sys
 import msgspec
 
 from concoord_ray.errors import ConcoordError, StorageError
+from concoord_ray.protocol.batches import RULES_VERSION
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import RULES_VERSION, encode_message
+from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.executor_results import Sizes
 
 

@@ -11,7 +11,7 @@ from concoord_ray.paxos.log import Learner
 from concoord_ray.paxos.messages import Member
 from concoord_ray.protocol.client_messages import Busy, Read, Reply, Request
 from concoord_ray.protocol.commands import Outcome, Refusal, encode_message
-from concoord_ray.protocol.executor_results import too_large
+from concoord_ray.protocol.executor_results import too_large_error
 from concoord_ray.replication.backlog import Backlog, size_of
 from concoord_ray.replication.reads import Reads
 from concoord_ray.replication.reply_routes import CallId, ClientOutbox, ReplyRoutes
@@ -55,7 +55,7 @@ class SizeLimit:
     def make_refusal(self, call_id: CallId, subject: str, size_bytes: int) -> Reply:
         """Return the reply that raises ``FrameTooLarge`` in the caller. ``subject`` names what does not fit."""
         session, seq = call_id
-        error = too_large(seq, subject, size_bytes, self._max_bytes)
+        error = too_large_error(seq, subject, size_bytes, self._max_bytes)
         refusal = Refusal(type(error).__name__, str(error))
         return Reply(session, seq, Outcome.REFUSED, encode_message(refusal))
 

@@ -18,8 +18,9 @@ from typing import Any, cast
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import Send
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.commands import Batch, FaultKind, FaultRecord, may_be_repaired
+from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.executor_results import Applied, Differences, Divergence
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord, may_be_repaired
 from concoord_ray.replication.repairs import Examinations, Repairs
 from concoord_ray.replication.uncommitted_copies import Copies
 from concoord_ray.replication.unlogged_digests import UnloggedDigests

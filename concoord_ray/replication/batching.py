@@ -16,9 +16,11 @@ from typing import Any
 
 from concoord_ray.config import Config
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.commands import ENTROPY_BYTES, Batch, Entry, FaultKind, encode_message
+from concoord_ray.protocol.batches import ENTROPY_BYTES, Batch
+from concoord_ray.protocol.commands import Entry, encode_message
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.fencing_tokens import token_floor
+from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.backlog import Backlog
 from concoord_ray.replication.ensemble_clock import EnsembleClock

@@ -15,8 +15,9 @@ from concoord_ray.config import Config
 from concoord_ray.paxos.log import NEVER
 from concoord_ray.paxos.messages import Ballot
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.commands import BEFORE_ENTRIES, OUTSIDE_LOG, Batch, FaultKind, FaultRecord, has_raised
+from concoord_ray.protocol.batches import Batch, has_raised
 from concoord_ray.protocol.decoding import decode_outline
+from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, OUTSIDE_LOG, FaultKind, FaultRecord
 
 #: A leader waits this many heartbeats for other replicas to report that they have executed a slot without its fault.
 _GRACE_HEARTBEATS = 3

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from math import inf
 
-from concoord_ray.protocol.commands import FaultRecord
 from concoord_ray.protocol.copy_chain import REPAIR_SLOT_BYTES, SMALL_COPY_BYTES
+from concoord_ray.protocol.user_code_faults import FaultRecord
 
 #: Repairs of large objects take at most this share of the time, and so do repeated examinations.
 SHARE = 0.05

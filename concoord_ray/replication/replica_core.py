@@ -23,16 +23,9 @@ from concoord_ray.paxos.messages import (
 )
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.client_messages import KeepAlive, Kept, Read, Reply, Request, ServiceMessage
-from concoord_ray.protocol.commands import (
-    NO_SESSION,
-    Entry,
-    ExpireSession,
-    FaultRecord,
-    Quarantine,
-    Reading,
-    encode_message,
-)
+from concoord_ray.protocol.commands import NO_SESSION, Entry, ExpireSession, Quarantine, Reading, encode_message
 from concoord_ray.protocol.executor_results import Applied, Differences
+from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.replication.admission import Admission, SizeLimit
 from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.backlog import Backlog, size_of

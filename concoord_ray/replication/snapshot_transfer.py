@@ -15,7 +15,7 @@ from typing import NamedTuple
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import Member, SnapshotChunk, SnapshotComing, SnapshotPull
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import FaultRecord
+from concoord_ray.protocol.user_code_faults import FaultRecord
 
 #: Another replica is asked after this many retransmission intervals of silence.
 _SILENT_INTERVALS = 20

@@ -24,8 +24,8 @@ from concoord_ray.paxos.log import NEVER
 from concoord_ray.paxos.messages import Member, Send, SnapshotChunk, SnapshotComing, SnapshotPull, following_view
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import FaultKind, FaultRecord
 from concoord_ray.protocol.snapshots import header as snapshot_header
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.replication.catching_up import Lag
 from concoord_ray.replication.quarantine_proposals import QuarantineProposer
 from concoord_ray.replication.snapshot_transfer import Snapshot, SnapshotSink, SnapshotSource, make_refusal

@@ -16,8 +16,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from concoord_ray.protocol.batches import StateCopy
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import Reading, StateCopy
+from concoord_ray.protocol.commands import Reading
 from concoord_ray.protocol.copy_chain import CopyChain, CopyPlan
 from concoord_ray.protocol.executor_results import Applied
 

@@ -15,13 +15,15 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from concoord_ray.paxos.messages import Decided
+from concoord_ray.protocol.batches import has_raised
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import BEFORE_ENTRIES, FaultKind, FaultRecord, Reading, has_raised
+from concoord_ray.protocol.commands import Reading
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.executor_results import Applied
-from concoord_ray.protocol.saved_state import SavedState, value_with
+from concoord_ray.protocol.saved_state import SavedState, encode_slot_of_records
 from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, FaultKind, FaultRecord
 from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.snapshot_transfer import Snapshot
 from concoord_ray.roles.fail_stop import FailStop
@@ -106,7 +108,7 @@ class _Replay:
 
     def _append_slot(self, *fault_records: FaultRecord) -> None:
         self._next_slot += 1
-        self.supervisor.execute([Decided(self._next_slot - 1, value_with(fault_records))], [])
+        self.supervisor.execute([Decided(self._next_slot - 1, encode_slot_of_records(fault_records))], [])
 
     def _executed(self, applied: Applied | None, _: list[Reply | Reading]) -> None:
         if applied is not None:

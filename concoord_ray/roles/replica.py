@@ -26,9 +26,10 @@ from concoord_ray.archive.manifest import Successor
 from concoord_ray.net.connection import coalescer_of
 from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.batches import NOOP
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import KeepAlive, Read, Reply, Request
-from concoord_ray.protocol.commands import NOOP, Reading
+from concoord_ray.protocol.commands import Reading
 from concoord_ray.protocol.executor_results import Applied, Differences, Usage
 from concoord_ray.protocol.snapshots import header
 from concoord_ray.replication.anti_entropy import AntiEntropy

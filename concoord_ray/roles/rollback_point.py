@@ -15,9 +15,9 @@ from collections.abc import Iterator
 from itertools import islice
 
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import FaultRecord
 from concoord_ray.protocol.executor_messages import PIECE_BYTES, ExecutorRequest, Piece, Restore
 from concoord_ray.protocol.snapshots import SnapshotUnusable
+from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.roles.executor_process import ExecutorProcess
 
 #: The standby is replaced at this age, which bounds the time of a replay, or when the log since its fork has this size.

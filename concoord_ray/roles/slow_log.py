@@ -11,9 +11,9 @@ from collections import ChainMap, defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from concoord_ray.protocol.commands import FaultKind
 from concoord_ray.protocol.execution_marker import Position
 from concoord_ray.protocol.executor_results import ExecutorLoad, MethodTime
+from concoord_ray.protocol.user_code_faults import FaultKind
 
 #: The log covers the last ``_PERIODS`` periods, of which the newest is not yet complete.
 _PERIOD_S = 5.0

@@ -12,9 +12,9 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import FaultKind, FaultRecord
 from concoord_ray.protocol.executor_messages import ExecutorResponse, Piece, RequestFailed, Save, Saved
 from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.replication.snapshot_transfer import Snapshot
 from concoord_ray.roles.executor_process import ExecutorProcess
 from concoord_ray.roles.watchdog import Watchdog

@@ -15,8 +15,8 @@ from functools import partial
 from typing import NamedTuple
 
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import FaultKind, FaultRecord
 from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.replication.replica_core import ReplicaCore
 from concoord_ray.replication.snapshot_transfer import Snapshot
 from concoord_ray.replication.trial_snapshots import SNAPSHOT_RETRY_S

@@ -22,18 +22,10 @@ from msgspec.structs import replace
 
 from concoord_ray.paxos.log import NEVER
 from concoord_ray.paxos.messages import Decided
+from concoord_ray.protocol.batches import StateCopy, has_raised, is_repaired
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import (
-    BEFORE_ENTRIES,
-    OUTSIDE_LOG,
-    FaultRecord,
-    Reading,
-    StateCopy,
-    has_raised,
-    is_repaired,
-    may_be_repaired,
-)
+from concoord_ray.protocol.commands import Reading
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.execution_marker import Position
 from concoord_ray.protocol.executor_messages import (
@@ -46,6 +38,7 @@ from concoord_ray.protocol.executor_messages import (
 )
 from concoord_ray.protocol.executor_results import Applied, Sizes, Usage
 from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable, header
+from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, OUTSIDE_LOG, FaultRecord, may_be_repaired
 from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.roles.executor_pace import Pace
 from concoord_ray.roles.executor_process import ExecutorProcess

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 import time
 
-from concoord_ray.protocol.commands import FaultKind, FaultRecord
 from concoord_ray.protocol.execution_marker import Position
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.roles.executor_process import ExecutorProcess
 from concoord_ray.roles.memory_monitor import MemoryGrowth
 

@@ -49,8 +49,9 @@ from concoord_ray.protocol.client_messages import (
     ServiceMessage,
     ShowOutput,
 )
-from concoord_ray.protocol.commands import LARGE_BYTES, FaultRecord, Outcome
+from concoord_ray.protocol.commands import LARGE_BYTES, Outcome
 from concoord_ray.protocol.executor_results import Differences
+from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.roles.member_directory import AskDirectory, Directory, Moved, Report
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from itertools import chain
 
 from concoord_ray.protocol.callers import CallSite
-from concoord_ray.protocol.family_keys import shortened
+from concoord_ray.protocol.family_keys import shorten_name
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
 from concoord_ray.runtime.context import Held, Primitive, Waiter, current
 
@@ -33,7 +33,7 @@ def holder_report(held: Held) -> Holder:
     for_s = (effects.time_ns - held.since_ns) / 1e9
     process = effects.describe(owner.session)
     site = owner.site or _UNKNOWN
-    label = shortened(owner.label)
+    label = shorten_name(owner.label)
     return Holder(
         process, owner.session, owner.name, for_s, held.token, held.depth, label, *_where(site), site.in_block
     )
@@ -46,7 +46,7 @@ def waiter_report(waiter: Waiter) -> Waiting:
     for_s = (effects.time_ns - waiter.parked_at_ns) / 1e9
     process = effects.describe(waiter.session)
     site = owner.site or _UNKNOWN
-    label = shortened(owner.label) or waiter.primitive._label_of(waiter)
+    label = shorten_name(owner.label) or waiter.primitive._label_of(waiter)
     how = site.is_blocked, waiter.has_timeout
     return Waiting(process, waiter.session, owner.name, for_s, label, waiter.method, *_where(site), *how)
 

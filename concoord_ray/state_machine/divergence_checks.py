@@ -11,9 +11,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from concoord_ray.protocol.commands import FaultKind, FaultRecord, SlotDigests
+from concoord_ray.protocol.batches import SlotDigests
 from concoord_ray.protocol.copy_chain import REPAIR_SLOT_BYTES, SMALL_COPY_BYTES
 from concoord_ray.protocol.executor_results import Applied
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.state_machine.comparison_keys import Counters, ObjectState, decode_digested
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.group_data import rough_size

@@ -14,10 +14,11 @@ from concoord_ray.config import Config
 from concoord_ray.pickling.state import named
 from concoord_ray.pickling.trial_pickling import by_identity, is_too_deep, size_of
 from concoord_ray.protocol.callers import Scope
-from concoord_ray.protocol.commands import CallKey, FaultKind
+from concoord_ray.protocol.commands import CallKey
 from concoord_ray.protocol.execution_marker import Marker, mark
 from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.protocol.printed_text import Printed
+from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import Alarm, CallContext, Primitive, Waiter, current
 from concoord_ray.runtime.safe_repr import memo_keeping
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory

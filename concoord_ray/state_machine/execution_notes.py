@@ -10,9 +10,10 @@ from typing import Any
 
 from concoord_ray.pickling.exceptions import error_summary, error_text
 from concoord_ray.pickling.state import named
-from concoord_ray.protocol.commands import PLAIN, RAISES_IN_REPLAY, REFUSED, FaultKind, FaultRecord, Outcome
+from concoord_ray.protocol.commands import PLAIN, REFUSED, Outcome
 from concoord_ray.protocol.execution_marker import Marker
 from concoord_ray.protocol.reports import TimerFailure
+from concoord_ray.protocol.user_code_faults import RAISES_IN_REPLAY, FaultKind, FaultRecord
 from concoord_ray.state_machine.comparison_schedule import may_differ, note_run
 from concoord_ray.state_machine.divergence_checks import get_own_digests
 from concoord_ray.state_machine.outbox import Outbox

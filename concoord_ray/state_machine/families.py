@@ -18,9 +18,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from concoord_ray.errors import NoSuchObject, ObjectExists
-from concoord_ray.protocol.commands import Call, Command, Create, FaultKind
+from concoord_ray.protocol.commands import Call, Command, Create
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.family_keys import FamilyKey, keyed_name
+from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import CallContext, Effects
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.fault_records import FaultRecords

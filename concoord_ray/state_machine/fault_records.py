@@ -20,23 +20,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from concoord_ray.pickling import values
+from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import (
-    AFTER_ENTRIES,
-    BEFORE_ENTRIES,
-    Batch,
-    Call,
-    Command,
-    Construct,
-    Create,
-    DiscardCalls,
-    Entry,
-    FaultKind,
-    FaultRecord,
-    Resume,
-    Upgrade,
-)
+from concoord_ray.protocol.commands import Call, Command, Construct, Create, DiscardCalls, Entry, Resume, Upgrade
 from concoord_ray.protocol.decoding import command_of
+from concoord_ray.protocol.user_code_faults import AFTER_ENTRIES, BEFORE_ENTRIES, FaultKind, FaultRecord
 from concoord_ray.state_machine import snapshot
 from concoord_ray.state_machine.quarantine import Quarantines, cannot_execute_unreadable
 from concoord_ray.state_machine.quarantine_errors import CALL_IS_KEPT, refuse_command

@@ -23,24 +23,15 @@ import msgspec
 from msgspec.structs import replace
 
 from concoord_ray.pickling.state import without_collections
+from concoord_ray.protocol.batches import Batch, StateCopy
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import (
-    AFTER_ENTRIES,
-    BEFORE_ENTRIES,
-    PLAIN,
-    Batch,
-    FaultKind,
-    FaultRecord,
-    Resume,
-    StateCopy,
-    Upgrade,
-    encode_message,
-)
+from concoord_ray.protocol.commands import PLAIN, Resume, Upgrade, encode_message
 from concoord_ray.protocol.copy_chain import MAX_COPY_BYTES, SMALL_COPY_BYTES
 from concoord_ray.protocol.decoding import command_of
 from concoord_ray.protocol.execution_marker import Marker, mark
 from concoord_ray.protocol.intervals import Ranges
 from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.protocol.user_code_faults import AFTER_ENTRIES, BEFORE_ENTRIES, FaultKind, FaultRecord
 from concoord_ray.runtime.guards import GuardQueue
 from concoord_ray.runtime.safe_repr import summary_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory

@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from concoord_ray.pickling.state import named
-from concoord_ray.protocol.commands import Batch, Create, Upgrade
+from concoord_ray.protocol.batches import Batch
+from concoord_ray.protocol.commands import Create, Upgrade
 from concoord_ray.protocol.executor_results import Divergence
 from concoord_ray.state_machine.outbox import Outbox
 from concoord_ray.state_machine.state import ReplicatedState

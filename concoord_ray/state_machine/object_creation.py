@@ -7,9 +7,10 @@ from msgspec.structs import replace
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, ObjectExists, Overloaded
 from concoord_ray.protocol.callers import Creator, cluster_of
-from concoord_ray.protocol.commands import Construct, Create, Delete, FaultKind, LinkShards, ObjectInfo, Outcome
+from concoord_ray.protocol.commands import Construct, Create, Delete, LinkShards, ObjectInfo, Outcome
 from concoord_ray.protocol.execution_marker import mark
-from concoord_ray.protocol.family_keys import LONGEST_NAME, other_list, split_name
+from concoord_ray.protocol.family_keys import LONGEST_NAME, other_ensembles_error, split_name
+from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import CallContext, Effects
 from concoord_ray.state_machine.cancellation import Cancellation
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
@@ -164,7 +165,7 @@ class Creation:
         if existing.is_closed:
             return refuse(ConfigurationError(f"{command.name!r} is partly deleted. Repeat concoord.delete() first."))
         if existing.ensembles != command.ensembles:
-            return refuse(other_list(command.name, existing.ensembles, command.ensembles))
+            return refuse(other_ensembles_error(command.name, existing.ensembles, command.ensembles))
         if not command.get_if_exists:
             text = f"An object called {command.name!r} exists. Use get_if_exists=True to share it, or another name."
             return refuse(ObjectExists(text))

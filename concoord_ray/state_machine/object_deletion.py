@@ -16,8 +16,9 @@ from msgspec.structs import replace
 from concoord_ray.config import Config
 from concoord_ray.errors import NoSuchObject, ObjectHeld
 from concoord_ray.pickling.state import named
-from concoord_ray.protocol.commands import Delete, Ended, FaultKind, Keep, Keeping, ObjectInfo
+from concoord_ray.protocol.commands import Delete, Ended, Keep, Keeping, ObjectInfo
 from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import Primitive, Waiter, entered
 from concoord_ray.runtime.waiting import WaitQueue
 from concoord_ray.state_machine.cancellation import Cancellation

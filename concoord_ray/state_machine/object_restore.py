@@ -12,8 +12,9 @@ from msgspec.structs import replace
 
 from concoord_ray.errors import ObjectExists, ProtocolViolation
 from concoord_ray.protocol.clocks import Clocks
-from concoord_ray.protocol.commands import FaultKind, FaultRecord, ObjectInfo, Reinstate
+from concoord_ray.protocol.commands import ObjectInfo, Reinstate
 from concoord_ray.protocol.family_keys import split_name
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.state_machine import snapshot
 from concoord_ray.state_machine.mode_changes import ModeChanges
 from concoord_ray.state_machine.object_creation import Creation

@@ -16,8 +16,9 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from concoord_ray.pickling.state import named
-from concoord_ray.protocol.commands import Call, Command, FaultKind, FaultRecord, Quarantine
+from concoord_ray.protocol.commands import Call, Command, Quarantine
 from concoord_ray.protocol.execution_marker import MARKER, mark
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.state_machine.outbox import Outbox
 from concoord_ray.state_machine.quarantine_errors import describe_quarantine, refuse_quarantined
 from concoord_ray.state_machine.quarantine_modes import QuarantineModes

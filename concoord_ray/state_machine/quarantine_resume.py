@@ -13,22 +13,14 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
+from concoord_ray.protocol.batches import Batch, has_raised, is_repaired
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import (
-    Batch,
-    Command,
-    Create,
-    FaultKind,
-    FaultRecord,
-    Upgrade,
-    encode_message,
-    has_raised,
-    is_repaired,
-)
+from concoord_ray.protocol.commands import Command, Create, Upgrade, encode_message
 from concoord_ray.protocol.copy_chain import CopyChain, CopyPlan
 from concoord_ray.protocol.decoding import command_of
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.executor_results import Applied
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.runtime.safe_repr import summary_of
 from concoord_ray.state_machine.divergence_checks import list_differences
 from concoord_ray.state_machine.effects import LogEffects

@@ -12,13 +12,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from concoord_ray.pickling.values import plain_arguments
+from concoord_ray.protocol.batches import Batch, StateCopy
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import (
-    Batch,
-    Call,
-    Command,
-    StateCopy,
-)
+from concoord_ray.protocol.commands import Call, Command
 from concoord_ray.protocol.copy_chain import CopyPlan
 from concoord_ray.protocol.decoding import command_of
 from concoord_ray.state_machine.divergence_checks import drop_digests, get_own_digests, note_difference

@@ -27,7 +27,7 @@ import msgspec
 from concoord_ray.pickling.state import raised_in, without_collections
 from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import About, FaultKind, FaultRecord, ObjectInfo, encode_message
+from concoord_ray.protocol.commands import About, ObjectInfo, encode_message
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.executor_results import ObjectSize, Sizes
 from concoord_ray.protocol.family_keys import keyed_name
@@ -39,6 +39,7 @@ from concoord_ray.protocol.snapshots import (
     encode_header,
     split_header,
 )
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.safe_repr import identity, summary_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory

@@ -16,10 +16,12 @@ from typing import Any, NamedTuple
 import msgspec
 
 from concoord_ray.paxos.membership import Size
+from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.clocks import SKEW_NS, TICK_NS
-from concoord_ray.protocol.commands import Batch, FaultRecord, HandleRef, Outcome
+from concoord_ray.protocol.commands import HandleRef, Outcome
 from concoord_ray.protocol.intervals import Intervals, Ranges
+from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.runtime.context import Alarm, Primitive, Waiter
 from concoord_ray.state_machine.tables.answers import Answer, RevocableGrant
 from concoord_ray.state_machine.tables.argument_decoding import ArgumentDecoder

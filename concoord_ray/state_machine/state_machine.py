@@ -31,21 +31,18 @@ from concoord_ray.errors import (
 from concoord_ray.paxos.log import NEVER
 from concoord_ray.paxos.membership import Size
 from concoord_ray.pickling.values import MissingCode
+from concoord_ray.protocol.batches import RULES_VERSION, Batch
 from concoord_ray.protocol.callers import Owner
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.clocks import TICK_NS
 from concoord_ray.protocol.commands import (
-    AFTER_ENTRIES,
-    BEFORE_ENTRIES,
     DEFERRED,
     LARGE_BYTES,
     NO_SLOT_AFTER,
     OUT_OF_ORDER,
     REFUSED,
-    RULES_VERSION,
     Acknowledge,
-    Batch,
     Call,
     Cancel,
     CloseSession,
@@ -60,8 +57,6 @@ from concoord_ray.protocol.commands import (
     EndWait,
     Entry,
     ExpireSession,
-    FaultKind,
-    FaultRecord,
     Flush,
     Keep,
     LinkShards,
@@ -83,6 +78,7 @@ from concoord_ray.protocol.execution_marker import MARKER, Marker
 from concoord_ray.protocol.executor_results import Applied, Usage
 from concoord_ray.protocol.fencing_tokens import LOST_TOKENS, token_floor
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
+from concoord_ray.protocol.user_code_faults import AFTER_ENTRIES, BEFORE_ENTRIES, FaultKind, FaultRecord
 from concoord_ray.runtime.context import CallContext
 from concoord_ray.runtime.read_only_effects import ReadEffects, ReadOnlyEffects
 from concoord_ray.runtime.stack_and_memory_limits import even_stack

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from collections import Counter
 
-from concoord_ray.protocol.commands import THE_UPGRADE, Upgrade
+from concoord_ray.protocol.commands import Upgrade
 from concoord_ray.protocol.execution_marker import MARKER
+from concoord_ray.protocol.user_code_faults import THE_UPGRADE
 from concoord_ray.runtime.context import Effects
 from concoord_ray.state_machine.async_calls import carry_over_tasks
 from concoord_ray.state_machine.execution_notes import ExecutionNotes

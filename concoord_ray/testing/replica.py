@@ -13,8 +13,9 @@ from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import ConcoordError
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.batches import ENTROPY_BYTES, Batch
 from concoord_ray.protocol.client_messages import Burst, KeepAlive, Kept, Leading, Read, Reply, Request
-from concoord_ray.protocol.commands import ENTROPY_BYTES, Acknowledge, Batch, Entry
+from concoord_ray.protocol.commands import Acknowledge, Entry
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE

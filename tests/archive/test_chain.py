@@ -24,7 +24,8 @@ from concoord_ray.archive.point_in_time import state_at
 from concoord_ray.archive.timeline import ClockReading, readings_in
 from concoord_ray.config import Config
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, StorageCorrupt
-from concoord_ray.protocol.commands import Batch, encode_message
+from concoord_ray.protocol.batches import Batch
+from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import SnapshotHeader, encode_header
 

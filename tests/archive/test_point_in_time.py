@@ -16,7 +16,8 @@ from concoord_ray.archive.manifest import ManifestKind, RunInfo
 from concoord_ray.archive.point_in_time import state_at
 from concoord_ray.archive.timeline import ClockReading, readings_in
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.protocol.commands import Batch, encode_message
+from concoord_ray.protocol.batches import Batch
+from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.log_segments import Segment
 
 RUN = RunInfo("run", "e", 0, "e", 1, "3.11")

@@ -24,7 +24,7 @@ class Writing:
         self.cluster = Cluster()
         self.client = self.cluster.client()
         self.counter = self.client.create(Counter)
-        self.replica = self.cluster.leader.service.replica
+        self.replica = self.cluster.leader.core.replica
         self.writer = ChainWriter(RUN, self.cluster.config)
         self.writer.record_end(Manifest(1, ManifestKind.CLAIM, RUN, 0, 0, next_slot), is_whole=True, was_writing=False)
 

@@ -16,9 +16,9 @@ def test_a_call_is_answered_by_the_only_replica_that_its_client_reaches() -> Non
     seq = client.submit(calling(counter, "increment"))
     cluster.run(6.0)
     assert client.result(seq) == 1
-    ballot = cluster.leader.service.replica.leader.ballot
+    ballot = cluster.leader.core.replica.leader.ballot
     cluster.run(20.0)
-    assert cluster.leader.service.replica.leader.ballot == ballot
+    assert cluster.leader.core.replica.leader.ballot == ballot
 
 
 def test_a_holder_that_makes_no_calls_keeps_its_lock() -> None:
@@ -36,11 +36,11 @@ def test_a_holder_that_makes_no_calls_keeps_its_lock() -> None:
 
 def test_a_follower_that_reaches_no_majority_does_not_disturb_the_leader() -> None:
     cluster = Cluster()
-    client, ballot = cluster.client(), cluster.leader.service.replica.leader.ballot
+    client, ballot = cluster.client(), cluster.leader.core.replica.leader.ballot
     cluster.cut |= {frozenset((client.me, cluster.nodes[index].me)) for index in (0, 1)}
     cluster.cut |= {frozenset((cluster.nodes[2].me, acceptor)) for acceptor in cluster.view.acceptors[:2]}
     cluster.run(15.0)
-    assert cluster.leader.service.replica.leader.ballot == ballot
+    assert cluster.leader.core.replica.leader.ballot == ballot
 
 
 def test_a_follower_that_executes_nothing_does_not_take_over() -> None:
@@ -58,6 +58,6 @@ def test_single_probes_and_slow_calls_change_no_leader() -> None:
     cluster.leader.is_stuck = True
     client.submit(calling(counter, "increment"))
     for _ in range(3):
-        cluster.nodes[1].service.receive_client(client.me, KeepAlive(0, 0), cluster.now_s)
+        cluster.nodes[1].core.receive_client(client.me, KeepAlive(0, 0), cluster.now_s)
         cluster.run(6.0)
     assert cluster.leader.me.index == 0

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.protocol.commands import FaultKind
+from concoord_ray.protocol.user_code_faults import FaultKind
 from tests.coroutines.restored import RebornLog
 from tests.state_machine.log import Client, calling, error, result
 from tests.state_machine.test_caches import SweptLog

@@ -16,7 +16,7 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray.errors import NotDeterministic
 from concoord_ray.pickling.trial_pickling import size_of
-from concoord_ray.protocol.commands import FaultKind
+from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.state_machine import effects
 from tests.coroutines.restored import RebornLog
 from tests.state_machine.log import Client, Log, calling, error, result

@@ -32,14 +32,10 @@ from concoord_ray import objects
 from concoord_ray.executor.sandbox import SANDBOX, Sandbox
 from concoord_ray.objects.values import Counter
 from concoord_ray.pickling.opaque_values import make_opaque
+from concoord_ray.protocol.batches import ENTROPY_BYTES, Batch
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import (
-    ENTROPY_BYTES,
-    Batch,
-    Entry,
-    FaultRecord,
-    Resume,
-)
+from concoord_ray.protocol.commands import Entry, Resume
+from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.runtime.context import current
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.testing import local
@@ -418,7 +414,7 @@ FIRST_IMPORT = """
 import importlib, sys
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.protocol.commands import Batch
+from concoord_ray.protocol.batches import Batch
 from tests.state_machine.log import Log
 
 class Sandboxed(Log):

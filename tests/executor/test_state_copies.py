@@ -18,10 +18,12 @@ from msgspec.structs import replace
 from concoord_ray.errors import Quarantined
 from concoord_ray.objects import Counter, Map
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.commands import RAISES_IN_REPLAY, Batch, CallKey, Delete, DescribeObject, Resume
+from concoord_ray.protocol.batches import Batch
+from concoord_ray.protocol.commands import CallKey, Delete, DescribeObject, Resume
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.reports import decode_report
 from concoord_ray.protocol.saved_state import SavedState
+from concoord_ray.protocol.user_code_faults import RAISES_IN_REPLAY
 from concoord_ray.roles.replay import replay
 from concoord_ray.runtime.methods import readonly, when
 from concoord_ray.runtime.timer import call_later
@@ -152,11 +154,11 @@ def await_checks(here: Members) -> None:
     """Wait until the calls so far are compared, and every replica has executed the copies that repair differences."""
 
     async def is_done() -> bool:
-        services = [each._core for key, each in here.roles.items() if key[0] is Role.REPLICA]
+        cores = [each._core for key, each in here.roles.items() if key[0] is Role.REPLICA]
         # A follower forgets a difference as soon as it has made its own copy, which may be before the leader has.
-        are_committed = all(service.anti_entropy.copies.first_own is None for service in services)
-        are_at_rest = all(service.is_at_rest(time.monotonic()) for service in services)
-        return are_committed and are_at_rest and len({each.applied_slot for each in services}) == 1
+        are_committed = all(core.anti_entropy.copies.first_own is None for core in cores)
+        are_at_rest = all(core.is_at_rest(time.monotonic()) for core in cores)
+        return are_committed and are_at_rest and len({each.applied_slot for each in cores}) == 1
 
     until(lambda: here._run(is_done()))
 

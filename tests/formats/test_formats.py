@@ -15,7 +15,8 @@ from concoord_ray import objects, threadingobject
 from concoord_ray.disk.snapshot_format import read_file
 from concoord_ray.pickling.caller_classes import decode
 from concoord_ray.protocol import tags
-from concoord_ray.protocol.commands import NOOP, CloseSession, Ended, Lookup
+from concoord_ray.protocol.batches import NOOP
+from concoord_ray.protocol.commands import CloseSession, Ended, Lookup
 from concoord_ray.protocol.family_keys import CONTAINS
 from concoord_ray.protocol.snapshots import STATE_FORMAT
 from concoord_ray.runtime.methods import method_flags

@@ -30,20 +30,19 @@ from concoord_ray.disk.sqlite_votes import DATABASE_NAME
 from concoord_ray.disk.watermark import Watermark, read_watermark
 from concoord_ray.errors import ConfigurationError, Diverged, OtherVersion, StorageCorrupt
 from concoord_ray.paxos.messages import stop_sign
+from concoord_ray.protocol.batches import RULES_VERSION, Batch
 from concoord_ray.protocol.commands import (
-    RULES_VERSION,
     Acknowledge,
-    Batch,
     Command,
     Entry,
     ExpireSession,
-    FaultRecord,
     OpenSession,
     Resume,
     encode_message,
 )
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.snapshots import LAST_FORMAT, format_of
+from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
 from concoord_ray.state_machine.quarantine import CannotExecute
 from concoord_ray.state_machine.state_machine import StateMachine

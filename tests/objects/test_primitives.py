@@ -17,7 +17,8 @@ from concoord_ray import objects, threadingobject
 from concoord_ray.objects import Lock, Queue, RateLimiter, Semaphore, WorkQueue
 from concoord_ray.objects.arguments import lock_timeout_s, semaphore_timeout_s
 from concoord_ray.protocol import callers
-from concoord_ray.protocol.commands import Batch, Cancel, CloseSession, Entry, encode_message
+from concoord_ray.protocol.batches import Batch
+from concoord_ray.protocol.commands import Cancel, CloseSession, Entry, encode_message
 from concoord_ray.runtime import stack_and_memory_limits
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.state_machine.state_machine import StateMachine

@@ -19,11 +19,11 @@ from typing_extensions import override
 from concoord_ray import objects
 from concoord_ray.objects.work_queue import WorkQueue
 from concoord_ray.pickling.code_digests import digest
+from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     NO_SLOT_AFTER,
-    Batch,
     Cancel,
     CloseSession,
     Command,

@@ -22,7 +22,7 @@ def start(cluster: Cluster, index: int) -> Node:
 
 
 def indices(cluster: Cluster) -> tuple[list[int], list[int]]:
-    view = cluster.leader.service.replica.view
+    view = cluster.leader.core.replica.view
     return [each.index for each in view.acceptors], list(view.replicas)
 
 
@@ -61,8 +61,8 @@ def test_a_leader_hands_over_at_once_but_not_to_a_replica_that_is_behind() -> No
     cluster.nodes[1].is_stuck = True
     cluster.client().create(Counter)
     cluster.run(1.0)
-    assert not cluster.leader.service.replica.hand_over(1, cluster.now_s)
-    assert cluster.leader.service.replica.hand_over(2, cluster.now_s)
+    assert not cluster.leader.core.replica.hand_over(1, cluster.now_s)
+    assert cluster.leader.core.replica.hand_over(2, cluster.now_s)
     cluster.run(2 * TICK_S)
     assert cluster.leader.me.index == 2
 
@@ -79,7 +79,7 @@ def test_moves_and_hand_overs_amid_cuts_count_each_call_once(seed: int) -> None:
             start(cluster, newest[ordinal])
         members = [*cluster.acceptors, *(node.me for node in cluster.nodes.values())]
         cluster.cut = {frozenset(rng.sample(members, 2)) for _ in range(rng.randrange(12))}
-        rng.choice(list(cluster.nodes.values())).service.replica.hand_over(rng.choice(newest), cluster.now_s)
+        rng.choice(list(cluster.nodes.values())).core.replica.hand_over(rng.choice(newest), cluster.now_s)
         cluster.run(rng.choice([TICK_S, 0.1, 0.4]))
     cluster.heal()
     cluster.run(8.0)

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from concoord_ray.objects import Lock
-from concoord_ray.protocol.commands import Batch, Delete, encode_message
+from concoord_ray.protocol.batches import Batch
+from concoord_ray.protocol.commands import Delete, encode_message
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from tests.objects.test_primitives import calls_of
 from tests.pickling.shop import Place

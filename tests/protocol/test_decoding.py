@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from concoord_ray.paxos.messages import stop_sign
-from concoord_ray.protocol.commands import LARGE_BYTES, NOOP, Batch, Call, Delete, Entry, encode_message
+from concoord_ray.protocol.batches import NOOP, Batch
+from concoord_ray.protocol.commands import LARGE_BYTES, Call, Delete, Entry, encode_message
 from concoord_ray.protocol.decoding import decode_batch, decode_large_command, decode_outline
-from concoord_ray.protocol.saved_state import value_with
+from concoord_ray.protocol.saved_state import encode_slot_of_records
 from tests.paxos.pieces import view
 
 
@@ -20,4 +21,4 @@ def test_only_a_large_command_is_a_view_of_its_slot() -> None:
 def test_neither_a_stop_sign_nor_a_slot_for_fault_records_has_a_time() -> None:
     value = stop_sign(view())
     assert decode_batch(value) == decode_outline(value) == Batch(0, 0, (), value)
-    assert decode_batch(value_with(())) == decode_batch(NOOP) == Batch(0, 0, ())
+    assert decode_batch(encode_slot_of_records(())) == decode_batch(NOOP) == Batch(0, 0, ())

@@ -6,10 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.errors import StorageCorrupt
-from concoord_ray.protocol.commands import NOOP, FaultRecord, SlotDigests
+from concoord_ray.protocol.batches import NOOP, SlotDigests
 from concoord_ray.protocol.log_segments import Segment
-from concoord_ray.protocol.saved_state import SavedState, value_with
+from concoord_ray.protocol.saved_state import SavedState, encode_slot_of_records
 from concoord_ray.protocol.snapshots import SnapshotHeader, encode_header
+from concoord_ray.protocol.user_code_faults import FaultRecord
 
 SAVED = SavedState.of(encode_header(SnapshotHeader("here", 5)))
 
@@ -26,9 +27,12 @@ def test_a_cut_keeps_the_fault_records_and_digests_of_the_slots_before_it() -> N
     old, blamed, late = (FaultRecord((1,), "it", "crashed", slot, answered_below=8) for slot in (4, 5, 6))
     digests = SlotDigests(5, {1: 50}, {}), SlotDigests(6, {1: 60}, {})
     for last, added in (
-        (value_with((late,), digests[1:]), ()),
-        (value_with((), digests), (value_with((), digests[:1]),)),
-        (value_with((old, blamed, late)), (value_with((old, replace(blamed, answered_below=6))),)),
+        (encode_slot_of_records((late,), digests[1:]), ()),
+        (encode_slot_of_records((), digests), (encode_slot_of_records((), digests[:1]),)),
+        (
+            encode_slot_of_records((old, blamed, late)),
+            (encode_slot_of_records((old, replace(blamed, answered_below=6))),),
+        ),
     ):
         assert replace(SAVED, values=(NOOP, NOOP, last)).below(6).values == (NOOP, *added)
     assert replace(SAVED, values=(NOOP, NOOP)).below(4) == SAVED

@@ -10,11 +10,13 @@ from concoord_ray.config import Config
 from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import SnapshotChunk, SnapshotComing, SnapshotPull
 from concoord_ray.pickling.sampled_walk import in_turn
+from concoord_ray.protocol.batches import Batch, SlotDigests, StateCopy
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import NotLeader, Read, Reply, Request
-from concoord_ray.protocol.commands import Batch, FaultRecord, Outcome, SlotDigests, StateCopy
+from concoord_ray.protocol.commands import Outcome
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.executor_results import Applied
+from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.snapshot_transfer import Snapshot
 from concoord_ray.replication.state_replacement import StateReplacement
@@ -76,7 +78,7 @@ def started(config: Config = CONFIG) -> tuple[Cluster, Client, int]:
 
 
 def batches_since(cluster: Cluster, slot: int) -> list[Batch]:
-    return [decode_batch(each.value) for each in cluster.leader.service.replica.learner.page(slot, 1 << 20)]
+    return [decode_batch(each.value) for each in cluster.leader.core.replica.learner.page(slot, 1 << 20)]
 
 
 def at_rest() -> tuple[Cluster, Client, int]:
@@ -87,8 +89,8 @@ def at_rest() -> tuple[Cluster, Client, int]:
 
 def test_digests_go_with_the_next_call_or_follow_within_two_ticks() -> None:
     cluster, client, careless = at_rest()
-    service = cluster.leader.service
-    first = service.applied_slot
+    core = cluster.leader.core
+    first = core.applied_slot
     for _ in range(3):
         client.call(careless, "add")
     cluster.run(0.04)
@@ -96,27 +98,27 @@ def test_digests_go_with_the_next_call_or_follow_within_two_ticks() -> None:
     assert [[each.slot - first for each in batch.digests] for batch in batches[:4]] == [[], [0], [1], [2]]
     cluster.run(0.2)
     assert not any(
-        node.executor.state.unchecked or node.service.anti_entropy.digests.unchecked for node in cluster.nodes.values()
+        node.executor.state.unchecked or node.core.anti_entropy.digests.unchecked for node in cluster.nodes.values()
     )
 
 
 def test_a_leader_logs_its_last_digests_in_batches_that_fit_into_frames_before_it_ends_the_run() -> None:
     cluster = Cluster(Config(max_frame_bytes=64 << 10))
-    client, service, now_s = cluster.client(), cluster.leader.service, cluster.now_s
-    first, half = service.applied_slot, (cluster.config.max_frame_bytes - cluster.config.max_payload_bytes) // 2
+    client, core, now_s = cluster.client(), cluster.leader.core, cluster.now_s
+    first, half = core.applied_slot, (cluster.config.max_frame_bytes - cluster.config.max_payload_bytes) // 2
     sizes = [each * half // _DIGEST_BYTES for each in (1, 1, 1, 3, 1)]
     replied = [SlotDigests(first + at, dict.fromkeys(range(size), 0), {}) for at, size in enumerate(sizes)]
     for digests in (replied, []):
-        service.executed(Applied(first, digests=digests, unchecked_slot=first + 1), now_s)
-    assert (service.checked_slot, service.is_at_rest(now_s)) == (first, False)
-    service.end(now_s)
+        core.executed(Applied(first, digests=digests, unchecked_slot=first + 1), now_s)
+    assert (core.checked_slot, core.is_at_rest(now_s)) == (first, False)
+    core.end(now_s)
     cluster.settle()
-    batches = [decode_batch(each.value) for each in service.replica.learner.page(first, 1 << 20)]
+    batches = [decode_batch(each.value) for each in core.replica.learner.page(first, 1 << 20)]
     assert [list(each.digests) for each in batches] == [replied[1:3], replied[3:4], replied[4:], []]
-    service.receive_client(client.me, Request(entry_of(client, 8)), now_s)
-    assert (service.replica.view.is_last, service.outbox.messages) == (True, [(client.me, NotLeader(None, True))])
-    service.anti_entropy.digests.unchecked[first] = replied[0]
-    assert service.checked_slot == service.applied_slot, "no leader is left to wait for"
+    core.receive_client(client.me, Request(entry_of(client, 8)), now_s)
+    assert (core.replica.view.is_last, core.outbox.messages) == (True, [(client.me, NotLeader(None, True))])
+    core.anti_entropy.digests.unchecked[first] = replied[0]
+    assert core.checked_slot == core.applied_slot, "no leader is left to wait for"
 
 
 def test_a_leader_that_is_elected_a_second_time_logs_its_lost_digests_again() -> None:
@@ -124,11 +126,11 @@ def test_a_leader_that_is_elected_a_second_time_logs_its_lost_digests_again() ->
     client, node = cluster.client(), cluster.leader
     careless = client.create(Careless)
     cluster.run(0.2)
-    slot = node.service.applied_slot
+    slot = node.core.applied_slot
     client.call(careless, "add")
     cluster.cut.add(node.me)  # No acceptor gets the slots with the digests.
     cluster.run(2 * cluster.config.election_timeout_s)
-    assert (node.service.replica.is_leader, slot in node.service.anti_entropy.digests.unchecked) == (False, True)
+    assert (node.core.replica.is_leader, slot in node.core.anti_entropy.digests.unchecked) == (False, True)
     cluster.heal()
     cluster.run(3 * cluster.config.election_timeout_s)
     assert slot in [each.slot for batch in batches_since(cluster, slot) for each in batch.digests]
@@ -136,7 +138,7 @@ def test_a_leader_that_is_elected_a_second_time_logs_its_lost_digests_again() ->
 
 def test_a_difference_is_reported_and_a_copy_is_asked_for_within_a_tenth_of_a_second() -> None:
     cluster, client, careless = at_rest()
-    first = cluster.leader.service.applied_slot
+    first = cluster.leader.core.applied_slot
     client.call(careless, "drift", cluster.leader.me.index)
     cluster.run(0.1)
     assert (careless,) in [batch.repairs for batch in batches_since(cluster, first) if batch.differences]
@@ -144,19 +146,19 @@ def test_a_difference_is_reported_and_a_copy_is_asked_for_within_a_tenth_of_a_se
 
 def test_another_reply_with_the_same_state_gets_an_examination_and_nothing_else() -> None:
     cluster, client, careless = at_rest()
-    first = cluster.leader.service.applied_slot
+    first = cluster.leader.core.applied_slot
     client.call(careless, "whoami")
     cluster.run(1.0)
     batches = batches_since(cluster, first)
     assert {(batch.examines, batch.repairs) for batch in batches} == {((), ()), ((careless,), ())}
     assert not any(
-        node.executor.state.other_replies or node.service.anti_entropy.has_work for node in cluster.nodes.values()
+        node.executor.state.other_replies or node.core.anti_entropy.has_work for node in cluster.nodes.values()
     )
 
 
 def test_a_lost_report_of_another_reply_is_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, client, careless = at_rest()
-    first = cluster.leader.service.applied_slot
+    first = cluster.leader.core.applied_slot
     with monkeypatch.context() as patch:
         patch.setattr(AntiEntropy, "receive", lambda *_: None)
         client.call(careless, "whoami")
@@ -169,12 +171,12 @@ def test_a_leader_that_is_elected_a_second_time_proposes_its_copies_again() -> N
     cluster = Cluster(Config(replicas=1))
     cluster.client()
     node = cluster.leader
-    slot = node.service.applied_slot
+    slot = node.core.applied_slot
     copy = StateCopy(slot, b"", b"checksum", (), {}, 1, b"x")
     cluster.cut.add(node.me)  # No acceptor gets the slot with the copy.
-    node.service.anti_entropy.copies.executed(Applied(slot, copy=copy))
+    node.core.anti_entropy.copies.executed(Applied(slot, copy=copy))
     cluster.run(2 * cluster.config.election_timeout_s)
-    assert not node.service.replica.is_leader
+    assert not node.core.replica.is_leader
     cluster.heal()
     cluster.run(3 * cluster.config.election_timeout_s)
     assert (copy,) in [batch.copies for batch in batches_since(cluster, slot)]
@@ -193,7 +195,7 @@ def test_calls_share_one_comparison_and_shipped_objects_need_none() -> None:
     cluster, client, careless = started(Config())
     counter = client.create(Counter)
     for object_id, method, comparisons in ((careless, "add", 1), (counter, "increment", 0)):
-        first = cluster.leader.service.applied_slot
+        first = cluster.leader.core.applied_slot
         for _ in range(5):
             client.call(object_id, method)
         cluster.run(5.0)
@@ -203,14 +205,14 @@ def test_calls_share_one_comparison_and_shipped_objects_need_none() -> None:
 def test_a_leader_that_is_being_stopped_compares_without_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("concoord_ray.state_machine.comparison_schedule._SHORTEST_PAUSE_NS", 1_000_000_000)
     cluster, client, careless = at_rest()
-    service = cluster.leader.service
+    core = cluster.leader.core
     for _ in range(3):
         client.call(careless, "add")
         cluster.run(0.1)
-    assert service.checked_slot < (slot := service.applied_slot)
-    service.batcher.is_stopping = True
+    assert core.checked_slot < (slot := core.applied_slot)
+    core.batcher.is_stopping = True
     cluster.run(0.1)
-    assert service.checked_slot >= slot
+    assert core.checked_slot >= slot
 
 
 # Replicas whose state contradicts a fault record.
@@ -251,13 +253,13 @@ def test_a_candidate_that_is_out_of_step_gives_up_and_asks_for_a_snapshot_with_t
 
 def test_a_leader_that_is_out_of_step_sends_no_results() -> None:
     cluster, client, _ = started()
-    service = cluster.leader.service
-    service.receive_client(client.me, Read(entry_of(client, 7, b"read")), cluster.now_s)
-    service.receive_client(client.me, Request(entry_of(client, 8, b"call")), cluster.now_s)
-    service.outbox.messages.clear()
+    core = cluster.leader.core
+    core.receive_client(client.me, Read(entry_of(client, 7, b"read")), cluster.now_s)
+    core.receive_client(client.me, Request(entry_of(client, 8, b"call")), cluster.now_s)
+    core.outbox.messages.clear()
     read, called = (Reply(entry_of(client, 0).session, seq, Outcome.VALUE, b"wrong") for seq in (7, 8))
-    service.executed(Applied(service.applied_slot, fault_records=LATE, is_late=True, replies=[called]), cluster.now_s)
-    service.answer(read)
-    assert not any(isinstance(message, Reply) for _, message in service.outbox.messages)
-    assert service.reads.ready == []
-    assert any(isinstance(message, NotLeader) for _, message in service.outbox.messages)
+    core.executed(Applied(core.applied_slot, fault_records=LATE, is_late=True, replies=[called]), cluster.now_s)
+    core.answer(read)
+    assert not any(isinstance(message, Reply) for _, message in core.outbox.messages)
+    assert core.reads.ready == []
+    assert any(isinstance(message, NotLeader) for _, message in core.outbox.messages)

@@ -17,7 +17,7 @@ from tests.support.cluster import Cluster, Node
 
 def stick(node: Node) -> None:
     """Stop a replica's executor, and tell its core as the supervisor would after an election timeout."""
-    node.is_stuck, node.service.stall.slot = True, node.service.applied_slot
+    node.is_stuck, node.core.stall.slot = True, node.core.applied_slot
 
 
 @pytest.mark.parametrize(("method", "expected"), [("increment", 1), ("getvalue", 0)])
@@ -66,7 +66,7 @@ def test_a_leader_stays_while_all_replicas_are_stuck() -> None:
 def test_clients_learn_which_method_is_in_the_way_until_another_replica_leads() -> None:
     cluster = Cluster()
     early = cluster.client()
-    cluster.leader.service.announcer.tell_slow_method("Model.predict", cluster.now_s)
+    cluster.leader.core.announcer.tell_slow_method("Model.predict", cluster.now_s)
     late = cluster.client()
     assert early.requests.in_the_way == late.requests.in_the_way == "Model.predict"
     cluster.kill(cluster.leader.me.index)
@@ -76,7 +76,7 @@ def test_clients_learn_which_method_is_in_the_way_until_another_replica_leads() 
 
 def test_a_follower_lags_until_it_has_executed_what_the_leader_had_a_moment_ago() -> None:
     cluster = Cluster()
-    client, leader = cluster.client(), cluster.leader.service.replica
+    client, leader = cluster.client(), cluster.leader.core.replica
     counter = client.create(Counter)
     for _ in range(20):  # Under load a follower is always a little behind.
         client.call(counter, "increment")
@@ -87,7 +87,7 @@ def test_a_follower_lags_until_it_has_executed_what_the_leader_had_a_moment_ago(
     cluster.run(0.5)
     assert leader.lagging == (2,)
     cluster.run(1.0)
-    assert cluster.nodes[2].service.replica.progress.is_lagging
+    assert cluster.nodes[2].core.replica.progress.is_lagging
     cluster.nodes[2].is_stuck = False
     cluster.run(0.2)
     assert not leader.lagging
@@ -102,10 +102,10 @@ def test_after_a_restart_of_all_replicas_each_lags_until_it_has_replayed_the_log
         cluster.restart(index).is_stuck = True
     cluster.run(5.0)
     leader = cluster.leader
-    assert leader.service.replica.lagging == (0, 1, 2)
+    assert leader.core.replica.lagging == (0, 1, 2)
     leader.is_stuck = False
     cluster.settle()
-    assert set(leader.service.replica.lagging) == {0, 1, 2} - {leader.me.index}
+    assert set(leader.core.replica.lagging) == {0, 1, 2} - {leader.me.index}
 
 
 class FarLeader:
@@ -168,7 +168,7 @@ def test_a_pause_ends_if_the_leader_cannot_hand_over_or_need_not(obstacle: str) 
 def test_calls_wait_for_the_end_of_a_pause() -> None:
     cluster = Cluster()
     client = cluster.client()
-    seq, cluster.leader.service.replica.is_pausing = client.submit(calling(client.create(Counter), "increment")), True
+    seq, cluster.leader.core.replica.is_pausing = client.submit(calling(client.create(Counter), "increment")), True
     cluster.settle()
     assert seq not in client.ended
     cluster.run(0.1)

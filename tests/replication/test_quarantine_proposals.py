@@ -8,7 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.paxos.messages import Progress
-from concoord_ray.protocol.commands import OUTSIDE_LOG, Batch, FaultKind, FaultRecord, SlotDigests, encode_message
+from concoord_ray.protocol.batches import Batch, SlotDigests
+from concoord_ray.protocol.commands import encode_message
+from concoord_ray.protocol.user_code_faults import OUTSIDE_LOG, FaultKind, FaultRecord
 from concoord_ray.replication.state_replacement import StateReplacement
 from tests.paxos.pieces import CONFIG, replica
 from tests.paxos.test_replica import decide, leader

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from concoord_ray.protocol.commands import FaultKind, FaultRecord
 from concoord_ray.protocol.copy_chain import REPAIR_SLOT_BYTES, SMALL_COPY_BYTES
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.replication.repairs import SHARE, Examinations, Repairs
 
 NOTHING = (), ()

@@ -11,9 +11,10 @@ from concoord_ray.config import Config
 from concoord_ray.objects import Counter, Lock, Semaphore
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import Busy, KeepAlive, Kept, Leading, NotLeader, Read, Reply, Request
-from concoord_ray.protocol.commands import Entry, FaultKind, FaultRecord, encode_message
+from concoord_ray.protocol.commands import Entry, encode_message
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.executor_results import Applied
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE
 from concoord_ray.replication import backlog
 from concoord_ray.replication.reply_routes import ToClient
@@ -64,13 +65,13 @@ def test_commands_that_arrive_together_share_a_slot(cluster: Cluster, client: Cl
 
 
 def test_a_command_waits_for_others_to_share_its_slot_only_while_a_slot_is_in_flight(cluster: Cluster) -> None:
-    client, service = cluster.client(), cluster.leader.service
+    client, core = cluster.client(), cluster.leader.core
     command, at_once = encode_message(calling(client.create(Counter), "increment")), []
     for seq in (100, 101):
         submit_by_hand(cluster, client, command, [seq])
-        at_once.append(service.batcher.should_flush_at_once())
-        service.batcher.flush(cluster.now_s, 0)
-        assert not service.batcher.should_flush_at_once()
+        at_once.append(core.batcher.should_flush_at_once())
+        core.batcher.flush(cluster.now_s, 0)
+        assert not core.batcher.should_flush_at_once()
     assert at_once == [True, False]
 
 
@@ -84,7 +85,7 @@ def test_batches_are_limited_in_commands_and_bytes(monkeypatch: pytest.MonkeyPat
     for size in (1, 1, 1, 1, 300, 300, 5000, 1):
         client.submit(calling(register, "append", "x" * size))
     cluster.settle()
-    learner = cluster.leader.service.replica.learner
+    learner = cluster.leader.core.replica.learner
     batches = []
     for slot in range(before, learner.next_slot):
         value = learner.value_of(slot)
@@ -100,11 +101,11 @@ def test_batches_are_limited_in_commands_and_bytes(monkeypatch: pytest.MonkeyPat
 def test_a_command_above_max_payload_bytes_is_refused_before_it_is_proposed(excess: int) -> None:
     """Otherwise every leader in turn would fail to propose it."""
     cluster = Cluster(Config(max_frame_bytes=64 << 10))
-    client, service = cluster.client(), cluster.leader.service
+    client, core = cluster.client(), cluster.leader.core
     size_bytes = cluster.config.max_payload_bytes - backlog.size_of(entry_of(client, 77)) + excess
-    service.receive_client(client.me, Request(entry_of(client, 77, bytes(size_bytes))), cluster.now_s)
-    refusals = [(to, isinstance(each, Reply) and refused(each)) for to, each in service.outbox.messages]
-    assert (refusals, service.batcher.wants_flush()) == ([(client.me, "FrameTooLarge")] * excess, not excess)
+    core.receive_client(client.me, Request(entry_of(client, 77, bytes(size_bytes))), cluster.now_s)
+    refusals = [(to, isinstance(each, Reply) and refused(each)) for to, each in core.outbox.messages]
+    assert (refusals, core.batcher.wants_flush()) == ([(client.me, "FrameTooLarge")] * excess, not excess)
 
 
 def test_a_result_too_large_for_a_frame_is_refused() -> None:
@@ -133,11 +134,11 @@ def test_commands_refused_by_a_full_queue_are_sent_again() -> None:
 
 def submit_by_hand(cluster: Cluster, client: Client, command: bytes, seqs: Iterable[int]) -> int:
     """Send requests to the leader at once, and return how many it refuses as busy."""
-    service = cluster.leader.service
-    service.outbox.messages.clear()
+    core = cluster.leader.core
+    core.outbox.messages.clear()
     for seq in seqs:
-        service.receive_client(client.me, Request(entry_of(client, seq, command)), cluster.now_s)
-    return sum(isinstance(message, Busy) for _, message in service.outbox.messages)
+        core.receive_client(client.me, Request(entry_of(client, seq, command)), cluster.now_s)
+    return sum(isinstance(message, Busy) for _, message in core.outbox.messages)
 
 
 def test_commands_count_for_the_queue_limit_until_they_are_executed() -> None:
@@ -150,7 +151,7 @@ def test_commands_count_for_the_queue_limit_until_they_are_executed() -> None:
     leader.is_stuck = True
     assert submit_by_hand(cluster, client, command, range(100, 103)) == 0
     cluster.settle()
-    assert leader.service.replica.learner.next_slot > leader.executor.next_slot
+    assert leader.core.replica.learner.next_slot > leader.executor.next_slot
     assert submit_by_hand(cluster, client, command, range(103, 110)) == 6
     leader.is_stuck = False
     cluster.settle()
@@ -175,11 +176,11 @@ def test_the_queue_is_limited_in_bytes() -> None:
     command = encode_message(calling(register, "append", "x" * 3_000))
     assert submit_by_hand(cluster, client, command, range(100, 110)) == 6
     read = encode_message(calling(register, "get", "x" * 3_000))
-    service = cluster.leader.service
-    service.outbox.messages.clear()
+    core = cluster.leader.core
+    core.outbox.messages.clear()
     for seq in range(1, 11):
-        service.receive_client(client.me, Read(entry_of(client, -seq, read)), cluster.now_s)
-    assert sum(isinstance(message, Busy) for _, message in service.outbox.messages) == 6
+        core.receive_client(client.me, Read(entry_of(client, -seq, read)), cluster.now_s)
+    assert sum(isinstance(message, Busy) for _, message in core.outbox.messages) == 6
 
 
 def test_only_one_large_command_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -191,8 +192,8 @@ def test_only_one_large_command_is_in_flight(monkeypatch: pytest.MonkeyPatch) ->
     command = encode_message(calling(register, "append", "x" * 5_000))
     submit_by_hand(cluster, client, command, range(100, 104))
     leader = cluster.leader
-    leader.service.batcher.flush(cluster.now_s, 0)
-    assert leader.service.replica.leader.slots_in_flight == 1
+    leader.core.batcher.flush(cluster.now_s, 0)
+    assert leader.core.replica.leader.slots_in_flight == 1
     cluster.settle()
     assert len(client.read(register, "get")) == 4
 
@@ -218,8 +219,8 @@ def test_unconfirmed_reads_are_limited() -> None:
         client.submit(calling(counter, "getvalue"), readonly=True)
     outbox, client.requests.outbox = client.requests.outbox, []
     for _, message in outbox:
-        leader.service.receive_client(client.me, message, cluster.now_s)
-    told = [message for _, message in leader.service.outbox.messages if isinstance(message, Busy)]
+        leader.core.receive_client(client.me, message, cluster.now_s)
+    told = [message for _, message in leader.core.outbox.messages if isinstance(message, Busy)]
     assert len(told) == 10 - SMALL.max_queued_commands
 
 
@@ -232,25 +233,25 @@ def test_large_read_results_are_made_one_at_a_time(monkeypatch: pytest.MonkeyPat
     client.read(register, "get")
     reads = [client.submit(calling(register, "get"), readonly=True) for _ in range(40)]
     at_once = []
-    service = cluster.leader.service
+    core = cluster.leader.core
     while not all(seq in client.ended for seq in reads):
-        service.batcher.flush(cluster.now_s, 0)
-        at_once.append(len(service.reads.ready))
+        core.batcher.flush(cluster.now_s, 0)
+        at_once.append(len(core.reads.ready))
         cluster._turn()
     assert max(at_once) == 1
-    assert service.reads.is_full() is False
+    assert core.reads.is_full() is False
 
 
 def test_a_slow_client_does_not_delay_others(cluster: Cluster) -> None:
     slow, other = cluster.client(), cluster.client()
     counter = slow.create(Counter)
-    service = cluster.leader.service
-    service.pause_reads(slow.me)
+    core = cluster.leader.core
+    core.pause_reads(slow.me)
     held = [slow.submit(calling(counter, "getvalue"), readonly=True) for _ in range(50)]
     assert other.read(counter, "getvalue") == 0
     assert not any(seq in slow.ended for seq in held)
     assert other.call(counter, "increment") == 1
-    service.resume_reads(slow.me)
+    core.resume_reads(slow.me)
     cluster.settle()
     assert [slow.result(seq) for seq in held] == [1] * 50
 
@@ -263,15 +264,15 @@ def test_results_of_a_disconnected_client_are_dropped(
     cluster = Cluster()
     slow = cluster.client()
     counter = slow.create(Counter)
-    service = cluster.leader.service
-    service.pause_reads(slow.me)
+    core = cluster.leader.core
+    core.pause_reads(slow.me)
     for _ in range(50):
         slow.submit(calling(counter, "getvalue"), readonly=True)
     cluster.settle()
-    service.disconnected(slow.me, cluster.now_s)
+    core.disconnected(slow.me, cluster.now_s)
     cluster.run(0.5)
-    assert len(service.reads.unanswered) == 0
-    assert service._routes.by_call == {}
+    assert len(core.reads.unanswered) == 0
+    assert core._routes.by_call == {}
 
 
 # Replies.
@@ -279,7 +280,7 @@ def test_results_of_a_disconnected_client_are_dropped(
 
 def test_a_resent_request_is_not_proposed_again(cluster: Cluster) -> None:
     client, gateway = cluster.client(), Member(Role.GATEWAY, 0, 5)
-    service = cluster.leader.service
+    core = cluster.leader.core
     lock = client.create(Lock)
     client.call(lock, "acquire")
     parked = client.submit(calling(lock, "acquire"))
@@ -287,10 +288,10 @@ def test_a_resent_request_is_not_proposed_again(cluster: Cluster) -> None:
     before = cluster.leader.executor.next_slot
     again = Request(entry_of(client, parked, encode_message(calling(lock, "acquire"))))
     for source in (client.me, gateway, gateway):
-        service.receive_client(source, again, cluster.now_s)
+        core.receive_client(source, again, cluster.now_s)
     cluster.settle()
     assert cluster.leader.executor.next_slot == before
-    service.outbox.messages.clear()
+    core.outbox.messages.clear()
     client.submit(calling(lock, "release"))
     cluster.cut.add(gateway)
     cluster.settle()
@@ -298,39 +299,39 @@ def test_a_resent_request_is_not_proposed_again(cluster: Cluster) -> None:
 
 
 def test_every_sender_of_a_request_is_answered_once(cluster: Cluster, client: Client) -> None:
-    service = cluster.leader.service
+    core = cluster.leader.core
     counter = client.create(Counter)
     gateways = [Member(Role.GATEWAY, index, 5) for index in range(3)]
     request = Request(entry_of(client, 77, encode_message(calling(counter, "increment"))))
     for gateway in [*gateways, *gateways]:
-        service.receive_client(gateway, request, cluster.now_s)
-    service.batcher.flush(cluster.now_s, 0)
+        core.receive_client(gateway, request, cluster.now_s)
+    core.batcher.flush(cluster.now_s, 0)
     sent: list[Member] = []
     for _ in range(10):
         cluster.leader.execute(cluster.now_s)
-        sent += [to for to, message in service.outbox.messages if isinstance(message, Reply)]
+        sent += [to for to, message in core.outbox.messages if isinstance(message, Reply)]
         cluster._turn()
     assert sorted(sent) == gateways
     assert client.read(counter, "getvalue") == 1
-    assert service._routes.by_call == {}
+    assert core._routes.by_call == {}
 
 
 def test_followers_redirect_clients_to_the_leader(cluster: Cluster, client: Client) -> None:
     leader = cluster.leader
     follower = next(node for node in cluster.nodes.values() if node is not leader)
-    follower.service.receive_client(client.me, Request(entry_of(client, 5)), cluster.now_s)
-    assert follower.service.outbox.messages == [(client.me, NotLeader(leader.me.index, True))]
+    follower.core.receive_client(client.me, Request(entry_of(client, 5)), cluster.now_s)
+    assert follower.core.outbox.messages == [(client.me, NotLeader(leader.me.index, True))]
 
 
 def test_a_leader_that_steps_down_forgets_the_commands_that_it_has_not_proposed() -> None:
     """Their clients send them to the next leader, or have given them up."""
     cluster = Cluster(SMALL)
-    client, service = cluster.client(), cluster.leader.service
+    client, core = cluster.client(), cluster.leader.core
     counter = client.create(Counter)
     submit_by_hand(cluster, client, encode_message(calling(counter, "increment")), [100])
-    service.replica.abdicate(cluster.now_s)
+    core.replica.abdicate(cluster.now_s)
     cluster.run(2.0)
-    assert cluster.leader.service is service, "it is elected again"
+    assert cluster.leader.core is core, "it is elected again"
     assert client.read(counter, "getvalue") == 0
 
 
@@ -406,17 +407,17 @@ def test_a_leader_that_does_not_know_it_was_deposed_serves_no_reads(cluster: Clu
     cluster.cut.add(frozenset((other.me, old.me)))
     for node in cluster.nodes.values():
         if node is not old:
-            node.service.disconnected(old.me, cluster.now_s)
+            node.core.disconnected(old.me, cluster.now_s)
     other.requests.disconnected(old.me.index, cluster.now_s)
     cluster.run(0.6)
-    led = [old.service.replica.is_leader]
+    led = [old.core.replica.is_leader]
     assert other.call(counter, "increment") == 1
-    old.service.receive_client(client.me, Read(entry_of(client, -9, encode_message(calling(counter, "getvalue")))), 0.0)
+    old.core.receive_client(client.me, Read(entry_of(client, -9, encode_message(calling(counter, "getvalue")))), 0.0)
     for _ in range(5):
         cluster._turn()
-        assert old.service.reads.ready == []
+        assert old.core.reads.ready == []
     cluster.run(3.0)
-    led.append(old.service.replica.is_leader)
+    led.append(old.core.replica.is_leader)
     assert led == [True, False]
     assert client.read(counter, "getvalue") == 1
 
@@ -425,7 +426,7 @@ def test_reads_see_all_writes_and_leave_no_trace(cluster: Cluster, client: Clien
     for value in range(1, 6):
         assert client.call(counter, "increment") == value
         assert client.read(counter, "getvalue") == value
-    assert (cluster.leader.service._routes.by_call, len(cluster.leader.service.reads.unanswered)) == ({}, 0)
+    assert (cluster.leader.core._routes.by_call, len(cluster.leader.core.reads.unanswered)) == ({}, 0)
     cluster.kill(cluster.leader.me.index)
     cluster.run(3.0)
     before = cluster.leader.executor.next_slot
@@ -470,7 +471,7 @@ def test_unpicklable_state_is_reported_until_it_is_repaired(cluster: Cluster, cl
     def told() -> set[str]:
         cluster.run(6.0)
         followers = [node for node in cluster.nodes.values() if node is not cluster.leader]
-        return {node.service.state.trials.failure for node in followers}
+        return {node.core.state.trials.failure for node in followers}
 
     assert told() == {""}
     client.call(turns, "spoil")
@@ -485,15 +486,15 @@ def test_only_a_fault_in_the_leaders_own_snapshot_becomes_a_fault_record(cluster
     fault = FaultRecord((1,), "__getstate__", "raised", kind=FaultKind.PICKLING)
     follower = next(node for node in cluster.nodes.values() if node is not cluster.leader)
     cluster.client().create(Counter)
-    state = cluster.leader.service.state
+    state = cluster.leader.core.state
     state.receive(follower.me, fault, cluster.now_s)
     assert (state.wants_trial, state.fault_records.take_due(cluster.now_s)) == (True, ())
     state.snapshot_failed(str(fault), [fault], cluster.now_s)
-    service, slot, wants_trial = cluster.leader.service, cluster.leader.executor.next_slot, state.wants_trial
-    service.executed(Applied(slot, last_token=7, crowded=(3,)), cluster.now_s)
-    service.batcher.propose_upkeep(cluster.now_s, 0)
+    core, slot, wants_trial = cluster.leader.core, cluster.leader.executor.next_slot, state.wants_trial
+    core.executed(Applied(slot, last_token=7, crowded=(3,)), cluster.now_s)
+    core.batcher.propose_upkeep(cluster.now_s, 0)
     cluster.settle()
-    (batch,) = (decode_batch(each.value) for each in service.replica.learner.page(slot, 1 << 20))
+    (batch,) = (decode_batch(each.value) for each in core.replica.learner.page(slot, 1 << 20))
     assert (wants_trial, [each.objects for each in batch.fault_records]) == (False, [(1,)])
     assert (batch.last_token, batch.crowded, batch.applied_below, batch.checked_slots) == (7, (3,), 2, 1)
 
@@ -563,7 +564,7 @@ def test_time_never_goes_back_unless_it_is_wall_time_and_the_next_leaders_clock_
 
 def test_only_reads_that_use_the_time_add_a_slot(cluster: Cluster, client: Client) -> None:
     watch = client.create(Watch)
-    learner = cluster.leader.service.replica.learner
+    learner = cluster.leader.core.replica.learner
     empty = []
     for method in ("look_away", "read", "look_away"):
         cluster.run(1.0)
@@ -581,8 +582,8 @@ def test_reads_add_no_slot_to_a_full_log() -> None:
     client = cluster.client()
     watch, register = client.create(Watch), client.create(Register)
     cluster.kill(next(index for index, node in cluster.nodes.items() if node is not cluster.leader))
-    cluster.leader.service.replica.truncation.below = 0
-    learner = cluster.leader.service.replica.learner
+    cluster.leader.core.replica.truncation.below = 0
+    learner = cluster.leader.core.replica.learner
     while learner.log_bytes < 30_000:
         client.submit(calling(register, "append", "x" * 5_000))
         cluster.settle()
@@ -601,7 +602,7 @@ def test_waits_time_out_in_an_idle_ensemble(cluster: Cluster, client: Client) ->
     cluster.settle()
     cluster.run(0.4)
     assert [seq in client.ended for seq in seqs] == [True, False]
-    waits_s = [node.service.next_deadline_in_s(cluster.now_s) for node in cluster.nodes.values()]
+    waits_s = [node.core.next_deadline_in_s(cluster.now_s) for node in cluster.nodes.values()]
     assert waits_s == [pytest.approx(0.1) if node is cluster.leader else None for node in cluster.nodes.values()]
     while seqs[1] not in client.ended:
         cluster.run(0.02)
@@ -612,12 +613,12 @@ def test_waits_time_out_in_an_idle_ensemble(cluster: Cluster, client: Client) ->
 def test_an_idle_replica_rests_until_its_next_duty_or_the_end_of_a_lease(cluster: Cluster, client: Client) -> None:
     cluster.run(0.5)
     now_s = cluster.now_s
-    for service in (node.service for node in cluster.nodes.values()):
-        assert (service.is_at_rest(now_s), service.rest_s(now_s)) == (True, service.replica.due_at_s - now_s)
-        service.leases.hold_until_s = now_s
-        assert (service.rest_s(now_s) == 0) is service.replica.is_leader
+    for core in (node.core for node in cluster.nodes.values()):
+        assert (core.is_at_rest(now_s), core.rest_s(now_s)) == (True, core.replica.due_at_s - now_s)
+        core.leases.hold_until_s = now_s
+        assert (core.rest_s(now_s) == 0) is core.replica.is_leader
     submit_by_hand(cluster, client, b"", [100])
-    assert not cluster.leader.service.is_at_rest(now_s)
+    assert not cluster.leader.core.is_at_rest(now_s)
 
 
 def test_a_wait_times_out_under_the_next_leader(cluster: Cluster, client: Client) -> None:
@@ -652,22 +653,22 @@ def test_a_session_that_is_never_used_expires_after_its_lease() -> None:
     cluster = Cluster(Config(session_ttl_s=1.0))
     cluster.cut.add(cluster.client().me)
     cluster.run(0.5)
-    assert len(cluster.leader.service.leases) == 1
+    assert len(cluster.leader.core.leases) == 1
     cluster.run(0.6)
-    assert len(cluster.leader.service.leases) == 0
+    assert len(cluster.leader.core.leases) == 0
 
 
 def test_a_leader_cut_off_from_the_acceptors_confirms_no_leases(cluster: Cluster, client: Client) -> None:
     """Its successor may have ended the session by then."""
     keep_alive = KeepAlive(client.session.id or 0, 1)
-    service = cluster.leader.service
+    core = cluster.leader.core
 
     def answer(now_s: float) -> list[ToClient]:
-        service.outbox.messages.clear()
-        service.receive_client(client.me, keep_alive, now_s)
-        return service.outbox.messages
+        core.outbox.messages.clear()
+        core.receive_client(client.me, keep_alive, now_s)
+        return core.outbox.messages
 
-    heard_at_s = service.replica.majority_heard_at_s
+    heard_at_s = core.replica.majority_heard_at_s
     assert answer(heard_at_s + 0.2) == [(client.me, Kept(keep_alive.session, 1))]
     assert answer(heard_at_s + 1.0) == []
 
@@ -690,14 +691,12 @@ def test_reads_renew_the_lease_unless_a_gateway_sends_them(role: Role, cluster: 
     """Ray may run calls of a dead process."""
     counter = client.create(Counter)
     assert client.session.id is not None
-    service = cluster.leader.service
-    lease = service.leases._by_session[client.session.id]
+    core = cluster.leader.core
+    lease = core.leases._by_session[client.session.id]
     before_s = lease.until_s
     cluster.now_s += 1.0
     sender = client.me if role is Role.CLIENT else Member(role, 9, 9)
-    service.receive_client(
-        sender, Read(entry_of(client, -7, encode_message(calling(counter, "getvalue")))), cluster.now_s
-    )
+    core.receive_client(sender, Read(entry_of(client, -7, encode_message(calling(counter, "getvalue")))), cluster.now_s)
     assert (lease.until_s > before_s) == (role is Role.CLIENT)
 
 
@@ -717,26 +716,26 @@ def test_a_pause_of_the_leader_does_not_expire_sessions() -> None:
 @pytest.mark.parametrize("kind", [Role.CLIENT, Role.GATEWAY])
 def test_clients_hear_who_leads_when_they_connect_and_when_it_changes(kind: Role, cluster: Cluster) -> None:
     newcomer = Member(kind, 9, 9)
-    service = cluster.leader.service
-    service.connected(newcomer, cluster.now_s)
-    assert service.outbox.messages == [(newcomer, Leading(RELEASE, OLDEST_CALLER))]
-    service.outbox.messages.clear()
+    core = cluster.leader.core
+    core.connected(newcomer, cluster.now_s)
+    assert core.outbox.messages == [(newcomer, Leading(RELEASE, OLDEST_CALLER))]
+    core.outbox.messages.clear()
     isolate_acceptors(cluster)
-    while service.replica.is_leader:
+    while core.replica.is_leader:
         cluster.now_s += 0.1
-        service.tick(cluster.now_s)
-    assert service.outbox.messages == [(newcomer, NotLeader(None, False))]
-    service.disconnected(newcomer, cluster.now_s)
-    assert newcomer not in service.outbox.clients
+        core.tick(cluster.now_s)
+    assert core.outbox.messages == [(newcomer, NotLeader(None, False))]
+    core.disconnected(newcomer, cluster.now_s)
+    assert newcomer not in core.outbox.clients
 
 
 def test_gateways_can_probe_the_leader(cluster: Cluster) -> None:
     """A gateway has no session, and calls that are parked with an idle leader hear nothing for hours."""
-    service = cluster.leader.service
+    core = cluster.leader.core
     gateway = Member(Role.GATEWAY, 3, 9)
-    service.outbox.messages.clear()
-    service.receive_client(gateway, KeepAlive(0, 17), cluster.now_s)
-    assert service.outbox.messages == [(gateway, Kept(0, 17))]
+    core.outbox.messages.clear()
+    core.receive_client(gateway, KeepAlive(0, 17), cluster.now_s)
+    assert core.outbox.messages == [(gateway, Kept(0, 17))]
 
 
 def test_a_burst_of_timeouts_is_spread_over_slots_with_other_calls_between_them(

@@ -9,8 +9,8 @@ import pytest
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import Behind, SnapshotChunk, SnapshotComing, SnapshotPull
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import FaultRecord
 from concoord_ray.protocol.snapshots import SnapshotHeader, encode_header
+from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.replication.snapshot_transfer import Snapshot, make_refusal
 from concoord_ray.replication.state_replacement import StateReplacement
 from tests.paxos.pieces import NOOP, ballot, replica, sent

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from concoord_ray.protocol.batches import Batch, StateCopy
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import Batch, Entry, Outcome, Reading, StateCopy
+from concoord_ray.protocol.commands import Entry, Outcome, Reading
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.replication.uncommitted_copies import Copies
 

@@ -11,9 +11,11 @@ import pytest
 
 from concoord_ray.net.frames import Attached
 from concoord_ray.paxos.messages import Ballot, Decisions, P2a
+from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Leading, Read, Request
-from concoord_ray.protocol.commands import LARGE_BYTES, Batch, Entry, FaultRecord, Resume, encode_message
+from concoord_ray.protocol.commands import LARGE_BYTES, Entry, Resume, encode_message
 from concoord_ray.protocol.decoding import decode_batch
+from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.roles.wire import WireMessage, encode, from_attached, to_payload
 from concoord_ray.runtime.methods import readonly, when
 from concoord_ray.state_machine.state_machine import StateMachine

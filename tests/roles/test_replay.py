@@ -14,18 +14,13 @@ from msgspec.structs import replace
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import (
-    Batch,
-    Entry,
-    FaultRecord,
-    ListMissingCode,
-    Resume,
-    encode_message,
-)
+from concoord_ray.protocol.commands import Entry, ListMissingCode, Resume, encode_message
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.saved_state import SavedState
+from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.roles.member_directory import Boot
 from concoord_ray.roles.replay import replay
 from concoord_ray.state_machine.quarantine import CannotExecute

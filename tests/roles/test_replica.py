@@ -14,8 +14,9 @@ from concoord_ray.net.handshake import PeerIdentity
 from concoord_ray.paxos.election import Candidacy
 from concoord_ray.paxos.messages import BOTTOM, Member, P1b, Pong, Role, View
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.batches import NOOP
 from concoord_ray.protocol.client_messages import NotLeader, Reply
-from concoord_ray.protocol.commands import NOOP, Outcome
+from concoord_ray.protocol.commands import Outcome
 from concoord_ray.replication.replica_core import ReplicaCore
 from concoord_ray.roles.executor_pace import Pace
 from concoord_ray.roles.replica import ReplicaRole
@@ -72,9 +73,9 @@ def replica() -> Any:
     role: Any = ReplicaRole(boot(Role.REPLICA), process_info(), NoDiscovery())
     now_s = time.monotonic()
     view = View(0, ACCEPTORS, (0, 1, 2), 0)
-    core = Replica(role.messenger.me, view, Config(), noop=NOOP, rng=random.Random(1), now_s=now_s)
+    consensus = Replica(role.messenger.me, view, Config(), noop=NOOP, rng=random.Random(1), now_s=now_s)
     role._core, role._supervisor, role._view = (
-        ReplicaCore(core, role._anti_entropy, Config(), now_s, bytes),
+        ReplicaCore(consensus, role._anti_entropy, Config(), now_s, bytes),
         FakeSupervisor(),
         view,
     )
@@ -97,45 +98,45 @@ async def test_a_replica_tells_each_new_connection_that_it_does_not_lead() -> No
 
 async def test_a_full_old_connection_does_not_block_the_new_one() -> None:
     role = replica()
-    peers, replies, service = role.messenger.peers, role._replies, role._core
+    peers, replies, core = role.messenger.peers, role._replies, role._core
     old, new = FakeConnection(CLIENT), FakeConnection(CLIENT)
     peers.opened(old)
     old.has_room = False
     replies.send([(CLIENT, answer(1))])
-    assert CLIENT in service.outbox.crowded
+    assert CLIENT in core.outbox.crowded
     peers.opened(new)
     peers.closed(old)
     replies.send([(CLIENT, answer(2))])
     assert new.sent[1:] == [answer(2)]
-    assert not service.outbox.crowded
+    assert not core.outbox.crowded
 
 
 @pytest.mark.parametrize("began", ["candidacy", "phase 1", "leadership"])
 async def test_a_displaced_replica_does_not_lead_by_an_earlier_election(began: str) -> None:
     """It does not tick, and so would never notice that nobody follows it."""
     role = replica()
-    core = role._core.replica
-    core.tick(core.election.deadline_s)
-    pong = Pong(0, BOTTOM, core.quorum_check.round.nonce, 0)
+    consensus = role._core.replica
+    consensus.tick(consensus.election.deadline_s)
+    pong = Pong(0, BOTTOM, consensus.quorum_check.round.nonce, 0)
 
     def answer_pings() -> None:
         for acceptor in ACCEPTORS:
             role._core.receive_peer(acceptor, pong, time.monotonic())
 
     def promise() -> None:
-        ballot = core.leader.ballot
+        ballot = consensus.leader.ballot
         for acceptor in ACCEPTORS:
             role._core.receive_peer(acceptor, P1b(0, ballot, ballot, 0, (), None, 0), time.monotonic())
 
     steps = {"candidacy": [], "phase 1": [answer_pings], "leadership": [answer_pings, promise]}[began]
     for step in steps:
         step()
-    assert core.is_leader is (began == "leadership")
+    assert consensus.is_leader is (began == "leadership")
     role._displace(role._core, Member(Role.REPLICA, 0, 777))
     answer_pings()
     promise()
     role.tick(time.monotonic() + 1000.0)
-    assert not core.is_leader
+    assert not consensus.is_leader
     role._displace(role._core, role.messenger.me)
-    core.tick(core.election.deadline_s)
-    assert core.election.candidacy is Candidacy.CANDIDATE
+    consensus.tick(consensus.election.deadline_s)
+    assert consensus.election.candidacy is Candidacy.CANDIDATE

@@ -29,19 +29,19 @@ class Monitored(Cluster):
         self.settle()
 
     def _attach(self, node: Node) -> ReplicaMonitor:
-        monitor, original = ReplicaMonitor(boot(Role.REPLICA), is_restarted=False), node.service.executed
+        monitor, original = ReplicaMonitor(boot(Role.REPLICA), is_restarted=False), node.core.executed
 
         def executed(applied: Applied, now_s: float) -> None:
-            monitor.watch(node.service.replica, self.quarantined)
-            monitor.executed(node.service, applied, now_s)
+            monitor.watch(node.core.replica, self.quarantined)
+            monitor.executed(node.core, applied, now_s)
             original(applied, now_s)
-            monitor.sent(node.service.outbox.messages)
+            monitor.sent(node.core.outbox.messages)
 
-        node.service.executed = executed  # type: ignore[method-assign]
+        node.core.executed = executed  # type: ignore[method-assign]
         return monitor
 
     def meter(self) -> Meter:
-        return self.monitors[self.leader].measure(self.leader.service, None)
+        return self.monitors[self.leader].measure(self.leader.core, None)
 
 
 def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
@@ -60,7 +60,7 @@ def test_a_failover_is_one_warning_and_a_start_is_none(caplog: pytest.LogCapture
 def check_clocks(cluster: Monitored, seconds: float = 0.1) -> None:
     cluster.run(seconds)
     for node, monitor in cluster.monitors.items():
-        monitor.check_clock(node.service, cluster.now_s, round((cluster.now_s + node.wall_ahead_s) * 1e9))
+        monitor.check_clock(node.core, cluster.now_s, round((cluster.now_s + node.wall_ahead_s) * 1e9))
 
 
 def test_a_jump_of_the_leaders_clock_is_one_warning_each_way(caplog: pytest.LogCaptureFixture) -> None:

@@ -12,8 +12,9 @@ import pytest
 
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import BOTTOM, Ballot, Decisions, Heartbeat, Member, P1b, Pong, Role, TakeOver
+from concoord_ray.protocol.batches import NOOP
 from concoord_ray.protocol.client_messages import KeepAlive, Read, Request
-from concoord_ray.protocol.commands import NOOP, Entry
+from concoord_ray.protocol.commands import Entry
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.roles.replica_timers import TICK_INTERVAL_S
 from tests.roles.test_replica import ACCEPTORS, CLIENT, replica
@@ -33,14 +34,14 @@ def follower(now_s: float) -> Any:
 
 def leader(now_s: float) -> Any:
     role = replica()
-    service, core = role._core, role._core.replica
-    core.tick(now_s + Config().election_timeout_s * 2)
-    core.election.scout_at_s, nonce = now_s, core.quorum_check.round.nonce
+    core, consensus = role._core, role._core.replica
+    consensus.tick(now_s + Config().election_timeout_s * 2)
+    consensus.election.scout_at_s, nonce = now_s, consensus.quorum_check.round.nonce
     for acceptor in ACCEPTORS[:2]:
-        service.receive_peer(acceptor, Pong(0, BOTTOM, nonce, 0), now_s)
+        core.receive_peer(acceptor, Pong(0, BOTTOM, nonce, 0), now_s)
     for acceptor in ACCEPTORS:
-        service.receive_peer(acceptor, P1b(0, core.leader.ballot, core.leader.ballot, 0, (), None, 0), now_s)
-    assert core.is_leader
+        core.receive_peer(acceptor, P1b(0, consensus.leader.ballot, consensus.leader.ballot, 0, (), None, 0), now_s)
+    assert consensus.is_leader
     return role
 
 

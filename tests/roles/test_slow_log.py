@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from concoord_ray.protocol.commands import FaultKind
 from concoord_ray.protocol.execution_marker import Position
+from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.roles.slow_log import SlowLog
 
 TICK_S = 0.02

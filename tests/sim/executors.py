@@ -11,9 +11,9 @@ from typing import Any, ClassVar
 import msgspec
 
 from concoord_ray.executor.handler import RequestHandler
-from concoord_ray.protocol.commands import FaultKind
 from concoord_ray.protocol.execution_marker import MARKER, Position
 from concoord_ray.protocol.executor_messages import ExecutorRequest, ExecutorResponse, Forked, Save
+from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.roles.member_directory import Boot
 from tests.sim.process import Process
 

@@ -39,10 +39,12 @@ from concoord_ray.paxos.messages import (
     following_view,
     ordinal_of,
 )
+from concoord_ray.protocol.batches import Batch, SlotDigests
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import Batch, FaultRecord, Outcome, SlotDigests, decode_refusal
+from concoord_ray.protocol.commands import Outcome, decode_refusal
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.saved_state import SavedState
+from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.state_machine import StateMachine

@@ -37,10 +37,11 @@ from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, Outputs, Record, Role, Send, TakeOver, View, following_view
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import Call, CloseSession, Command, Entry, FaultRecord, encode_message
+from concoord_ray.protocol.commands import Call, CloseSession, Command, Entry, encode_message
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header
+from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.executor_process import ExecutorProcess
 from concoord_ray.roles.member_directory import Boot, ProcessInfo

@@ -14,7 +14,7 @@ from concoord_ray.net.frames import Payload
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, Outputs, P1a, P2a, Ping, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.commands import NOOP
+from concoord_ray.protocol.batches import NOOP
 from concoord_ray.replication.snapshot_schedule import SnapshotSchedule
 from concoord_ray.replication.state_replacement import StateMessage
 from concoord_ray.roles.messenger import AWAY_TICKS

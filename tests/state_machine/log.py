@@ -11,10 +11,10 @@ from typing import Any, NoReturn
 from concoord_ray.pickling import caller_classes, values
 from concoord_ray.pickling.code_versions import version_of
 from concoord_ray.pickling.exceptions import decode_exception
+from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     About,
-    Batch,
     Call,
     Command,
     Create,

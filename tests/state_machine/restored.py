@@ -6,8 +6,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import Batch, Entry, encode_message
+from concoord_ray.protocol.commands import Entry, encode_message
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.state_machine.log import Log, describe

@@ -22,8 +22,9 @@ from concoord_ray.errors import ConcoordError
 from concoord_ray.pickling import values
 from concoord_ray.pickling.exceptions import decode_exception, encode_exception
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import FaultKind, Outcome
+from concoord_ray.protocol.commands import Outcome
 from concoord_ray.protocol.execution_marker import MARKER
+from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.methods import when
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.state_machine.log import Client, Log, calling, creation, error, no_handles

@@ -9,17 +9,9 @@ import pytest
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, Overloaded
 from concoord_ray.objects import Condition, Counter, Lock
+from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import (
-    Acknowledge,
-    Batch,
-    Cancel,
-    CloseSession,
-    Delete,
-    Entry,
-    OpenSession,
-    encode_message,
-)
+from concoord_ray.protocol.commands import Acknowledge, Cancel, CloseSession, Delete, Entry, OpenSession, encode_message
 from concoord_ray.runtime.methods import when
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.state_machine.log import SECOND_NS, Log, calling, creation, error, refused, result

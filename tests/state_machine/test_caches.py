@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.protocol.commands import FaultKind
+from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.pickling.releases import Load
 from tests.state_machine.log import Client, Handle, refused, result

@@ -11,7 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.objects import Counter, Map, Queue
-from concoord_ray.protocol.commands import Batch, FaultKind, FaultRecord
+from concoord_ray.protocol.batches import Batch
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.state_machine.divergence_checks import check_digests
 from concoord_ray.state_machine.state_machine import StateMachine

@@ -25,17 +25,16 @@ from concoord_ray.objects import (
     Set,
 )
 from concoord_ray.objects.locks import Lock
+from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     Acknowledge,
-    Batch,
     Call,
     CallKey,
     Cancel,
     CloseSession,
     Delete,
     Entry,
-    FaultKind,
     LinkShards,
     ListObjects,
     ListUses,
@@ -44,6 +43,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.family_keys import CONFIGURE, IDLE_TTL
 from concoord_ray.protocol.reports import decode_uses
+from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.answers import refuse
 from concoord_ray.state_machine.tables.object_listings import list_page

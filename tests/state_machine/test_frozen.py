@@ -11,18 +11,11 @@ import pytest
 from concoord_ray.errors import StorageError
 from concoord_ray.objects import Condition, Counter, Lock, Map, WorkQueue
 from concoord_ray.pickling.values import MissingCode
+from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import (
-    Batch,
-    Cancel,
-    CloseSession,
-    Construct,
-    Delete,
-    EndTask,
-    FaultKind,
-    FaultRecord,
-)
+from concoord_ray.protocol.commands import Cancel, CloseSession, Construct, Delete, EndTask
 from concoord_ray.protocol.snapshots import split_header
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables import group_data, group_picklers
 from concoord_ray.state_machine.tables.answers import refuse

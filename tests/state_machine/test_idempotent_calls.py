@@ -14,16 +14,9 @@ from concoord_ray.config import Config
 from concoord_ray.errors import IdempotencyError, Quarantined, ShutDown
 from concoord_ray.objects import Condition, Counter, Lock, PriorityQueue, Queue, RLock, RWLock, Semaphore, WorkQueue
 from concoord_ray.pickling import caller_classes
-from concoord_ray.protocol.commands import (
-    Batch,
-    Call,
-    CallKey,
-    Cancel,
-    CloseSession,
-    Delete,
-    FaultRecord,
-    Resume,
-)
+from concoord_ray.protocol.batches import Batch
+from concoord_ray.protocol.commands import Call, CallKey, Cancel, CloseSession, Delete, Resume
+from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.answers import refuse, value

@@ -16,23 +16,21 @@ from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray.objects import Condition, Lock, Map, Queue, Semaphore, WorkQueue
+from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
-    AFTER_ENTRIES,
-    Batch,
     CallKey,
     Cancel,
     CloseSession,
     Delete,
     DiscardCalls,
     Entry,
-    FaultKind,
-    FaultRecord,
     ListMissingCode,
     Resume,
     encode_message,
 )
 from concoord_ray.protocol.decoding import decode_batch
+from concoord_ray.protocol.user_code_faults import AFTER_ENTRIES, FaultKind, FaultRecord
 from concoord_ray.state_machine.quarantine import CannotExecute
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.state_machine.log import Client, Handle, calling, creation, describe, error, refused, result, upgrading

@@ -8,10 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.objects import Counter, Map
-from concoord_ray.protocol.commands import Batch, Command, Delete, Entry, FaultKind, FaultRecord, OpenSession, Resume
+from concoord_ray.protocol.batches import Batch
+from concoord_ray.protocol.commands import Command, Delete, Entry, OpenSession, Resume
 from concoord_ray.protocol.commands import encode_message as encode
 from concoord_ray.protocol.copy_chain import MAX_COPY_BYTES, SMALL_COPY_BYTES, CopyPlan
 from concoord_ray.protocol.executor_results import Applied
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.runtime.timer import call_later
 from concoord_ray.state_machine import divergence_checks
 from concoord_ray.state_machine.quarantine import CannotExecute

@@ -10,9 +10,11 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.objects import Map, RateLimiter, Set
+from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.clocks import SKEW_NS
-from concoord_ray.protocol.commands import Batch, Entry, FaultRecord
+from concoord_ray.protocol.commands import Entry
+from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.runtime.context import now
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.executor.test_sandbox import BEGAN_NS, SandboxedLog

@@ -1,4 +1,4 @@
-"""An ensemble in memory: acceptors, replicas with their services and executors, and clients.
+"""An ensemble in memory: acceptors, replicas with their cores and executors, and clients.
 
 The network is perfect and instant except where a test cuts it (``cut``); time passes only in ``run``. For tests of all
 the cores together; the simulator in ``tests.sim`` is for faults and schedules.
@@ -16,8 +16,9 @@ from concoord_ray.config import Config
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, P1a, P2a, Ping, Role, View
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.batches import NOOP
 from concoord_ray.protocol.client_messages import KeepAlive, Kept, Read, Reply, Request
-from concoord_ray.protocol.commands import NOOP, Command, Entry
+from concoord_ray.protocol.commands import Command, Entry
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.replica_core import ReplicaCore
@@ -36,7 +37,7 @@ class Node:
         self.me = me
         rng = random.Random(me.incarnation)
         replica = Replica(me, view, config, noop=NOOP, rng=rng, now_s=now_s)
-        self.service = ReplicaCore(replica, AntiEntropy(config), config, now_s, bytes)
+        self.core = ReplicaCore(replica, AntiEntropy(config), config, now_s, bytes)
         self.executor = StateMachine("here", config)
         #: Seconds by which its wall clock is ahead of the others'.
         self.wall_ahead_s = 0.0
@@ -46,30 +47,30 @@ class Node:
         self._undone: list[tuple[int, bytes]] = []
 
     def execute(self, now_s: float) -> None:
-        replica, service = self.service.replica, self.service
+        replica, core = self.core.replica, self.core
         self._undone += [(decided.slot, decided.value) for decided in replica.outputs.decisions]
         replica.outputs.decisions = []
         if self.is_stuck:
             return
-        if service.state.install is not None:
-            self.executor.restore(service.state.install)
-            service.state.install = None
-        reads, service.reads.ready = service.reads.ready, []
+        if core.state.install is not None:
+            self.executor.restore(core.state.install)
+            core.state.install = None
+        reads, core.reads.ready = core.reads.ready, []
         for slot, value in self._undone:
-            service.anti_entropy.decided(slot, decode_outline(value))
+            core.anti_entropy.decided(slot, decode_outline(value))
             self.executor.apply(slot, value)
         self._undone = []
         applied = self.executor.take_applied()
-        service.anti_entropy.differences = applied.differences
-        service.executed(applied, now_s)
-        is_due = self._schedule.is_due(replica) and not service.state.is_wrong and not service.state.trials.failure
-        if service.state.wants_snapshot or service.state.wants_trial or is_due:
+        core.anti_entropy.differences = applied.differences
+        core.executed(applied, now_s)
+        is_due = self._schedule.is_due(replica) and not core.state.is_wrong and not core.state.trials.failure
+        if core.state.wants_snapshot or core.state.wants_trial or is_due:
             self._take_snapshot(now_s)
         for reading in reads:
-            service.answer(self.executor.read(reading.entry, reading.since_slot) or reading)
+            core.answer(self.executor.read(reading.entry, reading.since_slot) or reading)
 
     def _take_snapshot(self, now_s: float) -> None:
-        executor, state = self.executor, self.service.state
+        executor, state = self.executor, self.core.state
         snapshot, faults = executor.save(executor.state.stop_sign)
         if faults:
             # Nothing is quarantined here: fault records need a supervisor.
@@ -77,7 +78,7 @@ class Node:
         else:
             state.offer_snapshot(Snapshot(executor.next_slot, snapshot), now_s)
             self._schedule.record_durable(executor.next_slot, len(snapshot))  # As if it were on a disk at once.
-            self.service.replica.progress.durable_slot = executor.next_slot
+            self.core.replica.progress.durable_slot = executor.next_slot
 
 
 class Client:
@@ -150,7 +151,7 @@ class Cluster:
             acceptor.join(self.view)
         self.nodes = {member.index: Node(member, self.view, self.config, self.now_s) for member in replicas}
         for node in self.nodes.values():
-            node.service.replica.set_members(acceptors, replicas)
+            node.core.replica.set_members(acceptors, replicas)
         self.clients: list[Client] = []
         #: Isolated members, and pairs of members that cannot reach each other.
         self.cut: set[Member | frozenset[Member]] = set()
@@ -158,14 +159,14 @@ class Cluster:
 
     @property
     def leader(self) -> Node:
-        (leader,) = [node for node in self.nodes.values() if node.service.replica.is_leader and node.me not in self.cut]
+        (leader,) = [node for node in self.nodes.values() if node.core.replica.is_leader and node.me not in self.cut]
         return leader
 
     def client(self, *, is_open: bool = True) -> Client:
         client = Client(self, len(self.clients))
         self.clients.append(client)
         for node in self.nodes.values():
-            node.service.connected(client.me, self.now_s)
+            node.core.connected(client.me, self.now_s)
         client.session.open(self.now_s)
         if is_open:
             self.settle()
@@ -176,7 +177,7 @@ class Cluster:
         """End a replica's process and close its connections."""
         dead = self.nodes.pop(index)
         for node in self.nodes.values():
-            node.service.disconnected(dead.me, self.now_s)
+            node.core.disconnected(dead.me, self.now_s)
         for client in self.clients:
             client.requests.disconnected(index, self.now_s)
 
@@ -186,12 +187,12 @@ class Cluster:
         self.nodes[index] = node
         members = tuple(other.me for other in self.nodes.values())
         for other in self.nodes.values():
-            other.service.replica.set_members(tuple(self.acceptors), members)
+            other.core.replica.set_members(tuple(self.acceptors), members)
             if other is not node:
-                other.service.connected(node.me, self.now_s)
-                node.service.connected(other.me, self.now_s)
+                other.core.connected(node.me, self.now_s)
+                node.core.connected(other.me, self.now_s)
         for client in self.clients:
-            node.service.connected(client.me, self.now_s)
+            node.core.connected(client.me, self.now_s)
         return node
 
     def heal(self) -> None:
@@ -199,15 +200,15 @@ class Cluster:
         self.cut.clear()
         for node in self.nodes.values():
             for client in self.clients:
-                node.service.connected(client.me, self.now_s)
+                node.core.connected(client.me, self.now_s)
 
     def run(self, seconds: float) -> None:
         """Advance the time, tick by tick."""
         for _ in range(round(seconds / TICK_S)):
             self.now_s += TICK_S
             for node in self.nodes.values():
-                node.service.tick(self.now_s)
-                node.service.batcher.propose_upkeep(self.now_s, round((self.now_s + node.wall_ahead_s) * 1e9))
+                node.core.tick(self.now_s)
+                node.core.batcher.propose_upkeep(self.now_s, round((self.now_s + node.wall_ahead_s) * 1e9))
             for client in self.clients:
                 client.requests.tick(self.now_s)
                 client.session.tick(self.now_s)
@@ -223,16 +224,16 @@ class Cluster:
     def _turn(self) -> bool:
         moved = False
         for node in list(self.nodes.values()):
-            service = node.service
-            service.batcher.flush(self.now_s, round((self.now_s + node.wall_ahead_s) * 1e9))
+            core = node.core
+            core.batcher.flush(self.now_s, round((self.now_s + node.wall_ahead_s) * 1e9))
             node.execute(self.now_s)
-            moved |= service.batcher.wants_flush()
-            taken = service.replica.outputs.take()
+            moved |= core.batcher.wants_flush()
+            taken = core.replica.outputs.take()
             assert not taken.decisions
             for send in taken.send:
                 for to in send.to:
                     moved |= self._to_member(node.me, to, send.message)
-            to_clients, service.outbox.messages = service.outbox.messages, []
+            to_clients, core.outbox.messages = core.outbox.messages, []
             for to, message in to_clients:
                 for client in self.clients:
                     if client.me == to and self._reach(node.me, to):
@@ -251,7 +252,7 @@ class Cluster:
                 receiver = self.nodes.get(index)
                 if receiver is not None and self._reach(client.me, receiver.me):
                     assert isinstance(message, (Request, Read, KeepAlive))
-                    receiver.service.receive_client(client.me, message, self.now_s)
+                    receiver.core.receive_client(client.me, message, self.now_s)
                     moved = True
         return moved
 
@@ -265,7 +266,7 @@ class Cluster:
         node = self.nodes.get(to.index)
         if node is None or node.me != to:
             return False
-        node.service.receive_peer(source, message, self.now_s)
+        node.core.receive_peer(source, message, self.now_s)
         return True
 
     def _reach(self, one: Member, other: Member) -> bool:

@@ -20,8 +20,8 @@ from concoord_ray import coroutines
 from concoord_ray.pickling.code_versions import LruCache
 from concoord_ray.pickling.function_caches import CommandCache
 from concoord_ray.pickling.trial_pickling import fault_of, pickle_contains
-from concoord_ray.protocol.commands import FaultKind
 from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import Effects, Primitive
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import deep_stack, or_nothing

@@ -39,8 +39,8 @@ from concoord_ray.pickling.trial_pickling import is_too_deep, size_of, snapshot_
 from concoord_ray.pickling.unpickling import Makers, Unpickler
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.clocks import Clocks
-from concoord_ray.protocol.commands import FaultKind
 from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import Alarm, Effects, KeepsTimes, Primitive, Waiter
 from concoord_ray.runtime.guards import GuardQueue
 from concoord_ray.runtime.safe_repr import identity

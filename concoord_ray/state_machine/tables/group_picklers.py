@@ -23,9 +23,9 @@ from concoord_ray.pickling.code_versions import PYTHON
 from concoord_ray.pickling.set_layouts import SetRecorder
 from concoord_ray.pickling.state import DroppingPickler, StatePickler, runs_to_restore
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import FaultKind
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.tags import stored
+from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.class_members import find_definition
 from concoord_ray.runtime.context import CallContext, Effects, Primitive, entered
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects

@@ -12,7 +12,7 @@ from collections.abc import Callable, Container, Iterable
 from itertools import islice
 
 from concoord_ray.protocol.commands import ObjectInfo
-from concoord_ray.protocol.family_keys import shortened
+from concoord_ray.protocol.family_keys import shorten_name
 from concoord_ray.protocol.reports import Contended, ObjectUse, WaitGraph
 from concoord_ray.runtime.context import Contention, Held, Primitive, Waiter
 from concoord_ray.runtime.inspection import holder_report, waiter_report
@@ -166,7 +166,7 @@ def _caller_of(call: Held | Waiter) -> _Caller:
 
 def names_of(info: ObjectInfo | None) -> tuple[str | None, str]:
     """Return an object's name and that of its class; ``info`` is None if the object is deleted."""
-    return (None, "") if info is None else (shortened(info.name), info.class_name)
+    return (None, "") if info is None else (shorten_name(info.name), info.class_name)
 
 
 def _use_of(

@@ -16,7 +16,9 @@ import msgspec
 
 from concoord_ray.pickling.exceptions import error_summary
 from concoord_ray.pickling.result_digests import ResultHasher
-from concoord_ray.protocol.commands import FaultKind, FaultRecord, Outcome, SlotDigests
+from concoord_ray.protocol.batches import SlotDigests
+from concoord_ray.protocol.commands import Outcome
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.state_machine.tables.answers import Answer
 from concoord_ray.state_machine.tables.groups import Group
 from concoord_ray.state_machine.tables.object_table import ObjectTable

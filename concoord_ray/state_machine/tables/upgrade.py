@@ -22,8 +22,9 @@ import msgspec
 from typing_extensions import override
 
 from concoord_ray.pickling.trial_pickling import by_identity, check_picklable
-from concoord_ray.protocol.commands import FaultKind, Upgrade
+from concoord_ray.protocol.commands import Upgrade
 from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.runtime.safe_repr import identity, read_signature

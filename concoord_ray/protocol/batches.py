@@ -1,0 +1,117 @@
+"""The value of one slot of the log: a batch of entries, with the leader's stamps, digests and copies of states.
+
+Time enters the replicated state only through a batch's stamps: ``stamp_ns`` is ensemble time, which decides deadlines.
+It advances from the last applied stamp at the rate of the leader's monotonic clock. ``wall_ns`` is only a label,
+for ``concoord.now()`` and for restores to a moment (``protocol.clocks``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from concoord_ray.protocol.commands import Entry, encode_message
+from concoord_ray.protocol.user_code_faults import FaultRecord, may_be_repaired
+
+#: The version of the rules by which commands are executed. Each release has the next one, and executes no slot of
+#: another (``protocol.older_saved_state``). It is also the number of the format of all that a release stores.
+RULES_VERSION = 5
+#: The size of ``Batch.entropy``.
+ENTROPY_BYTES = 32
+
+
+class SlotDigests(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The digests of the replies in one slot, and of the states that were compared after it (Rule R25)."""
+
+    slot: int
+    #: One digest of all replies of an object, by its id.
+    by_object: dict[int, int]
+    #: By object id: the versions of the packages on which its digest depends, because it has read their pickles.
+    versions: dict[int, dict[str, str]]
+    #: By object id: the budget with which its state was sampled, and the digest. Other keys stand for variables and
+    #: for counters (``state_machine.comparison_keys``).
+    states: dict[int, tuple[int, bytes]] = {}
+
+
+class StateCopy(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The state, after a slot, of the groups that are replicated by state (Rule R28), or a piece of that."""
+
+    slot: int
+    #: The checksum of the copy on which its maker had built, and its own (Rule R30).
+    previous: bytes
+    checksum: bytes
+    #: The ids of the copied objects.
+    objects: tuple[int, ...]
+    #: For each other object that has drawn fencing tokens in the slot: the counter before each draw.
+    tokens: dict[int, list[int]]
+    size_bytes: int
+    #: Only ``state_machine.group_copies`` reads this. A piece has the part from ``offset`` on.
+    data: bytes
+    offset: int = 0
+
+
+class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The value of one slot."""
+
+    stamp_ns: int
+    wall_ns: int
+    entries: tuple[Entry, ...]
+    #: The slot's value if it is a stop-sign; the batch is then otherwise empty.
+    stop_sign: bytes = b""
+    #: Sessions with too many unacknowledged results: their calls in this slot are refused. The leader decides it for
+    #: all replicas, since the pickled sizes of equal results differ between them.
+    crowded: tuple[int, ...] = ()
+    #: The leader had executed every slot below this one.
+    applied_below: int = 0
+    fault_records: tuple[FaultRecord, ...] = ()
+    #: The leader's results, which a replay must reproduce (Rule R24). ``last_token`` is the last fencing token issued
+    #: before slot ``applied_below``, or the first of the leader's generation if that is higher. ``raised`` has (slot,
+    #: object id) of each call that raised in the last ``checked_slots`` slots before ``applied_below``.
+    last_token: int = 0
+    checked_slots: int = 0
+    raised: tuple[tuple[int, int], ...] = ()
+    #: The leader's ``RULES_VERSION``.
+    rules_version: int = RULES_VERSION
+    #: Fresh random bytes of the leader, from which all random values of user code in this slot follow.
+    entropy: bytes = b""
+    #: Whether the replicas compare their states after this slot (Rule R25). The leader decides it, so that even
+    #: replicas that have diverged report on the same slot.
+    compares: bool = False
+    #: The leader's digests of earlier slots, in order.
+    digests: tuple[SlotDigests, ...] = ()
+    #: Deadlines after this time are left to later slots, even if they are due, so that a burst of them does not hold up
+    #: other calls. None leaves none. The leader decides it, so that no object's timers depend on those of the others.
+    horizon_ns: int | None = None
+    #: The objects to compare whole after this slot, because a replica has given another reply for them.
+    examines: tuple[int, ...] = ()
+    #: The objects whose states have differed between replicas. Each needs a repair, now or later (Rule R26).
+    differences: tuple[FaultRecord, ...] = ()
+    #: Copies of earlier slots, or pieces of them. All copies of slots below ``copied_below`` were decided before.
+    copies: tuple[StateCopy, ...] = ()
+    copied_below: int = 0
+    #: The objects that a copy of this slot is to repair.
+    repairs: tuple[int, ...] = ()
+
+
+#: The value that fills a gap in the log.
+NOOP = encode_message(Batch(stamp_ns=0, wall_ns=0, entries=()))
+
+
+def has_raised(fault: FaultRecord, later: Iterable[Batch]) -> bool | None:
+    """Return whether the leader saw a call raise in the fault's slot and on the fault's object.
+
+    The leader records this in the ``later`` batches. Returns None if they do not cover that slot.
+    """
+    for batch in later:
+        if batch.applied_below > fault.slot:  # The first batch that the leader made after executing that slot.
+            is_covered = fault.slot >= batch.applied_below - batch.checked_slots
+            return (fault.slot, fault.objects[0]) in batch.raised if is_covered else None
+    return None
+
+
+def is_repaired(fault: FaultRecord, copies: Iterable[StateCopy]) -> bool:
+    """Return whether one of these copies replaces what a call has left that has raised only here (Rule R24)."""
+    if not may_be_repaired(fault):
+        return False
+    return any(copy.slot >= fault.slot and fault.objects[0] in copy.objects for copy in copies)

@@ -1,0 +1,86 @@
+"""Fault records: which user code has crashed, hung or differed between replicas, and where in the log.
+
+A fault does not by itself settle a call's outcome (Rule R20). Only a record of it in the log does, by quarantining the
+object on every replica (Rule R21).
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+import msgspec
+
+from concoord_ray.paxos.messages import Member
+
+#: Values of ``FaultRecord.entry`` for faults before a slot's first entry, while timers fire, and after its last entry.
+BEFORE_ENTRIES = -1
+AFTER_ENTRIES = 1 << 31
+#: ``FaultRecord.slot`` of a fault in a read or a snapshot. The leader sets the real slot when it proposes the fault
+#: record.
+OUTSIDE_LOG = -1
+#: The beginning of the ``cause`` of a call that has raised only here.
+RAISES_IN_REPLAY = "returned when it was called, and raises when it is replayed"
+#: The ``method`` of an upgrade that has raised only here.
+THE_UPGRADE = "the upgrade"
+
+
+class FaultKind(IntEnum):
+    """The kind of user code that a fault record blames. The kind determines how the fault record is applied."""
+
+    #: A method, a guard, a timer, or anything else that no longer runs once its object is suspended.
+    OTHER = 0
+    #: A constructor. If it is skipped, the object does not exist, so no quarantine can report the fault to callers.
+    CONSTRUCTOR = 1
+    #: ``__del__``. The object must never be finalized.
+    FINALIZER = 2
+    #: ``__getstate__``, or other code that pickling runs. Snapshots must leave the object's data out.
+    PICKLING = 3
+    #: Loading the object's data from a snapshot. It must not be tried again before the object is resumed.
+    UNPICKLING = 4
+    #: Replaying the answered calls of a quarantined object. The object stays quarantined.
+    REPLAY = 5
+    #: A hook of a primitive, such as the one for an ended session. Hooks stop running only if the group is frozen.
+    HOOK = 6
+    #: A method that has run to its end, but has left another reply and another state than on the leader (Rule R27).
+    REPLY = 7
+    #: A cache of ``functools`` with a result that no snapshot can hold. The result is dropped, and the object goes on.
+    CACHE = 8
+    #: An object has another state than on the leader. That quarantines nothing: see ``Batch.differences``.
+    STATE = 9
+
+
+class FaultRecord(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="type"):
+    """A record of a fault in user code. Once it is in the log, it quarantines ``objects``.
+
+    The quarantine takes effect just before the entry at fault, which has the index ``entry`` in the slot ``slot``. That
+    slot may be earlier than the slot that carries the fault record (Rule R21).
+    """
+
+    objects: tuple[int, ...]
+    #: For people to read: the code at fault, as in "Account.pay", and what it did, as in "crashed its process".
+    method: str
+    cause: str
+    slot: int = OUTSIDE_LOG
+    entry: int = BEFORE_ENTRIES
+    kind: FaultKind = FaultKind.OTHER
+    #: Whether the fault is missing code or data. Another replica may have what is missing, and this replica may have
+    #: had it before a restart.
+    is_missing_code: bool = False
+    #: Calls from ``slot`` up to this slot may have been answered before the fault was found.
+    answered_below: int = 0
+    #: Whether those calls were probably answered. They are then stored, and run when the objects resume (Rule R22).
+    keeps_calls: bool = False
+    #: The replica whose state all others restore (Rule R23), or None.
+    source: Member | None = None
+    #: For the kind ``STATE``: roughly the size of a copy of the object's group.
+    size_bytes: int = 0
+
+    def __str__(self) -> str:
+        where = "" if self.slot == OUTSIDE_LOG else f" in slot {self.slot}"
+        return f"{self.method} of object {', '.join(map(str, self.objects[:8]))}{where} {self.cause}"
+
+
+def may_be_repaired(fault: FaultRecord) -> bool:
+    """Return whether a fault is that of a method or timer which has raised only here, perhaps in another state."""
+    is_of_call = fault.kind is FaultKind.OTHER and fault.method not in ("__init__", THE_UPGRADE)
+    return is_of_call and fault.cause.startswith(RAISES_IN_REPLAY)
