@@ -13,7 +13,8 @@ While a method runs, it reaches the state machine through ``effects``, and these
 
 Calls and sessions:
 
-- ``method_results`` turns a method's result into an answer. ``reads`` answers the reads that call no method.
+- ``method_results`` turns a method's result into an answer.
+- ``lookups_and_listings`` answers the reads that call no method.
 - ``guarded_calls`` runs ``@when`` calls; ``idempotent_calls`` executes a call with an idempotency key once.
 - ``timers`` fires timeouts, timers and alarms.
 - ``cancellation`` withdraws calls and gives grants back; ``session_lifecycle`` ends sessions and Ray tasks.

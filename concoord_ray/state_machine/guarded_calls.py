@@ -1,4 +1,7 @@
-"""Run the calls that wait for a ``@when`` guard, once a command or a timer has made the guard true (Rule R18)."""
+"""Run the calls that wait for a ``@when`` guard, once a command or a timer has made the guard true.
+
+They run before the next command, which could otherwise make the guard false again (Rule R18).
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """The replicated state: everything that the state machine carries from one slot to the next.
 
 To add a field that MessagePack can store, declare it in ``_PlainState``; snapshots then contain it. Any other field
-goes into ``ReplicatedState`` without a default, so that ``from_stored`` has to say where it comes from.
+goes into ``ReplicatedState``. If it outlasts a slot it gets no default, so that ``from_stored`` has to say where it
+comes from.
 
 Sessions and timers refer to things inside objects, such as waiters and held locks. ``tables.groups`` calls these things
 *targets*. The stored state has a ``TargetKey`` in place of each.
@@ -229,7 +230,7 @@ class ReplicatedState(_PlainState, kw_only=True):
     #: fault record has frozen it, and no entry may execute while any is listed.
     unreadable: dict[int, str]
     #: If False, no timer is set, so a slot can skip the check for due timers. That is so in most slots.
-    may_have_timers: bool = True
+    may_have_timers: bool
 
     # For the present slot.
     #: The objects that need a copy, by id.
@@ -463,6 +464,7 @@ class ReplicatedState(_PlainState, kw_only=True):
             kept_bytes=sum(session.kept_bytes for session in sessions.values()),
             frozen_with_holders=[],
             unreadable={},
+            may_have_timers=True,
         )
         state.note_holders(objects.groups())
         if stored.by_state:

@@ -93,6 +93,7 @@ from concoord_ray.state_machine.group_copies import GroupCopier
 from concoord_ray.state_machine.guarded_calls import GuardedCalls
 from concoord_ray.state_machine.idempotent_calls import IdempotentCalls
 from concoord_ray.state_machine.idle_keys import IdleKeys
+from concoord_ray.state_machine.lookups_and_listings import answer_read, uses_of_session
 from concoord_ray.state_machine.method_results import MethodResults
 from concoord_ray.state_machine.mode_changes import ModeChanges
 from concoord_ray.state_machine.object_creation import Creation
@@ -102,7 +103,6 @@ from concoord_ray.state_machine.outbox import as_reply
 from concoord_ray.state_machine.quarantine import CannotExecute, Quarantines, cannot_execute_unreadable
 from concoord_ray.state_machine.quarantine_modes import QuarantineModes, keep_release
 from concoord_ray.state_machine.quarantine_resume import Resumption
-from concoord_ray.state_machine.reads import answer_read, uses_of_session
 from concoord_ray.state_machine.replication_by_state import StateCopies
 from concoord_ray.state_machine.session_lifecycle import SessionLifecycle
 from concoord_ray.state_machine.state import ReplicatedState

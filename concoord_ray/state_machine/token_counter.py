@@ -1,6 +1,7 @@
 """Issue fencing tokens, and the ids that are made of them, from one counter for the whole ensemble (Rule R19).
 
-The counter is ``ReplicatedState.last_token``. ``protocol.fencing_tokens`` says where it begins after a recovery.
+So tokens never repeat or fall, even if a lock is deleted and created again. The counter is
+``ReplicatedState.last_token``, and ``protocol.fencing_tokens`` says where it begins after a recovery.
 """
 
 from __future__ import annotations

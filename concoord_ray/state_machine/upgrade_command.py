@@ -62,7 +62,8 @@ class Upgrades:
         upgraded_ids = [record.info.object_id for record in outdated]
         self._modes.forget(upgraded_ids)
         self._modes.declare(self._state.keyed_objects.with_members(command.object_id), command)
-        noted = records if command.by_state else records[:_COMPARED_KEYS]  # Each one needs its copy.
+        # An object that is replicated by state gets its copy only if it is noted, so none of those is left out.
+        noted = records if command.by_state else records[:_COMPARED_KEYS]
         for record in noted:
             self._notes.note_run(record.info.object_id, "migrate")
         groups = dict.fromkeys(filter(None, map(objects.group, upgraded_ids)))

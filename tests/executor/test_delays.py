@@ -20,7 +20,7 @@ from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import ListObjects
 from concoord_ray.roles import metric_definitions
 from concoord_ray.runtime.methods import readonly
-from concoord_ray.state_machine import reads
+from concoord_ray.state_machine import lookups_and_listings
 from tests.integration.waiting import until
 from tests.state_machine.log import calling
 from tests.support.members import PATIENCE_S, Members, members
@@ -117,13 +117,13 @@ def test_a_leader_hands_over_if_its_executor_is_stopped_but_not_for_a_slow_read(
 
 def slow_down_listings(seconds: float) -> None:
     """Let the list of objects take this long in this executor."""
-    list_objects = reads._HANDLERS[ListObjects]
+    list_objects = lookups_and_listings._HANDLERS[ListObjects]
 
     def slowly(*args: Any) -> Any:
         time.sleep(seconds)
         return list_objects(*args)
 
-    reads._HANDLERS[ListObjects] = slowly
+    lookups_and_listings._HANDLERS[ListObjects] = slowly
 
 
 class Crowd:
