@@ -9,7 +9,7 @@ from concoord_ray.protocol.commands import Cancel, CancelResult
 from concoord_ray.runtime.context import Waiter, entered
 from concoord_ray.runtime.guards import has_run
 from concoord_ray.state_machine.effects import LogEffects, begin_hook
-from concoord_ray.state_machine.outbox import Outbox
+from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.parked_calls import ParkedCalls
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import RevocableGrant, refuse
@@ -29,7 +29,9 @@ _WAITS_NO_MORE = (
 class Cancellation:
     """Withdraws waiting calls and undoes grants, with the hooks of their primitives."""
 
-    def __init__(self, state: ReplicatedState, effects: LogEffects, outbox: Outbox, parked_calls: ParkedCalls) -> None:
+    def __init__(
+        self, state: ReplicatedState, effects: LogEffects, outbox: SlotOutbox, parked_calls: ParkedCalls
+    ) -> None:
         self._state = state
         self._effects = effects
         self._outbox = outbox

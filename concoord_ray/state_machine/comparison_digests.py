@@ -21,7 +21,7 @@ from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.user_code_faults import FaultKind
-from concoord_ray.state_machine.comparison_keys import Counters, Due, ObjectState, Variable, decode_due
+from concoord_ray.state_machine.comparison_keys import Counters, Due, HashedVariable, ObjectState, decode_due
 from concoord_ray.state_machine.comparison_schedule import pause_after_comparison
 from concoord_ray.state_machine.divergence_checks import get_own_digests
 from concoord_ray.state_machine.state import ReplicatedState
@@ -160,7 +160,9 @@ class _Digester:
         n_values = _VALUES_PER_NAME * n_names
         for name, item_key, value in _choose_values(variables, is_examined=is_examined):
             name_digest = sampler.digest((record.info.object_id, name, item_key), _SHARED_BUDGET)
-            key = Variable(int.from_bytes(name_digest[:7], "big")).key  # Seven bytes fit into a signed 64-bit number.
+            key = HashedVariable(
+                int.from_bytes(name_digest[:7], "big")
+            ).key  # Seven bytes fit into a signed 64-bit number.
             self.states[key] = budget, sampler.digest_of_state(value, budget)
             self.names[key] = (name.partition("/")[0],)
             n_values += len(sampler.tokens)

@@ -34,7 +34,7 @@ class VariablesOf:
 
 
 @dataclass(frozen=True, slots=True)
-class Variable:
+class HashedVariable:
     """One variable, or one item of a variable that is a dict."""
 
     #: A positive hash of the object's id, the variable's name, and the item's key.
@@ -57,7 +57,7 @@ class Counters:
 
 
 Due = ObjectState | VariablesOf
-Digested = ObjectState | Variable | Counters
+Digested = ObjectState | HashedVariable | Counters
 
 
 def decode_due(key: int) -> Due:
@@ -69,4 +69,4 @@ def decode_digested(key: int) -> Digested:
     """Return what a key in ``SlotDigests.states`` stands for."""
     if key > 0:
         return ObjectState(key)
-    return Variable(-key) if key < 0 else Counters()
+    return HashedVariable(-key) if key < 0 else Counters()

@@ -26,7 +26,7 @@ from concoord_ray.runtime.waiting import Raised, Shared
 from concoord_ray.state_machine.async_calls import CallbackRunner
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.idempotent_answers import IdempotentAnswers
-from concoord_ray.state_machine.outbox import Outbox
+from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.parked_calls import ParkedCalls
 from concoord_ray.state_machine.random_seeds import RandomSeeds
 from concoord_ray.state_machine.state import ReplicatedState, StoredState
@@ -57,7 +57,7 @@ class LogEffects:
         self._marker = marker
 
         self.state = state = ReplicatedState.from_stored(StoredState(ensemble=ensemble), ObjectTable(ensemble, self))
-        self.outbox = Outbox(state, config)
+        self.outbox = SlotOutbox(state, config)
         self.notes = ExecutionNotes(state, self.outbox, marker)
         self.parked_calls = ParkedCalls(state, self.outbox, config)
         self.idempotent_answers = IdempotentAnswers(state, self.outbox, self.parked_calls, config)

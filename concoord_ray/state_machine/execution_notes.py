@@ -16,7 +16,7 @@ from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.protocol.user_code_faults import RAISES_IN_REPLAY, FaultKind, FaultRecord
 from concoord_ray.state_machine.comparison_schedule import may_differ, note_run
 from concoord_ray.state_machine.divergence_checks import get_own_digests
-from concoord_ray.state_machine.outbox import Outbox
+from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer
 
@@ -30,7 +30,7 @@ _LOG_AGAIN_S = 60.0
 class ExecutionNotes:
     """Takes notes on the code that runs in the present entry."""
 
-    def __init__(self, state: ReplicatedState, outbox: Outbox, marker: Marker) -> None:
+    def __init__(self, state: ReplicatedState, outbox: SlotOutbox, marker: Marker) -> None:
         self._state = state
         self._outbox = outbox
         self._marker = marker

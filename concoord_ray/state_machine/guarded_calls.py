@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from concoord_ray.runtime.context import CallContext, Effects, Waiter
 from concoord_ray.state_machine.method_results import MethodResults
-from concoord_ray.state_machine.outbox import Outbox
+from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.parked_calls import ParkedCalls
 from concoord_ray.state_machine.session_lifecycle import SessionLifecycle
 from concoord_ray.state_machine.state import ReplicatedState
@@ -20,7 +20,7 @@ class GuardedCalls:
         self,
         state: ReplicatedState,
         effects: Effects,
-        outbox: Outbox,
+        outbox: SlotOutbox,
         parked_calls: ParkedCalls,
         results: MethodResults,
         sessions: SessionLifecycle,

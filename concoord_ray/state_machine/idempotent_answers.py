@@ -8,7 +8,7 @@ from __future__ import annotations
 from concoord_ray.config import Config
 from concoord_ray.errors import IdempotencyError, ResultTooLarge
 from concoord_ray.protocol.commands import CallKey, Outcome
-from concoord_ray.state_machine.outbox import Outbox
+from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.parked_calls import ParkedCalls
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, refuse
@@ -18,7 +18,7 @@ from concoord_ray.state_machine.tables.idempotency_keys import UsedKey, WaitingK
 class IdempotentAnswers:
     """Uses up idempotency keys, and answers repeats."""
 
-    def __init__(self, state: ReplicatedState, outbox: Outbox, parked_calls: ParkedCalls, config: Config) -> None:
+    def __init__(self, state: ReplicatedState, outbox: SlotOutbox, parked_calls: ParkedCalls, config: Config) -> None:
         self._state = state
         self._outbox = outbox
         self._parked_calls = parked_calls

@@ -11,7 +11,7 @@ from concoord_ray.pickling.state import named
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.commands import Create, Upgrade
 from concoord_ray.protocol.executor_results import Divergence
-from concoord_ray.state_machine.outbox import Outbox
+from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.replication_modes import BY_STATE, EXPLANATIONS, Mode, after_difference
@@ -23,7 +23,7 @@ _MOST_NOTES = 10
 class ModeChanges:
     """Changes ``ReplicatedState.modes``, and keeps the status up to date."""
 
-    def __init__(self, state: ReplicatedState, outbox: Outbox) -> None:
+    def __init__(self, state: ReplicatedState, outbox: SlotOutbox) -> None:
         self._state = state
         self._outbox = outbox
 

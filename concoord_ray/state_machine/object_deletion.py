@@ -24,7 +24,7 @@ from concoord_ray.runtime.waiting import WaitQueue
 from concoord_ray.state_machine.cancellation import Cancellation
 from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.mode_changes import ModeChanges
-from concoord_ray.state_machine.outbox import Outbox
+from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.quarantine import Quarantines
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, refuse, value
@@ -43,7 +43,7 @@ class Deletion:
         self,
         state: ReplicatedState,
         effects: LogEffects,
-        outbox: Outbox,
+        outbox: SlotOutbox,
         cancellation: Cancellation,
         timers: Timers,
         quarantines: Quarantines,

@@ -15,7 +15,7 @@ from concoord_ray.state_machine.tables.answers import Answer, new_answer
 from concoord_ray.state_machine.tables.sessions import Session
 
 
-class Outbox:
+class SlotOutbox:
     """The results of the slots that were executed since the replica last took them."""
 
     def __init__(self, state: ReplicatedState, config: Config) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from concoord_ray.config import Config
 from concoord_ray.errors import Overloaded
 from concoord_ray.runtime.context import Waiter
-from concoord_ray.state_machine.outbox import Outbox
+from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.idempotency_keys import WaitingKey
 from concoord_ray.state_machine.tables.sessions import Session
@@ -18,7 +18,7 @@ from concoord_ray.state_machine.tables.sessions import Session
 class ParkedCalls:
     """Parks and unparks calls. It runs no hooks, and answers nothing."""
 
-    def __init__(self, state: ReplicatedState, outbox: Outbox, config: Config) -> None:
+    def __init__(self, state: ReplicatedState, outbox: SlotOutbox, config: Config) -> None:
         self._state = state
         self._outbox = outbox
         self._max_parked_calls = config.max_parked_calls

@@ -19,7 +19,7 @@ from concoord_ray.pickling.state import named
 from concoord_ray.protocol.commands import Call, Command, Quarantine
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
-from concoord_ray.state_machine.outbox import Outbox
+from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.quarantine_errors import describe_quarantine, refuse_quarantined
 from concoord_ray.state_machine.quarantine_modes import QuarantineModes
 from concoord_ray.state_machine.state import NO_INCIDENT, QuarantineCase, ReplicatedState
@@ -40,7 +40,7 @@ class CannotExecute(Exception):
 class Quarantines:
     """The ``QuarantineCase`` of each quarantined object."""
 
-    def __init__(self, state: ReplicatedState, outbox: Outbox, modes: QuarantineModes) -> None:
+    def __init__(self, state: ReplicatedState, outbox: SlotOutbox, modes: QuarantineModes) -> None:
         self._state = state
         self._outbox = outbox
         self._modes = modes

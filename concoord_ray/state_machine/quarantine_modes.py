@@ -23,7 +23,7 @@ from concoord_ray.state_machine import snapshot
 from concoord_ray.state_machine.cancellation import Cancellation
 from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.idempotent_answers import IdempotentAnswers
-from concoord_ray.state_machine.outbox import Outbox
+from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.parked_calls import ParkedCalls
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, value
@@ -43,7 +43,7 @@ class QuarantineModes:
         self,
         state: ReplicatedState,
         effects: LogEffects,
-        outbox: Outbox,
+        outbox: SlotOutbox,
         parked_calls: ParkedCalls,
         cancellation: Cancellation,
         idempotent_answers: IdempotentAnswers,

@@ -25,7 +25,7 @@ from concoord_ray.runtime.safe_repr import summary_of
 from concoord_ray.state_machine.divergence_checks import list_differences
 from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
-from concoord_ray.state_machine.outbox import Outbox
+from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.quarantine import CannotExecute, Quarantines, cannot_execute
 from concoord_ray.state_machine.quarantine_errors import ADVICE_ON_OTHER_REPLIES, CALL_IS_KEPT, refuse_quarantined
 from concoord_ray.state_machine.quarantine_modes import QuarantineModes
@@ -61,7 +61,7 @@ class Resumption:
         self,
         state: ReplicatedState,
         effects: LogEffects,
-        outbox: Outbox,
+        outbox: SlotOutbox,
         notes: ExecutionNotes,
         quarantines: Quarantines,
         modes: QuarantineModes,

@@ -20,7 +20,7 @@ from concoord_ray.protocol.decoding import command_of
 from concoord_ray.state_machine.divergence_checks import drop_digests, get_own_digests, note_difference
 from concoord_ray.state_machine.group_copies import GroupCopier, find_running_groups
 from concoord_ray.state_machine.mode_changes import ModeChanges
-from concoord_ray.state_machine.outbox import Outbox
+from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.parked_calls import ParkedCalls
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.token_counter import TokenCounter
@@ -32,7 +32,7 @@ class StateCopies:
     def __init__(
         self,
         state: ReplicatedState,
-        outbox: Outbox,
+        outbox: SlotOutbox,
         tokens: TokenCounter,
         parked_calls: ParkedCalls,
         modes: ModeChanges,

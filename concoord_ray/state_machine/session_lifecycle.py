@@ -20,7 +20,7 @@ from concoord_ray.runtime.context import Waiter, entered
 from concoord_ray.runtime.guards import has_run
 from concoord_ray.state_machine.cancellation import Cancellation
 from concoord_ray.state_machine.effects import LogEffects, begin_hook
-from concoord_ray.state_machine.outbox import Outbox
+from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, refuse, value
 from concoord_ray.state_machine.tables.sessions import Session
@@ -38,7 +38,12 @@ class SessionLifecycle:
     """Opens and ends sessions, and ends their Ray tasks."""
 
     def __init__(
-        self, state: ReplicatedState, effects: LogEffects, outbox: Outbox, cancellation: Cancellation, config: Config
+        self,
+        state: ReplicatedState,
+        effects: LogEffects,
+        outbox: SlotOutbox,
+        cancellation: Cancellation,
+        config: Config,
     ) -> None:
         self._state = state
         self._effects = effects

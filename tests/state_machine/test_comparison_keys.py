@@ -8,8 +8,8 @@ from concoord_ray.state_machine.comparison_keys import (
     Counters,
     Digested,
     Due,
+    HashedVariable,
     ObjectState,
-    Variable,
     VariablesOf,
     decode_digested,
     decode_due,
@@ -22,7 +22,7 @@ def test_the_keys_of_what_is_due(subject: Due, key: int) -> None:
     assert decode_due(key) == subject
 
 
-@pytest.mark.parametrize(("subject", "key"), [(ObjectState(7), 7), (Variable(7), -7), (Counters(), 0)])
+@pytest.mark.parametrize(("subject", "key"), [(ObjectState(7), 7), (HashedVariable(7), -7), (Counters(), 0)])
 def test_the_keys_of_what_is_digested(subject: Digested, key: int) -> None:
     assert subject.key == key
     assert decode_digested(key) == subject
