@@ -37,7 +37,8 @@ object differs again, such copies follow all its calls (``replication.uncommitte
    (``stdlib_patches``). A replacement answers from the current call; imports, log lines and other threads get the real
    function (``sandbox_scope``).
 3. The global generators of NumPy and PyTorch cannot be intercepted. So the state machine is given a function,
-   ``on_user_code``, that seeds them before each piece of user code. The core itself patches nothing.
+   ``on_user_code``, that seeds them before each piece of user code (``library_generators``). The core itself patches
+   nothing.
 
 **A library that writes files, connects or starts programs** does so on every replica, and ``side_effects`` warns of it.
 

@@ -34,6 +34,7 @@ def _gmtime(call: CallContext, real: Any, seconds: float | None = None, /) -> An
     return real(call.wall_ns / 1e9 if seconds is None else seconds)
 
 
+#: The replacements for the functions of ``time``.
 _TIME: dict[str, Callable[..., Any]] = {
     "time": lambda call, _: call.wall_ns / 1e9,
     "time_ns": lambda call, _: call.wall_ns,
@@ -58,6 +59,7 @@ def _now(call: CallContext, real: Any, cls: type[datetime], tz: tzinfo | None = 
 
 
 def _aware(moment: datetime) -> datetime:
+    """Return a naive time as one in UTC, and any other unchanged."""
     return datetime.replace(moment, tzinfo=_UTC) if moment.utcoffset() is None else moment
 
 
@@ -74,7 +76,7 @@ _METHODS: dict[tuple[type, str], Callable[..., Any]] = {
 _REAL = {(cls, name): vars(cls)[name] for cls, name in _METHODS}
 
 
-def _choosing(replacement: Callable[..., Any]) -> Callable[..., Any]:
+def _only_for_calls(replacement: Callable[..., Any]) -> Callable[..., Any]:
     """Return a function that runs ``replacement`` for replicated code, and else the real function."""
 
     def choose(real: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -84,7 +86,7 @@ def _choosing(replacement: Callable[..., Any]) -> Callable[..., Any]:
     return choose
 
 
-class _LookedUp(partial[Any]):
+class _BoundReplacement(partial[Any]):
     """A replaced method after it was looked up. It is pickled as the real one is: as an attribute of ``__self__``."""
 
     __self__: Any
@@ -92,34 +94,42 @@ class _LookedUp(partial[Any]):
 
     def __get__(self, instance: Any, _: type | None = None) -> Any:
         """As a class attribute, bind only if the method is not bound yet. ``partial`` depends on Python's version."""
-        return self if instance is None or len(self.args) > 1 else MethodType(self, instance)
+        is_bound = len(self.args) > 1  # The first is the real method.
+        return self if instance is None or is_bound else MethodType(self, instance)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return getattr, (self.__self__, self.__name__)
 
 
-class _Replaced:
+class _ReplacedMethod:
     """A descriptor that stands for a method or class method of ``datetime`` or ``date``."""
 
     def __init__(self, real: Any, replacement: Callable[..., Any]) -> None:
         self._real = real
-        self._choose = _choosing(replacement)
+        self._choose = _only_for_calls(replacement)
 
-    def __get__(self, instance: Any, cls: type) -> _LookedUp:
+    def __get__(self, instance: Any, cls: type) -> _BoundReplacement:
         target = cls if type(self._real) is ClassMethodDescriptorType else instance
-        method = _LookedUp(self._choose, self._real) if target is None else _LookedUp(self._choose, self._real, target)
-        method.__self__ = cls if target is None else target
+        if target is None:  # An unbound method, as in ``datetime.timestamp(moment)``.
+            method = _BoundReplacement(self._choose, self._real)
+            method.__self__ = cls
+        else:
+            method = _BoundReplacement(self._choose, self._real, target)
+            method.__self__ = target
         method.__name__ = self._real.__name__
         return method
 
 
 #: The builtin functions to redirect, by module and name, each with its replacement.
-CLOCK_FUNCTIONS = {(time, name): _choosing(replacement) for name, replacement in _TIME.items()}
+CLOCK_FUNCTIONS = {(time, name): _only_for_calls(replacement) for name, replacement in _TIME.items()}
 
 
 def clock_patches() -> list[Patch]:
     """Return the patches of the classes ``datetime`` and ``date``."""
-    return [Assignment(cls, name, _Replaced(_REAL[cls, name], each)) for (cls, name), each in _METHODS.items()]
+    return [
+        Assignment(cls, name, _ReplacedMethod(_REAL[cls, name], replacement))
+        for (cls, name), replacement in _METHODS.items()
+    ]
 
 
 def bound_clocks() -> Iterator[Any]:
@@ -127,13 +137,17 @@ def bound_clocks() -> Iterator[Any]:
 
     The patches of their classes do not reach them. This looks at all objects of the process.
     """
-    for each in gc.get_referrers(datetime, date):
-        if type(each) is BuiltinFunctionType and each.__name__ in ("now", "utcnow", "today"):
-            yield each
+    for referrer in gc.get_referrers(datetime, date):
+        if type(referrer) is BuiltinFunctionType and referrer.__name__ in ("now", "utcnow", "today"):
+            yield referrer
 
 
 def bound_clock_patch(method: Any) -> Patch:
     """Return the patch for one of the ``bound_clocks``."""
     cls = method.__self__
     replacement = _METHODS[date if method.__name__ == "today" else datetime, method.__name__]
-    return Redirect(method, _choosing(lambda call, real, *args, **kw: replacement(call, real, cls, *args, **kw)))
+
+    def bound_replacement(call: CallContext, real: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return replacement(call, real, cls, *args, **kwargs)
+
+    return Redirect(method, _only_for_calls(bound_replacement))

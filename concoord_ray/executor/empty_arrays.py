@@ -23,25 +23,25 @@ def _is_uninitialized(array: Any) -> bool:
 
 
 def _numpy_empty(real: Any, /, *args: Any, **kwargs: Any) -> Any:
-    made = real(*args, **kwargs)
+    array = real(*args, **kwargs)
     # ``zeros`` writes nothing, so a large buffer still takes no memory until it is used.
-    return sys.modules["numpy"].zeros(*args, **kwargs) if _is_uninitialized(made) else made
+    return sys.modules["numpy"].zeros(*args, **kwargs) if _is_uninitialized(array) else array
 
 
 def _numpy_empty_like(real: Any, /, *args: Any, **kwargs: Any) -> Any:
-    made = real(*args, **kwargs)
-    if _is_uninitialized(made):
-        address, _is_readonly = made.__array_interface__["data"]
-        ctypes.memset(address, 0, made.nbytes)  # A new array has no gaps, whatever the order of its axes is.
-    return made
+    array = real(*args, **kwargs)
+    if _is_uninitialized(array):
+        address, _is_readonly = array.__array_interface__["data"]
+        ctypes.memset(address, 0, array.nbytes)  # A new array has no gaps, whatever the order of its axes is.
+    return array
 
 
 def _torch_empty(real: Any, /, *args: Any, **kwargs: Any) -> Any:
-    made = real(*args, **kwargs)
-    is_new_memory = type(made) is sys.modules["torch"].Tensor and kwargs.get("out") is None
-    if is_new_memory and not made.is_quantized:
-        made.detach().zero_()
-    return made
+    array = real(*args, **kwargs)
+    is_new_memory = type(array) is sys.modules["torch"].Tensor and kwargs.get("out") is None
+    if is_new_memory and not array.is_quantized:
+        array.detach().zero_()
+    return array
 
 
 def _torch_method(real: Any) -> Callable[..., Any]:

@@ -64,20 +64,26 @@ class RequestHandler:
             respond(RequestFailed(_fault_of(error)))
 
     def trim(self) -> bool:
-        """Do ``Trimmer.trim``. Deleted objects may have cycles, which Python would not collect while it is at rest."""
+        """Return free memory to the system, and return whether that is done for now (see ``Trimmer.trim``).
+
+        Deleted objects may have cycles, which Python would not collect while it is at rest. So this collects them.
+        """
         deletion = self.machine.deletion
         is_trimmed = self._trimmer.trim(collects=deletion.has_deleted and not self._has_kept_garbage)
-        deletion.has_deleted &= not is_trimmed
+        if is_trimmed:
+            deletion.has_deleted = False
         return is_trimmed
 
     def _execute(self, job: Execute) -> Executed:
+        """Execute a job's slots, and then its reads. The job may end early, and the replica sends the rest again."""
         machine = self.machine
         applied = None
         state = machine.state
         replies: list[Reply | None] = []
-        end = state.next_slot + len(job.values)
-        names = self._names(job.sampled) if job.sampled else None
+        end_slot = state.next_slot + len(job.values)
+        names = self._describe_sampled(job.sampled) if job.sampled else None
         if job.keeps_garbage:
+            # A finalizer has crashed or hung in a collection. The objects of this job must never be collected.
             self._has_kept_garbage = True
             gc.freeze()
             gc.disable()
@@ -86,29 +92,39 @@ class RequestHandler:
             machine.copies.catch_up(job.plan)
             for value in job.values:
                 machine.apply_batch(state.next_slot, decode_batch(value), job.fault_records, job.plan)
-                if machine.outbox.applied.copy is not None or (state.next_slot < end and time.monotonic() > until_s):
+                if machine.outbox.applied.copy is not None:  # A response has room for one copy only.
+                    break
+                if state.next_slot < end_slot and time.monotonic() > until_s:
                     break
             applied = machine.take_applied()
         MARKER.slot = OUTSIDE_LOG
-        held: tuple[int, ...] = ()
-        if job.reads and state.next_slot == end and not (applied and applied.differences):
+        held_reads: tuple[int, ...] = ()
+        # A read must see all slots of its job, and no state that is known to differ from the leader's.
+        if job.reads and state.next_slot == end_slot and not (applied and applied.differences):
             for MARKER.entry, reading in enumerate(job.reads):
                 MARKER.session = reading.entry.session
                 replies.append(machine.read(reading.entry, reading.since_slot))
-                if (uncommitted := job.plan.uncommitted) and not machine.copies.is_independent(
-                    command_of(reading.entry), uncommitted
-                ):
-                    held += (MARKER.entry,)
+                # A new leader may overrule an uncommitted copy, so a reply that depends on one has to wait (Rule R29).
+                uncommitted = job.plan.uncommitted
+                if uncommitted and not machine.copies.is_independent(command_of(reading.entry), uncommitted):
+                    held_reads += (MARKER.entry,)
         if job.keeps_garbage:
             gc.freeze()
             gc.enable()
         mark(0, "")
-        return Executed(applied, replies, names, held)
+        return Executed(applied=applied, replies=replies, names=names, held_reads=held_reads)
 
-    def _names(self, sampled: list[tuple[int, int]]) -> tuple[dict[int, str], dict[int, str]]:
+    def _describe_sampled(self, sampled: list[tuple[int, int]]) -> tuple[dict[int, str], dict[int, str]]:
+        """Return the descriptions of those objects and sessions in the slow log's samples that still exist."""
         effects = self.machine.effects
-        objects = {each: name for each, _ in sampled if (name := effects.named(each))}
-        return objects, {each: effects.describe(each) for _, each in sampled if each in effects.state.sessions}
+        objects = {}
+        sessions = {}
+        for object_id, session in sampled:
+            if name := effects.named(object_id):
+                objects[object_id] = name
+            if session in effects.state.sessions:
+                sessions[session] = effects.describe(session)
+        return objects, sessions
 
     def _restore(self, request: Restore) -> Executed:
         data = ChunkedBytes(self._pieces)
@@ -120,28 +136,39 @@ class RequestHandler:
         return Executed(self.machine.take_applied(), [])
 
     def _save(self, request: Save, respond: Callable[[ExecutorResponse], None]) -> None:
+        """Take a snapshot, and respond with its pieces and then with ``Saved``."""
         machine = self.machine
-        omitted = [*request.faults, *(each for each in request.earlier if machine.state.is_frozen(each.objects[0]))]
-        warned: dict[str, str] = {}
-
-        def note(message: Warning | str, _: type[Warning], file: str, line: int, *_more: object) -> None:
-            info = machine.objects.info(MARKER.position().object_id)
-            text = f"A snapshot of {named(info) if info else 'the state'} may be incomplete: {message} ({file}:{line})"
-            warned.setdefault(f"{file}:{line}", text[:_WARNING_CHARACTERS].encode(errors="backslashreplace").decode())
-
+        state = machine.state
+        still_frozen = [fault for fault in request.earlier if state.is_frozen(fault.objects[0])]
+        omitted = [*request.faults, *still_frozen]
+        own_last_copy = state.last_copy
+        if request.last_copy is not None:  # A snapshot must not name a copy that the log may still overrule.
+            state.last_copy = request.last_copy
         with warnings.catch_warnings():
-            warnings.simplefilter("always")
-            for about_code in (DeprecationWarning, PendingDeprecationWarning, FutureWarning):
-                warnings.simplefilter("ignore", about_code)
-            warnings.showwarning = note  # type: ignore[assignment]
-            state = machine.state
-            own = machine.state.last_copy
-            state.last_copy = own if request.last_copy is None else request.last_copy
+            warning_texts = self._collect_warnings()
             data, faults = machine.save(state.stop_sign, omitted)
-            state.last_copy = own
+        state.last_copy = own_last_copy
         for begin in range(0, len(data), PIECE_BYTES):
             respond(Piece(data.cut(begin, PIECE_BYTES)))
-        respond(Saved(machine.next_slot, omitted, faults, list(warned.values())))
+        respond(Saved(slot=machine.next_slot, omitted=omitted, faults=faults, warnings=list(warning_texts.values())))
+
+    def _collect_warnings(self) -> dict[str, str]:
+        """Return a dict that collects the first warning from each "file:line". Call this inside ``catch_warnings``.
+
+        A library may warn of a value that its pickle leaves out. Deprecations say nothing about the data.
+        """
+        texts: dict[str, str] = {}
+
+        def collect(message: Warning | str, _: type[Warning], file: str, line: int, *_more: object) -> None:
+            info = self.machine.objects.info(MARKER.position().object_id)
+            text = f"A snapshot of {named(info) if info else 'the state'} may be incomplete: {message} ({file}:{line})"
+            texts.setdefault(f"{file}:{line}", text[:_WARNING_CHARACTERS].encode(errors="backslashreplace").decode())
+
+        warnings.simplefilter("always")
+        for category in (DeprecationWarning, PendingDeprecationWarning, FutureWarning):
+            warnings.simplefilter("ignore", category)
+        warnings.showwarning = collect  # type: ignore[assignment]
+        return texts
 
 
 def _fault_of(error: BaseException) -> FaultRecord:
@@ -150,7 +177,8 @@ def _fault_of(error: BaseException) -> FaultRecord:
         return error.fault
     if type(error) is SnapshotUnusable:
         return FaultRecord((), "", str(error))
-    at = MARKER.position()
-    if at.object_id and (at.slot, at.entry) == (MARKER.slot, MARKER.entry):
-        return at.fault(f"raised {type(error).__name__}: {text_of(error)}")
+    position = MARKER.position()
+    # The marker keeps the last user code that ran. That is to blame only if it belongs to the entry that has failed.
+    if position.object_id and (position.slot, position.entry) == (MARKER.slot, MARKER.entry):
+        return position.fault(f"raised {type(error).__name__}: {text_of(error)}")
     return FaultRecord((), "", "".join(traceback.format_exception(error)))

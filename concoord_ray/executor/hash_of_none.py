@@ -37,7 +37,7 @@ def make_constant() -> None:
     pointer_types = vars(ctypes)["_pointer_type_cache"]  # The one dict so far with the key None.
     void_pointer = pointer_types.pop(None)
     (members,) = gc.get_referents(vars(none_type))
-    members["__hash__"] = _HASH.__index__
+    members["__hash__"] = _HASH.__index__  # A builtin method without arguments that returns the number.
     ctypes.pythonapi.PyType_Modified(ctypes.py_object(none_type))
     _tp_hash(none_type).value = _tp_hash(_HashedInPython).value
     pointer_types[None] = void_pointer

@@ -58,14 +58,15 @@ class _ReplicaConnection:
 
     def __init__(self, socket_descriptor: int, marker_descriptor: int) -> None:
         self._socket = socket.socket(fileno=socket_descriptor)
-        self._socket.setblocking(True)
+        self._socket.settimeout(None)
         self._socket.set_inheritable(False)  # Or a program that user code starts would keep it open after a crash.
-        self._file = marker_descriptor
+        self._marker_descriptor = marker_descriptor
         self._parser = FrameParser()
         #: Requests that have arrived and were not handled yet, still encoded.
         self._received: list[Payload] = []
         #: The descriptors that came with the last ``Fork``.
         self._descriptors: tuple[int, ...] = ()
+        #: The forked processes that have not been reaped yet.
         self._children: list[int] = []
         MARKER.memory = mmap.mmap(marker_descriptor, SIZE_BYTES)
         faulthandler.enable(marker_descriptor, all_threads=False)
@@ -77,7 +78,8 @@ class _ReplicaConnection:
             if not data:
                 raise EOFError
             if ancillary:
-                self._descriptors = struct.unpack("2i", ancillary[0][2])
+                _level, _kind, descriptors = ancillary[0]
+                self._descriptors = struct.unpack("2i", descriptors)
             self._received = self._parser.feed(data)
         payload = self._received.pop(0)
         request: ExecutorRequest = _decode(payload if isinstance(payload, bytes) else payload.head)
@@ -101,15 +103,15 @@ class _ReplicaConnection:
         try:
             pid = os.fork()
         except OSError:
-            pid = 0
+            pid = 0  # In ``Forked``, that says that the system has refused.
         else:
             if pid == 0:
-                os.close(self._file)
+                os.close(self._marker_descriptor)
                 return _ReplicaConnection(*self._descriptors)
             self._children.append(pid)
         for descriptor in self._descriptors:
             os.close(descriptor)
-        self.respond(Forked(pid, _has_threads(), usage, is_trimmed))
+        self.respond(Forked(pid=pid, has_threads=_has_threads(), usage=usage, is_trimmed=is_trimmed))
         return self
 
 
@@ -127,13 +129,16 @@ def _has_threads() -> bool:
 
 
 def _has_ended(pid: int) -> bool:
+    """Return whether a child has ended, and reap it if so."""
     try:
-        return os.waitpid(pid, os.WNOHANG)[0] != 0
+        ended_pid, _ = os.waitpid(pid, os.WNOHANG)
     except ChildProcessError:  # SIGCHLD is ignored, as in Ray's workers: the kernel has reaped it.
         return True
+    return ended_pid != 0
 
 
 def _note_collection(phase: str, _: Any) -> None:
+    """Show in the marker whether the garbage collector runs, since a finalizer may crash or hang in any call."""
     MARKER.collecting(is_running=phase == "start")
 
 
@@ -165,6 +170,8 @@ def main(socket_descriptor: int, marker_descriptor: int) -> None:
             if type(request) is Save and request.is_fork:
                 os.nice(_NICENESS)
             handler.handle(request, connection.respond)
-    if select.select([0], [], [], _DYING_S)[0]:
+    # The socket has closed. If standard input closes too, the replica has died, and did not just drop this process.
+    readable, _, _ = select.select([0], [], [], _DYING_S)
+    if readable:
         os.killpg(0, signal.SIGKILL)
     os._exit(0)

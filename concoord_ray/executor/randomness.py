@@ -5,29 +5,24 @@ of its own. So one value tells nothing about another, even to somebody who works
 and a library that draws on one replica only, to fill a cache, shifts nobody else's entropy.
 
 ``os.urandom`` serves ``secrets``, ``uuid4`` and every NumPy generator that is created without a seed. It and the
-functions of ``random`` cost nothing until they are called. The other shared generators (``pickling.random_generators``)
-cannot tell us that they are about to draw, so they are seeded before each piece of user code, once their module is
-imported.
+functions of ``random`` cost nothing until they are called. ``library_generators`` seeds the other shared generators.
 """
 
 from __future__ import annotations
 
-import ctypes
 import os
 import random
-import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import cached_property
-from hashlib import shake_128, shake_256
-from typing import Any, NamedTuple
+from hashlib import shake_256
+from typing import Any
 
 from concoord_ray.executor.sandbox_scope import Inside, calling_code, sandboxed_call
 from concoord_ray.executor.stdlib_patches import Assignment, Patch
 from concoord_ray.runtime.context import CallContext
 
 _SEED_BYTES = 32
-_TORCH_STATE_BYTES = 5056
 #: The generator behind the functions of ``random``, and the class in C that has its state.
 _GLOBAL: Any = random.seed.__self__  # type: ignore[attr-defined]
 _TWISTER: Any = random.Random.__base__
@@ -40,11 +35,13 @@ class Draws:
     def __init__(self, seed: bytes) -> None:
         """If ``seed`` is empty, the values are really random."""
         self._seed = seed
+        #: How often each package has taken entropy. Most calls take none, so it is created on first use.
         self._counts: Counter[str] | None = None
 
     def derive(self, label: str, size: int = _SEED_BYTES) -> bytes:
         """Return ``size`` bytes that depend only on the seed and on ``label``."""
         if not self._seed:
+            # Leave the sandbox for a moment, or the replaced ``os.urandom`` would ask this method again.
             thread = Inside.thread
             Inside.thread = 0
             try:
@@ -55,9 +52,10 @@ class Draws:
 
     def take(self, package: str, size: int) -> bytes:
         """Return the next ``size`` bytes of a package's entropy."""
-        counts = self._counts = self._counts or Counter()
-        counts[package] += 1
-        return self.derive(f"/entropy/{package}/{counts[package]}", size)
+        if self._counts is None:
+            self._counts = Counter()
+        self._counts[package] += 1
+        return self.derive(f"/entropy/{package}/{self._counts[package]}", size)
 
     @cached_property
     def generator(self) -> random.Random:
@@ -73,46 +71,44 @@ def draws_of(call: CallContext) -> Draws:
     return draws
 
 
-# Entropy, and the module ``random``.
-
-
 def _urandom(real: Any, size: int, /) -> Any:
     call, package = calling_code()
-    if call is None or not hasattr(size, "__index__") or size < 0:
+    if call is None or not hasattr(size, "__index__") or size < 0:  # The real function raises for a bad size.
         return real(size)
     return draws_of(call).take(package, size)
 
 
-def _meant(generator: Any) -> Any:
-    """Return the call's own generator in place of the one behind the functions of ``random``."""
+def _own_generator(generator: Any) -> Any:
+    """Return the call's own generator in place of the one behind the functions of ``random``; any other unchanged."""
     call = sandboxed_call() if generator is _GLOBAL else None
     return generator if call is None else draws_of(call).generator
 
 
 def _seed(generator: Any, seed: Any = None, /) -> None:
+    """Replace ``Random.seed``, which would ask the operating system in C if it is given no seed."""
     if seed is None:
         call, package = calling_code()
         if call is not None:
             seed = int.from_bytes(draws_of(call).take(package, _SEED_BYTES), "little")
-    _seed_twister(_meant(generator), seed)
+    _seed_twister(_own_generator(generator), seed)
 
 
-def _on_meant(name: str) -> Callable[..., Any]:
-    """Return a method that runs the real method ``name`` on the generator that is ``_meant``."""
+def _method_on_own_generator(name: str) -> Callable[..., Any]:
+    """Return a method that runs the real method ``name`` on the ``_own_generator``."""
     real = getattr(_TWISTER, name)
-    return lambda generator, /, *args: real(_meant(generator), *args)
+    return lambda generator, /, *args: real(_own_generator(generator), *args)
 
 
-def _on_global(name: str) -> Callable[..., Any]:
+def _function_on_own_generator(name: str) -> Callable[..., Any]:
     """Return a function for ``Redirect`` that stands for the builtin function ``name`` of ``random``."""
     real = getattr(_TWISTER, name)
-    return lambda _, /, *args: real(_meant(_GLOBAL), *args)
+    return lambda _, /, *args: real(_own_generator(_GLOBAL), *args)
 
 
 #: The builtin functions to redirect, by module and name, each with its replacement.
 RANDOM_FUNCTIONS = {
     (os, "urandom"): _urandom,
-    **{(random, name): _on_global(name) for name in ("random", "getrandbits")},
+    **{(random, name): _function_on_own_generator(name) for name in ("random", "getrandbits")},
 }
 
 
@@ -126,70 +122,10 @@ def random_patches() -> Iterator[Patch]:
     """Yield the patches of the class ``random.Random``."""
     yield Assignment(_TWISTER, "seed", _seed)
     for name in ("getstate", "setstate"):
-        yield Assignment(_TWISTER, name, _on_meant(name))
+        yield Assignment(_TWISTER, name, _method_on_own_generator(name))
     # ``gauss`` draws two numbers at a time, and keeps the second in this attribute.
     spare = property(
-        lambda generator: vars(_meant(generator)).get("gauss_next"),
-        lambda generator, value: vars(_meant(generator)).update(gauss_next=value),
+        lambda generator: vars(_own_generator(generator)).get("gauss_next"),
+        lambda generator, value: vars(_own_generator(generator)).update(gauss_next=value),
     )
     yield Assignment(random.Random, "gauss_next", spare)
-
-
-# The generators that are seeded in advance.
-
-
-class Seeding(NamedTuple):
-    """The functions that handle one type of generator. Each takes the generator first."""
-
-    get_state: Callable[[Any], Any]
-    set_state: Callable[[Any, Any], object]
-    seed: Callable[[Any, bytes], object]
-
-
-def _seed_random_state(generator: Any, seed: bytes) -> None:
-    words = sys.modules["numpy"].frombuffer(seed, "<u4")
-    try:
-        generator.seed(words)
-    except TypeError:  # ``numpy.random.set_bit_generator`` has replaced the Mersenne Twister.
-        generator.__init__(words)
-
-
-def _set_random_state(generator: Any, state: dict[str, Any]) -> None:
-    try:
-        generator.set_state(state)
-    except ValueError:  # The state is that of another bit generator.
-        generator.__init__(getattr(sys.modules["numpy.random"], state["bit_generator"])(0))
-        generator.set_state(state)
-
-
-def _set_bits(generator: Any, state: dict[str, Any]) -> None:
-    generator.bit_generator.state = state
-
-
-def _seed_bits(generator: Any, seed: bytes) -> None:
-    _set_bits(generator, type(generator.bit_generator)(int.from_bytes(seed, "little")).state)
-
-
-def _seed_torch(generator: Any, seed: bytes) -> None:
-    """Seed a generator of PyTorch with all of ``seed``.
-
-    ``manual_seed`` uses only 32 bits, so two of some 65,000 calls would draw the same numbers. The state of the CPU's
-    generator is in the format of PyTorch's checkpoints: a header of 24 bytes, and then 624 words of 8 bytes each.
-    """
-    state = generator.manual_seed(int.from_bytes(seed[:8], "little")).get_state()
-    if state.numel() == _TORCH_STATE_BYTES:
-        words = shake_128(seed).digest(624 * 4)
-        memory = (ctypes.c_char * _TORCH_STATE_BYTES).from_address(state.data_ptr())
-        memoryview(memory).cast("B").cast("I")[6 : 6 + 2 * 624 : 2] = memoryview(words).cast("I")
-        generator.set_state(state)
-
-
-#: By the names that ``pickling.random_generators.kind_of`` returns.
-SEEDINGS = {
-    "random.Random": Seeding(
-        random.Random.getstate, random.Random.setstate, lambda each, seed: each.seed(int.from_bytes(seed, "little"))
-    ),
-    "numpy.RandomState": Seeding(lambda each: each.get_state(legacy=False), _set_random_state, _seed_random_state),
-    "numpy.Generator": Seeding(lambda each: each.bit_generator.state, _set_bits, _seed_bits),
-    "torch.Generator": Seeding(lambda each: each.get_state(), lambda each, state: each.set_state(state), _seed_torch),
-}

@@ -45,10 +45,11 @@ def calling_code() -> tuple[CallContext | None, str]:
     call = sandboxed_call()
     if call is None:
         return None, ""
-    frame = sys._getframe(2)
+    frame = sys._getframe(2)  # The caller of the replaced function.
     while (module := str(frame.f_globals.get("__name__"))) in _GO_BETWEENS and frame.f_back is not None:
         frame = frame.f_back
     package = module.partition(".")[0]
     if package in _OUTSIDERS or module.startswith(_CLIENT):
         return None, ""
-    return call, package if frame.f_globals.get("__spec__") else ""
+    is_imported = frame.f_globals.get("__spec__")  # The globals of a function that was sent by value have none.
+    return call, package if is_imported else ""

@@ -30,45 +30,48 @@ from concoord_ray.state_machine.state_machine import StateMachine
 _HARMLESS = frozenset({"logging", "loguru", "structlog", "tempfile", "ctypes", "platform", "threadpoolctl", "uuid"})
 
 
-def _shown(name: Any) -> str:
+def _safe_text(name: Any) -> str:
     """Return a path, command or address for a message. No code of the user's runs, since only some replicas ask."""
     is_plain = type(name) in (str, bytes, tuple) or type(name).__module__.startswith("pathlib")
-    return repr(os.fsdecode(name) if isinstance(name, (bytes, os.PathLike)) else name) if is_plain else "..."
+    if not is_plain:
+        return "..."
+    return repr(os.fsdecode(name) if isinstance(name, (bytes, os.PathLike)) else name)
 
 
-def _opens(path: Any, _mode: Any, flags: int) -> str:
-    # A number is a file that is open already.
-    if type(path) is int or not flags & (os.O_WRONLY | os.O_RDWR) or _shown(path).startswith(("'/dev/", "'/proc/")):
+def _describe_open(path: Any, _mode: Any, flags: int) -> str:
+    is_open_already = type(path) is int
+    is_for_writing = flags & (os.O_WRONLY | os.O_RDWR)
+    if is_open_already or not is_for_writing or _safe_text(path).startswith(("'/dev/", "'/proc/")):
         return ""
-    return f"writes the file {_shown(path)}"
+    return f"writes the file {_safe_text(path)}"
 
 
-def _opens_database(database: Any) -> str:
-    name = _shown(database)
+def _describe_database(database: Any) -> str:
+    name = _safe_text(database)
     is_in_memory = name == "''" or ":memory:" in name or "mode=memory" in name
     return "" if is_in_memory else f"connects to the database {name}"
 
 
-def _connects(_socket: Any, address: Any) -> str:
-    return f"connects to {_shown(address)}"
+def _describe_connection(_socket: Any, address: Any) -> str:
+    return f"connects to {_safe_text(address)}"
 
 
-def _starts(program: Any, *_: Any) -> str:
-    return f"starts the program {_shown(program)}"
+def _describe_program(program: Any, *_: Any) -> str:
+    return f"starts the program {_safe_text(program)}"
 
 
 #: By audit event: a function of the event's arguments that says what the method does, or "" if that is harmless.
 _EVENTS: dict[str, Callable[..., str]] = {
-    "open": _opens,
-    "os.remove": lambda path, *_: f"deletes the file {_shown(path)}",
-    "os.rename": lambda _, path, *__: f"writes the file {_shown(path)}",
-    "sqlite3.connect": _opens_database,
-    "socket.connect": _connects,
-    "socket.sendto": _connects,
-    "subprocess.Popen": _starts,
-    "os.system": _starts,
-    "os.exec": _starts,
-    "os.posix_spawn": _starts,
+    "open": _describe_open,
+    "os.remove": lambda path, *_: f"deletes the file {_safe_text(path)}",
+    "os.rename": lambda _, path, *__: f"writes the file {_safe_text(path)}",
+    "sqlite3.connect": _describe_database,
+    "socket.connect": _describe_connection,
+    "socket.sendto": _describe_connection,
+    "subprocess.Popen": _describe_program,
+    "os.system": _describe_program,
+    "os.exec": _describe_program,
+    "os.posix_spawn": _describe_program,
     "os.fork": lambda: "starts a process",
 }
 
@@ -87,8 +90,9 @@ def warn_of_side_effects(machine: StateMachine) -> None:
 
 
 def _warn_once(machine: StateMachine, call: CallContext, action: str, warned: set[tuple[bytes, str]]) -> None:
-    """``warned`` has the class and the name of each method that was warned of."""
+    """Warn a call's caller of an action. ``warned`` has the class and the name of each method that was warned of."""
     record = machine.objects.record(call.object_id)
+    # A read runs on one replica, and is never replayed.
     if not action or record is None or isinstance(call.effects, ReadOnlyEffects):
         return
     method = MARKER.position().method

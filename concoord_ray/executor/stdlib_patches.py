@@ -67,6 +67,8 @@ class Redirect:
         _keep_for_ever((function, definition))
         _keep_for_ever(stand_in)
         self._fields: Any = fields
+        # The values of the fields (definition, self) and of the vectorcall, without and with the patch. Without a
+        # vectorcall, Python calls the C function of the definition.
         self._before = fields[_DEFINITION : _SELF + 1], fields[_VECTORCALL]
         self._after = [ctypes.addressof(definition), id(stand_in)], 0
 
@@ -95,7 +97,9 @@ class Assignment:
 
     def __init__(self, namespace: Any, name: str, value: Any) -> None:
         self._class = namespace if isinstance(namespace, type) else None
-        self._members: dict[str, Any] = vars(namespace) if self._class is None else gc.get_referents(vars(namespace))[0]
+        self._members: dict[str, Any] = vars(namespace)
+        if self._class is not None:  # ``vars`` gives only a read-only proxy of its dict.
+            (self._members,) = gc.get_referents(self._members)
         self._name = name
         self._value = value
         self._before = _ABSENT

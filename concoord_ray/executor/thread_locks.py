@@ -23,7 +23,7 @@ def acquire(lock: Any, /, blocking: bool = True, timeout: float = -1) -> bool:
         call, package = calling_code()
         # A library may have a thread of its own, which is about to release its lock.
         if call is not None and (not package or threading.active_count() == 1):
-            if timeout >= 0:
+            if timeout >= 0:  # Waiting would only end in this result.
                 return False
             raise RuntimeError(
                 "This threading.Lock is held already, and nobody can release it while this call waits, since calls run "

@@ -44,7 +44,8 @@ class ActorHandle:
         return ActorHandle, self._fields
 
     def __repr__(self) -> str:
-        return f"Actor({self._fields[1]}, {self._actor_id.hex()})"
+        _, class_name, _, _ = self._fields
+        return f"Actor({class_name}, {self._actor_id.hex()})"
 
     def __eq__(self, other: object) -> bool:
         return type(other) is ActorHandle and other._actor_id == self._actor_id
@@ -100,5 +101,5 @@ def reduce_of_ray(obj: Any) -> Any:
 
 def for_caller(actor_id: bytes, class_name: str, cluster: str, data: bytes) -> Any:
     """Return Ray's handle for the fields of an ``ActorHandle``, or that itself if this process cannot call it."""
-    found = None if of_ray is None else of_ray.handle_of(cluster, data)
-    return ActorHandle(actor_id, class_name, cluster, data) if found is None else found
+    rays_handle = None if of_ray is None else of_ray.handle_of(cluster, data)
+    return ActorHandle(actor_id, class_name, cluster, data) if rays_handle is None else rays_handle

@@ -28,19 +28,16 @@ import bisect
 import ctypes
 import gc
 import pickle
-import re
 import sys
 import warnings
 from collections import OrderedDict
 from collections.abc import Callable
-from functools import partial
-from types import CellType, FunctionType, MappingProxyType
+from types import CellType, MappingProxyType
 from typing import Any, NoReturn
 
+from concoord_ray.pickling.dropped_attributes import Reducer, faithful_reducer, set_attributes, with_attributes
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.safe_repr import identity, type_name
-
-Reducer = Callable[[Any], Any]
 
 _BUFFERS = (bytearray, bytes, array.array)
 _DICT_VIEWS = [getattr(base(), name)() for base in (dict, OrderedDict) for name in ("keys", "values", "items")]
@@ -48,15 +45,8 @@ _DICT_VIEWS = [getattr(base(), name)() for base in (dict, OrderedDict) for name 
 #: by a copy.
 _REFUSED = frozenset(
     {memoryview, type(iter(set()))}
-    | {type(each) for view in _DICT_VIEWS for each in (view, iter(view), reversed(view))}
+    | {type(viewer) for view in _DICT_VIEWS for viewer in (view, iter(view), reversed(view))}
 )
-
-
-_PICKLING = {"__reduce__", "__reduce_ex__", "__getstate__"}
-#: Classes whose pickles leave out attributes, such as those of a subclass, each with a pattern of the names to skip all
-#: the same: pandas's caches, and the wrapper by which a scheduler checks the order of calls.
-_FORGETFUL = dict.fromkeys(("collections.Counter", "collections.defaultdict", "random.Random"), "__")
-_FORGETFUL |= {"pandas.core.generic.NDFrame": "_", "torch.optim.optimizer.Optimizer": "step$"}
 #: The attributes that the pickle of a tensor leaves out.
 _OF_TENSORS = ("grad", "_backward_hooks", "_post_accumulate_grad_hooks")
 _NO_GRAPH = (
@@ -102,54 +92,6 @@ def _fill_cell(cell: CellType, state: tuple[Any]) -> None:
     (cell.cell_contents,) = state
 
 
-# Attributes that pickle would drop.
-
-
-def _reduce_whole(skipped: str, value: Any) -> Any:
-    kept = {name: each for name, each in vars(value).items() if not re.match(skipped, name)}
-    return with_attributes(value.__reduce_ex__(pickle.HIGHEST_PROTOCOL), kept)
-
-
-def with_attributes(reduced: Any, attributes: dict[str, Any]) -> Any:
-    """Return a ``__reduce__`` tuple that also sets these attributes."""
-    make, args, state, items, entries = (*reduced, None, None, None)[:5]
-    return (make, args, (state, attributes), items, entries, _fill_whole) if attributes else reduced
-
-
-@stored("fill_whole")
-def _fill_whole(made: Any, both: tuple[Any, dict[str, Any]]) -> None:
-    if both[0] is not None:
-        made.__setstate__(both[0])
-    for name, value in both[1].items():
-        object.__setattr__(made, name, value)
-
-
-# Classes that pickle would change.
-
-
-def _has_own_new(kind: Any) -> bool:
-    """Return whether unpickling calls a ``__new__`` in Python without arguments, which may choose another class.
-
-    That of SciPy does: ``Normal(mu=1)`` would come back as a ``StandardNormal``.
-    """
-    is_ordinary = (kind.__reduce__, kind.__reduce_ex__) == (object.__reduce__, object.__reduce_ex__)
-    has_arguments = hasattr(kind, "__getnewargs__") or hasattr(kind, "__getnewargs_ex__")
-    return type(kind.__new__) is FunctionType and is_ordinary and not (has_arguments or issubclass(kind, type))
-
-
-def _reduce_exactly(value: Any) -> Any:
-    return _new_exactly, *value.__reduce_ex__(pickle.HIGHEST_PROTOCOL)[1:]
-
-
-@stored("new_exactly")
-def _new_exactly(cls: Any) -> Any:
-    made = cls.__new__(cls)  # It may return a singleton, which has to stay one.
-    return made if type(made) is cls else object.__new__(cls)
-
-
-# Arrays, tensors and tables.
-
-
 class Memories:
     """Reduces NumPy arrays, PyTorch tensors and pandas tables, and remembers which memory one pickle contains."""
 
@@ -170,31 +112,32 @@ class Memories:
 
     def reducer_of(self, kind: type) -> Reducer | None:
         """Return the reducer for a type; None if the type shares no memory, or has a user's own ``__reduce__``."""
-        names = {type_name(base) for base in kind.__mro__}
-        if "torch.Tensor" in names:
+        base_names = {type_name(base) for base in kind.__mro__}
+        if "torch.Tensor" in base_names:
             return _reduce_tensor
-        pickled_by = type_name(next(base for base in kind.__mro__ if _PICKLING & vars(base).keys()))
-        if pickled_by in _FORGETFUL and kind.__dictoffset__:
-            return partial(_reduce_whole, _FORGETFUL[pickled_by])
-        if _has_own_new(kind):
-            return _reduce_exactly
-        if "torch.storage.TypedStorage" in names:
-            return _reduce_typed_storage
-        if "torch.storage.UntypedStorage" in names:
-            return self._reduce_storage
-        if "pandas._libs.internals.Block" in names or "pandas.Index" in names:
-            return _reduce_lazy
-        if "numpy.vectorize" in names:
-            return _reduce_vectorized
-        if "numpy.void" in names:
-            return self._reduce_record
-        if "numpy.ndarray" not in names or "numpy.ma.core.MaskedConstant" in names:  # ``masked`` must stay itself.
-            return None
+        reducer = faithful_reducer(kind)
+        if reducer is not None:
+            return reducer
+        by_base: dict[str, Reducer] = {
+            "torch.storage.TypedStorage": _reduce_typed_storage,
+            "torch.storage.UntypedStorage": self._reduce_storage,
+            "pandas._libs.internals.Block": _reduce_copy_on_write,
+            "pandas.Index": _reduce_copy_on_write,
+            "numpy.vectorize": _reduce_vectorized,
+            "numpy.void": self._reduce_record,
+        }
+        for base_name, reducer in by_base.items():
+            if base_name in base_names:
+                return reducer
+        # ``numpy.ma.masked`` is compared by identity, and must stay itself.
+        is_array = "numpy.ndarray" in base_names and "numpy.ma.core.MaskedConstant" not in base_names
+        return self._reduce_array if is_array and not self._has_users_reduce(kind) else None
+
+    def _has_users_reduce(self, array_type: type) -> bool:
         ndarray = self._numpy.ndarray
-        has_own_reduce = any(
-            getattr(kind, name) is not getattr(ndarray, name) for name in ("__reduce__", "__reduce_ex__")
-        )
-        return None if has_own_reduce and not _is_numpys(kind) else self._reduce_array
+        methods = ("__reduce__", "__reduce_ex__")
+        overrides = any(getattr(array_type, name) is not getattr(ndarray, name) for name in methods)
+        return overrides and not _is_of_numpy(array_type)
 
     def _reduce_array(self, value: Any) -> Any:
         """Reduce a base array to its contents, and an array view to its base and its offset into the base."""
@@ -203,7 +146,7 @@ class Memories:
         owner = self._owner(value)
         memory = None
         if isinstance(owner, numpy.ndarray):
-            memory = _memory(owner)
+            memory = _flat_memory(owner)
         elif type(owner) in _BUFFERS:
             memory = numpy.frombuffer(owner, "u1")
         if memory is None or not plain.itemsize:
@@ -214,9 +157,16 @@ class Memories:
             self._record_memory(value, _start_address(plain), plain.nbytes)
             contents = memory.tolist() if plain.dtype.hasobject else pickle.PickleBuffer(memory.view("u1"))
             state = contents if plain.size else None, may_write, attributes
-            return _owning_array, (type(value), plain.dtype, plain.shape, _order(plain)), state, None, None, _fill_array
+            return (
+                _owning_array,
+                (type(value), plain.dtype, plain.shape, _axis_order(plain)),
+                state,
+                None,
+                None,
+                _fill_array,
+            )
         offset = _start_address(plain) - _start_address(memory)
-        if type(owner) is bytes:
+        if type(owner) is bytes:  # See ``_copies``.
             if identity(owner) not in self._copies:
                 self._copies[identity(owner)] = owner, bytearray(owner)
             _, owner = self._copies[identity(owner)]
@@ -226,8 +176,9 @@ class Memories:
     def _reduce_alone(self, value: Any, plain: Any) -> Any:
         """Reduce an array to a copy, as NumPy does. This is for arrays whose base cannot be pickled."""
         if plain.flags.writeable and plain.size:
+            # The memory spans from the lowest item to the highest. A negative stride puts items before the first.
             reach = [(size - 1) * stride for size, stride in zip(plain.shape, plain.strides, strict=True)]
-            first = _start_address(plain) + sum(min(0, far) for far in reach)
+            first = _start_address(plain) + sum(min(0, distance) for distance in reach)
             self._record_memory(value, first, sum(map(abs, reach)) + plain.itemsize)
         return value.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
 
@@ -239,8 +190,10 @@ class Memories:
             owner = base
             if type(owner) is memoryview:
                 base = owner.obj
+            elif isinstance(owner, self._numpy.ndarray) or _is_of_numpy(type(owner)):
+                base = owner.base
             else:
-                base = owner.base if isinstance(owner, self._numpy.ndarray) or _is_numpys(type(owner)) else None
+                base = None
         return owner
 
     def _reduce_record(self, record: Any) -> Any:
@@ -262,8 +215,8 @@ class Memories:
         """
         written = self._written
         after = bisect.bisect(written, (first, 0, 0))
-        for begin, end, by in written[max(0, after - 1) : after + 1]:
-            if begin < first + size and first < end and by != identity(owner):
+        for begin, end, other_owner in written[max(0, after - 1) : after + 1]:
+            if begin < first + size and first < end and other_owner != identity(owner):
                 raise TypeError(
                     "it shares memory with another array or tensor in a way that no snapshot keeps. Let the object own "
                     "what it holds, by array.copy() or tensor.clone(); views of that are kept"
@@ -271,7 +224,7 @@ class Memories:
         written.insert(after, (first, first + size, identity(owner)))
 
 
-def _is_numpys(kind: type) -> bool:
+def _is_of_numpy(kind: type) -> bool:
     return kind.__module__.partition(".")[0] == "numpy"
 
 
@@ -288,7 +241,7 @@ def _reduce_tensor(tensor: Any) -> Any:
         reduced = tensor.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
     if not tensor.is_leaf:
         return (_without_graph, reduced[:2], *reduced[2:])
-    kept = {name: value for name in _OF_TENSORS if (value := getattr(tensor, name, None)) is not None}
+    kept = {name: getattr(tensor, name) for name in _OF_TENSORS if getattr(tensor, name, None) is not None}
     # After an assignment to ``data`` the gradient may not fit any more. PyTorch would refuse it then.
     if "grad" in kept and (tensor.grad.shape, tensor.grad.dtype) != (tensor.shape, tensor.dtype):
         del kept["grad"]
@@ -340,7 +293,7 @@ def _typed_storage(storage: Any, dtype: Any) -> Any:
     return sys.modules["torch"].storage.TypedStorage(wrap_storage=storage, dtype=dtype, _internal=True)
 
 
-def _reduce_lazy(value: Any) -> Any:
+def _reduce_copy_on_write(value: Any) -> Any:
     """Reduce a copy-on-write object of pandas to a copy.
 
     If it shared memory after a restore, pandas would not know that it must copy before writing.
@@ -348,26 +301,26 @@ def _reduce_lazy(value: Any) -> Any:
     make, args, *more = value.__reduce__()
     references = getattr(value, "refs", None) or getattr(value, "_references", None)
     pandas = sys.modules["pandas"]
-    is_lazy = int(pandas.__version__.partition(".")[0]) >= 3 or pandas.options.mode.copy_on_write is True
-    if is_lazy and references is not None and references.has_reference():
+    copies_on_write = int(pandas.__version__.partition(".")[0]) >= 3 or pandas.options.mode.copy_on_write is True
+    if copies_on_write and references is not None and references.has_reference():
         values, *others = args
         if isinstance(values, type):  # An index is reduced to its class and a dict that has its values.
             (named,) = others
-            args = values, {name: each.copy() if name == "data" else each for name, each in named.items()}
+            args = values, {name: field.copy() if name == "data" else field for name, field in named.items()}
         else:
             args = values.copy(), *others
     return make, args, *more
 
 
-def _order(plain: Any) -> tuple[int, ...]:
+def _axis_order(plain: Any) -> tuple[int, ...]:
     """Return the axes of an array, from the longest strides to the shortest."""
     return tuple(sorted(range(plain.ndim), key=lambda axis: -abs(plain.strides[axis])))
 
 
-def _memory(owner: Any) -> Any:
+def _flat_memory(owner: Any) -> Any:
     """Return a flat view of all items of the base array ``owner``, in memory order; None if it is not contiguous."""
     plain = sys.modules["numpy"].ndarray.view(owner, sys.modules["numpy"].ndarray)
-    in_order = plain.transpose(_order(plain))
+    in_order = plain.transpose(_axis_order(plain))
     return in_order.reshape(-1) if in_order.flags.c_contiguous else None
 
 
@@ -379,6 +332,7 @@ def _start_address(plain: Any) -> int:
 
 @stored("owning_array")
 def _owning_array(kind: Any, dtype: Any, shape: tuple[int, ...], order: tuple[int, ...]) -> Any:
+    """Create an array that owns its memory, and whose axes lie in memory in this ``order``."""
     new = sys.modules["numpy"].ndarray.__new__
     if order == tuple(range(len(shape))):
         return new(kind, shape, dtype)
@@ -390,13 +344,14 @@ def _owning_array(kind: Any, dtype: Any, shape: tuple[int, ...], order: tuple[in
 
 @stored("fill_array")
 def _fill_array(made: Any, state: tuple[Any, bool, dict[str, Any] | None]) -> None:
+    """Fill an ``_owning_array``. That is a second step, since an array of objects may contain itself."""
     contents, may_write, attributes = state
     if isinstance(contents, list):
-        memory = _memory(made)
+        memory = _flat_memory(made)
         for index, item in enumerate(contents):
             memory[index] = item
     elif contents is not None:
-        _memory(made).view("u1")[:] = sys.modules["numpy"].frombuffer(contents, "u1")
+        _flat_memory(made).view("u1")[:] = sys.modules["numpy"].frombuffer(contents, "u1")
         if type(contents) is bytearray:
             contents.clear()  # Free the memory now: the unpickler keeps ``contents`` until it finishes.
     made.flags.writeable = may_write
@@ -407,18 +362,19 @@ def _fill_array(made: Any, state: tuple[Any, bool, dict[str, Any] | None]) -> No
 def _array_view(
     kind: Any, owner: Any, dtype: Any, offset: int, shape: tuple[int, ...], strides: tuple[int, ...], may_write: bool
 ) -> Any:
+    """Create an array on the memory of ``owner``, which is an array or a buffer, beginning ``offset`` bytes into it."""
     numpy = sys.modules["numpy"]
     if not isinstance(owner, numpy.ndarray):
         view = numpy.ndarray.__new__(kind, shape, dtype, owner, offset, strides)
     else:
-        owner_may = owner.flags.writeable
+        is_owner_writable = owner.flags.writeable
         owner.flags.writeable = True  # An array view can be writable although its base is not.
-        memory = _memory(owner)
+        memory = _flat_memory(owner)
         if dtype.hasobject:
             view = _view_of_objects(memory, dtype, offset, shape, strides).view(kind)
         else:
             view = numpy.ndarray.__new__(kind, shape, dtype, memory.view("u1"), offset, strides)
-        owner.flags.writeable = owner_may
+        owner.flags.writeable = is_owner_writable
     if view.flags.writeable != may_write:
         view.flags.writeable = may_write
     return view
@@ -430,14 +386,8 @@ def _view_of_objects(memory: Any, dtype: Any, offset: int, shape: tuple[int, ...
     This needs its own function because NumPy cannot create an array of objects from a buffer.
     """
     item, within = divmod(offset, memory.dtype.itemsize)
+    # The view may be of one field of a structured array.
     for name, (of_field, begin, *_) in (memory.dtype.fields or {}).items():
         if memory.dtype != dtype and (of_field, begin) == (dtype, within):
             memory = memory[name]
     return sys.modules["numpy"].lib.stride_tricks.as_strided(memory[item:], shape, strides)
-
-
-@stored("set_attributes")
-def set_attributes(made: Any, attributes: dict[str, Any] | None) -> None:
-    """Give an unpickled object its attributes, without calling its ``__setstate__``."""
-    if attributes:
-        vars(made).update(attributes)

@@ -61,7 +61,7 @@ def reader_of(cls: type, readers: dict[str, Reader]) -> Reader | None:
     return None
 
 
-def _hashed(memory: Any) -> bytes:
+def _hash_memory(memory: Any) -> bytes:
     return hashlib.blake2b(memory, digest_size=16).digest()
 
 
@@ -70,7 +70,7 @@ def _buffer(value: Any) -> list[Any]:
 
     def cut(start: int, stop: int) -> bytes:
         with memoryview(value) as memory:
-            return _hashed(memory[start:stop])
+            return _hash_memory(memory[start:stop])
 
     return [getattr(value, "typecode", ""), Items(len(value), cut, _NUMBERS), getattr(value, "__dict__", None)]
 
@@ -79,28 +79,31 @@ def _buffer(value: Any) -> list[Any]:
 
 
 def _array(value: Any) -> list[Any]:
+    """Read an array or a scalar, with the attributes of a user's subclass."""
     plain = sys.modules["numpy"].asarray(value)
     own = None if type(value).__module__.startswith("numpy") else getattr(value, "__dict__", None)
     items = plain.reshape(-1) if plain.flags.c_contiguous else plain.flat  # A slice of ``flat`` is slow.
-    return [*_flat(plain.dtype, plain.shape, lambda start, stop: items[start:stop].copy()), own or None]
+    return [*_array_contents(plain.dtype, plain.shape, lambda start, stop: items[start:stop].copy()), own or None]
 
 
 def _masked_array(value: Any) -> list[Any]:
+    """Read a masked array, with zeros in place of whatever lies under the mask."""
     numpy = sys.modules["numpy"]
     data = numpy.asarray(value.data)
     mask = numpy.broadcast_to(numpy.ma.getmask(value), value.shape)
 
-    def shown(start: int, stop: int) -> Any:
+    def cut_visible(start: int, stop: int) -> Any:
         return numpy.ma.array(data.flat[start:stop], mask=mask.flat[start:stop]).filled(numpy.zeros((), data.dtype))
 
     is_constant = value is numpy.ma.masked  # It has no fill value.
     fill = None if is_constant else numpy.asarray(value.fill_value).astype(data.dtype)
-    return [*_flat(data.dtype, data.shape, shown), fill, mask]
+    return [*_array_contents(data.dtype, data.shape, cut_visible), fill, mask]
 
 
-def _flat(dtype: Any, shape: tuple[int, ...], cut: Callable[[int, int], Any]) -> list[Any]:
+def _array_contents(dtype: Any, shape: tuple[int, ...], cut: Callable[[int, int], Any]) -> list[Any]:
     """Return the contents of an array. ``cut`` returns a copy of the items between two indexes, in C order."""
-    per_unit = 1.0 if dtype.hasobject or dtype.char in "gG" else _NUMBERS * 8 / max(8, dtype.itemsize)
+    is_read_one_by_one = dtype.hasobject or dtype.char in "gG"  # The latter are long doubles.
+    per_unit = 1.0 if is_read_one_by_one else _NUMBERS * 8 / max(8, dtype.itemsize)
     items = Items(math.prod(shape), lambda start, stop: _numpy_items(cut(start, stop)), per_unit)
     return [repr(shape), _numpy_type(dtype), items]
 
@@ -113,6 +116,7 @@ def _numpy_type(dtype: Any) -> Any:
 
 
 def _numpy_items(items: Any) -> Any:
+    """Return a value that stands for a flat array, whatever its byte order and padding. This may change the array."""
     numpy = sys.modules["numpy"]
     dtype = items.dtype
     if dtype.names is not None:
@@ -120,11 +124,11 @@ def _numpy_items(items: Any) -> Any:
     if dtype.hasobject:
         return items.tolist()
     if dtype.char in "gG":  # A long double has padding.
-        return [numpy.format_float_scientific(each) for each in (*items.real, *items.imag)]
+        return [numpy.format_float_scientific(number) for number in (*items.real, *items.imag)]
     items = numpy.ascontiguousarray(items, dtype.newbyteorder("="))
     if dtype.kind == "f":  # The NaN that a division gives has another sign than ``numpy.nan``.
         items[numpy.isnan(items)] = numpy.nan
-    return _hashed(items.view("u1") if dtype.itemsize else b"")
+    return _hash_memory(items.view("u1") if dtype.itemsize else b"")
 
 
 # PyTorch.
@@ -152,7 +156,7 @@ def _tensor(value: Any) -> list[Any]:
         else:  # Flattening would copy it all.
             part = tensor[_unravelled(torch.arange(start, stop), tensor.shape)]
         copy = torch.empty(stop - start, dtype=tensor.dtype, device="cpu").copy_(part)
-        return _hashed((ctypes.c_ubyte * copy.nbytes).from_address(copy.data_ptr()))
+        return _hash_memory((ctypes.c_ubyte * copy.nbytes).from_address(copy.data_ptr()))
 
     return [*about, Items(tensor.numel(), cut, _NUMBERS)]
 
@@ -172,7 +176,7 @@ def _unravelled(indexes: Any, shape: tuple[int, ...]) -> tuple[Any, ...]:
 
 def _frame(value: Any) -> list[Any]:
     def columns(start: int, stop: int) -> list[Any]:
-        return [value.iloc[:, each].array for each in range(start, stop)]
+        return [value.iloc[:, position].array for position in range(start, stop)]
 
     return [*_about_table(value), value.columns, value.index, Items(value.shape[1], columns, _COLUMNS)]
 
@@ -229,7 +233,7 @@ def _column_type(dtype: Any) -> list[Any]:
 
 def _arrow_table(value: Any) -> list[Any]:
     def columns(start: int, stop: int) -> list[Any]:
-        return [value.column(each) for each in range(start, stop)]
+        return [value.column(position) for position in range(start, stop)]
 
     return [value.schema, value.num_rows, Items(value.num_columns, columns, _COLUMNS)]
 
@@ -240,6 +244,7 @@ def _arrow_array(value: Any) -> list[Any]:
 
 
 def _arrow_items(part: Any) -> list[Any]:
+    """Return the values that stand for a slice of a column, however it is divided into chunks."""
     arrow = sys.modules["pyarrow"]
     kind = part.type
     types = arrow.types
@@ -250,24 +255,31 @@ def _arrow_items(part: Any) -> list[Any]:
     if types.is_dictionary(kind):
         return [part.dictionary, part.indices]
     if types.is_union(kind) or types.is_run_end_encoded(kind):
-        return [[getattr(each, "type_code", None), each.value] for each in part]
+        return [[getattr(scalar, "type_code", None), scalar.value] for scalar in part]
     if types.is_map(kind):
-        return [each.values for each in part]
+        return [scalar.values for scalar in part]
     if not (types.is_nested(kind) or types.is_primitive(kind)) or types.is_null(kind):
         return list(part.to_pylist())  # Texts, bytes and decimals, which Python has exact types for.
+    # The memory under a missing item may hold anything, so only the items that are present count.
     is_valid = part.is_valid().to_numpy(zero_copy_only=False)
     present = part.drop_null() if part.null_count else part
+    return [is_valid, *_arrow_present_items(present, kind)]
+
+
+def _arrow_present_items(present: Any, kind: Any) -> list[Any]:
+    """Return the values that stand for a column of structs, lists or numbers in which no item is missing."""
+    types = sys.modules["pyarrow"].types
     if types.is_struct(kind):
-        return [is_valid, *present.flatten()]
+        return list(present.flatten())
     if types.is_nested(kind):
-        return [is_valid, present.value_lengths(), present.flatten()]
+        return [present.value_lengths(), present.flatten()]
     if types.is_boolean(kind):
-        return [is_valid, present.to_numpy(zero_copy_only=False)]
-    width = kind.bit_width // 8
-    return [
-        is_valid,
-        len(present) and _hashed(present.buffers()[1].slice(present.offset * width, len(present) * width)),
-    ]
+        return [present.to_numpy(zero_copy_only=False)]
+    if not len(present):
+        return [0]
+    width_bytes = kind.bit_width // 8
+    _validity, numbers = present.buffers()
+    return [_hash_memory(numbers.slice(present.offset * width_bytes, len(present) * width_bytes))]
 
 
 # polars.

@@ -52,14 +52,15 @@ def bind(function: FunctionType, name: str, value: Any) -> None:
     elif name in (keywords := function.__kwdefaults__ or {}):
         keywords[name] = value
     else:
-        at = code.co_varnames.index(name) - code.co_argcount + len(defaults)
-        function.__defaults__ = (*defaults[:at], value, *defaults[at + 1 :])
+        first_with_default = code.co_argcount - len(defaults)
+        index = code.co_varnames.index(name) - first_with_default
+        function.__defaults__ = (*defaults[:index], value, *defaults[index + 1 :])
 
 
 def imported_by(code: CodeType) -> Iterator[str]:
     """Yield the name of each module that an ``import`` statement inside a function imports."""
-    for each in nested_code(code):
-        yield from (step.argval for step in dis.get_instructions(each) if step.opname == "IMPORT_NAME")
+    for inner in nested_code(code):
+        yield from (step.argval for step in dis.get_instructions(inner) if step.opname == "IMPORT_NAME")
 
 
 def changed_by(code: CodeType) -> Iterator[str]:
@@ -70,8 +71,8 @@ def changed_by(code: CodeType) -> Iterator[str]:
     that are set on ``self`` or on another local variable are left out. The search looks only at names in the bytecode,
     and does not know which objects they refer to.
     """
-    for each in nested_code(code):
-        yield from _changed_in(list(dis.get_instructions(each)))
+    for inner in nested_code(code):
+        yield from _changed_in(list(dis.get_instructions(inner)))
 
 
 def _changed_in(steps: list[dis.Instruction]) -> Iterator[str]:
@@ -79,27 +80,27 @@ def _changed_in(steps: list[dis.Instruction]) -> Iterator[str]:
         if step.opname == "STORE_GLOBAL":
             yield step.argval
         elif step.opname == "STORE_ATTR":
-            if not _is_object(steps[_before(steps, index, 0)]):
+            if not _loads_local_object(steps[_find_target(steps, index, skipped=0)]):
                 yield step.argval
         elif step.opname in ("STORE_SUBSCR", "DELETE_SUBSCR"):
-            yield from _shared(steps[_before(steps, index, 1)])
+            yield from _loaded_shared_name(steps[_find_target(steps, index, skipped=1)])
         elif step.opname in ("LOAD_ATTR", "LOAD_METHOD") and step.argval in _CHANGING and index:
-            yield from _shared(steps[index - 1])
+            yield from _loaded_shared_name(steps[index - 1])
 
 
-def _is_object(step: dis.Instruction) -> bool:
+def _loads_local_object(step: dis.Instruction) -> bool:
     """Return whether an instruction loads a local variable, other than the class that a class method receives."""
     name = step.argval[-1] if isinstance(step.argval, tuple) else step.argval  # Python 3.13 may load two at once.
     return step.opname.startswith("LOAD_FAST") and name not in ("cls", "klass")
 
 
-def _shared(step: dis.Instruction) -> Iterator[str]:
+def _loaded_shared_name(step: dis.Instruction) -> Iterator[str]:
     """Yield the name that an instruction loads, unless it is a local variable."""
     if step.opname in ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_ATTR", "LOAD_DEREF"):
         yield step.argval
 
 
-def _before(steps: list[dis.Instruction], index: int, skipped: int) -> int:
+def _find_target(steps: list[dis.Instruction], index: int, *, skipped: int) -> int:
     """Find the object that ``steps[index]`` changes, and return the index of the instruction that loads it.
 
     ``skipped`` is the number of operands above that object on the stack: 1 for the key in ``x[key] = value``.
@@ -109,7 +110,7 @@ def _before(steps: list[dis.Instruction], index: int, skipped: int) -> int:
             index -= 1
         skipped += 1
     for _ in range(skipped):
-        height = 0
+        height = 0  # Go back until the instructions so far have pushed exactly one operand.
         while height != 1 and index:
             index -= 1
             height += dis.stack_effect(steps[index].opcode, steps[index].arg, jump=False)

@@ -56,6 +56,7 @@ class OwnTypes:
         result = Unpickler(io.BytesIO(data), self._makers, resolve).load()
         if not self._edited:
             return result
+        # Only the slow unpickler can convert an instance before a set or a dict hashes it.
         return ConvertingUnpickler(io.BytesIO(data), Finder(self._makers, resolve), self._converted).load()
 
     def _makers(self) -> Makers:
@@ -70,16 +71,18 @@ class OwnTypes:
         }
 
     def _known(self, version: Version) -> Any:
-        found = self._found.get(version.id)
-        if found is None:
-            found = self._if_alike(version, _named_class(*version.full_name.partition(":")[::2]))
-        return found
+        """Return the caller's class to use for a version, or None if the received class has to be unpickled."""
+        if version.id in self._found:
+            return self._found[version.id]
+        module, _, qualname = version.full_name.partition(":")
+        return self._if_alike(version, _named_class(module, qualname))
 
     def _converted(self, value: Any) -> Any:
         """Return a value as an instance of the caller's class of the same name, if it fits; otherwise unchanged."""
         version = sent_version(type(value))
-        own = None if version is None else self._edited.get(version.full_name)
-        converted = None if own is None else as_instance_of(own, value)
+        if version is None or version.full_name not in self._edited:
+            return value
+        converted = as_instance_of(self._edited[version.full_name], value)
         return value if converted is None else converted
 
     def _if_alike(self, version: Version, own: Any) -> Any:
@@ -94,12 +97,14 @@ class OwnTypes:
         return None
 
     def _new_class(self, meta: Any, name: str, bases: Any, namespace: dict[str, Any], sent: Any, extra: Any) -> Any:
+        """Stand in for ``make_empty_class``: return the caller's class if it has one that fits, or else a new one."""
         version = version_from(sent)
         module = namespace.get("__module__")
         own = self._if_alike(version, _own_class(version, module, namespace.get("__qualname__", name), bases))
-        own = _built.get(version.id) if own is None else own
         if own is None:
-            return self._made(version, make_empty_class(meta, name, bases, namespace, None, extra))
+            own = _built.get(version.id)
+        if own is None:
+            return self._record_empty(version, make_empty_class(meta, name, bases, namespace, None, extra))
         self._found[version.id] = own
         return own
 
@@ -108,7 +113,7 @@ class OwnTypes:
         own = _own_class(version, module, qualname, bases)
         if own is not None:
             return own
-        return self._made(version, make_enum(bases, name, qualname, members, module, None, extra))
+        return self._record_empty(version, make_enum(bases, name, qualname, members, module, None, extra))
 
     def _new_typevar(self, *args: Any) -> Any:
         *rest, sent = args
@@ -116,11 +121,12 @@ class OwnTypes:
         own = found_at(module, name)
         return own if isinstance(own, TypeVar) else make_typevar(*rest, None)
 
-    def _made(self, version: Version, cls: Any) -> Any:
+    def _record_empty(self, version: Version, cls: Any) -> Any:
         self._empty[cls] = version
         return cls
 
     def _fill(self, cls: type, state: Any) -> type:
+        """Give a new class its attributes. One of the caller's own classes is left alone."""
         version = self._empty.pop(cls, None)
         if version is not None:
             members, slots = state
@@ -131,6 +137,7 @@ class OwnTypes:
 
 
 def _named_class(module: object, qualname: str) -> Any:
+    """Return the class that an imported module defines under a name, or None. One that it only imports is left out."""
     named = found_at(module, qualname)
     return named if isinstance(named, type) and named.__module__ == module else None
 
@@ -140,20 +147,19 @@ def _own_class(version: Version, module: object, qualname: str, bases: Any) -> A
     named = _named_class(module, qualname)
     if named is not None and version.full_name:
         return named
+    # A class that a function has defined, or Ray's copy of a script's class, can be found only through its base.
     name = qualname.rpartition(".")[2]
-    same_name = [
-        each
-        for each in reversed(type.__subclasses__((*resolve_bases(bases), object)[0]))  # Newest first.
-        if each.__name__ == name and each.__module__ == module
-    ]
-    for each in same_name:
+    first_base = (*resolve_bases(bases), object)[0]
+    newest_first = reversed(type.__subclasses__(first_base))
+    namesakes = [cls for cls in newest_first if cls.__name__ == name and cls.__module__ == module]
+    for cls in namesakes:
         # A class defined in a function is not the one that the module defines under the same name.
-        is_another = "<locals>" in qualname and each.__qualname__ == name and found_at(module, name) is each
-        if version_of(each).id == version.id and not is_another:
-            return each
-    if named is not None:
+        is_another = "<locals>" in qualname and cls.__qualname__ == name and found_at(module, name) is cls
+        if version_of(cls).id == version.id and not is_another:
+            return cls
+    if named is not None or not version.full_name:
         return named
-    return next((each for each in same_name if version.full_name and name_of(each) == version.full_name), None)
+    return next((cls for cls in namesakes if name_of(cls) == version.full_name), None)
 
 
 #: The classes that were created while decoding results, because this process had no matching class; by ``Version.id``.

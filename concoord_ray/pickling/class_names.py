@@ -15,20 +15,22 @@ _copies: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
 def found_at(module: object, qualname: str) -> Any:
     """Look up ``qualname`` in a module that is already imported. Return None if either does not exist."""
-    found: Any = sys.modules.get(module) if isinstance(module, str) else None
+    value: Any = sys.modules.get(module) if isinstance(module, str) else None
     for name in qualname.split("."):
-        found = getattr(found, name, None)
-    return found
+        value = getattr(value, name, None)
+    return value
 
 
 def full_name_of(code: Any) -> str:
     """Return the ``Version.full_name`` of a class. Ray's copy of a class gets the name of the original."""
     module = code.__module__
     name = getattr(code, "__qualname__", code.__name__)
-    found = found_at(module, name)
-    if found is None and "<locals>" not in name and (module == "__main__" or module not in sys.modules):
+    in_module = found_at(module, name)
+    # A worker has another script as ``__main__``, and may lack the module of a class that it has received.
+    may_be_copy = "<locals>" not in name and (module == "__main__" or module not in sys.modules)
+    if in_module is None and may_be_copy:
         return "" if issubclass(type(code), TypeVar) else name_of(code)
-    return f"{module}:{name}" if found is code else ""
+    return f"{module}:{name}" if in_module is code else ""
 
 
 def name_of(code: Any) -> str:
@@ -48,23 +50,30 @@ def _name_copies(module: str) -> None:
 
     Ray's copy of ``Outer.Inner`` is just called ``Inner``, so this looks for the class that has it as an attribute.
     """
-    todo = [object]
+    # The module is read without ``getattr``, since the metaclass of any class in the process may raise there.
+    read_members = vars(type)["__dict__"].__get__
+    classes = [cls for cls in _all_classes() if read_members(cls).get("__module__") == module]
+    outer_classes: dict[int, type] = {}
+    for cls in classes:
+        for name, inner in vars(cls).items():
+            if issubclass(type(inner), type) and name == inner.__name__ and inner is not cls:
+                outer_classes[identity(inner)] = cls
+    for cls in classes:
+        names = [cls.__qualname__]
+        outer = outer_classes.get(identity(cls))
+        while outer is not None and outer.__qualname__ not in names:  # Two classes may have each other as attributes.
+            names.append(outer.__qualname__)
+            outer = outer_classes.get(identity(outer))
+        _copies[cls] = ".".join(reversed(names))
+
+
+def _all_classes() -> list[type]:
+    """Return all classes of this process."""
+    classes: list[type] = [object]
     seen = {identity(object)}
-    for base in todo:  # The loop appends to it.
-        new = [each for each in type.__subclasses__(base) if identity(each) not in seen]
-        seen.update(map(identity, new))
-        todo.extend(new)
-    # These are all classes of the process, and a metaclass may raise when it is asked for an attribute.
-    classes = [each for each in todo if vars(type)["__dict__"].__get__(each).get("__module__") == module]
-    outer: dict[int, type] = {}
-    for each in classes:
-        for name, inner in vars(each).items():
-            if issubclass(type(inner), type) and name == inner.__name__ and inner is not each:
-                outer[identity(inner)] = each
-    for each in classes:
-        names = [each.__qualname__]
-        at = outer.get(identity(each))
-        while at is not None and at.__qualname__ not in names:
-            names.append(at.__qualname__)
-            at = outer.get(identity(at))
-        _copies[each] = ".".join(reversed(names))
+    for base in classes:  # The loop appends to it.
+        subclasses: list[type] = type.__subclasses__(base)
+        subclasses = [cls for cls in subclasses if identity(cls) not in seen]
+        seen.update(map(identity, subclasses))
+        classes.extend(subclasses)
+    return classes

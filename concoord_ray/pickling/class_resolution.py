@@ -93,6 +93,7 @@ class ClassTable:
         self.received: dict[Any, Any] = {}
         #: The packages from which classes were imported.
         self.imported: dict[str, None] = {}
+        #: Classes that were created here and do not have their attributes yet.
         self._empty: set[type] = set()
         #: Maps a full name to the group's classes of that name, in order of preference. A name is here if a class has
         #: arrived with other fields than the first of these classes.
@@ -105,12 +106,12 @@ class ClassTable:
             IMPORTED: self._import,
             pickled_name(fill_class): self._fill,
             pickled_name(make_function): _function_with_ordered_sets,
-            **{pickled_name(each): partial(self._make, each) for each in CLASS_ID_POSITION},
+            **{pickled_name(make): partial(self._make, make) for make in CLASS_ID_POSITION},
         }
 
     def classes(self) -> list[type]:
         """Return the classes that have arrived by value and were not replaced by one of the group's classes."""
-        return [each for each in self.received.values() if issubclass(type(each), type)]
+        return [code for code in self.received.values() if issubclass(type(code), type)]  # Others are TypeVars.
 
     def load(self, data: bytes, resolve: Resolve | None = None) -> Any:
         """Unpickle a value.
@@ -118,9 +119,11 @@ class ClassTable:
         Raises ValueError if it contains an instance that cannot be converted to the version of its class that the
         object's code uses.
         """
-        loaded = Unpickler(io.BytesIO(data) if type(data) is bytes else _ViewReader(data), self.makers, resolve).load()
+        file = io.BytesIO(data) if type(data) is bytes else _ViewReader(data)
+        loaded = Unpickler(file, self.makers, resolve).load()
         if not self._edited:
             return loaded
+        # Only the slow unpickler can convert an instance before a set or a dict hashes it.
         return ConvertingUnpickler(io.BytesIO(data), Finder(self.makers, resolve), self._converted).load()
 
     def arguments(
@@ -143,6 +146,7 @@ class ClassTable:
         return args, kwargs
 
     def _import(self, module: str, name: str) -> Any:
+        """Return the class or function that a pickle names, or the group's class of that name if it has one."""
         full_name = f"{module}:{name}"
         if is_of_library(module) or package_of(module) == "cloudpickle":  # Which rebuilds a function sent by value.
             unpickling_user_code()
@@ -150,21 +154,23 @@ class ClassTable:
             if full_name in names:
                 self.replacements.append(names[full_name])
                 return names[full_name]
-        found = import_name(module, name)
-        if is_of_library(module) and issubclass(type(found), type):
+        code = import_name(module, name)
+        if is_of_library(module) and issubclass(type(code), type):
             self.imported[package_of(module)] = None
-        return found
+        return code
 
     def _named(self, full_name: str) -> list[Any]:
         """Return the group's classes with a full name, in order of preference."""
         named = [names[full_name] for names in self._names if full_name in names]
-        return [import_name(*full_name.split(":"))] if not named and package_of(full_name) in self._installed else named
+        if not named and package_of(full_name) in self._installed:
+            return [import_name(*full_name.split(":"))]
+        return named
 
     def _known(self, version: Version) -> Any:
         """Return the existing class to use for a version, or None if the class has to be created."""
         unpickling_user_code()
         named = self._named(version.full_name)
-        known = next((each for each in named if self._replaces or version.fields == known_fields(each)), None)
+        known = next((cls for cls in named if self._replaces or version.fields == known_fields(cls)), None)
         if named and known is not named[0]:
             self._edited[version.full_name] = named
         if known is None:
@@ -180,26 +186,35 @@ class ClassTable:
         Say that ``Order`` uses ``Key``, and the group has another version of ``Key``. The arriving ``Order`` then uses
         the group's ``Key``. So it differs from the class that was sent, and gets a different id.
         """
-        uses = []
-        for full_name, sent in version.uses if self._names else ():
-            named = self._named(full_name)
-            uses.append((full_name, (sent_version(named[0]) or Version(b"installed", "")).id if named else sent))
-        others = [id_ for full_name, id_ in uses if (full_name, id_) not in version.uses]
-        if not others:
+        if not self._names:
             return version
-        id_ = hashlib.blake2b(b"".join([version.id, *others]), digest_size=16).digest()
-        return version._replace(id=id_, uses=tuple(uses))
+        uses = tuple((full_name, self._id_in_group(full_name, sent_id)) for full_name, sent_id in version.uses)
+        other_ids = [id_ for full_name, id_ in uses if (full_name, id_) not in version.uses]
+        if not other_ids:
+            return version
+        id_ = hashlib.blake2b(b"".join([version.id, *other_ids]), digest_size=16).digest()
+        return version._replace(id=id_, uses=uses)
+
+    def _id_in_group(self, full_name: str, sent_id: bytes) -> bytes:
+        """Return the id of the version of the group's class with this name, or ``sent_id`` if the group has none."""
+        named = self._named(full_name)
+        if not named:
+            return sent_id
+        version = sent_version(named[0])
+        return b"installed" if version is None else version.id
 
     def _make(self, make: Callable[..., Any], *args: Any) -> Any:
-        at = CLASS_ID_POSITION[make]
-        version = version_from(args[at])
+        """Stand in for cloudpickle's function ``make``: return the class to use, which is created only if needed."""
+        position = CLASS_ID_POSITION[make]
+        version = version_from(args[position])
         known = self._known(version)
         if known is None:
             maker: Any = make_enum if make is make_empty_enum else make
-            here = self._in_group(version)
-            known = self.received[here.id] = maker(*args[:at], None, *args[at + 1 :])
+            version = self._in_group(version)
+            # Without an id, cloudpickle does not add the class to its table, which the whole process shares.
+            known = self.received[version.id] = maker(*args[:position], None, *args[position + 1 :])
             self._empty.add(known)
-            set_version(known, here)
+            set_version(known, version)
         return known
 
     def _fill(self, cls: type, state: Any) -> type:
@@ -221,7 +236,8 @@ class ClassTable:
             return value
         named = self._edited[version.full_name]
         is_used = version.full_name in self._names[0]
-        for cls in named[:1] if is_used else named:
+        candidates = named[:1] if is_used else named
+        for cls in candidates:
             converted = value if cls is type(value) else as_instance_of(cls, value)
             if converted is not None:
                 return converted

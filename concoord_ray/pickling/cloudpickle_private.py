@@ -57,8 +57,11 @@ def pickles_by_value(code: Any) -> bool:
     """Return whether cloudpickle pickles a class, function, module or other named object by value, not by name."""
     if issubclass(type(code), (type, FunctionType, ModuleType)):
         return not cloudpickle._should_pickle_by_reference(code)
-    found = cloudpickle._lookup_module_and_qualname(code, name=getattr(code, "__qualname__", code.__name__))
-    return found is None or cloudpickle._is_registered_pickle_by_value(found[0])
+    place = cloudpickle._lookup_module_and_qualname(code, name=getattr(code, "__qualname__", code.__name__))
+    if place is None:  # No module has it under its name.
+        return True
+    module, _ = place
+    return bool(cloudpickle._is_registered_pickle_by_value(module))
 
 
 def has_class_id(cls: type) -> bool:
@@ -95,7 +98,10 @@ def with_bytecode(reduction: Any, code: CodeType) -> Any:
 def reduce_with_file_name(code: CodeType) -> Any:
     """Reduce a code object as cloudpickle does, but keep ``co_filename``, which newer cloudpickle releases drop."""
     make, arguments = REDUCERS[CodeType](code)
-    return make, tuple(code.co_filename if type(x) is str and x == "<dynamic-code>" else x for x in arguments)
+    return make, tuple(
+        code.co_filename if type(argument) is str and argument == "<dynamic-code>" else argument
+        for argument in arguments
+    )
 
 
 def with_own_cells(reduction: Any, function: FunctionType) -> Any:
@@ -118,11 +124,13 @@ class ConvertingUnpickler(_Unpickler):
         self._convert = convert
 
     def _new(self: Any) -> None:
+        """Create an instance. A named tuple is complete already, since no ``BUILD`` follows to give it a state."""
         self.load_newobj()
         if issubclass(type(self.stack[-1]), tuple):
             self.stack[-1] = self._convert(self.stack[-1])
 
     def _build(self: Any) -> None:
+        """Give an instance its state, and convert it. Later references in the pickle get the converted one too."""
         self.load_build()
         built = self.stack[-1]
         converted = self.stack[-1] = self._convert(built)

@@ -42,6 +42,7 @@ from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import nested_code, without_additions
 from concoord_ray.runtime.safe_repr import annotations_of, identity
 
+#: The class of a function with ``functools.lru_cache``.
 LruCache: type = type(functools.lru_cache(len))
 _dispatcher: Any = functools.singledispatch(len)
 
@@ -56,8 +57,8 @@ OF_ANNOTATIONS = frozenset({"__annotations__", "__annotations_cache__", "__annot
 #: The flag that a function has from Python 3.14 on if its first constant is a docstring.
 _HAS_DOCSTRING = 1 << 26
 
-#: For each module that is sent by value, the names of the attributes that code uses. ``_used`` adds to them whenever
-#: the version of a class is computed, and ``used_part`` sends only these attributes.
+#: For each module that is sent by value, the names of the attributes that code uses. ``_used_content`` adds to them
+#: whenever the version of a class is computed, and ``used_part`` sends only these attributes.
 _used_names: WeakKeyDictionary[ModuleType, set[str]] = WeakKeyDictionary()
 
 #: The attributes that importing gives to a module. They are never sent.
@@ -81,18 +82,23 @@ class Version(NamedTuple):
     fields: tuple[str, ...] = ()
 
 
-#: For each class: the ``_methods`` that it had when its version was computed, and that version. For a class that was
-#: unpickled, the methods are None, since its version never changes.
-_versions: WeakKeyDictionary[Any, tuple[tuple[int, ...] | None, Version]] = WeakKeyDictionary()
+class _KnownVersion(NamedTuple):
+    version: Version
+    #: The ``_method_identities`` that the class had when its version was computed. None for a class that was
+    #: unpickled, since its version never changes.
+    methods: tuple[int, ...] | None
+
+
+_versions: WeakKeyDictionary[Any, _KnownVersion] = WeakKeyDictionary()
 
 
 def version_of(code: Any) -> Version:
     """Return the version of a class or TypeVar that is sent by value."""
     known = _versions.get(code)
-    if known is None or known[0] not in (None, _methods(code)):
+    if known is None or known.methods not in (None, _method_identities(code)):
         read_again(code)
         known = _versions[code]
-    return known[1]
+    return known.version
 
 
 def read_again(code: Any) -> None:
@@ -103,16 +109,16 @@ def read_again(code: Any) -> None:
 
 def set_version(code: Any, version: Version) -> None:
     """Record the version of an unpickled class. The version stays the same even if this process changes the class."""
-    _versions[code] = None, version
+    _versions[code] = _KnownVersion(version, methods=None)
 
 
 def sent_version(code: Any) -> Version | None:
     """Return the version of a class that was unpickled, or None if this process defined the class itself."""
-    methods, version = _versions.get(code, ((), None))
-    return version if methods is None else None
+    known = _versions.get(code)
+    return known.version if known is not None and known.methods is None else None
 
 
-def _methods(code: Any) -> tuple[int, ...]:
+def _method_identities(code: Any) -> tuple[int, ...]:
     """Return the identity of each method of a class, by which ``version_of`` notices that a method was replaced.
 
     Other attributes are left out, since they may change all the time, as counters do.
@@ -123,26 +129,24 @@ def _methods(code: Any) -> tuple[int, ...]:
 
 
 def _compute_versions(root: Any) -> None:
-    """Compute the versions of a class and of all classes that it uses."""
+    """Compute the versions of a class and of all classes that it uses. A class keeps a version that it already has."""
     graph = _Graph(root)
+    classes = {index: vertex for index, vertex in enumerate(graph.vertices) if type(vertex) is not FunctionType}
     ids = {
-        index: hashlib.blake2b(graph.tokens[index] + b"".join(sorted(graph.reached_by(index))), digest_size=16).digest()
-        for index, vertex in enumerate(graph.vertices)
-        if type(vertex) is not FunctionType
+        index: _versions[cls].version.id if cls in _versions else graph.id_of(index) for index, cls in classes.items()
     }
-    known = {index: _versions[graph.vertices[index]][1] for index in ids if graph.vertices[index] in _versions}
-    # A class keeps the version that it already has.
-    ids.update({index: version.id for index, version in known.items()})
-    full_names = {index: full_name_of(graph.vertices[index]) for index in ids}
-    uses: dict[int, tuple[tuple[str, bytes], ...]] = {}  # Classes that reach one another share one tuple.
-    for index, id_ in ids.items():
-        if index in known:
+    full_names = {index: full_name_of(cls) for index, cls in classes.items()}
+    # Classes that reach one another share one tuple, which a pickle then has only once.
+    uses_by_reach: dict[int, tuple[tuple[str, bytes], ...]] = {}
+    for index, cls in classes.items():
+        if cls in _versions:
             continue
-        bits = graph.reach[index]
-        if bits not in uses:
-            uses[bits] = tuple(sorted((full_names[i], ids[i]) for i in ids if full_names[i] and bits >> i & 1))
-        vertex = graph.vertices[index]
-        _versions[vertex] = _methods(vertex), Version(id_, full_names[index], uses[bits], fields_of(vertex))
+        reach = graph.reach[index]
+        if reach not in uses_by_reach:
+            used = (other for other in classes if full_names[other] and reach >> other & 1)
+            uses_by_reach[reach] = tuple(sorted((full_names[other], ids[other]) for other in used))
+        version = Version(id=ids[index], full_name=full_names[index], uses=uses_by_reach[reach], fields=fields_of(cls))
+        _versions[cls] = _KnownVersion(version, _method_identities(cls))
 
 
 def fields_of(cls: Any) -> tuple[str, ...]:
@@ -155,17 +159,29 @@ def fields_of(cls: Any) -> tuple[str, ...]:
         return ()
     if issubclass(cls, tuple):
         return tuple(getattr(cls, "_fields", ()))
-    members = {name: each for base in reversed(cls.__mro__) for name, each in without_additions(vars(base)).items()}
-    slots = sorted(name for name, each in members.items() if type(each) is MemberDescriptorType and name[:2] != "__")
-    compare = members["__eq__"]
-    init = members["__init__"]
-    if "__dataclass_fields__" in members and (slots or type(compare) is FunctionType):
+    members: dict[str, Any] = {}
+    for base in reversed(cls.__mro__):
+        members.update(without_additions(vars(base)))
+    slots = _slots_among(members)
+    compares_by_value = type(members["__eq__"]) is FunctionType
+    if "__dataclass_fields__" in members and (slots or compares_by_value):
         return tuple(field.name for field in dataclasses.fields(cls))
-    if declared := members.get("__match_args__") if type(compare) is FunctionType else None:
-        return tuple(declared)
-    if slots or type(compare) is not FunctionType or type(init) is not FunctionType:
-        return tuple(slots)
-    return tuple(sorted({step.argval for step in dis.get_instructions(init) if step.opname == "STORE_ATTR"}))
+    if compares_by_value and members.get("__match_args__"):  # attrs declares its fields so.
+        return tuple(members["__match_args__"])
+    if compares_by_value and not slots:
+        return _attributes_assigned_by(members["__init__"])
+    return slots
+
+
+def _slots_among(members: dict[str, Any]) -> tuple[str, ...]:
+    slots = (name for name, member in members.items() if type(member) is MemberDescriptorType)
+    return tuple(sorted(name for name in slots if not name.startswith("__")))
+
+
+def _attributes_assigned_by(function: Any) -> tuple[str, ...]:
+    if type(function) is not FunctionType:
+        return ()
+    return tuple(sorted({step.argval for step in dis.get_instructions(function) if step.opname == "STORE_ATTR"}))
 
 
 class _Graph:
@@ -184,19 +200,19 @@ class _Graph:
         #: The modules that the vertices refer to by name, because they are not sent by value.
         self.installed: set[str] = set()
         indexes = {identity(root): 0}
-        following: list[list[int]] = []
+        successors: list[list[int]] = []
         for vertex in self.vertices:  # The loop appends to it.
             met: dict[int, Any] = {}
             instead = functools.partial(self._instead, met)
             parts = (digest(part, budget=_BUDGET, seed=0, instead=instead) for part in _content_of(vertex))
             self.tokens.append(b"".join(parts))
-            for at, each in met.items():
-                if at not in indexes:
-                    indexes[at] = len(self.vertices)
-                    self.vertices.append(each)
-            following.append([indexes[at] for at in met])
-            self.reach.append(1 << len(self.reach))
-        while self._spread(following):
+            for key, successor in met.items():
+                if key not in indexes:
+                    indexes[key] = len(self.vertices)
+                    self.vertices.append(successor)
+            successors.append([indexes[key] for key in met])
+            self.reach.append(1 << len(self.reach))  # So far only itself.
+        while self._extend_reach(successors):
             pass
 
     def _instead(self, met: dict[int, Any], value: Any) -> list[Any] | None:
@@ -213,20 +229,26 @@ class _Graph:
             return [name_of(value)]
         if kind is ModuleType and not goes_by_value(value):
             self.installed.add(value.__name__)
-        parts = _PARTS.get(identity(kind))
-        return None if parts is None else parts(value)
+        read_parts = _PARTS.get(identity(kind))
+        return None if read_parts is None else read_parts(value)
 
-    def _spread(self, following: list[list[int]]) -> bool:
-        """Add to each vertex's ``reach`` that of its successors in ``following``. Return whether anything changed."""
+    def _extend_reach(self, successors: list[list[int]]) -> bool:
+        """Add to each vertex's ``reach`` that of its successors. Return whether anything changed."""
         before = self.reach.copy()
-        for index in reversed(range(len(following))):
-            for each in following[index]:
-                self.reach[index] |= self.reach[each]
+        for index in reversed(range(len(successors))):
+            for successor in successors[index]:
+                self.reach[index] |= self.reach[successor]
         return self.reach != before
 
+    def id_of(self, index: int) -> bytes:
+        """Return the ``Version.id`` of a vertex. Its own token comes first, since others may reach the same set."""
+        tokens = [self.tokens[index], *sorted(self.reached_by(index))]
+        return hashlib.blake2b(b"".join(tokens), digest_size=16).digest()
+
     def reached_by(self, index: int) -> set[bytes]:
-        """Return the hashes of all classes and functions that the vertex ``index`` reaches, including its own hash."""
-        return {token for token, bit in zip(self.tokens, f"{self.reach[index]:b}"[::-1], strict=False) if bit == "1"}
+        """Return the tokens of all vertices that the vertex ``index`` reaches, including its own."""
+        lowest_bit_first = f"{self.reach[index]:b}"[::-1]
+        return {token for token, bit in zip(self.tokens, lowest_bit_first, strict=False) if bit == "1"}
 
 
 def function_version(function: FunctionType) -> bytes:
@@ -259,38 +281,36 @@ def code_used_by(cls: type) -> list[Any]:
 
 
 def _content_of(vertex: Any) -> list[Any]:
+    """Return the values that make up a function, a TypeVar or a class."""
     if type(vertex) is FunctionType:
-        return [vertex.__qualname__, *_of_function(vertex)]
+        return [vertex.__qualname__, *_function_content(vertex)]
     if issubclass(type(vertex), TypeVar):
-        return [
-            name_of(vertex),
-            vertex.__bound__,
-            vertex.__constraints__,
-            vertex.__covariant__,
-            vertex.__contravariant__,
-        ]
-    members = {
-        name: member for name, member in without_additions(vars(vertex)).items() if _is_content(vertex, name, member)
-    }
+        variance = vertex.__covariant__, vertex.__contravariant__
+        return [name_of(vertex), vertex.__bound__, vertex.__constraints__, *variance]
+    members = _counted_members(vertex)
+    # A class attribute that a method changes is a counter or a registry, so only its type counts.
+    changed = {name for member in members.values() for code in codes_in(member) for name in changed_by(code)}
+    for name in changed & members.keys():
+        if identity(type(members[name])) not in _CODE:
+            members[name] = type(members[name])
+    names = sorted(members)
+    return [name_of(vertex), type(vertex), vertex.__bases__, names, *map(members.__getitem__, names)]
+
+
+def _counted_members(cls: Any) -> dict[str, Any]:
+    """Return the attributes of a class that count for its version. Its copies in other processes have the same."""
+    written = without_additions(vars(cls))
+    members = {name: member for name, member in written.items() if _is_content(cls, name, member)}
     if HAS_LAZY_ANNOTATIONS:
         members = {name: member for name, member in members.items() if name not in OF_ANNOTATIONS}
         # Ray's copy of a class lacks annotations that nobody has read. A metaclass, such as pydantic's, has read them.
-        if type(vertex) not in (type, abc.ABCMeta, enum.EnumMeta):
-            members["__annotations__"] = annotations_of(vertex)
-    if issubclass(vertex, enum.Enum):
-        names = vertex.__members__
-        members = {name: member for name, member in members.items() if name not in names and not _is_sunder(name)}
-        members[""] = [(name, member._value_) for name, member in names.items()]
-    for name in {name for member in members.values() for code in codes_in(member) for name in changed_by(code)}:
-        if name in members and identity(type(members[name])) not in _CODE:
-            members[name] = type(members[name])
-    return [
-        name_of(vertex),
-        type(vertex),
-        vertex.__bases__,
-        sorted(members),
-        *(members[name] for name in sorted(members)),
-    ]
+        if type(cls) not in (type, abc.ABCMeta, enum.EnumMeta):
+            members["__annotations__"] = annotations_of(cls)
+    if issubclass(cls, enum.Enum):
+        constants = cls.__members__
+        members = {name: member for name, member in members.items() if name not in constants and not _is_sunder(name)}
+        members[""] = [(name, constant._value_) for name, constant in constants.items()]
+    return members
 
 
 def _is_content(cls: type, name: str, member: Any) -> bool:
@@ -300,11 +320,12 @@ def _is_content(cls: type, name: str, member: Any) -> bool:
     if type(member) in (MemberDescriptorType, GetSetDescriptorType) or name == "_abc_impl":
         return False
     inherited = [vars(base)[name] for base in cls.__bases__ if name in vars(base)]
-    return not any(each is member or _is_same_constant(each, member) for each in inherited)  # Ray's copies omit these.
+    # Ray's copy of a class omits an attribute that only repeats that of a base.
+    return not any(other is member or _is_same_constant(other, member) for other in inherited)
 
 
-def _is_same_constant(one: Any, other: Any) -> bool:
-    return identity(type(one)) in PLAIN and type(one) is type(other) and repr(one) == repr(other)
+def _is_same_constant(first: Any, second: Any) -> bool:
+    return identity(type(first)) in PLAIN and type(first) is type(second) and repr(first) == repr(second)
 
 
 def _is_sunder(name: str) -> bool:
@@ -312,14 +333,19 @@ def _is_sunder(name: str) -> bool:
     return name[:1] == name[-1:] == "_" and name[1:2] != "_" and name != "_missing_"
 
 
-def _of_function(function: FunctionType) -> list[Any]:
+def _function_content(function: FunctionType) -> list[Any]:
+    """Return a function's bytecode, defaults, closure, attributes and globals."""
     if is_dispatcher(function):
         return [dict(function.registry)]  # type: ignore[attr-defined]
     code = function.__code__
     variables = variables_of(function)
-    names = [name for each in nested_code(code) for name in each.co_names]
+    names = [name for inner in nested_code(code) for name in inner.co_names]
     changed = set(changed_by(code))
-    used = {name: type(value) if name in changed else _used(value, names) for name, value in variables.globals.items()}
+    # A global that the function changes is a counter or a cache, so only its type counts.
+    used = {
+        name: type(value) if name in changed else _used_content(value, names)
+        for name, value in variables.globals.items()
+    }
     return [code, variables.bound, sorted(vars(function).items()), *used.items()]
 
 
@@ -329,7 +355,7 @@ def codes_in(member: Any) -> Iterator[CodeType]:
     return (part.__code__ for part in parts if type(part) is FunctionType)
 
 
-def _used(value: Any, names: list[str], inside: tuple[int, ...] = ()) -> Any:
+def _used_content(value: Any, names: list[str], inside: tuple[int, ...] = ()) -> Any:
     """Return the value to hash for a global that a function uses.
 
     For a module that is sent by value, the result has only the module's attributes that appear in ``names``.
@@ -338,9 +364,9 @@ def _used(value: Any, names: list[str], inside: tuple[int, ...] = ()) -> Any:
         return value
     if identity(value) in inside:  # Modules may import one another.
         return value.__name__
-    there = [name for name in dict.fromkeys(names) if name in vars(value)]
-    _used_names.setdefault(value, set()).update(there)
-    return [(name, _used(vars(value)[name], names, (*inside, identity(value)))) for name in there]
+    attributes = [name for name in dict.fromkeys(names) if name in vars(value)]
+    _used_names.setdefault(value, set()).update(attributes)
+    return [(name, _used_content(vars(value)[name], names, (*inside, identity(value)))) for name in attributes]
 
 
 def used_part(module: ModuleType) -> dict[str, Any]:
@@ -352,7 +378,8 @@ def used_part(module: ModuleType) -> dict[str, Any]:
     return {name: value for name, value in vars(module).items() if name in names and name not in _OF_IMPORT}
 
 
-def _of_code(code: CodeType) -> list[Any]:
+def _bytecode_parts(code: CodeType) -> list[Any]:
+    """Return all of a code object but its file, its line numbers and its docstring."""
     steps = code.co_code
     consts = own_constants(code)
     if PYTHON >= (3, 14):  # A docstring shifts the numbers of the other constants, so these count in the order of use.
@@ -377,23 +404,25 @@ def _of_code(code: CodeType) -> list[Any]:
     ]
 
 
-def _of_cell(cell: CellType) -> list[Any]:
+def _cell_parts(cell: CellType) -> list[Any]:
     try:
         return [cell.cell_contents]
     except ValueError:  # Empty.
         return []
 
 
+#: How to read the pieces of code that plain pickle refuses, or would write by name.
 _PARTS_OF: dict[Any, Callable[[Any], list[Any]]] = {
-    CodeType: _of_code,
-    CellType: _of_cell,
-    LruCache: lambda found: [found.__wrapped__, found.cache_parameters()],
+    CodeType: _bytecode_parts,
+    CellType: _cell_parts,
+    LruCache: lambda cached: [cached.__wrapped__, cached.cache_parameters()],
     MappingProxyType: lambda proxy: [dict(proxy)],
-    property: lambda found: [found.fget, found.fset, found.fdel],
-    classmethod: lambda found: [found.__func__],
-    staticmethod: lambda found: [found.__func__],
+    property: lambda member: [member.fget, member.fset, member.fdel],
+    classmethod: lambda method: [method.__func__],
+    staticmethod: lambda method: [method.__func__],
 }
 _PARTS = {identity(kind): parts for kind, parts in _PARTS_OF.items()}
+#: The types of a class's methods, by identity.
 _CODE = frozenset({identity(FunctionType), identity(property), identity(classmethod), identity(staticmethod)})
 
 
@@ -406,9 +435,9 @@ class OtherPython(LookupError):
     For a class, ``full_name`` is its "module:Class".
     """
 
-    def __init__(self, what: str, python: tuple[int, ...], full_name: str = "") -> None:
+    def __init__(self, described: str, python: tuple[int, ...], full_name: str = "") -> None:
         super().__init__(
-            f"the code of {what} is for Python {python[0]}.{python[1]}, and this is {PYTHON[0]}.{PYTHON[1]}: give the "
-            f"object its class again, with concoord.upgrade, in a process that has imported that code"
+            f"the code of {described} is for Python {python[0]}.{python[1]}, and this is {PYTHON[0]}.{PYTHON[1]}: "
+            f"give the object its class again, with concoord.upgrade, in a process that has imported that code"
         )
         self.full_name = full_name

@@ -52,7 +52,9 @@ def default_texts(cls: type) -> dict[str, str]:
 
 def texts_differ(stored: str, text: str) -> bool:
     """Return whether two texts are of different values. Release 0.2.0 hashed long strings otherwise: those pass."""
-    return _NOT_COMPARED.sub("", stored) != _NOT_COMPARED.sub("", text) and "... (SHA-256 " not in stored
+    if "... (SHA-256 " in stored:
+        return False
+    return _NOT_COMPARED.sub("", stored) != _NOT_COMPARED.sub("", text)
 
 
 def _texts(values: dict[str, Any], info_of: InfoOf) -> dict[str, str]:

@@ -28,14 +28,17 @@ def with_members(cls: type[enum.Enum], args: tuple[Any, ...], state: dict[str, A
     attributes that the enum's ``__new__`` or ``__init__`` gave to its members. This function adds them.
     """
     members = cls.__members__
-    own = {
-        name: {key: value for key, value in vars(each).items() if key[:1] != "_" or key[-1:] != "_"}
-        for name, each in members.items()
-    }
+    attributes = {name: _own_attributes(member) for name, member in members.items()}
     state = {name: value for name, value in state.items() if name not in members and name != _UNKNOWN}
-    values = {name: each._value_ for name, each in members.items()}
-    data = {name: _data_of(each) for name, each in members.items()}
-    return (*args[:3], values, *args[4:-1], data), {**state, _ATTRIBUTES: own}
+    values = {name: member._value_ for name, member in members.items()}
+    data = {name: _data_of(member) for name, member in members.items()}
+    bases, class_name, qualname, _, module, class_id, _ = args
+    return (bases, class_name, qualname, values, module, class_id, data), {**state, _ATTRIBUTES: attributes}
+
+
+def _own_attributes(member: enum.Enum) -> dict[str, Any]:
+    """Return the attributes of an enum member, without those of Enum's machinery, such as ``_value_``."""
+    return {name: value for name, value in vars(member).items() if not (name.startswith("_") and name.endswith("_"))}
 
 
 def _data_of(member: enum.Enum) -> tuple[Any, ...]:
@@ -64,9 +67,9 @@ def make_enum(
     for member, value in {"__new__": new, "__init__": lambda *_: None, **values}.items():
         namespace[member] = value
     cls: Any = metaclass(name, bases, namespace)
-    for made in ("__init__", "__new_member__"):
-        if made in vars(cls):
-            delattr(cls, made)
+    for temporary in ("__init__", "__new_member__"):  # Enum keeps our ``__new__`` under the second name.
+        if temporary in vars(cls):
+            delattr(cls, temporary)
     cls.__module__ = module
     cls.__qualname__ = qualname
     return cls  # type: ignore[no-any-return]
@@ -86,12 +89,12 @@ def reduce_member(member: Any, names: tuple[str, ...]) -> tuple[Any, ...]:
     """Return the ``__reduce__`` tuple for an enum member. ``names`` are the names of all members of its enum."""
     cls = type(member)
     value = member._value_
-    if "_sent_" in vars(member):
+    if "_sent_" in vars(member):  # This version of the enum lacks the member, which is passed on as it has arrived.
         return member_of, (cls, *member._sent_)
     parts = {member._name_: value} if member._name_ in names else {}
     if enum.Flag in cls.__mro__:
-        flags = (each for each in cls.__members__.values() if each._value_.bit_count() == 1)
-        parts = {each._name_: each._value_ for each in flags if each._value_ & value}
+        flags = (flag for flag in cls.__members__.values() if flag._value_.bit_count() == 1)
+        parts = {flag._name_: flag._value_ for flag in flags if flag._value_ & value}
         if sum(parts.values()) != value or isinstance(member, int):  # An IntFlag equals its number.
             parts = {}
     return (member_of, (cls, parts, _data_of(member), names)) if parts else (cls, (value,))
@@ -109,16 +112,21 @@ def member_of(cls: Any, parts: dict[str, Any], data: tuple[Any, ...], names: tup
     members = cls.__members__
     known = []
     for name, value in parts.items():
-        renamed = (each for other, each in members.items() if other not in names and each._value_ == value)
-        known += [members[name]] if name in members else list(renamed)[:1]
+        if name in members:
+            known.append(members[name])
+        else:
+            renamed = [member for other, member in members.items() if other not in names and member._value_ == value]
+            known += renamed[:1]
     if len(known) == len(parts):
         return functools.reduce(operator.or_, known)
+
+    # The unknown member is made once, so that it equals itself when it arrives again.
     if _UNKNOWN not in vars(cls):
         setattr(cls, _UNKNOWN, {})
     unknown = vars(cls)[_UNKNOWN]
     name = "|".join(sorted(parts))
     if name not in unknown:
         member = unknown[name] = cls._member_type_.__new__(cls, *data)
-        value = sum(each._value_ for each in known) if issubclass(cls, enum.Flag) else parts[name]
+        value = sum(flag._value_ for flag in known) if issubclass(cls, enum.Flag) else parts[name]
         vars(member).update(_name_=name, _value_=value, _sent_=(parts, data, names))
     return unknown[name]

@@ -98,16 +98,24 @@ def error_summary(data: bytes) -> str:
 
 def _encoded(error: BaseException) -> _SentException:
     text = _traceback_of(error).encode("utf-8", "backslashreplace").decode()  # A message may hold a lone surrogate.
-    own_pickle = _attempt(lambda: encode((error, _DICT.__get__(error).get("__notes__"))), when=_pickles_itself(error))
-    members = _attempt(lambda: tuple(map(_encoded, _GROUP.exceptions.__get__(error))), when=_is_group(error))
-    parts = _attempt(lambda: encode(_whole(error))) or _attempt(lambda: encode(_with_reprs(error)))
-    return _SentException(parts or encode(_text_only(error)), text, own_pickle or b"", members or ())
+    own_pickle = None
+    if _pickles_itself(error):
+        own_pickle = _attempt(lambda: encode((error, _DICT.__get__(error).get("__notes__"))))
+    members = None
+    if _is_group(error):
+        members = _attempt(lambda: tuple(map(_encoded, _GROUP.exceptions.__get__(error))))
+    parts = (
+        _attempt(lambda: encode(_exact_parts(error)))
+        or _attempt(lambda: encode(_parts_with_reprs(error)))
+        or encode(_parts_of_text_only(error))
+    )
+    return _SentException(parts=parts, traceback=text, own_pickle=own_pickle or b"", members=members or ())
 
 
-def _attempt(step: Callable[[], Any], *, when: bool = True) -> Any:
-    """Return the result of a step that runs user code, or None if it raises or is not taken."""
+def _attempt(step: Callable[[], Any]) -> Any:
+    """Return the result of a step that runs user code, or None if it raises."""
     try:
-        return step() if when else None
+        return step()
     except BaseException as error:  # User code may raise anything.
         if is_out_of_memory(error):
             raise
@@ -166,17 +174,18 @@ def _is_group(error: BaseException) -> bool:
     return _GROUP is not None and issubclass(type(error), _GROUP)
 
 
-def _whole(error: BaseException) -> tuple[Any, Any, Any]:
+def _exact_parts(error: BaseException) -> tuple[Any, Any, Any]:
+    """Return an exception's class, ``args`` and attributes. The members of a group are sent apart."""
     args = (_GROUP.message.__get__(error),) if _is_group(error) else _ARGS.__get__(error)
     return type(error), args, {**_slot_values(error), **_DICT.__get__(error)}
 
 
-def _with_reprs(error: BaseException) -> tuple[Any, Any, Any]:
-    cls, args, state = _whole(error)
+def _parts_with_reprs(error: BaseException) -> tuple[Any, Any, Any]:
+    cls, args, state = _exact_parts(error)
     return cls, tuple(map(_or_repr, args)), {name: _or_repr(value) for name, value in state.items()}
 
 
-def _text_only(error: BaseException) -> tuple[Any, Any, Any]:
+def _parts_of_text_only(error: BaseException) -> tuple[Any, Any, Any]:
     return RuntimeError, (f"{_QUALNAME.__get__(type(error))}: {text_of(error)}",), {}
 
 
@@ -209,6 +218,7 @@ def _traceback_of(error: BaseException) -> str:
 
 
 def _or_repr(value: Any) -> Any:
+    """Return a value if it can be pickled, or else its ``repr``."""
     if _attempt(lambda: encode(value)) is not None:
         return value
     text = _attempt(lambda: repr(value))
@@ -216,6 +226,7 @@ def _or_repr(value: Any) -> Any:
 
 
 def _rebuilt(cls: Any, args: Any, state: dict[str, Any], *, members: list[BaseException]) -> BaseException:
+    """Put an exception together from its parts, and from the decoded members if it is a group."""
     if members and issubclass(cls, _GROUP):
         args = (*args, members)
     try:
@@ -259,10 +270,14 @@ class _DifficultCause(Exception):
     """Stands for an exception inside a RayTaskError. When Ray derives a class from it, it hands out that exception."""
 
     def __new__(cls, first: Any, *_: Any) -> Any:
-        return super().__new__(cls) if cls is _DifficultCause else _combined(first.args[0], cls)
+        if cls is _DifficultCause:
+            return super().__new__(cls)
+        error, _reduced = first.args  # Ray calls its derived class with the cause.
+        return _combined(error, cls)
 
     def __reduce__(self) -> Any:
-        return self.args[1]
+        _, reduced = self.args
+        return reduced
 
 
 def _combined(error: BaseException, of_ray: type) -> BaseException:
@@ -271,14 +286,14 @@ def _combined(error: BaseException, of_ray: type) -> BaseException:
     bases = tuple(cls if base is _DifficultCause else base for base in of_ray.__bases__)
     members = {"__init__": lambda *_, **__: None, "__str__": of_ray.__str__, "__reduce__": lambda _: error.__reduce__()}
     try:
-        both = type(f"RayTaskError({cls.__name__})", bases, members)
-        _, args, state = _whole(error)
+        derived = type(f"RayTaskError({cls.__name__})", bases, members)
+        _, args, state = _exact_parts(error)
         make, arguments, *_ = _attempt(error.__reduce__) or (cls, ())
         if getattr(make, "__self__", None) is cls:  # A class method, which makes instances of subclasses too.
-            combined: BaseException = getattr(both, make.__name__)(*arguments)
+            combined: BaseException = getattr(derived, make.__name__)(*arguments)
             _DICT.__get__(combined).update(_DICT.__get__(error))
         else:
-            combined = _rebuilt(both, args, state, members=[])
+            combined = _rebuilt(derived, args, state, members=[])
     except Exception:
         return error
     _DICT.__get__(combined)["cause"] = error

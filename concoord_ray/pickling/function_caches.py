@@ -22,10 +22,14 @@ from typing import Any
 from concoord_ray.pickling.code_versions import LruCache, codes_in, function_version
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import CallContext, executing
+from concoord_ray.runtime.context import CallContext, current, executing
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 
 _MISSING = object()
+#: The entry in place of a result that no snapshot could hold.
+_UNSTORABLE = NotImplemented
+#: The ``CommandCache.version`` of a cache that release 0.2.0 or earlier has sent.
+_UNVERSIONED = b""
 
 
 class CommandCache:
@@ -38,15 +42,15 @@ class CommandCache:
     """
 
     #: A hash of the function and of all that it uses, so that an upgrade keeps the results unless that was edited. It
-    #: is None for a cache that a method has made, and empty for one that was sent by release 0.2.0 or earlier.
-    version: bytes | None = b""
+    #: is None for a cache that a method has made.
+    version: bytes | None = _UNVERSIONED
     #: How often ``cache_clear`` was called. Each object forgets its results when it next finds another number here.
     clears = 0
     #: Whether a sweep has dropped a result. The cache then stores no new ones, or it might fail every snapshot.
     was_swept = False
     __wrapped__: Callable[..., Any]
 
-    def __init__(self, function: Callable[..., Any], maxsize: int | None = 128, typed: bool = False) -> None:
+    def __init__(self, function: Callable[..., Any], maxsize: int | None = 128, *, typed: bool = False) -> None:
         functools.update_wrapper(self, function)
         self._parameters = maxsize, typed
         self.entries: OrderedDict[Any, Any] = OrderedDict()
@@ -61,34 +65,41 @@ class CommandCache:
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         """Return the function's result, from the cache if it is there."""
         call = executing()
-        (maxsize, typed) = self._parameters
         key: Any = (*args, ..., *chain.from_iterable(kwargs.items())) if kwargs else args  # As functools makes it.
         is_shared = _is_plain(key)
-        if call is None or (self.version == b"" and not is_shared):
-            return self._of_command()(*args, **kwargs)
+        # An object keeps its results under the cache's version, so a cache without one can keep only shared results.
+        if call is None or (self.version == _UNVERSIONED and not is_shared):
+            return self._temporary_cache()(*args, **kwargs)
+        maxsize, typed = self._parameters
         if typed:
             key += tuple(map(type, (*args, *kwargs.values())))
         elif len(key) == 1 and type(key[0]) in (int, str):
             key = key[0]
-        entries = self.entries if is_shared or self.version is None else self._of_object(call)
+
+        entries = self.entries if is_shared or self.version is None else self._entries_of_object(call)
         result = entries.get(key, _MISSING)
-        if result is NotImplemented or (result is _MISSING and (self.was_swept or not call.effects.may_store())):
-            return self._of_command()(*args, **kwargs)
-        if result is _MISSING:
-            result = self.__wrapped__(*args, **kwargs)
-            is_plain = is_shared and type(result) in PLAIN_TYPES
-            if is_plain or call.effects.can_snapshot(key):
-                entries[key] = result if is_plain or call.effects.can_snapshot(result) else self._unstorable(result)
-            while maxsize is not None and len(entries) > maxsize:  # A copy of a state may have added some.
-                entries.popitem(last=False)
-        elif call.effects.is_in_log:
-            entries.move_to_end(key)
+        if result is _UNSTORABLE:
+            return self._temporary_cache()(*args, **kwargs)
+        if result is not _MISSING:
+            if call.effects.is_in_log:  # A read runs on one replica, and must not change which entry is evicted next.
+                entries.move_to_end(key)
+            return result
+        if self.was_swept or not call.effects.may_store():
+            return self._temporary_cache()(*args, **kwargs)
+
+        result = self.__wrapped__(*args, **kwargs)
+        if is_shared and type(result) in PLAIN_TYPES:
+            entries[key] = result
+        else:
+            self._store_if_picklable(call, entries, key, result)
+        _evict_oldest(entries, maxsize)
         return result
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         return self if instance is None else MethodType(self, instance)
 
-    def _of_object(self, call: CallContext) -> OrderedDict[Any, Any]:
+    def _entries_of_object(self, call: CallContext) -> OrderedDict[Any, Any]:
+        """Return the results that the called object keeps. They start anew if ``cache_clear`` was called since."""
         caches = call.effects.caches(call.object_id)
         if caches.get((self.version, "clears"), 0) != self.clears:
             if not call.effects.may_store():
@@ -98,42 +109,57 @@ class CommandCache:
         entries: OrderedDict[Any, Any] = caches.setdefault(self.version, OrderedDict())
         return entries
 
-    def _of_command(self) -> Any:
+    def _temporary_cache(self) -> Any:
+        """Return an ``lru_cache`` of the function that lasts for the executing call, and is no part of the state."""
         command = executing()
         if self._cached is None or command is not self._command:
             self._cached = functools.lru_cache(*self._parameters)(self.__wrapped__)
             self._command = command
         return self._cached
 
-    def _unstorable(self, result: Any) -> Any:
-        """Warn that a result is not kept, and return the entry that says so."""
+    def _store_if_picklable(self, call: CallContext, entries: OrderedDict[Any, Any], key: Any, result: Any) -> None:
+        """Store a result. If no snapshot could hold it, warn, and store a mark so that it is not tried again."""
+        if not call.effects.can_snapshot(key):
+            return
+        if call.effects.can_snapshot(result):
+            entries[key] = result
+            return
         text = (
             f"This function has a cache, but runs again in every call, since its {type(result).__name__} cannot be "
             f"pickled. If the result has to stay the same, cache picklable values from which to make it."
         )
-        for code in islice(codes_in(self.__wrapped__), 1):
+        code = next(codes_in(self.__wrapped__), None)
+        if code is not None:
             warnings.warn_explicit(text, RuntimeWarning, code.co_filename, code.co_firstlineno)
-        return NotImplemented
+        entries[key] = _UNSTORABLE
 
     def cache_info(self) -> Any:
         """Return the size of the cache. Hits and misses are not counted, since most reads run on one replica only."""
         text = "cache_info() counts no hits or misses of earlier calls on a replica. Count them in an attribute."
         warnings.warn(text, RuntimeWarning, stacklevel=2)
-        info = self._of_command().cache_info()
+        info = self._temporary_cache().cache_info()
         call = executing()
-        return info._replace(currsize=info.currsize + len(self.entries) + len(self._of_object(call) if call else ()))
+        n_of_object = 0 if call is None else len(self._entries_of_object(call))
+        return info._replace(currsize=info.currsize + len(self.entries) + n_of_object)
 
     def cache_parameters(self) -> dict[str, Any]:
         """Return the arguments that were given to ``lru_cache``."""
-        return {"maxsize": self._parameters[0], "typed": self._parameters[1]}
+        maxsize, typed = self._parameters
+        return {"maxsize": maxsize, "typed": typed}
 
     def cache_clear(self) -> None:
         """Forget the shared results, and those of all objects."""
         self._cached = None
         if (call := executing()) is not None and call.effects.may_store():
             self.entries.clear()
-            self.clears += self.version is not None
-            self._of_object(call).clear()
+            if self.version is not None:  # Otherwise objects keep no results of their own.
+                self.clears += 1
+            self._entries_of_object(call).clear()
+
+
+def _evict_oldest(entries: OrderedDict[Any, Any], maxsize: int | None) -> None:
+    while maxsize is not None and len(entries) > maxsize:  # There may be several, if a copy of a state has added some.
+        entries.popitem(last=False)
 
 
 def _is_plain(key: Any) -> bool:
@@ -155,8 +181,9 @@ class StateProperty(functools.cached_property[Any]):
         return StateProperty, (self.func,), {"attrname": self.attrname}
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
-        effects = None if instance is None or (call := executing()) is None else call.effects
-        if isinstance(effects, ReadOnlyEffects) and not effects.may_store():
+        call = executing()
+        is_read = instance is not None and call is not None and isinstance(call.effects, ReadOnlyEffects)
+        if is_read and not current().effects.may_store():
             return self.func(instance)
         return super().__get__(instance, owner)
 
@@ -167,9 +194,9 @@ def make_replicable(member: Any) -> Any:
     if kind is LruCache:
         return CommandCache(member.__wrapped__, **member.cache_parameters())
     if kind is functools.cached_property:
-        made = StateProperty(member.func)
-        made.attrname = member.attrname
-        return made
+        replacement = StateProperty(member.func)
+        replacement.attrname = member.attrname
+        return replacement
     return member
 
 
@@ -178,6 +205,7 @@ def reduce_cache(given: Any, *, is_state: bool) -> Any:
     cache = make_replicable(given)
     make, args, state = cache.__reduce__()
     if is_state:
+        # Python's own cache is in the state only if a method has made it.
         state["version"] = cache.version if cache is given else None
         state["clears"] = cache.clears
         state["entries"] = cache.entries if cache is given else OrderedDict(_entries_of(given))
@@ -191,13 +219,18 @@ def _entries_of(cache: Any) -> Iterator[tuple[Any, Any]]:
 
     If it has a ``maxsize``, it refers to each key and then its result, the oldest first. Else they are in its dict.
     """
-    parts = gc.get_referents(cache)
-    entries = next(each for each in reversed(parts) if type(each) is dict and each is not vars(cache))
+    referents = gc.get_referents(cache)
+    entries = next(part for part in reversed(referents) if type(part) is dict and part is not vars(cache))
     if cache.cache_parameters()["maxsize"] is not None:
-        parts = [each for each in parts if type(each) is not type or not each.__name__.startswith("_lru_")]
-        entries = dict(islice(zip(parts[::2], parts[1::2], strict=False), len(entries)))
+        # It also refers to its own class, and to that of the links in its list.
+        referents = [part for part in referents if not (type(part) is type and part.__name__.startswith("_lru_"))]
+        pairs = zip(referents[::2], referents[1::2], strict=False)
+        entries = dict(islice(pairs, len(entries)))
     for key, result in entries.items():
-        yield tuple(... if type(each) is object else each for each in key) if type(key) is tuple else key, result
+        if type(key) is tuple:  # functools puts a bare ``object()`` before the keywords, and ``CommandCache`` ``...``.
+            yield tuple(... if type(part) is object else part for part in key), result
+        else:
+            yield key, result
 
 
 def reduce_dispatcher(function: Any) -> tuple[Any, ...]:

@@ -154,11 +154,13 @@ class _OpaquePickler(ValuePickler):
 
     @override
     def persistent_id(self, obj: Any) -> Any:
+        """Move an object to ``parts`` if it has to stay outside of the bytes, and write its index in its place."""
         kind = type(obj)
         if kind in PLAIN_TYPES:
-            if kind is not bytes or len(obj) < _PART_BYTES:
-                return None
-        elif not (issubclass(kind, (Reference, pickle.PickleBuffer, _OpaqueClass)) or identity(obj) in self._objects):
+            is_part = kind is bytes and len(obj) >= _PART_BYTES
+        else:
+            is_part = issubclass(kind, (Reference, pickle.PickleBuffer, _OpaqueClass)) or identity(obj) in self._objects
+        if not is_part:
             return None
         index = self._indexes.setdefault(identity(obj), len(self.parts))
         if index == len(self.parts):
@@ -168,7 +170,7 @@ class _OpaquePickler(ValuePickler):
     @override
     def reducer_override(self, obj: Any) -> Any:
         reduced = super().reducer_override(obj)
-        if type(obj) is CodeType:
+        if type(obj) is CodeType:  # The value may outlive this version of Python, and another cannot run the bytecode.
             return _bytecode, (PYTHON, *(REDUCERS[CodeType](obj) if reduced is NotImplemented else reduced))
         return reduced
 
@@ -178,7 +180,8 @@ class _OpaquePickler(ValuePickler):
             return super()._reduce_code(obj)
         if identity(obj) not in self._classes:
             self._classes[identity(obj)] = obj, super()._reduce_code(obj)
-        return self._classes[identity(obj)][1]
+        _, reduced = self._classes[identity(obj)]
+        return reduced
 
     @override
     def _in_place_of_class(self, version: Version, encoded: bytes) -> Any:
@@ -203,6 +206,7 @@ def make_opaque(value: Any, classes: _Reductions | None = None, objects: Callabl
 
 
 def _opaque_after_first(value: Any, classes: _Reductions) -> Any:
+    """Make the fields of a tuple opaque, except the first: that is a key or a priority, which replicas compare."""
     return (*value[:1], *(make_opaque(field, classes) for field in value[1:])) if type(value) is tuple else value
 
 
@@ -211,7 +215,7 @@ def _opaque_pair(pair: Any, classes: _Reductions) -> Any:
 
 
 def _opaque_as(shape: Shape, argument: Any) -> Any:
-    """Make the values in an argument opaque. An argument of another shape is left for the method to judge."""
+    """Make the values in an argument opaque. An argument of another shape is left for the method to refuse."""
     classes: _Reductions = {}
     if shape is Shape.WHOLE:
         return make_opaque(argument, classes)
@@ -222,21 +226,24 @@ def _opaque_as(shape: Shape, argument: Any) -> Any:
         return argument
     if shape is Shape.VALUES and hasattr(argument, "keys"):  # This is how ``dict`` tells a mapping from pairs.
         return {key: make_opaque(value, classes) for key, value in dict(argument).items()}
-    opaque_one = make_opaque if shape is Shape.EACH else _opaque_pair if shape is Shape.VALUES else _opaque_after_first
-    return [opaque_one(each, classes) for each in argument]
+    if shape is Shape.EACH:
+        return [make_opaque(item, classes) for item in argument]
+    if shape is Shape.VALUES:
+        return [_opaque_pair(pair, classes) for pair in argument]
+    return [_opaque_after_first(row, classes) for row in argument]
 
 
 def make_arguments_opaque(
     parameters: Iterable[StoredParameter], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Return a call's arguments, in which those for the stored ``parameters`` are made opaque."""
-    for each in parameters:
-        at = each.position
-        if at is not None and at < len(args):
-            if type(args[at]) not in PLAIN_TYPES:
-                args = (*args[:at], _opaque_as(each.shape, args[at]), *args[at + 1 :])
-        elif each.name in kwargs:
-            kwargs = {**kwargs, each.name: _opaque_as(each.shape, kwargs[each.name])}
+    for parameter in parameters:
+        position = parameter.position
+        if position is not None and position < len(args):
+            if type(args[position]) not in PLAIN_TYPES:
+                args = (*args[:position], _opaque_as(parameter.shape, args[position]), *args[position + 1 :])
+        elif parameter.name in kwargs:
+            kwargs = {**kwargs, parameter.name: _opaque_as(parameter.shape, kwargs[parameter.name])}
     return args, kwargs
 
 
@@ -247,13 +254,21 @@ def make_values_opaque(
 
     A value stays open if the call also passes it for another kind of parameter, such as a key.
     """
-    shapes: dict[object, Shape] = {place: each.shape for each in parameters for place in (each.position, each.name)}
-    found: dict[int, Shape | None] = {}
+    # A place is the position or the name of a parameter.
+    shape_by_place: dict[object, Shape] = {}
+    for parameter in parameters:
+        shape_by_place[parameter.position] = shape_by_place[parameter.name] = parameter.shape
+    shape_by_index: dict[int, Shape | None] = {}
     for place, argument in (*enumerate(args), *kwargs.items()):
         if type(argument) is Placeholder:
-            shape = shapes.get(place)
-            found[argument.position] = shape if found.get(argument.position, shape) is shape else None
-    return [value if (shape := found[at]) is None else _opaque_as(shape, value) for at, value in enumerate(values)]
+            shape = shape_by_place.get(place)
+            has_one_shape = shape_by_index.get(argument.position, shape) is shape
+            shape_by_index[argument.position] = shape if has_one_shape else None
+    sent = []
+    for index, value in enumerate(values):
+        shape = shape_by_index[index]
+        sent.append(value if shape is None else _opaque_as(shape, value))
+    return sent
 
 
 # On a replica.
@@ -268,8 +283,11 @@ class GroupTable(ClassTable):
 
     @override
     def makers(self) -> Makers:
-        arriving = OpaqueValue if stored_shapes(self.receiver) else lambda *fields: OpaqueValue(*fields).load(self.load)
+        arriving = OpaqueValue if stored_shapes(self.receiver) else self._open_on_arrival
         return {**super().makers(), pickled_name(_arriving): arriving, pickled_name(_payload): OpaqueValue}
+
+    def _open_on_arrival(self, data: bytes, parts: tuple[Any, ...]) -> Any:
+        return OpaqueValue(data, parts).load(self.load)
 
 
 def opened(value: V, object_id: int = 0) -> V:
@@ -283,9 +301,10 @@ def for_reader(container: object, value: V) -> V:
     The value stays opaque only if it goes straight to a caller: the call is to this very container, and its class is
     not a user's subclass. In every other case user code gets the result, and sees the value itself.
     """
-    if type(value) is not OpaqueValue or (cast("OpaqueValue", value).data is not None and _answers_caller(container)):
+    if type(value) is not OpaqueValue:
         return value
-    return opened(value)
+    is_closed = cast("OpaqueValue", value).data is not None
+    return value if is_closed and _answers_caller(container) else opened(value)
 
 
 def _answers_caller(container: object) -> bool:
@@ -313,11 +332,8 @@ class _ResultPickler(ValuePickler):
             if type(value) is not OpaqueValue or value.data is None:
                 value = make_opaque(opened(value), objects=lambda: self._objects)
             if type(value) is OpaqueValue:
-                return (
-                    vars(copyreg)["__newobj__"],
-                    (type(obj),),
-                    {**vars(obj), PAYLOAD_FIELDS[type(obj)]: _Payload(value)},
-                )
+                attributes = {**vars(obj), PAYLOAD_FIELDS[type(obj)]: _Payload(value)}
+                return vars(copyreg)["__newobj__"], (type(obj),), attributes
         return super().reducer_override(obj)
 
 
@@ -332,12 +348,12 @@ def encode_result(result: Any, objects: Callable[[], Objects]) -> bytes:
 class _NotUnpickled(Closed):
     """A value in a record that this process could not unpickle. A process that is given the record tries again."""
 
-    def __init__(self, opaque: OpaqueValue, why: str) -> None:
+    def __init__(self, opaque: OpaqueValue, reason: str) -> None:
         self._opaque = opaque
-        self._why = why
+        self.reason = reason
 
     def __repr__(self) -> str:
-        return f"<unreadable: {self._why}>"
+        return f"<unreadable: {self.reason}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
         return self.reduce_to_send()
@@ -348,7 +364,7 @@ class _NotUnpickled(Closed):
 
     @override
     def open(self) -> Any:
-        raise UnreadableValue(f"This value cannot be unpickled in this process: {self._why}")
+        raise UnreadableValue(f"This value cannot be unpickled in this process: {self.reason}")
 
 
 class _Opener:
@@ -366,17 +382,19 @@ class _Opener:
         return OpaqueValue(data, parts).load(self._types.load, copies=False)
 
     def payload_of(self, data: bytes, parts: tuple[Any, ...]) -> Any:
+        """Open the value in a record, such as a ``Delivery``. If that fails, the rest of the record stays usable."""
         try:
             return self.load(data, parts)
         except (Exception, SystemExit, GeneratorExit) as error:  # A user's class must not end the process.
             return _NotUnpickled(OpaqueValue(data, parts), why_unreadable(error))
 
     def _arriving(self, data: bytes, parts: tuple[Any, ...]) -> Any:
+        """Open a value outside of a record. If that fails, record why, and go on with the rest of the result."""
         value = self.payload_of(data, parts)
         if type(value) is not _NotUnpickled:
             return value
-        self.failures.append(value._why)
-        return UnreadableValue(value._why)
+        self.failures.append(value.reason)
+        return UnreadableValue(value.reason)
 
 
 def decode_result(data: bytes, resolve: Callable[[str, Any], Any]) -> Any:
@@ -388,15 +406,16 @@ def decode_result(data: bytes, resolve: Callable[[str, Any], Any]) -> Any:
     except (Exception, SystemExit, GeneratorExit) as error:  # As above.
         raise _unreadable_result(why_unreadable(error), None) from error
     if opener.failures:
-        raise _unreadable_result(opener.failures[0], None if type(result) is UnreadableValue else result)
+        readable_rest = None if type(result) is UnreadableValue else result
+        raise _unreadable_result(opener.failures[0], readable_rest)
     return result
 
 
-def _unreadable_result(why: str, rest: Any) -> UnreadableValue:
+def _unreadable_result(reason: str, rest: Any) -> UnreadableValue:
     others = "" if rest is None else " The attribute 'result' of this error has the other values."
     error = UnreadableValue(
-        f"The call was executed, and its changes remain, but its result cannot be unpickled in this process: {why} Do "
-        f"not repeat the call for its result.{others}"
+        f"The call was executed, and its changes remain, but its result cannot be unpickled in this process: {reason} "
+        f"Do not repeat the call for its result.{others}"
     )
     error.result = rest
     return error

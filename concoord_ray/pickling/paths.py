@@ -94,20 +94,35 @@ def came_by_value(cls: type) -> bool:
 def references_of(parent: Any) -> Iterator[tuple[str, Any]]:
     """Yield (accessor, value) for all that an object refers to, such as (".jobs", []). Runs no user code."""
     kind = type(parent)
-    if issubclass(kind, dict):
-        for key, value in dict.items(parent):
-            yield (f"[{key!r}]" if type(key) in PLAIN_TYPES else f"[<{type_name(type(key))}>]"), value
-            yield ".keys()", key
-    for base in (list, tuple, deque, set, frozenset):
-        if issubclass(kind, base):
-            items = enumerate(base.__iter__(parent))
-            yield from ((f"[{index}]" if hasattr(base, "index") else "{...}", value) for index, value in items)
+    yield from _items_of(parent)
     if kind.__module__ in ("builtins", "itertools") and hasattr(kind, "__next__"):  # It may wrap another iterator.
         yield from (("", value) for value in gc.get_referents(parent) if hasattr(type(value), "__next__"))
     if kind is FunctionType:
         for name, cell in zip(parent.__code__.co_freevars, parent.__closure__ or (), strict=True):
-            yield from ((f".<{name}>", value) for value in gc.get_referents(cell))
-    if came_by_value(parent) if issubclass(kind, type) else kind is not ModuleType:
+            yield from ((f".<{name}>", value) for value in gc.get_referents(cell))  # An unset cell has none.
+    yield from _attributes_of(parent)
+
+
+def _items_of(parent: Any) -> Iterator[tuple[str, Any]]:
+    kind = type(parent)
+    if issubclass(kind, dict):
+        for key, value in dict.items(parent):
+            shown_key = repr(key) if type(key) in PLAIN_TYPES else f"<{type_name(type(key))}>"
+            yield f"[{shown_key}]", value
+            yield ".keys()", key
+    for sequence in (list, tuple, deque):
+        if issubclass(kind, sequence):
+            yield from ((f"[{index}]", item) for index, item in enumerate(sequence.__iter__(parent)))
+    for set_type in (set, frozenset):
+        if issubclass(kind, set_type):
+            yield from (("{...}", member) for member in set_type.__iter__(parent))
+
+
+def _attributes_of(parent: Any) -> Iterator[tuple[str, Any]]:
+    kind = type(parent)
+    # The attributes of a module or of an installed class are in no pickle, and would lead all over the process.
+    is_searched = came_by_value(parent) if issubclass(kind, type) else kind is not ModuleType
+    if is_searched:
         with contextlib.suppress(AttributeError):  # It has no ``__dict__``.
             yield from ((f".{name}", value) for name, value in object.__getattribute__(parent, "__dict__").items())
     for name in slot_names(kind):

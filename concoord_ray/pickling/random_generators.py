@@ -46,8 +46,10 @@ def well_known() -> Iterator[tuple[str, Any]]:
 
 def place_of(generator: Any) -> str | None:
     """Return the place of a shared generator, and None for any other value."""
-    found = _places.get(identity(generator))
-    return found[0] if found else next((place for place, each in well_known() if each is generator), None)
+    if identity(generator) in _places:
+        place, _ = _places[identity(generator)]
+        return place
+    return next((place for place, known in well_known() if known is generator), None)
 
 
 def share(module: str) -> Iterator[tuple[str, Any]]:
@@ -57,5 +59,6 @@ def share(module: str) -> Iterator[tuple[str, Any]]:
     """
     for name, value in list(getattr(sys.modules.get(module), "__dict__", {}).items()):
         if kind_of(value) and not place_of(value):
-            found = _places[identity(value)] = f"{module}:{name}", value
-            yield found
+            place = f"{module}:{name}"
+            _places[identity(value)] = place, value
+            yield place, value

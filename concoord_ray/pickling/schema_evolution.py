@@ -36,32 +36,44 @@ def as_instance_of(cls: Any, value: Any) -> Any:
     Return None if the value cannot be converted. That is the case if the value has a field that ``cls`` lacks and that
     is not at its default, or if ``cls`` has an additional field without a default.
     """
-    theirs = known_fields(type(value))
-    ours = known_fields(cls)
-    defaults = defaults_of(type(value))
-    given = {
-        **getattr(value, "__dict__", {}),
-        **{name: getattr(value, name) for name in theirs if hasattr(value, name)},
-    }
-    for name in theirs if ours else ():  # A class without fields compares by identity.
-        if name not in ours and name in given and not (name in defaults and _is_same(given[name], defaults[name])):
-            return None
-    attributes = {**defaults_of(cls), **given}
-    if any(name not in attributes and name not in theirs for name in ours):
+    old_fields = known_fields(type(value))
+    new_fields = known_fields(cls)
+    given = dict(getattr(value, "__dict__", {}))
+    given.update((name, getattr(value, name)) for name in old_fields if hasattr(value, name))
+    dropped = [name for name in old_fields if name not in new_fields]
+    # A class without fields compares by identity, so no two values can become equal by losing a field.
+    if new_fields and not _are_at_defaults(dropped, given, defaults_of(type(value))):
         return None
+    attributes = {**defaults_of(cls), **given}
+    added = [name for name in new_fields if name not in old_fields]
+    if not all(name in attributes for name in added):
+        return None
+
     if issubclass(cls, tuple):
-        return tuple.__new__(cls, (attributes[name] for name in ours))
+        return tuple.__new__(cls, (attributes[name] for name in new_fields))
+    if has_fixed_layout(cls):  # It has no room for the dropped fields.
+        attributes = {name: attribute for name, attribute in attributes.items() if name not in dropped}
+    return _recast(value, cls, attributes)
+
+
+def _are_at_defaults(names: list[str], given: dict[str, Any], defaults: dict[str, Any]) -> bool:
+    """Return whether each of these fields has its default, or no value at all."""
+    return all(name in defaults and _is_same(given[name], defaults[name]) for name in names if name in given)
+
+
+def _recast(value: Any, cls: type, attributes: dict[str, Any]) -> Any:
+    """Return an instance of ``cls`` with these attributes. It is ``value`` itself if Python can change its class."""
     if has_fixed_layout(cls) or has_fixed_layout(type(value)):
         value = object.__new__(cls)
     else:
         object.__setattr__(value, "__class__", cls)
     for name, attribute in attributes.items():
-        if name in ours or name not in theirs or not has_fixed_layout(cls):
-            object.__setattr__(value, name, attribute)
+        object.__setattr__(value, name, attribute)
     return value
 
 
 def _is_same(given: Any, default: Any) -> bool:
+    # The comparison of two arrays gives an array, and not True.
     return type(given) is type(default) and (given is default or (given == default) is True)
 
 
@@ -78,6 +90,7 @@ def defaults_of(cls: Any) -> dict[str, Any]:
         default = getattr(cls, name, dataclasses.MISSING) if field is None else field.default
         if field is not None and field.default_factory in (list, dict, set, tuple, frozenset):
             defaults[name] = field.default_factory()
+        # The class attribute for a slot is its descriptor, and no default.
         elif type(default) is not type(dataclasses.MISSING) and not hasattr(type(default), "__set__"):
             defaults[name] = default
     return defaults

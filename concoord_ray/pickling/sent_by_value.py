@@ -27,6 +27,7 @@ _SITES = frozenset({"site-packages", "dist-packages"})
 _NEVER_SENT = frozenset({PACKAGE, "builtins", "cloudpickle", "msgspec", "ray"})
 #: Packages of replicated classes, which are sent by value even if they are installed.
 _pinned: set[str] = set()
+#: The answers of ``ship_by_value`` so far, by top-level package.
 _by_value: dict[str, bool] = {"__main__": True, **dict.fromkeys(_NEVER_SENT, False)}
 
 
@@ -35,7 +36,7 @@ def pin(module: str) -> None:
     package = module.partition(".")[0]
     if package not in _pinned and package not in _NEVER_SENT and package not in sys.stdlib_module_names:
         _pinned.add(package)
-        if not _by_value.get(package, True):
+        if _by_value.get(package) is False:  # It was found to be installed, and has to be decided again.
             del _by_value[package]
 
 
@@ -48,6 +49,7 @@ def ship_by_value(package: str) -> bool:
         module = sys.modules.get(package)
         if module is None:
             return False
+        # A namespace package has only folders, and a builtin module has neither.
         file = getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), None)
         _by_value[package] = file is not None and (package in _pinned or not is_installed(file))
         if _by_value[package]:
@@ -85,7 +87,7 @@ def goes_by_value(code: Any) -> bool:
     module = code.__name__ if isinstance(code, ModuleType) else getattr(code, "__module__", None)
     if isinstance(module, str):
         ship_by_value(module.partition(".")[0])
-        # Executors never import ``shipped``.
+        # Executors never import ``api.shipped``.
         if module in ("builtins", f"{PACKAGE}.api.shipped") or is_compiled(module):
             return False
         if isinstance(code, ModuleType) and code.__spec__ is None and sys.modules.get(module) is not code:

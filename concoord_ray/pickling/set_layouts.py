@@ -27,7 +27,7 @@ from typing import Any, NamedTuple
 
 logger = logging.getLogger(__name__)
 
-#: What a slot has. A deleted slot has had a member: searches go on past it, and it counts towards the next resize.
+#: The state of a slot. A deleted slot has had a member: searches go on past it, and it counts towards the next resize.
 _EMPTY, _MEMBER, _DELETED = range(3)
 #: A table of this many slots is inside the set itself.
 _SMALL_SLOTS = 8
@@ -42,7 +42,7 @@ _allocate = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_size_t)(("PyMem_Malloc",
 _free = ctypes.PYFUNCTYPE(None, ctypes.c_void_p)(("PyMem_Free", ctypes.pythonapi))
 
 #: The members in the order of their slots; ``_EMPTY``, ``_MEMBER`` or ``_DELETED`` for each slot; and the finger.
-_Layout = tuple[list[Any], bytes, int]
+_Layout = tuple[list[Any], bytes, int]  # A plain tuple, since snapshots store it.
 
 
 class SetRecorder:

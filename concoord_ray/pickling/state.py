@@ -81,6 +81,7 @@ class StatePickler(CodePickler):
         if kind is FunctionType and (by_name := coroutines.reducer_of(obj)) is not None:
             return by_name(obj)
         reduced = super().reducer_override(obj)
+        # If ``reduced`` is NotImplemented, pickle asks the table next, also for all later instances of this type.
         if kind not in self.dispatch_table:
             reducer = self._memories.reducer_of(kind) or coroutines.reducer_of(obj)
             if reducer is not None:
@@ -101,7 +102,7 @@ class StatePickler(CodePickler):
 
         A class that a method has created did not arrive with one. It is unique, so its id is the random id ``drawn``.
         """
-        return tuple(sent_version(obj) or Version(drawn, "", (), fields_of(obj)))
+        return tuple(sent_version(obj) or Version(id=drawn, full_name="", fields=fields_of(obj)))
 
 
 class DroppingPickler(StatePickler):
@@ -126,13 +127,15 @@ class DroppingPickler(StatePickler):
             return obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL) if reducer is None else reducer(obj)
         except TypeError as error:
             # If the error names another type, only a part of the value is at fault, and the rest is data to keep.
-            is_refused = f"{kind.__name__}' " in (text := summary_of(error)) and "cannot pickle" in text
+            text = summary_of(error)
+            is_refused = "cannot pickle" in text and f"{kind.__name__}' " in text
             if (is_refused or kind.__module__ in ("builtins", "_io")) and self._may_drop(obj):
                 self._dropped.append(kind)
                 return type(None), ()
             raise
 
     def _may_drop(self, obj: Any) -> bool:
+        """Return whether an unpicklable value may be dropped. A subclass can protect some."""
         return True
 
 
@@ -164,9 +167,9 @@ def runs_to_restore(obj: Any) -> bool:
         names.update(_CALLED)
     if issubclass(kind, (list, dict, deque)):
         names.update(_FILLING)
-    if is_class and any(_is_users(base, "__init_subclass__") for base in type.mro(obj)[1:]):
+    if is_class and any(_defines_user_method(base, "__init_subclass__") for base in type.mro(obj)[1:]):
         return True
-    return any(_is_users(base, name) for base in kind.__mro__ for name in names)
+    return any(_defines_user_method(base, name) for base in kind.__mro__ for name in names)
 
 
 def raised_in(error: BaseException) -> str:
@@ -178,7 +181,7 @@ def raised_in(error: BaseException) -> str:
     return f" (raised in {getattr(code, 'co_qualname', code.co_name)} of {code.co_filename})"
 
 
-def _is_users(base: type, name: str) -> bool:
+def _defines_user_method(base: type, name: str) -> bool:
     """Return whether a class defines a method itself, rather than inheriting it, and the method is user code."""
     method = vars(base).get(name)
     if method is None:

@@ -34,7 +34,7 @@ def _with_source(code: CodeType, file: str) -> CodeType:
     linecache.checkcache(file)
     numbers = sorted({number for _, _, number in code.co_lines() if number})
     lines = tuple((number, linecache.getline(file, number).strip()) for number in numbers)
-    constants = (with_source(each) if type(each) is CodeType else each for each in code.co_consts)
+    constants = (with_source(constant) if type(constant) is CodeType else constant for constant in code.co_consts)
     whole = read_source(code)  # Replicas compile an async function again.
     return code.replace(co_consts=(*constants, (MARK, lines) if whole is None else whole.as_constant()))
 
@@ -48,13 +48,15 @@ def format_traceback(error: BaseException) -> str:
     """Format an exception and its causes as Python does, but without this package's internal frames."""
     whole = traceback.TracebackException(type(error), error, error.__traceback__, limit=0)
     pending: list[tuple[Any, Any]] = [(whole, error)]
-    for summary, each in pending:  # The loop appends to it.
-        frames = [_entry(*step) for step in traceback.walk_tb(each.__traceback__) if _is_shown(step[0])]
+    for summary, exception in pending:  # The loop appends to it.
+        frames = [
+            _entry(frame, number) for frame, number in traceback.walk_tb(exception.__traceback__) if _is_shown(frame)
+        ]
         summary.stack = traceback.StackSummary.from_list(frames)
-        causes = (summary.__cause__, each.__cause__), (summary.__context__, each.__context__)
-        pending += (pair for pair in causes if pair[0] is not None)
+        causes = (summary.__cause__, exception.__cause__), (summary.__context__, exception.__context__)
+        pending += ((of_cause, cause) for of_cause, cause in causes if of_cause is not None)
         if getattr(summary, "exceptions", None):  # An ExceptionGroup.
-            pending += zip(summary.exceptions, each.exceptions, strict=True)
+            pending += zip(summary.exceptions, exception.exceptions, strict=True)
     return "".join(whole.format())
 
 
@@ -67,7 +69,9 @@ def _entry(frame: FrameType, number: int) -> tuple[str, int, str, str]:
     """Return file, line number, function and source line. An installed file is named as in "json/decoder.py"."""
     code = frame.f_code
     if has_source(code):
-        return code.co_filename, number, code.co_name, dict(code.co_consts[-1][1]).get(number, "")
+        _, lines = code.co_consts[-1]
+        return code.co_filename, number, code.co_name, dict(lines).get(number, "")
     path = PurePath(code.co_filename)
+    # The path keeps one part for each part of the module's name, and one more for a package's ``__init__.py``.
     depth = str(frame.f_globals.get("__name__")).count(".") + 1 + (path.stem == "__init__")
     return "/".join(path.parts[-depth:]), number, code.co_name, linecache.getline(code.co_filename, number or 0)

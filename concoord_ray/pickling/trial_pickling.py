@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from typing_extensions import override
 
 from concoord_ray.pickling.class_resolution import ClassTable
+from concoord_ray.pickling.cloudpickle_private import pickled_name
 from concoord_ray.pickling.paths import came_by_value, path_to, references_of, variables_used_by
 from concoord_ray.pickling.state import (
     PYTHON_METHODS,
@@ -23,7 +24,7 @@ from concoord_ray.pickling.state import (
     raised_in,
     without_collections,
 )
-from concoord_ray.pickling.unpickling import Unpickler
+from concoord_ray.pickling.unpickling import Makers, Unpickler
 from concoord_ray.pickling.value_parts import PLAIN
 from concoord_ray.pickling.values import SENT_WITH_CLASS
 from concoord_ray.protocol.chunks import ChunkedBytes
@@ -48,16 +49,19 @@ def snapshot_failure(
     """
     where = raised_in(error)
     others = by_identity(instance for _, instance in objects)
-    found = chain(
+    faults = chain(
         ((info, fault_of(instance, others)) for info, instance in objects),
-        ((info, fault_of(instance, others, has_ours=True)) for info, instance in objects),
-        ((info, fault_of(each, others, has_ours=True, place="a value of a pending timer")) for info, each in timers),
+        ((info, fault_of(instance, others, includes_ours=True)) for info, instance in objects),
+        (
+            (info, fault_of(timer, others, includes_ours=True, place="a value of a pending timer"))
+            for info, timer in timers
+        ),
     )
-    for info, fault in found:
+    for info, fault in faults:
         if fault is not None:
             text = f"Pickling has failed because of {named(info)}: {fault.text}{where}"
             return SnapshotFailed(text, info.object_id, info.class_name, fault.path)
-    info = objects[0][0]
+    info, _ = objects[0]
     text = f"Pickling has failed because of {named(info)}: {summary_of(error)}{where}"
     return SnapshotFailed(text, info.object_id, info.class_name)
 
@@ -94,17 +98,17 @@ def by_identity(instances: Iterable[Any]) -> dict[int, Any]:
 
 
 @without_collections()
-def fault_of(instance: Any, others: dict[int, Any], *, has_ours: bool = False, place: str = "") -> Fault | None:
+def fault_of(instance: Any, others: dict[int, Any], *, includes_ours: bool = False, place: str = "") -> Fault | None:
     """Return why an object cannot be pickled or unpickled, or None if it can.
 
     The object is pickled alone. The check skips the replicated objects in ``others``, and classes that were sent by
-    value. Without ``has_ours`` it also skips instances of this package's classes, which can be pickled unless a user
-    has put something unpicklable into them. So the cost of creating an object does not depend on the size of the
+    value. Without ``includes_ours`` it also skips instances of this package's classes, which can be pickled unless a
+    user has put something unpicklable into them. So the cost of creating an object does not depend on the size of the
     objects that it was given. If ``place`` is given, the ``Fault`` shows that text instead of the path to the
     unpicklable value.
     """
     file = ChunkedBytes()
-    pickler = _Excerpt(file, instance, others, has_ours=has_ours)
+    pickler = _SingleObjectPickler(file, instance, others, includes_ours=includes_ours)
     try:
         pickler.dump(instance)
     except MemoryError:
@@ -119,7 +123,7 @@ def fault_of(instance: Any, others: dict[int, Any], *, has_ours: bool = False, p
     except MemoryError:
         raise
     except BaseException as error:  # User code, as above.
-        path, culprit = _unloadable_part(instance, others, has_ours=has_ours)
+        path, culprit = _unloadable_part(instance, others, includes_ours=includes_ours)
         text = f"{place or path} ({type_name(type(culprit))}) can be pickled, but not unpickled: {summary_of(error)}"
         if culprit is instance:
             text += "; look at __getattr__, __hash__, __init__, __reduce__ and __setstate__ of its attributes"
@@ -127,7 +131,7 @@ def fault_of(instance: Any, others: dict[int, Any], *, has_ours: bool = False, p
     return None
 
 
-def _unloadable_part(instance: Any, others: dict[int, Any], *, has_ours: bool) -> tuple[str, Any]:
+def _unloadable_part(instance: Any, others: dict[int, Any], *, includes_ours: bool) -> tuple[str, Any]:
     """Return the path to the part of an object that cannot be unpickled, and that part. It may be the object itself.
 
     The search stops at an object of a library, such as a progress bar, whose insides would mean nothing to its user.
@@ -137,10 +141,13 @@ def _unloadable_part(instance: Any, others: dict[int, Any], *, has_ours: bool) -
     for _ in range(_SEARCHED_LEVELS):
         others = others | by_identity([culprit])  # Otherwise a part that refers back to it would fail too.
         parts = islice(_parts_to_try(culprit, others), _SEARCHED_PARTS)
-        found = next(((name, part) for name, part in parts if _fails_to_load(part, others, has_ours=has_ours)), None)
-        if found is None:
+        failing = (
+            (accessor, part) for accessor, part in parts if _fails_to_load(part, others, includes_ours=includes_ours)
+        )
+        first_failing = next(failing, None)
+        if first_failing is None:
             break
-        accessor, culprit = found
+        accessor, culprit = first_failing
         path += accessor
         if not came_by_value(type(culprit)) and not is_trusted_module(type(culprit).__module__):
             break
@@ -153,10 +160,10 @@ def _parts_to_try(parent: Any, others: dict[int, Any]) -> Iterator[tuple[str, An
             yield accessor, part
 
 
-def _fails_to_load(value: Any, others: dict[int, Any], *, has_ours: bool = False) -> bool:
+def _fails_to_load(value: Any, others: dict[int, Any], *, includes_ours: bool = False) -> bool:
     """Return whether a value can be pickled alone, but not unpickled."""
     file = ChunkedBytes()
-    pickler = _Excerpt(file, value, others, has_ours=has_ours)
+    pickler = _SingleObjectPickler(file, value, others, includes_ours=includes_ours)
     is_pickled = False
     try:
         pickler.dump(value)
@@ -205,17 +212,17 @@ def size_of(instance: Any, others: dict[int, Any], limit: int) -> int | None:
     """Return the size of an object in a snapshot, without the objects in ``others``; None if it is above ``limit``."""
     file = _LimitedBytes(limit)
     try:
-        _Excerpt(file, instance, others, has_ours=True).dump(instance)
+        _SingleObjectPickler(file, instance, others, includes_ours=True).dump(instance)
     except _TooLarge:
         return None
     return len(file)
 
 
-def pickle_contains(value: Any, is_meant: Callable[[Any], bool]) -> bool:
-    """Return whether the pickle of a value has an object for which ``is_meant`` is true, or would before it fails."""
-    pickler = _Excerpt(ChunkedBytes(), value, {}, has_ours=True)
+def pickle_contains(value: Any, is_wanted: Callable[[Any], bool]) -> bool:
+    """Return whether the pickle of a value has an object for which ``is_wanted`` is true, or would before it fails."""
+    pickler = _SingleObjectPickler(ChunkedBytes(), value, {}, includes_ours=True)
     or_nothing(pickler.dump, value)
-    return any(is_meant(each) for _, each in pickler.memo.copy().values())
+    return any(is_wanted(pickled) for _, pickled in pickler.memo.copy().values())
 
 
 def is_too_deep(error: BaseException | None) -> bool:
@@ -223,15 +230,17 @@ def is_too_deep(error: BaseException | None) -> bool:
     return isinstance(error, pickle.PicklingError) and isinstance(error.__cause__, RecursionError)
 
 
-class _Excerpt(StatePickler):
+class _SingleObjectPickler(StatePickler):
     """Pickles one object, and leaves out the replicated objects in ``others`` and the classes sent by value."""
 
-    def __init__(self, file: ChunkedBytes, instance: Any, others: dict[int, Any], *, has_ours: bool = False) -> None:
-        """Instances of this package's classes are left out too, unless ``has_ours`` is set."""
+    def __init__(
+        self, file: ChunkedBytes, instance: Any, others: dict[int, Any], *, includes_ours: bool = False
+    ) -> None:
+        """Instances of this package's classes are left out too, unless ``includes_ours`` is set."""
         super().__init__(file)
-        self._has_ours = has_ours
+        self._includes_ours = includes_ours
         #: The objects that were left out.
-        self.cut: list[Any] = []
+        self.left_out: list[Any] = []
         #: The object that was pickled last. After an error it is the one at fault.
         self.last: Any = None
         self._instance = instance
@@ -247,17 +256,19 @@ class _Excerpt(StatePickler):
         elif issubclass(kind, type):
             is_elsewhere = came_by_value(obj)
         else:
-            is_elsewhere = not self._has_ours and type_name(kind).startswith(_OURS)
+            is_elsewhere = not self._includes_ours and type_name(kind).startswith(_OURS)
         if is_elsewhere:
-            self.cut.append(obj)
-            return _cut, (len(self.cut) - 1,)
+            self.left_out.append(obj)
+            return _left_out, (len(self.left_out) - 1,)
         self.last = obj
         return super().reducer_override(obj)
 
     def load(self, file: ChunkedBytes) -> None:
         """Unpickle what was written to ``file``, to see whether that raises."""
-        Unpickler(file.reader(), {**ClassTable({}).makers(), (__name__, _cut.__name__): self.cut.__getitem__}).load()
+        makers: Makers = {**ClassTable({}).makers(), pickled_name(_left_out): self.left_out.__getitem__}
+        Unpickler(file.reader(), makers).load()
 
 
-def _cut(index: int) -> Any:
+def _left_out(index: int) -> Any:
+    """Stand for an object that was left out. ``_SingleObjectPickler.load`` replaces this function."""
     raise pickle.UnpicklingError(f"part {index} is stored separately, and cannot be unpickled alone")

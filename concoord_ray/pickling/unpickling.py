@@ -36,18 +36,18 @@ _MOVED = {
 def import_name(module: str, name: str = "") -> Any:
     """Import a module and return it, or its attribute with the qualified ``name``. Raises MissingCode."""
     try:
-        found = import_module(module)
-        return attrgetter(name)(found) if name else found
+        imported = import_module(module)
+        return attrgetter(name)(imported) if name else imported
     except (ImportError, AttributeError) as error:
-        what = f"{module}.{name}" if name else module
-        why = str(error) if isinstance(error, ImportError) else f"{module} has no such name"
+        full_name = f"{module}.{name}" if name else module
+        reason = str(error) if isinstance(error, ImportError) else f"{module} has no such name"
         missing = MissingCode(
-            f"{what} cannot be imported on the replicas: {why}. Install it on their nodes, or name it in "
+            f"{full_name} cannot be imported on the replicas: {reason}. Install it on their nodes, or name it in "
             f"concoord.restart(runtime_env=...)",
             name=module,
         )
-        missing.what = what
-        missing.why = why
+        missing.what = full_name
+        missing.why = reason
         raise missing from error
 
 
@@ -84,7 +84,7 @@ class Finder:
         return self._given
 
     def persistent_load(self, pid: Any) -> Any:
-        """Decode a ``pid`` from ``_ClassPickler.persistent_id``: an array's bytes, or a handle's ids to ``resolve``."""
+        """Decode a ``pid`` from a pickler's ``persistent_id``: an array's bytes, or a handle's ids to ``resolve``."""
         if type(pid) is bytearray:
             return pid
         if self._resolve is None:
@@ -97,22 +97,29 @@ class Finder:
             return self._tagged
         if name == import_module.__name__ and module == import_module.__module__:
             return import_name
-        find: Any = self._makers.get(IMPORTED, import_name)
-        return self._makers.get((module, name)) or find(_MOVED.get((module, name), module), name)
+        replacement = self._makers.get((module, name))
+        if replacement is not None:
+            return replacement
+        importer: Any = self._makers.get(IMPORTED, import_name)
+        present_module = _MOVED.get((module, name), module)
+        return importer(present_module, name)
 
     def _tagged(self, tag: str, version: int) -> Any:
-        found = tagged(tag, version)
-        if found is _class_of:
+        """Return our class or function with this tag, or its replacement."""
+        code = tagged(tag, version)
+        if code is _class_of:
             return self._class_of
-        if found is _handle_of:
+        if code is _handle_of:
             return self._resolve
-        return self._makers.get((found.__module__, found.__name__), found)
+        return self._makers.get((code.__module__, code.__name__), code)
 
     def _class_of(self, version: tuple[Any, ...], encoded: bytes | Callable[[], bytes]) -> Any:
+        """Return the reader's class for a version. Only if it has none, unpickle the class from ``encoded``."""
         known = self._makers[KNOWN](Version(*version))
         if known is not None:
             return known
-        return Unpickler(io.BytesIO(encoded() if callable(encoded) else encoded), self._makers, self._resolve).load()
+        pickled = encoded() if callable(encoded) else encoded  # That of an opaque value first checks Python's version.
+        return Unpickler(io.BytesIO(pickled), self._makers, self._resolve).load()
 
 
 class Unpickler(pickle.Unpickler):

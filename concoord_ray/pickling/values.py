@@ -13,7 +13,8 @@ This module builds on pip's cloudpickle, and not on Ray's copy of it, which keep
   conditions can share a lock. The handle of a **Ray actor** is only stored (see ``actor_handles``).
 - **Arrays** are writable where they arrive, even if they were read-only in Ray's object store.
 - An **exception** is rebuilt without calling its ``__init__``, whose parameters often differ from its ``args``.
-- A caller receives instances of its **own** classes, and not of copies of them, so that ``except MyError`` works.
+
+``unpickling`` reads these pickles.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from typing_extensions import override
 
 from concoord_ray.coroutines.source import has_source
 from concoord_ray.pickling import actor_handles, random_generators, thread_locks
-from concoord_ray.pickling.aliasing import reduce_cell, set_attributes, with_attributes
+from concoord_ray.pickling.aliasing import reduce_cell
 from concoord_ray.pickling.class_names import name_of
 from concoord_ray.pickling.cloudpickle_private import (
     CLASS_ID_POSITION,
@@ -59,6 +60,7 @@ from concoord_ray.pickling.code_versions import (
     used_part,
     version_of,
 )
+from concoord_ray.pickling.dropped_attributes import set_attributes, with_attributes
 from concoord_ray.pickling.enums import reduce_member, with_members
 from concoord_ray.pickling.function_caches import CommandCache, StateProperty, reduce_cache, reduce_dispatcher
 from concoord_ray.pickling.paths import where_used
@@ -81,10 +83,10 @@ _decode_plain_arguments = msgspec.msgpack.Decoder(tuple[tuple[Any, ...], dict[st
 class MissingCode(ImportError):
     """A pickle refers to a module, or a name in one, that this process cannot import. ``name`` is the module.
 
-    The message is written for a replica. A caller words its own, with ``why_unreadable``.
+    The message is written for a replica. A caller words its own, with ``unpickling.why_unreadable``.
     """
 
-    #: What could not be imported, and why.
+    #: The module or name that could not be imported, and the reason. They are sent to callers under these names.
     what = why = ""
 
 
@@ -116,8 +118,12 @@ def check_ensemble(handles: Iterable[Reference], name: str) -> None:
 
 def family_keys(handles: Iterable[Reference], known: tuple[FamilyKey, ...] = ()) -> tuple[FamilyKey, ...]:
     """Return ``known``, followed by the other keys of families that are among ``handles``."""
-    referred = (handle.concoord_reference()[1] for handle in handles)
-    return tuple(dict.fromkeys((*known, *(each for each in referred if not isinstance(each, int)))))
+    keys = dict.fromkeys(known)
+    for handle in handles:
+        _, target = handle.concoord_reference()
+        if not isinstance(target, int):
+            keys[target] = None
+    return tuple(keys)
 
 
 @stored("Placeholder")
@@ -150,89 +156,157 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             return NotImplemented
         if issubclass(kind, (type, FunctionType, TypeVar)):
             return self._reduce_code(obj)
-        if issubclass(kind, BaseException) and (builtin_base(kind) is kind or _needs_rebuilding(kind)):
-            cls, args, *state = reduced = obj.__reduce_ex__(_PROTOCOL)
-            cause = {"__cause__": obj.__cause__} if self._is_state and obj.__cause__ is not None else {}
-            return with_attributes((rebuild_error, (cls, args), *state) if _needs_rebuilding(kind) else reduced, cause)
-        if kind is CellType:
-            return reduce_cell(obj)
-        if kind is CodeType:
-            return reduce_with_file_name(obj) if has_source(obj) else NotImplemented
-        if kind is object:
-            name = self._sentinel_name(obj)
-            return NotImplemented if name is None else (_sentinel, (name,))
-        if issubclass(kind, enum.Enum) and (kind in self._enums or goes_by_value(kind)):
-            names = self._enums.get(kind) or self._enums.setdefault(kind, tuple(kind.__members__))
-            return reduce_member(obj, names)
-        if kind is ModuleType and goes_by_value(obj):
-            return ModuleType, (obj.__name__,), used_part(obj)
-        if kind is cached_property:
-            return StateProperty.__reduce__(obj)
-        if kind is CommandCache or (kind is LruCache and goes_by_value(obj)):
-            return reduce_cache(obj, is_state=self._is_state)
-        if kind.__name__ in _OBJECT_REFS and kind.__module__.split(".")[0] in ("ray", "concoord_ray"):
-            raise TypeError(
-                "An ObjectRef inside of another argument cannot be replicated, since the object behind it dies with "
-                "its owner. Pass it as an argument of its own, which gives the method its value, or ray.get it first."
-            )
-        if kind.__name__ in ("ActorHandle", "ActorMethod") and kind.__module__ == "ray.actor":
-            return actor_handles.reduce_of_ray(obj)
-        if kind.__name__ == "ClientActorHandle" and kind.__module__.startswith("ray."):
-            raise TypeError(actor_handles.NOT_BY_RAY_CLIENT)
-        if kind is io.TextIOWrapper:  # cloudpickle would turn it into a StringIO with the file's present contents.
-            if obj in (sys.stdout, sys.stderr):
-                return NotImplemented
-            raise TypeError("An open file cannot be replicated. Pass its path or its contents.")
-        if kind.__name__ in random_generators.TYPE_NAMES:
-            place = random_generators.place_of(obj)
-            return NotImplemented if place is None else (resolve_name, (place,))
-        if kind is SystemRandom:  # It refuses to be pickled, and ``from secrets import choice`` refers to one.
-            return kind, (), vars(obj), None, None, set_attributes
-        if kind is ModuleType:
-            return import_module, (obj.__name__,)
-        if kind is not LruCache:
+        reduce = self._special_reducer(kind)
+        if reduce is None:
             self._ordinary.add(kind)
-        return NotImplemented
+            return NotImplemented
+        return reduce(obj)
+
+    def _special_reducer(self, kind: type) -> Callable[[Any], Any] | None:
+        """Return the function that reduces the instances of a type, or None if cloudpickle does that well enough."""
+        if issubclass(kind, BaseException) and (builtin_base(kind) is kind or _needs_rebuilding(kind)):
+            return self._reduce_exception
+        if issubclass(kind, enum.Enum) and (kind in self._enums or goes_by_value(kind)):
+            return self._reduce_enum_member
+        if kind is object:
+            return self._reduce_sentinel
+        if kind is CommandCache or kind is LruCache:
+            return self._reduce_cache
+        if kind.__name__ in random_generators.TYPE_NAMES:
+            return _reduce_generator
+        return _REDUCERS.get(kind) or _reducer_of_rays_type(kind)
+
+    def _reduce_exception(self, error: BaseException) -> Any:
+        reduced: Any = error.__reduce_ex__(_PROTOCOL)
+        if _needs_rebuilding(type(error)):
+            cls, args, *state = reduced
+            reduced = (rebuild_error, (cls, args), *state)
+        # Pickle drops the cause. A later call that reads it would then answer differently on a restored replica.
+        if self._is_state and error.__cause__ is not None:
+            return with_attributes(reduced, {"__cause__": error.__cause__})
+        return reduced
+
+    def _reduce_enum_member(self, member: enum.Enum) -> Any:
+        kind = type(member)
+        if kind not in self._enums:
+            self._enums[kind] = tuple(kind.__members__)
+        return reduce_member(member, self._enums[kind])
+
+    def _reduce_cache(self, cache: Any) -> Any:
+        if type(cache) is LruCache and not goes_by_value(cache):  # A library's function, which is sent by name.
+            return NotImplemented
+        return reduce_cache(cache, is_state=self._is_state)
+
+    def _reduce_sentinel(self, sentinel: object) -> Any:
+        name = self._sentinel_name(sentinel)
+        return NotImplemented if name is None else (_sentinel, (name,))
 
     def _sentinel_name(self, sentinel: object) -> str | None:
         return _sentinel_names.get(sentinel)
 
     def _reduce_code(self, obj: Any) -> Any:
-        by_value = goes_by_value(obj)
-        if not by_value and is_compiled(obj.__module__):
-            return NotImplemented
-        if not by_value and (by_tag := reduce_tagged(obj)) is not None:
-            return by_tag
-        if by_value and type(obj) is FunctionType and is_dispatcher(obj):
-            return reduce_dispatcher(obj)
-        if by_value and HAS_LAZY_ANNOTATIONS and type(obj) is FunctionType:
-            if obj.__name__ == "__annotate__":  # A wrapper has copied it. Its closure has the insides of a class.
+        """Return how to pickle a class, a function or a TypeVar."""
+        is_by_value = goes_by_value(obj)
+        if not is_by_value:
+            if is_compiled(obj.__module__):  # cloudpickle would try to copy it, like the rest of its package.
+                return NotImplemented
+            if (by_tag := reduce_tagged(obj)) is not None:
+                return by_tag
+        if type(obj) is FunctionType:
+            return self._reduce_function(obj, is_by_value=is_by_value)
+        return self._reduce_class(obj) if is_by_value else super().reducer_override(obj)
+
+    def _reduce_function(self, function: FunctionType, *, is_by_value: bool) -> Any:
+        if is_by_value and is_dispatcher(function):
+            return reduce_dispatcher(function)
+        if is_by_value and HAS_LAZY_ANNOTATIONS:
+            if function.__name__ == "__annotate__":  # A wrapper has copied it. Its closure has the insides of a class.
                 return type(None), ()
-            _settle_annotations(obj)
-        is_typevar = by_value and issubclass(type(obj), TypeVar)
-        reduced = reduce_typevar(obj) if is_typevar else super().reducer_override(obj)
-        if type(obj) is FunctionType and obj.__closure__ and copies_function(reduced):
-            return with_own_cells(reduced, obj)
-        if not by_value or reduced[0] not in CLASS_ID_POSITION:
+            _settle_annotations(function)
+        reduced = super().reducer_override(function)
+        if function.__closure__ and copies_function(reduced):
+            return with_own_cells(reduced, function)
+        return reduced
+
+    def _reduce_class(self, cls: Any) -> Any:
+        """Return cloudpickle's reduction of a class or TypeVar by value, with our id and what cloudpickle omits."""
+        reduced = reduce_typevar(cls) if issubclass(type(cls), TypeVar) else super().reducer_override(cls)
+        make, args, *second_step = reduced
+        if make not in CLASS_ID_POSITION:
             return reduced
-        make, args, *rest = reduced
-        if rest:
-            members, slots = rest[0]
-            rest[0] = _with_annotations(obj, without_additions(members)), slots
-        if make is make_empty_enum:
-            members, slots = rest[0]
-            args, members = with_members(obj, args, members)
-            rest[0] = members, slots
+        if second_step:  # It fills the empty class with its attributes. A TypeVar has none.
+            members, slots = second_step[0]
+            members = _with_annotations(cls, without_additions(members))
+            if make is make_empty_enum:
+                args, members = with_members(cls, args, members)
+            second_step[0] = members, slots
         if make is make_empty_class:
-            args[3]["__qualname__"] = obj.__qualname__  # Otherwise a nested class would look like a top-level one.
-            if vars(obj).get("__slots__"):  # Keep the instances' layout, so that they fit the reader's class.
-                args[3]["__slots__"] = obj.__slots__
-        at = CLASS_ID_POSITION[make]
-        return make, (*args[:at], self._class_id(obj, args[at]), *args[at + 1 :]), *rest
+            namespace = args[3]
+            namespace["__qualname__"] = cls.__qualname__  # Otherwise a nested class would look like a top-level one.
+            if vars(cls).get("__slots__"):  # Keep the instances' layout, so that they fit the reader's class.
+                namespace["__slots__"] = cls.__slots__
+        position = CLASS_ID_POSITION[make]
+        args = (*args[:position], self._class_id(cls, args[position]), *args[position + 1 :])
+        return make, args, *second_step
 
     def _class_id(self, obj: Any, drawn: str) -> Any:
         """Return the id to send with a class or TypeVar, instead of the random one that cloudpickle has ``drawn``."""
         return tuple(version_of(obj))
+
+
+def _reduce_bytecode(code: CodeType) -> Any:
+    return reduce_with_file_name(code) if has_source(code) else NotImplemented
+
+
+def _reduce_module(module: ModuleType) -> Any:
+    if goes_by_value(module):
+        return ModuleType, (module.__name__,), used_part(module)
+    return import_module, (module.__name__,)
+
+
+def _reduce_text_file(file: io.TextIOWrapper) -> Any:
+    """Refuse an open file. cloudpickle would turn it into a StringIO with the file's present contents."""
+    if file in (sys.stdout, sys.stderr):
+        return NotImplemented
+    raise TypeError("An open file cannot be replicated. Pass its path or its contents.")
+
+
+def _reduce_generator(generator: Any) -> Any:
+    """Reduce a shared random generator to its place, and leave any other to its own pickling."""
+    place = random_generators.place_of(generator)
+    return NotImplemented if place is None else (resolve_name, (place,))
+
+
+def _reduce_system_random(generator: SystemRandom) -> Any:
+    """Reduce a ``SystemRandom``. It refuses to be pickled, and ``from secrets import choice`` refers to one."""
+    return SystemRandom, (), vars(generator), None, None, set_attributes
+
+
+_REDUCERS: dict[type, Callable[[Any], Any]] = {
+    CellType: reduce_cell,
+    CodeType: _reduce_bytecode,
+    ModuleType: _reduce_module,
+    cached_property: StateProperty.__reduce__,
+    io.TextIOWrapper: _reduce_text_file,
+    SystemRandom: _reduce_system_random,
+}
+
+
+def _reducer_of_rays_type(kind: type) -> Callable[[Any], Any] | None:
+    """Return the reducer for the handles of actors, and None for other types. Raises TypeError for an ObjectRef.
+
+    The types are recognized by their names, because an executor does not import Ray.
+    """
+    if kind.__name__ in _OBJECT_REFS and kind.__module__.split(".")[0] in ("ray", "concoord_ray"):
+        raise TypeError(
+            "An ObjectRef inside of another argument cannot be replicated, since the object behind it dies with "
+            "its owner. Pass it as an argument of its own, which gives the method its value, or ray.get it first."
+        )
+    if kind.__name__ == "ClientActorHandle" and kind.__module__.startswith("ray."):
+        raise TypeError(actor_handles.NOT_BY_RAY_CLIENT)
+    if kind.__name__ in ("ActorHandle", "ActorMethod") and kind.__module__ == "ray.actor":
+        return actor_handles.reduce_of_ray
+    return None
 
 
 def _settle_annotations(function: FunctionType) -> None:
@@ -248,7 +322,8 @@ def _with_annotations(cls: type, members: dict[str, Any]) -> dict[str, Any]:
     if not HAS_LAZY_ANNOTATIONS:
         return members
     others = {name: member for name, member in members.items() if name not in OF_ANNOTATIONS}
-    return others | {"__annotations__": found} if (found := annotations_of(cls)) else others
+    annotations = annotations_of(cls)
+    return others | {"__annotations__": annotations} if annotations else others
 
 
 #: Replicated objects in a result, by identity: (ensemble id, ``ObjectInfo``).
@@ -277,31 +352,40 @@ class _ClassPickler(CodePickler):
         return super().reducer_override(obj)
 
     def _is_class_attribute(self, obj: Any) -> bool:
-        classes = (space for prefix, space in self._namespaces.items() if prefix.endswith("."))
+        classes = (namespace for prefix, namespace in self._namespaces.items() if prefix.endswith("."))
         return any(value is obj for attributes in classes for value in attributes.values())
 
     @cached_property
     def _namespaces(self) -> dict[str, Mapping[str, Any]]:
-        """The globals and class attributes in which sentinels are looked up, by the prefix of their names."""
+        """The globals and class attributes in which sentinels are looked up, by the prefix of their names.
+
+        The prefix is "module:" for globals, and "module:Class." for the attributes of a class.
+        """
         return {}
 
     @override
     def _reduce_code(self, obj: Any) -> Any:
+        """Also record the namespaces of the code for ``_sentinel_name``, and attach a function's source lines."""
         if type(obj) is FunctionType and goes_by_value(obj):
             self._namespaces[f"{obj.__globals__.get('__name__')}:"] = obj.__globals__
         elif issubclass(type(obj), type) and goes_by_value(obj):
             self._namespaces.setdefault(f"{obj.__module__}:", getattr(sys.modules.get(obj.__module__), "__dict__", {}))
             self._namespaces[f"{name_of(obj)}."] = vars(obj)
         reduced = super()._reduce_code(obj)
-        if copies_function(reduced) and not _is_pythons(obj):
+        if copies_function(reduced) and not _is_in_stdlib(obj):
             return with_bytecode(reduced, with_source(obj.__code__))
         return reduced
 
     @override
     def _sentinel_name(self, sentinel: object) -> str | None:
-        spaces = self._namespaces.items()
-        names = (prefix + name for prefix, space in spaces for name, each in list(space.items()) if each is sentinel)
-        return super()._sentinel_name(sentinel) or next(names, None)
+        """Return the name that a sentinel has arrived with, or else that of a variable which holds it."""
+        if received_name := super()._sentinel_name(sentinel):
+            return received_name
+        for prefix, namespace in self._namespaces.items():
+            for name, value in list(namespace.items()):
+                if value is sentinel:
+                    return prefix + name
+        return None
 
     @cached_property
     def _objects(self) -> Objects:
@@ -309,6 +393,7 @@ class _ClassPickler(CodePickler):
         return self.objects()
 
     def persistent_id(self, obj: Any) -> tuple[str, int | FamilyKey] | bytearray | None:
+        """Write a handle as its ids, and a read-only array's memory as a writable copy. Pickle asks for each object."""
         if type(obj) is pickle.PickleBuffer and memoryview(obj).readonly:  # An array from Ray's object store.
             return bytearray(obj.raw())
         if not isinstance(obj, Reference):
@@ -318,7 +403,7 @@ class _ClassPickler(CodePickler):
         return obj.concoord_reference()
 
 
-def _is_pythons(function: FunctionType) -> bool:
+def _is_in_stdlib(function: FunctionType) -> bool:
     """Return whether a function's code is in the standard library, like the wrappers that its decorators make."""
     return str(function.__globals__.get("__name__")).partition(".")[0] in sys.stdlib_module_names
 
@@ -335,12 +420,14 @@ class ValuePickler(_ClassPickler):
             return NotImplemented
         if (by_tag := reduce_tagged(obj)) is not None and tagged(*by_tag[1]) is obj:
             return by_tag
-        cached = _encoded_classes.get(obj) if issubclass(type(obj), type) else None
-        if cached is not None or (issubclass(type(obj), type) and goes_by_value(obj)):
-            version = version_of(obj)
-            encoded = cached[1] if cached is not None and cached[0] is version else encode_class(obj)
-            if (instead := self._in_place_of_class(version, encoded)) is not None:
-                return _class_of, (tuple(version), instead)
+        if issubclass(type(obj), type):
+            cached = _encoded_classes.get(obj)
+            if cached is not None or goes_by_value(obj):
+                version = version_of(obj)
+                encoded = cached.pickled if cached is not None and cached.version is version else encode_class(obj)
+                stand_in = self._in_place_of_class(version, encoded)
+                if stand_in is not None:
+                    return _class_of, (tuple(version), stand_in)
         return super()._reduce_code(obj)
 
     def _in_place_of_class(self, version: Version, encoded: bytes) -> Any:
@@ -351,7 +438,15 @@ class ValuePickler(_ClassPickler):
 #: A class whose pickle is larger than this is not sent as a cached pickle. It is pickled together with the value, so
 #: that helpers which it shares with other classes are written only once.
 _MAX_CACHED_CLASS_BYTES = 1 << 16
-_encoded_classes: WeakKeyDictionary[type, tuple[Version, bytes]] = WeakKeyDictionary()
+
+
+class _EncodedClass(NamedTuple):
+    version: Version
+    pickled: bytes
+
+
+#: The last result of ``encode_class`` for each class that is sent by value.
+_encoded_classes: WeakKeyDictionary[type, _EncodedClass] = WeakKeyDictionary()
 
 
 SENT_WITH_CLASS = (
@@ -377,17 +472,19 @@ def encode_class(cls: type) -> bytes:
             f"pickled ({type(error).__name__}: {text_of(error)}). {SENT_WITH_CLASS}"
         ) from error
     if goes_by_value(cls):
-        _encoded_classes[cls] = version_of(cls), buffer.getvalue()
+        _encoded_classes[cls] = _EncodedClass(version_of(cls), buffer.getvalue())
     return buffer.getvalue()
 
 
 @stored("class_of")
 def _class_of(version: tuple[Any, ...], encoded: bytes) -> type:
+    """Stand for a class in a pickle. ``unpickling.Finder`` replaces this function."""
     raise pickle.UnpicklingError(f"{version[1]} is to be found by an ``Unpickler``, which knows other classes")
 
 
 @stored("handle_of")
 def _handle_of(ensemble: str, info: Any) -> Any:
+    """Stand for a replicated object in a result. ``unpickling.Finder`` replaces this function."""
     raise pickle.UnpicklingError(f"a handle of {info} in {ensemble} is made by an ``Unpickler``")
 
 

@@ -8,6 +8,9 @@ from functools import cached_property, partial, partialmethod
 from types import CodeType, FunctionType, MethodType
 from typing import Any
 
+#: Unwrapping stops after so many steps, since an object with a ``__getattr__`` may have an endless ``__wrapped__``.
+_MOST_WRAPPERS = 8
+
 
 class OnClass:
     """A descriptor for an attribute, such as ``remote``, that ``@replicated`` adds to a class.
@@ -29,21 +32,26 @@ class OnClass:
         mro = owner.__mro__
         if not any(vars(base).get(self.name) is self for base in mro):
             mro = instance.__mro__  # ``inspect`` passes the class as the instance.
-        at = next(index for index, base in enumerate(mro) if vars(base).get(self.name) is self)
-        for member in (*self.covered, *(vars(base)[self.name] for base in mro[at + 1 :] if self.name in vars(base))):
-            get = getattr(type(member), "__get__", None)
-            return member if get is None else get(member, instance, owner)
-        what = f"type object {owner.__name__!r}" if instance is None else f"{owner.__name__!r} object"
-        raise AttributeError(f"{what} has no attribute {self.name!r}")
+        own_index = next(index for index, base in enumerate(mro) if vars(base).get(self.name) is self)
+        inherited = [vars(base)[self.name] for base in mro[own_index + 1 :] if self.name in vars(base)]
+        hidden = self.covered or inherited
+        if not hidden:
+            subject = f"type object {owner.__name__!r}" if instance is None else f"{owner.__name__!r} object"
+            raise AttributeError(f"{subject} has no attribute {self.name!r}")
+        member = hidden[0]
+        bind = getattr(type(member), "__get__", None)
+        return member if bind is None else bind(member, instance, owner)
 
 
 def without_additions(members: Mapping[str, Any]) -> dict[str, Any]:
     """Return the attributes of a class as its author wrote them, without those that ``@replicated`` has added."""
-    return {
-        name: own
-        for name, member in members.items()
-        for own in (member.covered if isinstance(member, OnClass) else [member])
-    }
+    written = {}
+    for name, member in members.items():
+        if not isinstance(member, OnClass):
+            written[name] = member
+        elif member.covered:
+            written[name] = member.covered[0]
+    return written
 
 
 def find_definition(mro: tuple[type, ...], name: str) -> tuple[type | None, Any]:
@@ -52,14 +60,16 @@ def find_definition(mro: tuple[type, ...], name: str) -> tuple[type | None, Any]
     Return (None, None) if no class defines the name.
     """
     for base in mro:
-        for own in without_additions({name: vars(base)[name]}).values() if name in vars(base) else ():
-            return base, own
+        if name in vars(base):
+            written = without_additions({name: vars(base)[name]})
+            if written:
+                return base, written[name]
     return None, None
 
 
 def functions_in(obj: Any) -> Iterator[FunctionType]:
     """Yield the Python functions inside a method, property, wrapper or partial; wrapped ones come first."""
-    for _ in range(8):
+    for _ in range(_MOST_WRAPPERS):
         if isinstance(obj, (staticmethod, classmethod, MethodType)):
             obj = obj.__func__
         elif isinstance(obj, property):

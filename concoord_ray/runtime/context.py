@@ -77,8 +77,10 @@ class CallContext:
         """The caller of the method; or the holder of a grant that was passed to the caller, and that the call names."""
         if self._owner is None:  # Most calls never need their caller.
             block = self._block
-            who = (block.session, block.holder) if block and block.session else (self.session, self._caller)
-            self._owner = Owner(*who, None, self._site, block)
+            if block and block.session:  # The grant was passed on, and its first holder stays the owner.
+                self._owner = Owner(block.session, block.holder, None, self._site, block)
+            else:
+                self._owner = Owner(self.session, self._caller, None, self._site, block)
         return self._owner
 
     @property
@@ -97,12 +99,15 @@ class CallContext:
             return
         if not isinstance(name, str):
             raise TypeError(f"name={name!r}: the name that inspect() shows for a caller is a string")
-        self._owner = Owner(self.session, self._caller, name, self._site, self._block)
+        self._owner = Owner(self.session, self._caller, label=name, site=self._site, block=self._block)
 
     def describe_caller(self) -> str:
         """Return the caller's session and process, and its line if that is known."""
-        line = f" at {self._site.file}:{self._site.line}" if self._site is not None and self._site.file else ""
-        return f"session {self.session} ({self.effects.describe(self.session)}){line}" if self.session else "a timer"
+        if not self.session:
+            return "a timer"
+        site = self._site
+        line = f" at {site.file}:{site.line}" if site is not None and site.file else ""
+        return f"session {self.session} ({self.effects.describe(self.session)}){line}"
 
     def begin_user_code(self, stage: str = "running") -> None:
         """Start new random values for what runs next, such as a method after its arguments were unpickled.
@@ -169,14 +174,19 @@ def key() -> str | int:
 
 def _receivers(frame: FrameType | None) -> Iterator[Any]:
     """Yield the ``self`` of each method, or lambda in one, that the executing call is in, the innermost first."""
-    while frame is not None and (code := frame.f_code) is not CallContext.run.__code__:
+    while frame is not None and frame.f_code is not CallContext.run.__code__:
+        code = frame.f_code
         if "self" in code.co_freevars:
             yield frame.f_locals.get("self")
-        elif code.co_argcount and hasattr(type(first := frame.f_locals.get(code.co_varnames[0])), code.co_name):
-            yield first
+        elif code.co_argcount:
+            first_argument = frame.f_locals.get(code.co_varnames[0])
+            is_method = hasattr(type(first_argument), code.co_name)
+            if is_method:
+                yield first_argument
         frame = frame.f_back
 
 
+#: The calls that are executing, the innermost last.
 _current: list[CallContext] = []
 
 
@@ -283,10 +293,10 @@ class Primitive:
         return primitive
 
     def __copy__(self) -> NoReturn:
-        raise TypeError(_no_copy(self))
+        raise TypeError(_copy_refusal(self))
 
     def __deepcopy__(self, _: object) -> NoReturn:
-        raise TypeError(_no_copy(self))
+        raise TypeError(_copy_refusal(self))
 
     def _held(self) -> tuple[int, Iterable[Held]]:
         """Return the number of grants that are held, and a report on each grant, the oldest first."""
@@ -357,7 +367,7 @@ class Primitive:
         return False
 
 
-def _no_copy(primitive: Primitive) -> str:
+def _copy_refusal(primitive: Primitive) -> str:
     return (
         f"a {type(primitive).__name__} cannot be copied: waiting calls and holders refer to this instance. Copy the "
         f"other attributes of the object alone; to undo, put those back."

@@ -1,8 +1,12 @@
-"""The queue of the calls that wait for their ``@when`` guards (Rule R18)."""
+"""The queue of the calls that wait for their ``@when`` guards.
+
+After each command, the waiting calls whose guards hold execute in order of arrival, until no guard holds (Rule R18).
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import chain
 from typing import Any, NamedTuple
 
 from typing_extensions import override
@@ -81,7 +85,7 @@ class GuardQueue(Primitive):
         return len(self._queues)
 
     def condition(self, call: Call, *, sees_arguments: bool) -> GuardInputs:
-        """Return what the guard of a call depends on."""
+        """Return the condition that a call waits for: the inputs of its guard."""
         return GuardInputs(call.method, call.args, call.values) if sees_arguments else GuardInputs(call.method)
 
     def waits(self, condition: GuardInputs) -> bool:
@@ -92,14 +96,16 @@ class GuardQueue(Primitive):
         """Park the current call, whose command is ``call``. Raises Overloaded if there are too many conditions."""
         queue = self._queues.get(condition)
         if queue is None:
-            if len(self._queues) >= Config.max_guard_conditions and condition != GuardInputs(call.method):
+            # Conditions without arguments are exempt, since a class has at most one for each method.
+            has_arguments = condition != GuardInputs(call.method)
+            if has_arguments and len(self._queues) >= Config.max_guard_conditions:
                 raise Overloaded(
                     f"{len(self._queues)} calls with different arguments wait in this object already, and the guards "
                     f"of all are evaluated after each call of it. This one cannot wait too; try again when some have "
                     f"ended."
                 )
             queue = WaitQueue()
-        # May raise, so it comes first.
+        # Parking may raise, so it comes before any change. Otherwise an empty queue could stay behind.
         parked = queue.park(self, note=_GuardedCall(self._arrivals + 1, call, condition))
         self._arrivals += 1
         self._queues[condition] = queue
@@ -115,7 +121,7 @@ class GuardQueue(Primitive):
 
     def regroup(self, sees_arguments: Callable[[Call], bool]) -> None:
         """Rebuild the queues, one for each condition, after an upgrade has replaced the guards."""
-        waiters = sorted((each for queue in self._wait_queues() for each in queue), key=lambda each: each.note.arrival)
+        waiters = sorted(chain.from_iterable(self._wait_queues()), key=lambda waiter: waiter.note.arrival)
         self._queues = {}
         for waiter in waiters:
             condition = self.condition(waiter.note.call, sees_arguments=sees_arguments(waiter.note.call))
@@ -127,20 +133,20 @@ class GuardQueue(Primitive):
 
         ``holds`` evaluates the guard of a call.
         """
-        best: Waiter | None = None
+        earliest: Waiter | None = None
         for queue in self._queues.values():
             first = queue.first()
             assert first is not None, "an empty queue is forgotten"
-            if best is not None and best.note.arrival < first.note.arrival:
-                continue
+            if earliest is not None and earliest.note.arrival < first.note.arrival:
+                continue  # Its guard need not be evaluated, since an earlier call is ready.
             try:
                 if holds(first.note.call):
-                    best = first
+                    earliest = first
             except BaseException as error:  # The guard is user code, and its error goes to the caller.
                 if is_out_of_memory(error):
                     raise
                 return self._take(first, error)
-        return None if best is None else self._take(best, None)
+        return None if earliest is None else self._take(earliest, None)
 
     def _take(self, waiter: Waiter, error: BaseException | None) -> Ready:
         waiter.queue.remove(waiter)

@@ -21,21 +21,36 @@ def inspect(primitive: Primitive, awaiting_loss: Iterable[Waiter] = ()) -> Inspe
 
     ``awaiting_loss`` are the calls that are parked in the primitive's ``lost`` method, waiting for a grant to end.
     """
-    holders = tuple(map(holder_report, primitive._held()[1]))
+    _, grants = primitive._held()
+    holders = tuple(map(holder_report, grants))
     waiting = tuple(map(waiter_report, chain.from_iterable(primitive._wait_queues())))
-    return Inspection(repr(primitive), holders, waiting, tuple(map(waiter_report, awaiting_loss)))
+    return Inspection(
+        primitive=repr(primitive),
+        holders=holders,
+        waiting=waiting,
+        awaiting_loss=tuple(map(waiter_report, awaiting_loss)),
+    )
 
 
 def holder_report(held: Held) -> Holder:
     """Return the report on one holder."""
     owner = held.owner
     effects = current().effects
-    for_s = (effects.time_ns - held.since_ns) / 1e9
-    process = effects.describe(owner.session)
     site = owner.site or _UNKNOWN
-    label = shorten_name(owner.label)
     return Holder(
-        process, owner.session, owner.name, for_s, held.token, held.depth, label, *_where(site), site.in_block
+        process=effects.describe(owner.session),
+        session=owner.session,
+        owner=owner.name,
+        for_s=(effects.time_ns - held.since_ns) / 1e9,
+        token=held.token,
+        depth=held.depth,
+        name=shorten_name(owner.label),
+        task=site.task,
+        actor=site.actor,
+        file=site.file,
+        line=site.line,
+        function=site.function,
+        in_block=site.in_block,
     )
 
 
@@ -43,13 +58,19 @@ def waiter_report(waiter: Waiter) -> Waiting:
     """Return the report on one waiting call."""
     owner = waiter.owner
     effects = current().effects
-    for_s = (effects.time_ns - waiter.parked_at_ns) / 1e9
-    process = effects.describe(waiter.session)
     site = owner.site or _UNKNOWN
-    label = shorten_name(owner.label) or waiter.primitive._label_of(waiter)
-    how = site.is_blocked, waiter.has_timeout
-    return Waiting(process, waiter.session, owner.name, for_s, label, waiter.method, *_where(site), *how)
-
-
-def _where(site: CallSite) -> tuple[str, str, str, int, str]:
-    return site.task, site.actor, site.file, site.line, site.function
+    return Waiting(
+        process=effects.describe(waiter.session),
+        session=waiter.session,
+        owner=owner.name,
+        for_s=(effects.time_ns - waiter.parked_at_ns) / 1e9,
+        name=shorten_name(owner.label) or waiter.primitive._label_of(waiter),
+        method=waiter.method,
+        task=site.task,
+        actor=site.actor,
+        file=site.file,
+        line=site.line,
+        function=site.function,
+        is_blocked=site.is_blocked,
+        has_timeout=waiter.has_timeout,
+    )

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import dis
 import inspect
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial, wraps
+from inspect import Parameter
 from types import CellType, CodeType, CoroutineType, FunctionType, MethodType
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
@@ -31,6 +32,7 @@ _UNDOABLE = "__concoord_undoable__"
 _BY_RECEIPT = "__concoord_by_receipt__"
 _AUDITED = "__concoord_audited__"
 _STORES = "__concoord_stores__"
+#: The flags for each of the attributes above, which the decorators set on a method.
 _FLAGS = {
     _READONLY: MethodFlag.READONLY,
     _BLOCKING: MethodFlag.PARKS,
@@ -161,16 +163,17 @@ def audited(method: _F) -> _F:
     """
 
     @wraps(method)
-    def and_audit(self: object, /, *args: Any, **kwargs: Any) -> Any:
+    def call_and_audit(self: object, /, *args: Any, **kwargs: Any) -> Any:
         result = method(self, *args, **kwargs)
         if result is not False and (call := executing()) is not None:
             effects = call.effects
-            if effects.is_object(object_id := effects.id_of(call.object_id, self), self):
+            object_id = effects.id_of(call.object_id, self)
+            if effects.is_object(object_id, self):
                 effects.audit(call, f"{method.__name__} of {effects.named(object_id)}")
         return result
 
-    setattr(and_audit, _AUDITED, True)
-    return cast("_F", and_audit)
+    setattr(call_and_audit, _AUDITED, True)
+    return cast("_F", call_and_audit)
 
 
 def in_caller(how: InCaller) -> Callable[[_F], _F]:
@@ -196,7 +199,10 @@ def with_block(
 
     def mark(method: _F) -> _F:
         parameters = tuple(read_signature(method).parameters)[1:]
-        return in_caller(BlockCalls(enter, leave, grant, shared, reports_errors, parameters))(method)
+        calls = BlockCalls(
+            enter=enter, leave=leave, grant=grant, shared=shared, reports_errors=reports_errors, parameters=parameters
+        )
+        return in_caller(calls)(method)
 
     return mark
 
@@ -266,7 +272,7 @@ def when(guard: Callable[..., Any]) -> Callable[[_F], _F]:
     def mark(method: _F) -> _F:
         if getattr(method, _READONLY, False):
             raise TypeError(f"{method.__name__} is @readonly, so it cannot be guarded by @when: a read cannot wait")
-        setattr(method, _GUARD, _guard(guard, method))
+        setattr(method, _GUARD, _make_guard(guard, method))
         return method
 
     return mark
@@ -302,27 +308,38 @@ class Guard(NamedTuple):
         return bool(run_to_completion(self.function(instance, **{name: given[name] for name in self.wanted})))
 
 
-def _guard(function: Callable[..., Any], method: Callable[..., Any]) -> Guard:
+def _make_guard(function: Callable[..., Any], method: Callable[..., Any]) -> Guard:
     """Build the ``Guard`` of ``method``. Raises TypeError if ``function`` needs an argument that ``method`` lacks."""
     try:
-        own = list(read_signature(function).parameters.values())[1:]
+        of_guard = _parameters_after_self(function)
     except ValueError:  # A builtin without a signature.
-        own = []
-    if any(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in own):
-        return Guard(function, None, (), {})
-    known = {name: each for name, each in list(read_signature(method).parameters.items())[1:] if name != COMMAND}
-    for each in own:
-        if each.name not in known and each.default is each.empty:
+        of_guard = []
+    if any(parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD) for parameter in of_guard):
+        return Guard(function, wanted=None, parameters=(), defaults={})
+    of_method = [parameter for parameter in _parameters_after_self(method) if parameter.name != COMMAND]
+    names = [parameter.name for parameter in of_method]
+    for parameter in of_guard:
+        if parameter.name not in names and parameter.default is Parameter.empty:
             raise TypeError(
-                f"the guard of {method.__name__} takes the argument {each.name!r}, which is not a parameter of "
-                f"{method.__name__}: it can name {', '.join(known) or 'none, since the method has no parameters'}"
+                f"the guard of {method.__name__} takes the argument {parameter.name!r}, which is not a parameter of "
+                f"{method.__name__}: it can name {', '.join(names) or 'none, since the method has no parameters'}"
             )
+    optional = [parameter for parameter in of_method if parameter.default is not Parameter.empty]
     return Guard(
         function,
-        tuple(each.name for each in own if each.name in known),
-        tuple(name for name, each in known.items() if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)),
-        {name: each.default for name, each in known.items() if each.default is not each.empty},
+        wanted=tuple(parameter.name for parameter in of_guard if parameter.name in names),
+        parameters=positional_names(of_method),
+        defaults={parameter.name: parameter.default for parameter in optional},
     )
+
+
+def _parameters_after_self(function: Callable[..., Any]) -> list[Parameter]:
+    return list(read_signature(function).parameters.values())[1:]
+
+
+def positional_names(parameters: Iterable[Parameter]) -> tuple[str, ...]:
+    """Return the names of the parameters that can be given by position, without ``*args``."""
+    return tuple(parameter.name for parameter in parameters if parameter.kind < Parameter.VAR_POSITIONAL)
 
 
 def run_to_completion(coroutine: Any) -> Any:
@@ -342,7 +359,7 @@ def run_to_completion(coroutine: Any) -> Any:
 
 def can_suspend(code: CodeType) -> bool:
     """Return whether bytecode has an ``await``, an ``async with`` or an ``async for``."""
-    return not _AWAITING.isdisjoint(code.co_code[::2])
+    return not _AWAITING.isdisjoint(code.co_code[::2])  # An instruction is two bytes, and its opcode is the first.
 
 
 def guard_of(method: Callable[..., Any]) -> Guard:
@@ -357,36 +374,45 @@ def method_flags(cls: type) -> dict[str, int]:
     A class with ``acquire`` and ``release`` is treated as a lock, so these two methods need no ``@takes`` or
     ``@gives_back``. That does not hold if ``acquire`` is an async method that waits, since it works as in Ray then.
     """
+    members = {name: own_attribute(cls, name) for name in dir(cls)}
+    functions = (function for member in members.values() for function in _functions_of(member))
+    class_flags = MethodFlag.ON_LOOP if any(map(inspect.iscoroutinefunction, functions)) else MethodFlag.PLAIN
     methods: dict[str, int] = {}
-    members = (own_attribute(cls, name) for name in dir(cls))
-    has_async = any(inspect.iscoroutinefunction(it) for member in members for it in _functions_of(member))
-    for name in dir(cls):
-        if name.startswith("_") and name not in OPERATORS:
-            continue
-        attribute = own_attribute(cls, name)
-        flags = MethodFlag.ON_LOOP if has_async else MethodFlag.PLAIN
-        if getter_of(attribute) is not attribute:
-            flags |= MethodFlag.PROPERTY
-            attribute = getter_of(attribute)
-        if not callable(attribute) or inspect.isclass(attribute):
-            continue
-        if _takes_command(attribute):
-            flags |= MethodFlag.TAKES_COMMAND | MethodFlag.PARKS
-        for mark, flag in _FLAGS.items():
-            if getattr(attribute, mark, False) is not False:
-                flags |= flag
-        if not flags & MethodFlag.READONLY and any(can_suspend(it.__code__) for it in _functions_of(attribute)):
-            flags |= MethodFlag.SUSPENDS | MethodFlag.PARKS
-        methods[name] = int(flags)
-    for take, give_back in (("acquire", "release"), ("__enter__", "__exit__")):
-        if take in methods and give_back in methods and not methods[take] & MethodFlag.SUSPENDS:
-            methods[take] |= int(MethodFlag.TAKES | MethodFlag.PARKS)
-            if not methods[give_back] & (MethodFlag.GUARDED | MethodFlag.SUSPENDS):  # Such a method waits.
-                methods[give_back] |= int(MethodFlag.GIVES_BACK)
-    for name, each in methods.items():
-        if each & MethodFlag.GIVES_BACK:  # It does not wait, even if it takes ``_concoord_command``.
-            methods[name] = each & ~int(MethodFlag.PARKS)
+    for name, member in members.items():
+        is_public = not name.startswith("_") or name in OPERATORS
+        method = getter_of(member)
+        if is_public and callable(method) and not inspect.isclass(method):
+            property_flag = MethodFlag.PLAIN if method is member else MethodFlag.PROPERTY
+            methods[name] = int(class_flags | property_flag | _flags_of(method))
+    _mark_as_lock(methods, take="acquire", give_back="release")
+    _mark_as_lock(methods, take="__enter__", give_back="__exit__")
+    for name, flags in methods.items():
+        if flags & MethodFlag.GIVES_BACK:  # It does not wait, even if it takes ``_concoord_command``.
+            methods[name] = flags & ~int(MethodFlag.PARKS)
     return methods
+
+
+def _flags_of(method: Callable[..., Any]) -> MethodFlag:
+    """Return the flags that follow from a method's own decorators, parameters and bytecode."""
+    flags = MethodFlag.PLAIN
+    if _takes_command(method):
+        flags |= MethodFlag.TAKES_COMMAND | MethodFlag.PARKS
+    for mark, flag in _FLAGS.items():
+        if getattr(method, mark, False) is not False:
+            flags |= flag
+    # A read cannot wait, so an async one has to run to its end at once.
+    if not flags & MethodFlag.READONLY and any(can_suspend(function.__code__) for function in _functions_of(method)):
+        flags |= MethodFlag.SUSPENDS | MethodFlag.PARKS
+    return flags
+
+
+def _mark_as_lock(methods: dict[str, int], *, take: str, give_back: str) -> None:
+    """If a class has both methods, add the flags of ``@takes`` and ``@gives_back`` to them."""
+    if take not in methods or give_back not in methods or methods[take] & MethodFlag.SUSPENDS:
+        return
+    methods[take] |= int(MethodFlag.TAKES | MethodFlag.PARKS)
+    if not methods[give_back] & (MethodFlag.GUARDED | MethodFlag.SUSPENDS):  # Such a method waits.
+        methods[give_back] |= int(MethodFlag.GIVES_BACK)
 
 
 def _functions_of(member: Any) -> Iterator[FunctionType]:
@@ -394,20 +420,20 @@ def _functions_of(member: Any) -> Iterator[FunctionType]:
     if isinstance(member, (FunctionType, MethodType, partial)):
         for function in functions_in(member):
             yield function
-            cells = (cell for cell in function.__closure__ or () if cell != CellType())
+            cells = (cell for cell in function.__closure__ or () if cell != CellType())  # Skip the unset ones.
             yield from (cell.cell_contents for cell in cells if type(cell.cell_contents) is FunctionType)
 
 
 def key_refusal(method: str, flags: int) -> IdempotencyError | None:
     """Return the error for an idempotency key on a method with these flags; None if the method accepts a key."""
     if flags & MethodFlag.TAKES:
-        why = "it takes something for its caller, which a later caller with the same key would not hold"
+        reason = "it takes something for its caller, which a later caller with the same key would not hold"
     elif flags & MethodFlag.PARKS and not flags & (MethodFlag.UNDOABLE | MethodFlag.SUSPENDS):
-        why = "it may wait, and its call ends when the caller does"
+        reason = "it may wait, and its call ends when the caller does"
     else:
         return None
     advice = "Call it without a key, and give the key to the call that follows"
-    return IdempotencyError(f"{method} cannot have an idempotency key: {why}. {advice}.")
+    return IdempotencyError(f"{method} cannot have an idempotency key: {reason}. {advice}.")
 
 
 def check_names(cls: type, methods: Mapping[str, int]) -> None:
@@ -429,8 +455,9 @@ def with_command(
     Otherwise it is added to ``kwargs``, in place.
     """
     if args:
-        named = [name for name, each in read_signature(method).parameters.items() if each.kind < each.VAR_POSITIONAL]
-        position = named.index(COMMAND) if COMMAND in named else len(args)
+        parameters = read_signature(method).parameters
+        names = [name for name, parameter in parameters.items() if parameter.kind < Parameter.VAR_POSITIONAL]
+        position = names.index(COMMAND) if COMMAND in names else len(args)
         if position < len(args):
             return (*args[:position], command, *args[position:])
     kwargs[COMMAND] = command
@@ -444,7 +471,7 @@ def _takes_command(method: Callable[..., Any]) -> bool:
         return False
 
 
-#: What to write for each method that ``ray.util.queue.Queue`` has, and our queues lack.
+#: The call to write in place of each method that ``ray.util.queue.Queue`` has, and our queues lack.
 _OF_RAYS_QUEUE = {
     "size": "queue.qsize()",
     "put_async": "await queue.put.aio(item)",

@@ -11,11 +11,11 @@ from typing_extensions import override
 from concoord_ray.runtime.context import CallContext, Effects
 
 
-def _refusal(what: str) -> Callable[..., NoReturn]:
-    """Return a method for ``ReadOnlyEffects`` that always raises TypeError. ``what`` names the forbidden action."""
+def _refusal(action: str) -> Callable[..., NoReturn]:
+    """Return a method for ``ReadOnlyEffects`` that always raises TypeError. ``action`` names what is forbidden."""
 
     def refuse(self: ReadOnlyEffects, *_: object, **__: object) -> NoReturn:
-        self._refuse(what)
+        self._refuse(action)
 
     return refuse
 
@@ -82,8 +82,8 @@ class ReadOnlyEffects(Effects):
     def open_opaque(self, object_id: int, opaque: Any, *, for_good: bool = True) -> Any:
         return self._effects.open_opaque(object_id, opaque, for_good=False)
 
-    def _refuse(self, what: str) -> NoReturn:
-        raise TypeError(f"a @readonly method cannot {what}: it runs on one replica, outside the log")
+    def _refuse(self, action: str) -> NoReturn:
+        raise TypeError(f"a @readonly method cannot {action}: it runs on one replica, outside the log")
 
 
 class NeedsLog(BaseException):

@@ -9,7 +9,7 @@ import ast
 import functools
 import inspect
 import numbers
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -25,7 +25,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import find_definition, getter_of, own_attribute
-from concoord_ray.runtime.methods import COMMAND, in_caller_methods, method_flags, stored_shapes
+from concoord_ray.runtime.methods import COMMAND, in_caller_methods, method_flags, positional_names, stored_shapes
 from concoord_ray.runtime.safe_repr import read_signature
 
 _T = TypeVar("_T")
@@ -52,9 +52,7 @@ def with_shipped_methods(cls: type, methods: dict[str, int], about: About) -> tu
     if shipped is None:
         return methods, about
     flags, declared = _interface(shipped)
-    inherited = [
-        name for name in flags if find_definition(cls.__mro__, name)[0] is find_definition(shipped.__mro__, name)[0]
-    ]
+    inherited = [name for name in flags if _defining_class(cls, name) is _defining_class(shipped, name)]
 
     def updated(old: dict[str, _T], new: dict[str, _T]) -> dict[str, _T]:
         return {**old, **{name: new[name] for name in inherited if name in new}}
@@ -66,6 +64,11 @@ def with_shipped_methods(cls: type, methods: dict[str, int], about: About) -> tu
     order = next(iter(methods.values()), 0) & int(MethodFlag.IN_ORDER | MethodFlag.OUT_OF_ORDER)
     flags = {name: bits | order for name, bits in flags.items()}
     return updated(methods, flags), replace(about, waits=waits, in_caller=in_caller, stores=stores)
+
+
+def _defining_class(cls: type, name: str) -> type | None:
+    base, _ = find_definition(cls.__mro__, name)
+    return base
 
 
 @functools.cache
@@ -85,10 +88,15 @@ def _help_of(cls: type, name: str) -> Help:
     if signature is None:
         return Help(doc, None)
     parameters = tuple(
-        Parameter(each.name, int(each.kind), _written(each.annotation), _written(each.default, repr))
-        for each in signature.parameters.values()
+        Parameter(
+            name=name,
+            kind=int(parameter.kind),
+            annotation=_annotation_text(parameter.annotation),
+            default=_default_text(parameter.default),
+        )
+        for name, parameter in signature.parameters.items()
     )
-    return Help(doc, parameters, _written(signature.return_annotation))
+    return Help(doc, parameters, _annotation_text(signature.return_annotation))
 
 
 def callers_signature(cls: type, name: str) -> inspect.Signature | None:
@@ -101,7 +109,7 @@ def callers_signature(cls: type, name: str) -> inspect.Signature | None:
     has_receiver = not isinstance(inspect.getattr_static(cls, name, None), (staticmethod, classmethod))
     if has_receiver and given and given[0].kind is not inspect.Parameter.VAR_POSITIONAL:
         del given[0]
-    return signature.replace(parameters=[each for each in given if each.name != COMMAND])
+    return signature.replace(parameters=[parameter for parameter in given if parameter.name != COMMAND])
 
 
 def wait_parameters(cls: type, methods: Mapping[str, int]) -> dict[str, WaitParameters]:
@@ -111,35 +119,41 @@ def wait_parameters(cls: type, methods: Mapping[str, int]) -> dict[str, WaitPara
     Methods with a ``@when`` guard are left out, since their arguments do not limit the wait for the guard. So are
     async methods, in which such a parameter may mean anything.
     """
-    found = {}
-    for name, flags in methods.items():
-        left_out = MethodFlag.GUARDED | MethodFlag.IN_CALLER | MethodFlag.SUSPENDS
-        may_wait = flags & (MethodFlag.PARKS | left_out) == MethodFlag.PARKS
-        if not may_wait or (signature := callers_signature(cls, name)) is None:
+    left_out = MethodFlag.GUARDED | MethodFlag.IN_CALLER | MethodFlag.SUSPENDS
+    by_method = {}
+    for method, flags in methods.items():
+        if not flags & MethodFlag.PARKS or flags & left_out:
             continue
-        defaults = {each.name: each.default for each in signature.parameters.values()}
-        if name.endswith("_nowait"):
-            found[name] = WaitParameters(blocks=False)
+        signature = callers_signature(cls, method)
+        if signature is None:
+            continue
+        defaults = {name: parameter.default for name, parameter in signature.parameters.items()}
+        if method.endswith("_nowait"):
+            by_method[method] = WaitParameters(blocks=False)
         elif defaults.keys() & {"timeout", "blocking", "block"}:
-            positional = tuple(each.name for each in signature.parameters.values() if each.kind < each.VAR_POSITIONAL)
-            found[name] = WaitParameters(
-                positional, seconds_of(defaults.get("timeout")), _blocks(defaults, default=True)
+            by_method[method] = WaitParameters(
+                positional=positional_names(signature.parameters.values()),
+                timeout_s=seconds_of(defaults.get("timeout")),
+                blocks=_blocks(defaults, default=True),
             )
-    return found
+    return by_method
 
 
 def _stored_parameters(cls: type, methods: Iterable[str]) -> dict[str, tuple[StoredParameter, ...]]:
     """Return, by method name, the parameters that the class has declared by ``@stores``."""
-    found = {}
     shapes = stored_shapes(cls)
-    for name in methods if shapes else ():
-        signature = callers_signature(cls, name)
-        found[name] = tuple(
-            StoredParameter(each.name, position if each.kind < each.VAR_POSITIONAL else None, shapes[each.name])
-            for position, each in enumerate(() if signature is None else signature.parameters.values())
-            if each.name in shapes
-        )
-    return {name: parameters for name, parameters in found.items() if parameters}
+    if not shapes:
+        return {}
+    by_method = {}
+    for method in methods:
+        signature = callers_signature(cls, method)
+        if signature is None:
+            continue
+        positions = {name: index for index, name in enumerate(positional_names(signature.parameters.values()))}
+        names = [name for name in signature.parameters if name in shapes]
+        if names:
+            by_method[method] = tuple(StoredParameter(name, positions.get(name), shapes[name]) for name in names)
+    return by_method
 
 
 def longest_wait_s(info: ObjectInfo, method: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> float | None:
@@ -156,6 +170,7 @@ def longest_wait_s(info: ObjectInfo, method: str, args: tuple[Any, ...], kwargs:
 
 
 def _blocks(arguments: Mapping[str, Any], *, default: bool) -> bool:
+    """Return the argument ``blocking`` or ``block``, or ``default`` if there is none that is a bool or an int."""
     value = arguments.get("blocking", arguments.get("block"))
     return bool(value) if isinstance(value, int) else default
 
@@ -172,11 +187,16 @@ def seconds_of(timeout: Any) -> float | None:
     return float(max(0, number))
 
 
-def _written(part: Any, write: Callable[[Any], str] = inspect.formatannotation) -> str:
-    """Return an annotation or default as source text, empty if there is none."""
-    if part is inspect.Signature.empty:
+def _annotation_text(annotation: Any) -> str:
+    """Return an annotation as source text, empty if there is none."""
+    if annotation is inspect.Signature.empty:
         return ""
-    return _sendable(part if isinstance(part, str) and write is not repr else write(part))
+    return _sendable(annotation if isinstance(annotation, str) else inspect.formatannotation(annotation))
+
+
+def _default_text(default: Any) -> str:
+    """Return a parameter's default as source text, empty if there is none."""
+    return "" if default is inspect.Signature.empty else _sendable(repr(default))
 
 
 def _sendable(text: str) -> str:
@@ -189,17 +209,17 @@ def signature_of(described: Help) -> inspect.Signature:
         raise ValueError("no signature found")
     parameters = [
         inspect.Parameter(
-            each.name,
-            inspect._ParameterKind(each.kind),
-            default=_read(each.default),
-            annotation=_as_is(each.annotation),
+            parameter.name,
+            inspect._ParameterKind(parameter.kind),
+            default=_parse_default(parameter.default),
+            annotation=_parse_annotation(parameter.annotation),
         )
-        for each in described.parameters
+        for parameter in described.parameters
     ]
-    return inspect.Signature(parameters, return_annotation=_as_is(described.returns))
+    return inspect.Signature(parameters, return_annotation=_parse_annotation(described.returns))
 
 
-class _AsIs(str):
+class _SourceText(str):
     """Source text whose repr is the text itself, without quotes."""
 
     __slots__ = ()
@@ -208,13 +228,13 @@ class _AsIs(str):
         return str(self)
 
 
-def _as_is(code: str) -> Any:
-    return _AsIs(code) if code else inspect.Signature.empty
+def _parse_annotation(code: str) -> Any:
+    return _SourceText(code) if code else inspect.Signature.empty
 
 
-def _read(default: str) -> Any:
+def _parse_default(default: str) -> Any:
     """Parse the source text of a default. Return a literal's value, or else an object whose repr is that text."""
     try:
         return ast.literal_eval(default) if default else inspect.Signature.empty
     except (ValueError, SyntaxError, MemoryError, RecursionError):
-        return _AsIs(default)
+        return _SourceText(default)

@@ -42,6 +42,7 @@ def even_stack() -> int:
 
 @functools.cache
 def _limit_after(refusal: str) -> int:
+    """Return the recursion limit that leaves ``DEPTH`` calls. The depth in use is the larger number in the text."""
     return max(map(int, re.findall(r"\d+", refusal))) + DEPTH
 
 

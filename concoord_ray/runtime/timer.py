@@ -53,9 +53,11 @@ class Timer(Primitive):
         if inspect.ismethod(self._callback) and effects.is_deleted(self.object_id, self._callback.__self__):
             return
         mark(self.object_id, self._name)
-        context = CallContext(effects, 0, 0, "", self.object_id)
+        context = CallContext(effects, session=0, seq=0, caller="", object_id=self.object_id)
         context.begin_user_code()
-        context.run(run_to_completion, (context.run(self._callback, self._args),))
+        result = context.run(self._callback, self._args)
+        # ``call_later`` refuses an async function, but a lambda may still return a coroutine.
+        context.run(run_to_completion, (result,))
 
 
 @stored("call_later")

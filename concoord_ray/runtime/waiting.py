@@ -47,6 +47,7 @@ class Shared:
     """A result for many parked calls that are woken one after the other. It is encoded only for the first."""
 
     result: Any
+    #: The encoded result, once the first call was answered.
     answer: Any = None
 
 
@@ -111,9 +112,11 @@ class WaitQueue:
             self.remove(waiter)
         return waiter
 
-    def take_if(self, is_meant: Callable[[Waiter], bool]) -> Iterator[Waiter]:
-        """Take out and yield, one by one, the waiters for which ``is_meant`` is true at the start."""
-        for waiter in [each for each in self if current().effects.waits(each) and is_meant(each)]:
+    def take_if(self, is_wanted: Callable[[Waiter], bool]) -> Iterator[Waiter]:
+        """Take out and yield, one by one, the waiters for which ``is_wanted`` is true at the start."""
+        # A copy of a waiter belongs to no parked call, and is left alone (see ``turn``).
+        wanted = [waiter for waiter in self if current().effects.waits(waiter) and is_wanted(waiter)]
+        for waiter in wanted:
             self.remove(waiter)
             yield waiter
 

@@ -7,11 +7,11 @@ import datetime as dt
 import functools
 import math
 import sys
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from dataclasses import dataclass
 from decimal import Decimal
 from http import HTTPStatus
-from types import FunctionType, MappingProxyType
+from types import FunctionType, MappingProxyType, SimpleNamespace
 from typing import Any
 
 import cloudpickle
@@ -154,6 +154,11 @@ def text(value: Any) -> str:
 )
 def test_the_text_of_an_argument_is_the_one_that_ensembles_have_stored(value: Any, stored: str) -> None:
     assert text(value) == stored
+
+
+def test_the_hash_of_objects_in_an_argument_is_the_one_that_the_last_release_has_stored() -> None:
+    value = [dt.date(2020, 1, 2), SimpleNamespace(b=1.0), np.arange(3.0), deque([1], 2), int]
+    assert text(value).endswith("(hash 2fe247e4defa)" if sys.version_info < (3, 11) else "(hash 85b94aec6103)")
 
 
 def test_a_replica_shows_an_object_by_its_class_alone(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,7 +26,7 @@ from hypothesis import strategies as st
 
 from concoord_ray.pickling import fingerprints
 from concoord_ray.pickling.state import StatePickler
-from concoord_ray.pickling.state_digests import Sampler
+from concoord_ray.pickling.state_digests import Sampler, WholeHasher
 from concoord_ray.pickling.unpickling import Unpickler
 from concoord_ray.protocol.chunks import ChunkedBytes
 from tests.pickling.test_code_digests import different
@@ -38,6 +38,10 @@ def fingerprint(value: Any) -> bytes:
 
 def sampled(value: Any, budget: int = 100_000, seed: int = 1) -> bytes:
     return Sampler(seed).digest_of_state(value, budget)
+
+
+def whole(value: Any) -> bytes:
+    return WholeHasher(lambda: None).digest(value)
 
 
 def restored(value: Any) -> Any:
@@ -215,7 +219,7 @@ Values = Callable[[], Iterator[Any]]
 
 
 @LIBRARIES
-@pytest.mark.parametrize("hashed", [fingerprint, sampled])
+@pytest.mark.parametrize("hashed", [fingerprint, sampled, whole])
 def test_different_values_are_told_apart(values: Values, hashed: Callable[[Any], bytes]) -> None:
     seen: dict[bytes, Any] = {}
     for value in values():
@@ -234,6 +238,7 @@ def test_neither_a_snapshot_nor_a_read_changes_a_digest(values: Values) -> None:
     for seed, value in enumerate(values()):
         copied = restored(value)
         look_at(value)
+        assert whole(value) == whole(copied), value
         for budget in (100_000, 20 + seed % 100):
             assert sampled(value, budget, seed) == sampled(copied, budget, seed), value
 
