@@ -48,6 +48,10 @@ _LAST_ITEMS = 32
 _VALUES_PER_PROGRESS = 10_000
 #: A ``WholeHasher`` replaces a longer token by its hash. Otherwise each enclosing level would copy it again.
 _LONGEST_TOKEN = 256
+#: A ``WholeHasher`` reads an object once for each path to it, and the paths through a graph are countless. So it gives
+#: up after this many references to enclosing objects, and digests a sample with this budget.
+_MOST_CYCLES = 1_000_000
+_TANGLED_BUDGET = 100_000
 #: Matches the names of decorators by which libraries make their own cached properties, as PyTorch's ``lazy_property``.
 _LAZY_PROPERTY = re.compile(r"(cached|lazy)_?property$", re.IGNORECASE)
 #: The types of most members of a class, by identity. Skipping them saves matching hundreds of names for a tensor.
@@ -165,6 +169,10 @@ def _last_items(container: Any, value: Any) -> list[Any] | None:
     return list(islice(container.__reversed__(value), _LAST_ITEMS))
 
 
+class _TooManyCycles(Exception):
+    pass
+
+
 class WholeHasher:
     """Digests all of a state. Calls wait meanwhile, so plain values and ordinary objects are encoded in bulk.
 
@@ -181,12 +189,16 @@ class WholeHasher:
         self._ordinary: dict[int, bool] = {}
         #: The nesting level of each object that is being walked, by identity.
         self._open: dict[int, int] = {}
+        self._n_cycles = 0
 
     def digest(self, value: Any) -> bytes:
         """Return 16 bytes for a value. Raises MemoryError if this process has no memory left."""
         self._open = {}
+        self._n_cycles = 0
         try:
             token = encode_plain_tree(self._with_tokens([value]))
+        except _TooManyCycles:  # Their number does not depend on the order of a set, so all replicas give up alike.
+            return Sampler(seed=0).digest_of_state(value, _TANGLED_BUDGET)
         except BaseException as error:  # A user's metaclass raised.
             if is_out_of_memory(error):
                 raise
@@ -203,6 +215,9 @@ class WholeHasher:
         key = identity(value)
         depth = len(self._open)
         if key in self._open:
+            self._n_cycles += 1
+            if self._n_cycles > _MOST_CYCLES:
+                raise _TooManyCycles
             return cycle_token(depth - self._open[key])
         info = self._types.of(type(value))
         if depth == MAX_DEPTH:

@@ -63,3 +63,15 @@ def test_a_long_walk_reports_progress() -> None:
     reports: list[None] = []
     WholeHasher(lambda: reports.append(None)).digest([Row(n=n) for n in range(30_000)])
     assert len(reports) >= 3
+
+
+def test_the_digest_of_a_graph_with_countless_paths_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    def clique(first: int) -> list[Any]:
+        nodes = [Row(n=n) for n in (first, *range(20))]
+        for node in nodes:
+            vars(node)["others"] = nodes.copy()
+        return nodes
+
+    monkeypatch.setattr(state_digests, "_MOST_CYCLES", 1000)
+    monkeypatch.setattr(state_digests, "_TANGLED_BUDGET", 5000)
+    assert whole(clique(-1)) == whole(clique(-1)) != whole(clique(-2))
