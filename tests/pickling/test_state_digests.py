@@ -47,7 +47,7 @@ def test_it_does_not_matter_which_members_of_a_set_are_encoded_in_bulk(monkeypat
     digests = set()
     for chunk_size in (1, 2, 3, 100):
         monkeypatch.setattr(state_digests, "_VALUES_PER_PROGRESS", chunk_size)
-        digests |= {whole(set(rows)), whole(set(reversed(rows)))}
+        digests |= {whole(set(rows)), whole({*reversed(rows)})}
     assert len(digests) == 1
 
 
