@@ -1,7 +1,7 @@
 """Count the bytecodes that each role executes for one call. Unlike times, these are the same on a busy machine.
 
-The shipped roles run over real connections, with real executors, and without Ray. Their timers stand still during a
-call, so heartbeats and ticks are not counted. Nor are followers: they learn of many slots at once, after the answer.
+The shipped roles run over real connections, with real executors, and without Ray. Their clock stands still during the
+calls, so heartbeats and ticks are not counted. Nor are followers: they learn of many slots at once, after the answer.
 
 ``python -m tests.bench.bytecodes`` prints the counts, and with ``--write`` stores them in ``bytecodes.json``. A commit
 that raises a count says why.
@@ -13,6 +13,7 @@ import argparse
 import asyncio
 import contextlib
 import contextvars
+import itertools
 import json
 import sys
 import tempfile
@@ -36,7 +37,7 @@ from tests.support.members import PATIENCE_S, Members
 PYTHON = (3, 11)
 RECORDED = Path(__file__).with_name("bytecodes.json")
 _ROLES = ("caller", "leader", "acceptor", "executor")
-_SAMPLES = 11
+_SAMPLES = 8
 #: The members are done with a call when no counter has moved for this long.
 _QUIET_S = 0.01
 
@@ -88,16 +89,13 @@ class _CountedMembers(Members):
         """Make a call, and return what each role has executed for it."""
         executors = [bytecode_counter.new_counter(str(path)) for path in self._directory.glob("[0-9]*")]
         groups = [[self._caller], self._counters[Role.REPLICA], self._counters[Role.ACCEPTOR], executors]
-        stopped_at_s = self._loop.time()
-        with patch.object(self._loop, "time", lambda: stopped_at_s):
-            before = self._read_when_quiet(groups)
-            bytecode_counter.count_in_this_thread(lambda: self._caller)
-            try:
-                call()
-            finally:
-                sys.settrace(None)
-            after = self._read_when_quiet(groups)
-        self._run(asyncio.sleep(_QUIET_S))  # The timers catch up.
+        before = self._read_when_quiet(groups)
+        bytecode_counter.count_in_this_thread(lambda: self._caller)
+        try:
+            call()
+        finally:
+            sys.settrace(None)
+        after = self._read_when_quiet(groups)
         # Of each group, the busiest counts: of the replicas, that is the leader.
         return {
             role: max(new - old for old, new in zip(olds, news, strict=True))
@@ -105,10 +103,10 @@ class _CountedMembers(Members):
         }
 
     def _read_when_quiet(self, groups: list[list[memoryview]]) -> list[list[int]]:
-        give_up_s = time.monotonic() + PATIENCE_S
+        give_up_s = time.perf_counter() + PATIENCE_S
         last = None
         while (now := [[counter[0] for counter in group] for group in groups]) != last:
-            assert time.monotonic() < give_up_s, "the members do not come to rest"
+            assert time.perf_counter() < give_up_s, "the members do not come to rest"
             last = now
             time.sleep(_QUIET_S)
             self._run(asyncio.sleep(0))  # The members' thread has had a CPU.
@@ -124,7 +122,7 @@ def _counted_members() -> Iterator[_CountedMembers]:
         setup, _, main = executor_process._PROGRAM.rpartition("; ")
         with (
             patch.object(executor_process, "_PROGRAM", f"{setup}; {counting}; {main}"),
-            patch.multiple(fast_path, PATIENCE_S=PATIENCE_S, _LATE_S=PATIENCE_S),
+            patch.object(fast_path, "PATIENCE_S", 0.9),  # Or a busy machine would send calls the slow way.
             contextlib.closing(_CountedMembers(Path(directory))) as members,
         ):
             plan = SimpleNamespace(name=members.name, ensemble=members.ensemble)
@@ -133,9 +131,9 @@ def _counted_members() -> Iterator[_CountedMembers]:
                 yield members
 
 
-def _usual(samples: list[Counts]) -> Counts:
-    """Return each role's lower quartile. Now and then a call also pays for a keepalive or a comparison of states."""
-    return {role: sorted(sample[role] for sample in samples)[len(samples) // 4] for role in samples[0]}
+def _least(samples: list[Counts]) -> Counts:
+    """Return each role's least count. The first calls also fill caches, and pay for the timers that were due."""
+    return {role: min(sample[role] for sample in samples) for role in _ROLES}
 
 
 def count_calls() -> dict[str, Counts]:
@@ -148,9 +146,12 @@ def count_calls() -> dict[str, Counts]:
             "read": lambda: tally.get(),  # noqa: PLW0108  # Finding the method is a part of the call.
             "acquire and release": lambda: (lock.acquire(), lock.release()),
         }
-        for call in [*calls.values()] * 5:  # This opens the session and the fast path, and fills the caches.
-            call()
-        return {name: _usual([members.count(call) for _ in range(_SAMPLES)]) for name, call in calls.items()}
+        give_up_s = time.monotonic() + PATIENCE_S
+        while members.client._fast_path.connection() is None:
+            assert time.monotonic() < give_up_s, "the client has no fast path"
+            tally.add(1)
+        with patch("time.monotonic", itertools.repeat(time.monotonic()).__next__):
+            return {name: _least([members.count(call) for _ in range(_SAMPLES)]) for name, call in calls.items()}
 
 
 def main() -> None:

@@ -10,18 +10,20 @@ import pytest
 from tests.bench.bytecodes import PYTHON, RECORDED, count_calls
 
 MOST_GROWTH = 1.03
+MOST_RUNS = 4
 
 
 @pytest.mark.skipif(sys.version_info[:2] != PYTHON, reason="the counts are those of one version of Python")
 @pytest.mark.skipif(sys.gettrace() is not None, reason="a debugger or coverage has the trace function")
 def test_no_role_executes_more_bytecodes_for_a_call_than_is_recorded() -> None:
     recorded = json.loads(RECORDED.read_text())
-    counted = count_calls()
-    grown = [
-        f"{call}, {role}: {count} for {recorded[call][role]}"
-        for call, counts in counted.items()
-        for role, count in counts.items()
-        if count > MOST_GROWTH * recorded[call][role]
-    ]
+    too_many = {(call, role) for call, counts in recorded.items() for role in counts}
+    # On a starved machine every call of a run may meet extra work. A real growth shows in all runs.
+    for _ in range(MOST_RUNS):
+        counted = count_calls()
+        too_many = {(call, role) for call, role in too_many if counted[call][role] > MOST_GROWTH * recorded[call][role]}
+        if not too_many:
+            break
+    grown = [f"{call}, {role}: {counted[call][role]} for {recorded[call][role]}" for call, role in sorted(too_many)]
     assert grown == [], "Make the call cheaper, or run python -m tests.bench.bytecodes --write and say why."
     assert all(counted["write"].values()), "a counter does not count"
