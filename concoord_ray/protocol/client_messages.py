@@ -54,7 +54,7 @@ class Reply(_ServiceMessage, frozen=True, array_like=True, omit_defaults=True, t
     seq: int
     outcome: Outcome
     payload: bytes
-    #: What the call has printed (``protocol.printed_text``).
+    #: The text that the call has printed (``protocol.printed_text``).
     output: bytes = b""
 
 

@@ -69,7 +69,7 @@ def _releases_at_once(replica: Replica, manifest: Manifest) -> bool:
     return replica.is_ending and manifest.snapshot is not None
 
 
-@mutant(Replica, "_enter", Kind.ARCHIVE, "ReleaseHasEverything FencedRunsStop ArchiveCatchesUp", seeds=30)
+@mutant(Replica, "_enter_view", Kind.ARCHIVE, "ReleaseHasEverything FencedRunsStop ArchiveCatchesUp", seeds=30)
 def _serves_in_the_last_view(original: Any, self: Replica, view: View, now_s: float) -> None:
     """A leader serves in the last view."""
     original(self, view, now_s)
