@@ -54,6 +54,11 @@ class SetRecorder:
         #: pickling three times as slow.
         self.note: Callable[[Any], None] = self._met.append
 
+    @property
+    def n_noted(self) -> int:
+        """The number of values, of any type, that the pickler has met."""
+        return len(self._met)
+
     def dump_layouts(self, pickler: Any) -> None:
         """Write the pickle for ``load_layouts``. The pickler's memo must still have all that was noted."""
         sets = _sets_among(self._met) if _can_read_tables() else []

@@ -53,8 +53,10 @@ from concoord_ray.state_machine.token_counter import TokenCounter
 #: A copy that repairs a difference has the idempotency keys of so long a time, and the answers up to this size.
 _REPAIRED_KEYS_NS = 5_000_000_000
 _REPAIRED_ANSWER_BYTES = 64 << 10
-#: The timers of all large objects together cause copies at this rate, which takes about a tenth of the time at worst.
+#: The timers of all large objects together cause copies at these rates, which take about a tenth of the time at worst.
+#: Bytes alone would not do: a megabyte of small objects takes five times as long as one of long strings.
 _TIMERS_BYTES_PER_S = 1 << 20
+_TIMERS_VALUES_PER_S = 1 << 16
 _TOO_LARGE = (
     'leaves a state of {:,} bytes, and replicate="state" allows at most {:,}. Keep less in the object, as by a family '
     "with a key for each part, or upgrade it to a class without that option"
@@ -126,7 +128,7 @@ class GroupCopier:
         for group in groups:
             part = self._pickle_group(writer, group, targets.of(group))
             if part.size_bytes > SMALL_COPY_BYTES:
-                self._limit_large_copy(batch, group, part)
+                self._limit_large_copy(batch, group, part, writer.n_values)
             parts.append(part)
             modes |= _modes_after_copy(state, part)
         keys_since_ns = state.time_ns
@@ -162,7 +164,7 @@ class GroupCopier:
             raise CannotExecute(replace(fault, slot=self._state.next_slot - 1, entry=AFTER_ENTRIES)) from error
         return _CopiedGroup(sorted(group.objects), _sorted_code_ids(group), data, results)
 
-    def _limit_large_copy(self, batch: Batch, group: Group, part: _CopiedGroup) -> None:
+    def _limit_large_copy(self, batch: Batch, group: Group, part: _CopiedGroup, n_values: int) -> None:
         """Postpone the timers if one has caused a large copy. Raises CannotExecute if it is too large for its mode."""
         state = self._state
         # A call is noted after the objects among its arguments, and it is the call that has to be undone.
@@ -175,7 +177,8 @@ class GroupCopier:
         if state.copied[first_id].entry == BEFORE_ENTRIES:
             # Callers wait for their copies, but timers do not. A few of them could take all of the executor's time
             # (Rule R31).
-            pause_ns = part.size_bytes * 1_000_000_000 // _TIMERS_BYTES_PER_S
+            pause_s = max(part.size_bytes / _TIMERS_BYTES_PER_S, n_values / _TIMERS_VALUES_PER_S)
+            pause_ns = int(pause_s * 1e9)
             state.timers_paused_until_ns = max(state.timers_paused_until_ns, state.time_ns) + pause_ns
             part.timers_from_ns = state.timers_paused_until_ns
 

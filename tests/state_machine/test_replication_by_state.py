@@ -184,6 +184,17 @@ def test_the_timers_of_large_objects_share_one_rate_of_copies(leader: Leader) ->
     assert rings == [4, 4, 4, 3, 42], "one for the call, one for the first timer, and then a megabyte a second"
 
 
+def test_the_timers_of_an_object_with_many_small_values_wait_for_longer_than_its_size_asks(leader: Leader) -> None:
+    box = leader.create(Box, by_state=True)
+    instance = leader.machine.objects[box].instance
+    instance.contents = [None] * (1 << 17)  # A byte each, so by their size eight copies a second.
+    leader.send(calling(box, "ring"))
+    for _ in range(41):
+        leader.time_ns += SECOND_NS // 10
+        leader.decide()
+    assert instance.rings == 3, "one for the call, one for the first timer, and then one in two seconds"
+
+
 def test_a_call_beyond_the_limit_is_undone_and_the_object_goes_on_from_its_last_answer(leader: Leader) -> None:
     box, counter = leader.create(Box, 7, by_state=True), leader.create(Counter, name="counter")
     leader.send(calling(counter, "increment"), calling(box, "resize", MAX_COPY_BYTES))

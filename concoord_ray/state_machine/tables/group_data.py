@@ -115,6 +115,8 @@ class Writer:
         self._effects = effects
         #: The type of each value that was dropped.
         self.dropped: list[type] = []
+        #: The number of values in the data that were written last.
+        self.n_values = 0
         self._reader = Reader(library, effects)
         self._references = CodeReferences(self._reader.parts)
         self.sweeper = CacheSweeper(library, effects, self._references)
@@ -174,6 +176,7 @@ class Writer:
             data = pickler.write_apart_from_code(group, value)
             if pickler.restores_itself:
                 self._reader.load(group, data)
+        self.n_values = pickler.n_values
         return data
 
     def _out_of_order(self, *, drops: bool = False) -> DataPickler:

@@ -148,6 +148,8 @@ class DataPickler(StatePickler):
         self.reached: dict[int, Any] = {}
         #: The ids of the objects whose primitives the most recently written data contain.
         self.through_primitives: set[int] = set()
+        #: The number of values in the most recently written data. Many small ones take longer than their size suggests.
+        self.n_values = 0
 
     def _hook_for_every_value(self) -> Callable[[Any], Any]:
         """Return the ``persistent_id``, which pickle calls even for lists, dicts and sets."""
@@ -173,6 +175,7 @@ class DataPickler(StatePickler):
         try:
             self.dump(value)
             self.dump({object_id: self.reached[object_id] for object_id in alive if object_id in self.reached})
+            self.n_values = self._sets.n_noted
             self._sets.dump_layouts(self)
         finally:
             self._sets.clear()
