@@ -19,7 +19,7 @@ from concoord_ray.runtime.signatures import method_help, with_declarations
 from concoord_ray.runtime.typed import Typed
 
 
-class EncodedClass(NamedTuple):
+class DescribedClass(NamedTuple):
     """A class, encoded to be sent to an ensemble."""
 
     encoded: bytes
@@ -28,10 +28,10 @@ class EncodedClass(NamedTuple):
     uses_asyncio: bool
 
 
-_last_encoded: WeakKeyDictionary[type, EncodedClass] = WeakKeyDictionary()
+_last_encoded: WeakKeyDictionary[type, DescribedClass] = WeakKeyDictionary()
 
 
-def encode_for_ensemble(cls: type) -> EncodedClass:
+def encode_for_ensemble(cls: type) -> DescribedClass:
     """Encode a class as it is now, so that a new object sees the latest values of the class's attributes."""
     pin(cls.__module__)
     pickled = encode_class(cls)
@@ -41,7 +41,7 @@ def encode_for_ensemble(cls: type) -> EncodedClass:
     return last
 
 
-def _describe(cls: type, pickled: bytes) -> EncodedClass:
+def _describe(cls: type, pickled: bytes) -> DescribedClass:
     """Work out the methods and the version of a class that is new, or whose pickle has changed."""
     methods = method_flags(cls)
     uses_asyncio = needs_asyncio(cls)
@@ -66,7 +66,7 @@ def _describe(cls: type, pickled: bytes) -> EncodedClass:
             source=_source_digest(cls),
             python=PYTHON[1],
         )
-    return EncodedClass(pickled, methods, with_declarations(about, cls, methods), uses_asyncio)
+    return DescribedClass(pickled, methods, with_declarations(about, cls, methods), uses_asyncio)
 
 
 def needs_asyncio(cls: type) -> bool:
