@@ -85,7 +85,7 @@ class _ThreadTask(threading.local):
 _thread = _ThreadTask()
 
 
-class _Attempt:
+class _TaskAttempt:
     """One attempt of one Ray task."""
 
     __slots__ = ("code", "generator", "key", "name", "process_title", "title")
@@ -130,7 +130,7 @@ class WorkerTasks:
     def __init__(self) -> None:
         self.is_actor = False
         self._actor_name = ""
-        self._attempt: _Attempt | None = None
+        self._attempt: _TaskAttempt | None = None
         self._lock = threading.RLock()
 
     def forked(self) -> None:
@@ -203,7 +203,7 @@ class WorkerTasks:
             if attempt is not None and attempt.key is None and (attempt.code is code or attempt.has_its_title()):
                 attempt.key = key  # Another thread of this task has created the attempt, without a key.
             elif attempt is None or attempt.key != key:
-                attempt = self._attempt = _Attempt(key, key, code)
+                attempt = self._attempt = _TaskAttempt(key, key, code)
             if bottom is not None and attempt.generator is None and _yields(bottom):
                 attempt.generator = _generator_of(bottom)
             return attempt.name
@@ -218,7 +218,7 @@ class WorkerTasks:
             if not is_in_loop or bottom is None or _is_rays_own(bottom):
                 return ""  # No task runs: the thread works for the process.
             if attempt is None or attempt.code is not bottom.f_code:
-                attempt = self._attempt = _Attempt(f"thread-{next(_serials)}", None, bottom.f_code)
+                attempt = self._attempt = _TaskAttempt(f"thread-{next(_serials)}", None, bottom.f_code)
                 if _yields(bottom):
                     attempt.generator = _generator_of(bottom)
             return attempt.name
