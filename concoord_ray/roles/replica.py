@@ -42,9 +42,9 @@ from concoord_ray.roles.messenger import MessageHandler, Messenger
 from concoord_ray.roles.metric_definitions import Meter
 from concoord_ray.roles.peer_sender import PeerSender
 from concoord_ray.roles.replica_telemetry import ReplicaMonitor
-from concoord_ray.roles.replica_timers import TICK_INTERVAL_S, Alarm, Rest
+from concoord_ray.roles.replica_timers import TICK_INTERVAL_S, AlarmTimer, Rest
 from concoord_ray.roles.reply_queues import Replies
-from concoord_ray.roles.seeding import Seeding
+from concoord_ray.roles.seeding import ReplicaSeeding
 from concoord_ray.roles.snapshot_requests import SnapshotRequests
 from concoord_ray.roles.snapshot_store import SnapshotStore
 from concoord_ray.roles.stream_writer import write_output
@@ -64,7 +64,7 @@ class ReplicaRole(MessageHandler):
 
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
         self.messenger = Messenger(boot, process, discovery, self, tick_interval_s=TICK_INTERVAL_S)
-        self.seeding = Seeding(self.messenger)
+        self.seeding = ReplicaSeeding(self.messenger)
         self._config = boot.config
         self._process = process
         self._discovery = discovery
@@ -78,7 +78,7 @@ class ReplicaRole(MessageHandler):
         self._snapshot_store = SnapshotStore(boot, process, self.messenger.fail_stop)
         self._snapshot_requests = SnapshotRequests(self._snapshot_store, self._perform)
         self._rest = Rest(self.messenger)
-        self._alarm = Alarm(self.messenger.fail_stop, self._flush)
+        self._alarm = AlarmTimer(self.messenger.fail_stop, self._flush)
         #: There is a supervisor from ``start`` to ``stop``, and a core and perhaps an archiver from the first view on.
         self._supervisor: Supervisor | None = None
         self._core: ReplicaCore | None = None

@@ -42,7 +42,7 @@ class Rest:
         self._messenger.tick_in(TICK_INTERVAL_S / 2)
 
 
-class Alarm:
+class AlarmTimer:
     """A timer for an object's alarm that is due before the next tick. Late alarms lower a rate limiter's rate."""
 
     def __init__(self, fail_stop: FailStop, ring: Callable[[], None]) -> None:

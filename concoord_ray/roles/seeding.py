@@ -21,7 +21,7 @@ from concoord_ray.roles.messenger import Messenger
 from concoord_ray.roles.wire import WireMessage
 
 
-class Seeding:
+class ReplicaSeeding:
     """The seed of one replica, from when it is expected until the replica has begun with it."""
 
     def __init__(self, messenger: Messenger) -> None:

@@ -27,14 +27,14 @@ from concoord_ray.roles.supervisor import Supervisor
 logger = logging.getLogger(__name__)
 
 
-class _Request(NamedTuple):
+class _SnapshotRequest(NamedTuple):
     """A caller that waits for a snapshot with the effects of every slot below ``slot``."""
 
     slot: int
     future: asyncio.Future[ChunkedBytes]
 
 
-class _Attempt(NamedTuple):
+class _SnapshotAttempt(NamedTuple):
     """The snapshot that is being taken."""
 
     #: Whether it only checks that the state can be pickled, or gives a rollback its start.
@@ -52,8 +52,8 @@ class SnapshotRequests:
         self.last_size_bytes = 0
         self._store = store
         self._perform = perform
-        self._requests: list[_Request] = []
-        self._attempt: _Attempt | None = None
+        self._requests: list[_SnapshotRequest] = []
+        self._attempt: _SnapshotAttempt | None = None
         #: The earliest time to retry a failed snapshot. It would fail again until the state changes, as by a fault
         #: record.
         self._not_before_s = 0.0
@@ -63,7 +63,7 @@ class SnapshotRequests:
     def request(self, slot: int) -> asyncio.Future[ChunkedBytes]:
         """Return a future for a snapshot that has the effects of every slot below ``slot``."""
         future: asyncio.Future[ChunkedBytes] = asyncio.get_running_loop().create_future()
-        self._requests.append(_Request(slot, future))
+        self._requests.append(_SnapshotRequest(slot, future))
         return future
 
     def note_fault_record(self, next_slot: int) -> None:
@@ -78,7 +78,7 @@ class SnapshotRequests:
             return
         is_needed = self._is_needed(core, archiver)
         if is_needed or core.state.wants_trial or supervisor.rollback.wants_snapshot:
-            self._attempt = _Attempt(is_trial=not is_needed, checked_slot=core.checked_slot)
+            self._attempt = _SnapshotAttempt(is_trial=not is_needed, checked_slot=core.checked_slot)
             supervisor.take_snapshot(partial(self._taken, core, archiver))
 
     def _is_needed(self, core: ReplicaCore, archiver: Archiver | None) -> bool:
@@ -103,7 +103,9 @@ class SnapshotRequests:
             self._distribute(core, archiver, _with_faults_to_report(result, core), attempt)
         self._perform()
 
-    def _distribute(self, core: ReplicaCore, archiver: Archiver | None, snapshot: Snapshot, attempt: _Attempt) -> None:
+    def _distribute(
+        self, core: ReplicaCore, archiver: Archiver | None, snapshot: Snapshot, attempt: _SnapshotAttempt
+    ) -> None:
         # The faults of a snapshot from before the last fault record may be over, so the next attempt need not wait.
         if snapshot.faults and snapshot.slot >= self._fault_record_slot:
             self._note_failure(core, str(snapshot.faults[0]), snapshot.faults)
