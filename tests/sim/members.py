@@ -306,7 +306,7 @@ class WatchedReplica(Replica):
             self._watch.installed(self.me, next_slot)
         return is_installed
 
-    def again_from(self, slot: int) -> bool:
+    def redeliver_from(self, slot: int) -> bool:
         reaches_back = super().redeliver_from(slot)
         if reaches_back:
             self._watch.order.next_slots[self.me] = slot
