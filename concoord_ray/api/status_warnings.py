@@ -1,7 +1,7 @@
 """Word the warnings and the notes of an ensemble's status.
 
 A warning makes ``EnsembleStatus.is_ready`` false, unless it is about a limit or a drifting object. A note never does.
-The texts about placement are in ``cluster.placement``, and those about limits in ``roles.limit_warnings``.
+The texts about placement are in ``cluster.placement_warnings``, and those about limits in ``roles.limit_warnings``.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ class Boot(msgspec.Struct, frozen=True):
     index: int
     namespace: str
     generation: int = 0
-    #: The id of the ensemble's run. A run lasts from one start to the next shutdown (``cluster.gcs``).
+    #: The id of the ensemble's run. A run lasts from one start to the next shutdown (``cluster.run_plan``).
     run_id: str = ""
     #: The ids of the ensembles that a recovery has replaced by this one.
     replaced: tuple[str, ...] = ()
@@ -100,7 +100,7 @@ class MembersChanged(Exception):
 class Discovery(Protocol):
     """Looks up the first view and the registries, for a process that has no connection to any member yet.
 
-    ``cluster.actors`` implements this protocol with Ray.
+    ``cluster.discovery`` implements this protocol with Ray.
 
     Clients that cannot ask Ray use ``client.Hints``.
     """
