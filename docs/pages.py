@@ -88,13 +88,13 @@ def on_files(files, config):
     }
     return Files(
         [each for each in files if each.src_dir != config.docs_dir]
-        + [File(str(path.relative_to(ROOT)), str(ROOT), config.site_dir, False) for path in paths]
+        + [File(str(path.relative_to(ROOT)), str(ROOT), config.site_dir, use_directory_urls=False) for path in paths]
         + [_page(config, name, text) for name, text in (pages | _reference()).items()]
     )
 
 
 def _page(config, name, text):
-    page = File(name, None, config.site_dir, False)
+    page = File(name, None, config.site_dir, use_directory_urls=False)
     page.content_string = text
     return page
 

@@ -127,7 +127,7 @@ class NextSnapshot:
         self._stage = _Stage.NONE
 
 
-class _Backlog:
+class _LogSize:
     """Measures the log from one slot on. It is asked after every step, so it counts each slot only once."""
 
     def __init__(self) -> None:
@@ -182,7 +182,7 @@ class ChainWriter:
         #: Whether the last manifest was too small for all that was waiting.
         self._has_more = False
         self._written_at_s = -math.inf
-        self._backlog = _Backlog()
+        self._backlog = _LogSize()
         #: The moment of this process's monotonic clock at which the chain had the age 0. None until it is needed.
         self._born_at_s: float | None = None
         #: Whether all replicas may have been stopped since the chain's last reading of the clocks. It is True until

@@ -99,7 +99,7 @@ def _has_raylet(session: Path) -> bool:
     """Return whether a raylet listens at one of the sockets of a Ray session."""
     for path in session.glob("sockets/raylet*"):
         with socket.socket(socket.AF_UNIX) as probe, contextlib.suppress(ConnectionRefusedError):
-            probe.setblocking(False)
+            probe.setblocking(False)  # noqa: FBT003
             probe.connect(str(path))
             return True
     return False

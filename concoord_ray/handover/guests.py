@@ -82,7 +82,7 @@ def ask_for_secret(chain: Chain, url: str, manifest: Manifest, step: Begin) -> b
     return secret
 
 
-class _Offer(NamedTuple):
+class _WrittenOffer(NamedTuple):
     """An offer that this cluster has written."""
 
     owner_run_id: str
@@ -95,7 +95,7 @@ class Outbox:
 
     def __init__(self, chain: Chain) -> None:
         self._bucket = chain.bucket
-        self._last_offer: _Offer | None = None
+        self._last_offer: _WrittenOffer | None = None
         #: When to repeat the request for a hand-over; None if there is no request.
         self._ask_at_s: float | None = None
 
@@ -125,7 +125,7 @@ class Outbox:
         # This imports the state machine. Callers would otherwise wait for that during the hand-over.
         open_snapshot(SavedState(plan.ensemble, b""))
         offer(self._bucket, owner_run_id, guest)
-        self._last_offer = _Offer(owner_run_id, guest, renew_at_s=time.monotonic() + _OFFER_INTERVAL_S)
+        self._last_offer = _WrittenOffer(owner_run_id, guest, renew_at_s=time.monotonic() + _OFFER_INTERVAL_S)
         return guest
 
     def is_request_due(self) -> bool:

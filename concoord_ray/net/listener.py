@@ -79,7 +79,7 @@ class Listener:
     def accept_on(self, listening: socket.socket) -> Address:
         """Accept connections on a socket that is bound already, and return its address. ``close`` closes it."""
         self._socket = listening
-        self._socket.setblocking(False)
+        self._socket.setblocking(False)  # noqa: FBT003
         self.address = Address(*self._socket.getsockname()[:2])
         self._start_accepting(self._socket)
         logger.info("%s listens on %s", self._identity, self.address)
@@ -174,7 +174,7 @@ class Listener:
         loop = asyncio.get_running_loop()
         timeout_s = HANDSHAKE_TIMEOUT_S if self._tls is not None else None
         try:
-            accepted.setblocking(False)
+            accepted.setblocking(False)  # noqa: FBT003
             await loop.connect_accepted_socket(
                 lambda: handshaking, accepted, ssl=self._tls, ssl_handshake_timeout=timeout_s
             )

@@ -360,7 +360,13 @@ def _fill_array(made: Any, state: tuple[Any, bool, dict[str, Any] | None]) -> No
 
 @stored("array_view")
 def _array_view(
-    kind: Any, owner: Any, dtype: Any, offset: int, shape: tuple[int, ...], strides: tuple[int, ...], may_write: bool
+    kind: Any,
+    owner: Any,
+    dtype: Any,
+    offset: int,
+    shape: tuple[int, ...],
+    strides: tuple[int, ...],
+    may_write: bool,  # noqa: FBT001
 ) -> Any:
     """Create an array on the memory of ``owner``, which is an array or a buffer, beginning ``offset`` bytes into it."""
     numpy = sys.modules["numpy"]

@@ -61,7 +61,7 @@ class ExecutorProcess:
         self._receiver = receiver
         self._loop = asyncio.get_running_loop()
         self._socket, self._other_end = socket.socketpair()
-        self._socket.setblocking(False)
+        self._socket.setblocking(False)  # noqa: FBT003
         self._file = _marker_file()
         self._spawned: subprocess.Popen[bytes] | None = None
         self._parser = FrameParser()

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.bench.bytecodes import PYTHON, RECORDED, count_calls
+from tests.bench.bytecodes import PYTHON, RECORDED, Counts, count_calls
 
 MOST_GROWTH = 1.03
 MOST_RUNS = 4
@@ -16,7 +16,8 @@ MOST_RUNS = 4
 @pytest.mark.skipif(sys.version_info[:2] != PYTHON, reason="the counts are those of one version of Python")
 @pytest.mark.skipif(sys.gettrace() is not None, reason="a debugger or coverage has the trace function")
 def test_no_role_executes_more_bytecodes_for_a_call_than_is_recorded() -> None:
-    recorded = json.loads(RECORDED.read_text())
+    recorded: dict[str, Counts] = json.loads(RECORDED.read_text())
+    counted = recorded
     too_many = {(call, role) for call, counts in recorded.items() for role in counts}
     # On a starved machine every call of a run may meet extra work. A real growth shows in all runs.
     for _ in range(MOST_RUNS):
