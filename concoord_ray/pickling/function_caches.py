@@ -65,17 +65,12 @@ class CommandCache:
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         """Return the function's result, from the cache if it is there."""
         call = executing()
-        key: Any = (*args, ..., *chain.from_iterable(kwargs.items())) if kwargs else args  # As functools makes it.
-        is_shared = _is_plain(key)
+        is_shared = _is_plain((*args, *kwargs.values()))
         # An object keeps its results under the cache's version, so a cache without one can keep only shared results.
         if call is None or (self.version == _UNVERSIONED and not is_shared):
             return self._temporary_cache()(*args, **kwargs)
         maxsize, typed = self._parameters
-        if typed:
-            key += tuple(map(type, (*args, *kwargs.values())))
-        elif len(key) == 1 and type(key[0]) in (int, str):
-            key = key[0]
-
+        key = _make_key(args, kwargs, typed=typed)
         entries = self.entries if is_shared or self.version is None else self._entries_of_object(call)
         result = entries.get(key, _MISSING)
         if result is _UNSTORABLE:
@@ -155,6 +150,14 @@ class CommandCache:
             if self.version is not None:  # Otherwise objects keep no results of their own.
                 self.clears += 1
             self._entries_of_object(call).clear()
+
+
+def _make_key(args: tuple[Any, ...], kwargs: dict[str, Any], *, typed: bool) -> Any:
+    """Return the key for a call's arguments as functools makes it, so that its entries can be taken over."""
+    key = (*args, ..., *chain.from_iterable(kwargs.items())) if kwargs else args
+    if typed:
+        return key + tuple(map(type, (*args, *kwargs.values())))
+    return key[0] if len(key) == 1 and type(key[0]) in (int, str) else key
 
 
 def _evict_oldest(entries: OrderedDict[Any, Any], maxsize: int | None) -> None:
