@@ -182,7 +182,7 @@ class ChainWriter:
         #: Whether the last manifest was too small for all that was waiting.
         self._has_more = False
         self._written_at_s = -math.inf
-        self._backlog = _LogSize()
+        self._unarchived_log = _LogSize()
         #: The moment of this process's monotonic clock at which the chain had the age 0. None until it is needed.
         self._born_at_s: float | None = None
         #: Whether all replicas may have been stopped since the chain's last reading of the clocks. It is True until
@@ -445,7 +445,7 @@ class ChainWriter:
         else:
             slot = NEVER if self.next_snapshot.ref is None else self.next_snapshot.ref.slot
         most_bytes = self._config.max_log_bytes // _PART_OF_FULL_LOG
-        is_affordable = log.log_bytes <= most_bytes or self._backlog.measure(log, slot) <= most_bytes
+        is_affordable = log.log_bytes <= most_bytes or self._unarchived_log.measure(log, slot) <= most_bytes
         return slot if is_affordable else NEVER
 
     def is_behind(self, replica: Replica) -> bool:
