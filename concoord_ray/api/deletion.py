@@ -52,6 +52,7 @@ def _delete_shards(family: ObjectInfo, own_ensemble: str, *, force: bool) -> Non
     """Delete a family in several ensembles, in three rounds, so that an interrupted deletion can be repeated."""
 
     def delete_shard(ensemble: str, *, is_trial: bool = False, keeps_name: bool = False) -> None:
+        """Only check with ``is_trial``; close the shard with ``keeps_name``; with neither, free its name."""
         with contextlib.suppress(NoSuchObject):  # It was never created there, or an earlier attempt has deleted it.
             connection, shard = ask(ensemble, Lookup(family.name or ""))
             is_same_family = shard.ensembles == family.ensembles

@@ -580,7 +580,7 @@ class Handle(HandleBase, Reference, Generic[T]):
         self._counted_ref = other._counted_ref
         self._ensemble_name = other._ensemble_name
         self._ensemble = other._ensemble
-        for name in before.methods:
+        for name in before.methods:  # ``__getattr__`` has cached them, bound to the old object.
             self.__dict__.pop(name, None)
         object.__setattr__(self, "__class__", type(other))
 

@@ -159,7 +159,7 @@ class Client:
         #: The functions that ``on_loop`` has queued, with their arguments. Each is removed only after it has run.
         self._inbox: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
         #: Whether the loop has been woken for ``_inbox`` already.
-        self._is_awake = False
+        self._is_drain_scheduled = False
         #: Whether a call has begun. Until then, the steps in ``_inbox`` only set the client up.
         self._has_called = False
         #: The finalizers that may still run, and those that are due. The set keeps each ``Finalizer`` alive, because a
@@ -412,8 +412,8 @@ class Client:
     def on_loop(self, step: Callable[..., object], *arguments: Any) -> None:
         """Queue ``step(*arguments)`` for the client's event loop. Steps run in order; a burst wakes the loop once."""
         self._inbox.append((step, arguments))
-        if not self._is_awake:
-            self._is_awake = True
+        if not self._is_drain_scheduled:
+            self._is_drain_scheduled = True
             try:
                 self._loop.call_soon_threadsafe(self._coalescer.run, self._drain)
             except RuntimeError:  # The loop has ended.
@@ -447,7 +447,9 @@ class Client:
         self.tracker.messenger.fail_stop.step(self._take_steps)  # If one fails, all waiting calls fail.
 
     def _take_steps(self) -> None:
-        self._is_awake = False
+        """Run the steps in ``_inbox``, then send what they have queued and report the calls that have ended."""
+        # This comes first, so that a step that is queued from now on wakes the loop again.
+        self._is_drain_scheduled = False
         inbox = self._inbox
         while inbox:
             # The step stays while it runs, or another thread could find the inbox empty and overtake its call.
@@ -474,7 +476,7 @@ class Client:
 
     def _fail_inbox(self) -> None:
         """Fail the calls that are still queued for the client's event loop after that loop has ended."""
-        self._is_awake = False
+        self._is_drain_scheduled = False
         with contextlib.suppress(IndexError):  # It is empty. Other threads may take from it too.
             while True:
                 _, arguments = self._inbox.popleft()

@@ -124,7 +124,7 @@ class Messenger(PeerHandler):
         #: Set by a client that has long had no leader. The ensemble may have moved, so it asks for the registries.
         self.is_leaderless = False
         #: The registries of the run that has last said ``Moved``. Ray and endpoints may name them for a while longer.
-        self._left: set[Member] = set()
+        self._departed_registries: set[Member] = set()
         #: Whether the registries that Ray names next are of another run than those that it has named before.
         self._has_run_changed = False
         self._first_secret = boot.secret
@@ -248,7 +248,7 @@ class Messenger(PeerHandler):
         """Leave the members of a run that has handed the ensemble over, and connect to its successor's registries."""
         left = self.peers.targets(Role.REGISTRY).keys() - dict(registries).keys()
         if left:  # A repeat of the same ``Moved`` must not clear it.
-            self._left = left
+            self._departed_registries = left
         self._forget_members()
         self.peers.aim(Role.REGISTRY, (Target(member, address) for member, address in registries))
 
@@ -389,7 +389,7 @@ class Messenger(PeerHandler):
         named = {
             Member(Role.REGISTRY, index, incarnation): address for index, (address, incarnation) in answering.items()
         }
-        if not named or not self._left.isdisjoint(named):
+        if not named or not self._departed_registries.isdisjoint(named):
             return
         if self._has_run_changed and named.keys().isdisjoint(self.peers.targets(Role.REGISTRY)):
             self._forget_members()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -53,8 +54,12 @@ def story(rays_queue: Any, make: Callable[..., Any], disturb: Callable[[], None]
     return seen
 
 
-def test_rays_waiting_actors_survive_a_failover_and_a_restart(own_ensemble: MakeEnsemble, rays_queue: Any) -> None:
-    ensemble = own_ensemble()
+@pytest.mark.parametrize("has_archive", [False, pytest.param(True, marks=pytest.mark.weekly)])
+def test_rays_waiting_actors_survive_a_failover_and_a_restart(
+    own_ensemble: MakeEnsemble, rays_queue: Any, tmp_path: Path, has_archive: bool
+) -> None:
+    """With an archive, the restart is a hand-over: the old run releases the archive, and the new one claims it."""
+    ensemble = own_ensemble(archive=f"file://{tmp_path}") if has_archive else own_ensemble()
 
     def as_actor(cls: Any, *args: Any) -> Any:
         return ray.remote(num_cpus=0)(plain(cls)).remote(*args)
