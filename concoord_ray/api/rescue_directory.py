@@ -16,8 +16,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from concoord_ray.cluster.run_plan import Plan, Rescued
+from concoord_ray.disk.decided_log_files import LogFiles
 from concoord_ray.disk.durable_writes import machine_faults, make_directory
-from concoord_ray.disk.log_files import LogFiles
 from concoord_ray.disk.snapshot_files import snapshot_path
 from concoord_ray.disk.snapshot_format import write_file
 from concoord_ray.errors import ConfigurationError

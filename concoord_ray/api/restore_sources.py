@@ -17,7 +17,7 @@ from concoord_ray.archive.manifest import Manifest, RunInfo
 from concoord_ray.archive.point_in_time import state_at
 from concoord_ray.cluster.progress import OnProgress, reporting_step
 from concoord_ray.cluster.run_plan import Plan
-from concoord_ray.disk.log_files import read_saved
+from concoord_ray.disk.decided_log_files import read_saved
 from concoord_ray.disk.snapshot_format import parse_file, read_file
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
 from concoord_ray.paxos.messages import Role

@@ -18,8 +18,8 @@ from concoord_ray.cluster.node_disk import (
     scan_disk,
 )
 from concoord_ray.disk.acceptor_state import Stored
+from concoord_ray.disk.decided_log_files import read_saved
 from concoord_ray.disk.journal import read_all_votes
-from concoord_ray.disk.log_files import read_saved
 from concoord_ray.disk.temp_storage import temp_dir_of
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.roles.member_directory import Boot

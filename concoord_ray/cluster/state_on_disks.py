@@ -30,7 +30,7 @@ from concoord_ray.cluster.start_from_disks import choose_run, refusal_text
 from concoord_ray.config import Config
 from concoord_ray.disk.acceptor_state import Stored
 from concoord_ray.disk.data_directories import directory_of
-from concoord_ray.disk.log_files import read_saved
+from concoord_ray.disk.decided_log_files import read_saved
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.paxos.messages import Accepted, Joined, Role, is_stop_sign
 from concoord_ray.protocol.older_saved_state import older_log_error, too_old_error

@@ -15,7 +15,7 @@ thread copies to the journal's file. A replica whose snapshot fails keeps the lo
 members and executors goes through a queue (``console``). Members check regularly that their files are still there, and
 write them again if not.
 
-With ``storage=`` each replica also appends the decided log to its directory, once a second (``log_files``,
+With ``storage=`` each replica also appends the decided log to its directory, once a second (``decided_log_files``,
 ``roles.log_writer``). Consensus never reads these files. They make one directory **saved state**
 (``protocol.saved_state``): a snapshot and the log after it, as in a backup or an archive.
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import cloudpickle
 
-from concoord_ray.pickling.array_parts import READERS, Items, counts_as, reader_of
+from concoord_ray.pickling.array_and_table_parts import READERS, Items, counts_as, reader_of
 from concoord_ray.pickling.class_names import name_of
 from concoord_ray.pickling.sampled_walk import hash_tokens
 from concoord_ray.pickling.sent_by_value import goes_by_value

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 from typing import Any
 
-from concoord_ray.pickling.array_parts import Items, counts_as
+from concoord_ray.pickling.array_and_table_parts import Items, counts_as
 from concoord_ray.pickling.state_digests import describe_on_replica, encode_plain_tree
 from concoord_ray.pickling.value_parts import TypeInfo, TypeInfos, parts_of, without_caches
 from concoord_ray.protocol.commands import PLAIN_TYPES

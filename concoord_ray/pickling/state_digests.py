@@ -20,7 +20,7 @@ from typing import Any, cast
 import msgspec
 from typing_extensions import override
 
-from concoord_ray.pickling.array_parts import REPLICA_READERS, Items, counts_as, reader_of
+from concoord_ray.pickling.array_and_table_parts import REPLICA_READERS, Items, counts_as, reader_of
 from concoord_ray.pickling.sampled_walk import SampledWalk, can_read_in_order, hash_tokens, spread
 from concoord_ray.pickling.value_parts import (
     MAX_DEPTH,

@@ -2,7 +2,7 @@
 
 ``parts_of`` is the rule: an object consists of all that its pickle would carry, with two exceptions. A cached property
 is no part of it. And an array, a table or a tensor consists of its items and labels, however they lie in memory
-(``array_parts``). The only user code that runs is the code that pickle would call, such as ``__getstate__``.
+(``array_and_table_parts``). The only user code that runs is the code that pickle would call, such as ``__getstate__``.
 
 The hashes that follow this rule differ in which mistake is the worse one:
 

@@ -33,10 +33,10 @@ from concoord_ray.replication.batching import Batcher
 from concoord_ray.replication.ensemble_clock import EnsembleClock
 from concoord_ray.replication.leader_announcements import Announcer, LeaderNews
 from concoord_ray.replication.leadership_transfer import SlowLink, Stall
-from concoord_ray.replication.leases import CALLER_LIMITS, Leases
 from concoord_ray.replication.printed_text_forwarding import OutputRelay
 from concoord_ray.replication.reads import Reads
 from concoord_ray.replication.reply_routes import ClientOutbox, ReplyRoutes
+from concoord_ray.replication.session_leases import CALLER_LIMITS, Leases
 from concoord_ray.replication.state_replacement import StateMessage, StateReplacement
 
 #: A leader confirms leases only if a majority of the acceptors has answered within this many heartbeat intervals.

@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections.abc import Sequence
 
-from concoord_ray.disk.log_files import LogFiles
+from concoord_ray.disk.decided_log_files import LogFiles
 from concoord_ray.disk.snapshot_files import SnapshotFiles
 from concoord_ray.errors import StorageError
 from concoord_ray.paxos.messages import Decided

@@ -31,7 +31,7 @@ from concoord_ray.classic import samples
 from concoord_ray.client.idempotency_keys import call_key
 from concoord_ray.config import Config
 from concoord_ray.disk.acceptor_state import EnsembleMetadata
-from concoord_ray.disk.log_files import LogFiles
+from concoord_ray.disk.decided_log_files import LogFiles
 from concoord_ray.disk.snapshot_files import SnapshotFiles
 from concoord_ray.disk.snapshot_format import write_file
 from concoord_ray.net.handshake import PROTOCOL_VERSION

@@ -54,7 +54,7 @@ def test_a_caller_loads_nothing_that_only_members_need() -> None:
         "roles.replica",
     )
     of_drivers = ("api.decorator", "api.ensemble", "cluster.members", "cluster.reconciler", "protocol.reports")
-    on_demand = ("client.watch", "pickling.array_parts", "protocol.decoding")
+    on_demand = ("client.watch", "pickling.array_and_table_parts", "protocol.decoding")
     assert not loaded & {f"concoord_ray.{module}" for module in (*of_members, *of_drivers, *on_demand)}
 
 

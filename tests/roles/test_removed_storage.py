@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.disk.log_files import read_saved
+from concoord_ray.disk.decided_log_files import read_saved
 from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles import acceptor, log_writer

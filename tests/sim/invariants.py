@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from concoord_ray.disk.log_files import read_saved
+from concoord_ray.disk.decided_log_files import read_saved
 from concoord_ray.paxos.membership import ViewPlanner
 from concoord_ray.paxos.messages import (
     BOTTOM,

@@ -21,8 +21,8 @@ from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.config import Config
 from concoord_ray.disk.acceptor_state import DataIdentity, EnsembleMetadata, Stored
 from concoord_ray.disk.acceptor_storage import DurableStorage
+from concoord_ray.disk.decided_log_files import LogFiles
 from concoord_ray.disk.journal import Journal, Limits, read_journal
-from concoord_ray.disk.log_files import LogFiles
 from concoord_ray.disk.snapshot_files import SnapshotFiles, newest_first, slot_of
 from concoord_ray.disk.snapshot_format import read_file
 from concoord_ray.disk.temp_snapshots import TempSnapshots

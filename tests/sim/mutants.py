@@ -19,9 +19,9 @@ from unittest.mock import patch
 
 import msgspec
 
+from concoord_ray.disk.decided_log_files import LogFiles
 from concoord_ray.disk.journal import Journal
 from concoord_ray.disk.journal_tail import Tail
-from concoord_ray.disk.log_files import LogFiles
 from concoord_ray.paxos import truncation
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.epoch_sync import EpochSync

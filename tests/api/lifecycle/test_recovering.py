@@ -14,7 +14,7 @@ from concoord_ray.cluster import gcs
 from concoord_ray.cluster.gcs import Run
 from concoord_ray.cluster.run_plan import Plan, Rescued
 from concoord_ray.config import Config
-from concoord_ray.disk.log_files import read_saved
+from concoord_ray.disk.decided_log_files import read_saved
 from concoord_ray.disk.snapshot_format import write_file
 from concoord_ray.errors import CallTimeout, ConfigurationError, StorageError
 from concoord_ray.paxos.messages import Role, View

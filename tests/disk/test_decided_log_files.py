@@ -6,7 +6,7 @@ import os
 from contextlib import closing
 from pathlib import Path
 
-from concoord_ray.disk.log_files import LogFiles, read_saved
+from concoord_ray.disk.decided_log_files import LogFiles, read_saved
 from concoord_ray.disk.snapshot_files import SnapshotFiles, snapshot_path
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import SnapshotHeader, encode_header

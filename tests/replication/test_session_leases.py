@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from concoord_ray.protocol.client_messages import KeepAlive
-from concoord_ray.replication.leases import Leases
+from concoord_ray.replication.session_leases import Leases
 
 
 def test_only_the_sessions_that_were_not_renewed_expire() -> None:
