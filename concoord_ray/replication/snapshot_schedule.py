@@ -21,6 +21,9 @@ _CHANGE_BYTES = 8 << 20
 _CHANGE_PARTS = 8
 #: A leader lets its log grow this many times as much as a follower does before a snapshot is due.
 _LEADER_GROWTH = 4
+#: Growth by this many bytes of values or more makes a snapshot due only once the last one has this age.
+_BULK_BYTES = 1 << 20
+_BULK_INTERVAL_S = 1.0
 
 
 class _MemoryRange(NamedTuple):
@@ -36,7 +39,8 @@ class SnapshotSchedule:
     - When the log has grown by the size of the last snapshot, and by ``snapshot_log_bytes`` at least, so that writing
       snapshots never costs more than writing the log. Each slot counts with a fixed overhead, so that ``_LOG_SLOTS``
       slots make a snapshot due however small they are. The reason is that even a small slot costs a commit on the
-      disks, and is proposed and executed again after a restart.
+      disks, and is proposed and executed again after a restart. Bulk data cause such a snapshot at most once a second:
+      a few large calls fill ``snapshot_log_bytes``, and a fork costs more than they do, however small the state is.
     - When the log has grown by a quarter of its limit. A snapshot of a larger state would otherwise come late, or
       never: a full log takes no more commands, and is kept until snapshots cover it.
     - When the last snapshot is old for its size: after 8 s for a small state, after 33 minutes for 2 MB. This keeps the
@@ -122,7 +126,8 @@ class SnapshotSchedule:
         if view.is_last:  # The log grows no more, and callers wait for the leader's snapshot for the archive.
             return is_wanted
         is_old = self._age_s * _AGEING_BYTES_PER_S >= max(self._last_bytes, _LEAST_AGEING_BYTES)
-        growth = self._log_bytes / max(self._last_bytes, self._least_bytes)
+        is_too_soon = self._value_bytes >= _BULK_BYTES and self._age_s < _BULK_INTERVAL_S
+        growth = 0.0 if is_too_soon else self._log_bytes / max(self._last_bytes, self._least_bytes)
         if replica.is_leader and replica.progress.count_reporting(view) >= COPIES:
             return self._has_log_files and (is_wanted or is_old or growth >= _LEADER_GROWTH)
         is_filling_up = self._value_bytes >= self._most_bytes  # Without overhead per slot, like ``max_log_bytes``.

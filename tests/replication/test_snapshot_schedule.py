@@ -36,7 +36,7 @@ def is_due(**given: int) -> bool:
         one.progress.record_report(replica(index), Progress(1, 10, 0), 0.0)
     schedule.record_durable(5, given.get("last_bytes", 1))
     schedule.record_growth(given.get("slots", 0), given.get("log_bytes", 0))
-    schedule.add_age(given.get("age_s", 0))
+    schedule.add_age(given.get("age_s", 1))
     schedule.want(given.get("wanted", 0))
     schedule.is_missing = "missing" in given
     return schedule.is_due(one)
@@ -49,6 +49,9 @@ def is_due(**given: int) -> bool:
         ({}, "slots", 16384),
         ({}, "age_s", 8),
         ({"log_bytes": MB}, "applied", 6),
+        # Bulk data cause one snapshot a second, unless they would fill the log.
+        ({"log_bytes": 9 * MB}, "age_s", 1),
+        ({"age_s": 0}, "log_bytes", 20 * MB),
         # A large snapshot is worth its cost only later. But a full log takes no more slots, so it would stay full.
         ({"last_bytes": 5 * MB, "log_bytes": MB}, "slots", 4 * 16384),
         ({"last_bytes": 100 * MB, "slots": 16384}, "log_bytes", 20 * MB),
