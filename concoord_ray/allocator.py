@@ -1,4 +1,8 @@
-"""Return freed memory to the system. The C library keeps all that lies below the last block that is still in use."""
+"""Decide when freed memory goes back to the system.
+
+Left to itself, glibc keeps all that lies below the last block that is still in use, however long. What lies above that
+block it returns at once, even if the next call needs it again.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +12,40 @@ import time
 
 #: Trimming takes at most one part in this many of a process's time. It takes long if the heap is large.
 _PARTS = 100
+#: Parameters of ``mallopt``, from malloc.h.
+_M_TOP_PAD = -2
+_M_MMAP_THRESHOLD = -3
+#: The largest block that glibc can be told to take from a heap. A larger one is always mapped afresh.
+_LARGEST_BLOCK_BYTES = 32 << 20
+#: The free space that is kept at the top of a heap. A thread's heap grows in parts of this size, and with less, glibc
+#: would unmap each part as soon as it is empty.
+_KEPT_BYTES = 64 << 20
+#: glibc looks at the top of a heap only when a block of 64 kB or more is freed.
+_NOTICED_BYTES = 128 << 10
+
+
+def keep_until_trimmed() -> None:
+    """Have glibc keep freed memory for reuse, until ``Trimmer.trim`` or ``shrink_heap_of_thread`` returns it.
+
+    Each large value would otherwise arrive in fresh pages, and a page fault costs more than filling the page.
+    """
+    _set_option(_M_MMAP_THRESHOLD, _LARGEST_BLOCK_BYTES)
+    _set_option(_M_TOP_PAD, _KEPT_BYTES)
+
+
+def shrink_heap_of_thread() -> None:
+    """Return what ``keep_until_trimmed`` has kept at the top of the calling thread's heap.
+
+    ``Trimmer.trim`` does that only for the main thread's.
+    """
+    _set_option(_M_TOP_PAD, 0)
+    bytearray(_NOTICED_BYTES)
+    _set_option(_M_TOP_PAD, _KEPT_BYTES)
+
+
+def _set_option(parameter: int, value: int) -> None:
+    """Call ``mallopt``, if the C library has it."""
+    getattr(ctypes.CDLL(None), "mallopt", lambda *_: 0)(parameter, value)
 
 
 class Trimmer:

@@ -316,12 +316,15 @@ def _try_ray() -> None:
 
 
 async def _keep_trimming() -> None:
-    """Regularly return the memory of dropped slots and snapshots to the system."""
-    from concoord_ray.allocator import Trimmer  # noqa: PLC0415  # It would slow every first call.
+    """Keep the memory of dropped slots and snapshots for the next ones, and regularly return it to the system."""
+    from concoord_ray import allocator  # noqa: PLC0415  # It would slow every first call.
 
-    trimmer = Trimmer()
+    allocator.keep_until_trimmed()
+    trimmer = allocator.Trimmer()
     while True:
         await asyncio.sleep(_TRIM_INTERVAL_S)
+        allocator.shrink_heap_of_thread()
+        await asyncio.to_thread(allocator.shrink_heap_of_thread)  # The pool's threads read and write snapshots.
         await asyncio.to_thread(trimmer.trim)
 
 

@@ -24,6 +24,7 @@ from typing import Any
 
 import msgspec
 
+from concoord_ray.allocator import keep_until_trimmed
 from concoord_ray.executor.captured_stdout import capture_output
 from concoord_ray.executor.handler import RequestHandler
 from concoord_ray.executor.sandbox import SANDBOX
@@ -155,6 +156,7 @@ def main(socket_descriptor: int, marker_descriptor: int) -> None:
         signal.signal(number, signal.SIG_IGN)
     sys.breakpointhook = lambda *_, **__: None  # A debugger has no terminal here, and would hold up all calls.
     capture_output()
+    keep_until_trimmed()
     with SANDBOX, contextlib.suppress(EOFError, OSError):
         handler = RequestHandler(*pickle.load(sys.stdin.buffer))
         connection = _ReplicaConnection(socket_descriptor, marker_descriptor)
@@ -170,6 +172,7 @@ def main(socket_descriptor: int, marker_descriptor: int) -> None:
             if type(request) is Save and request.is_fork:
                 os.nice(_NICENESS)
             handler.handle(request, connection.respond)
+            del request  # The next request can then reuse the memory of a large one.
     # The socket has closed. If standard input closes too, the replica has died, and did not just drop this process.
     readable, _, _ = select.select([0], [], [], _DYING_S)
     if readable:

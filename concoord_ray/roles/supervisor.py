@@ -502,7 +502,8 @@ class Supervisor:
         memory = self.memory_use()
         self.status.is_starting = False
         self.status.usage = response.usage
-        self.status.used_bytes = 0 if memory is None else memory.used_bytes
+        if response.is_trimmed:  # Otherwise freed memory would count, and its return would look like a deletion.
+            self.status.used_bytes = 0 if memory is None else memory.used_bytes
         if not response.pid or not child.is_open:
             child.kill()
             self._fork_failed("its node is short of memory or of processes")
