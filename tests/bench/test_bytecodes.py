@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import json
+import subprocess
 import sys
 
 import pytest
 
-from tests.bench.bytecodes import PYTHON, RECORDED, Counts, count_calls
+from tests.bench.bytecodes import PYTHON, RECORDED, Counts
 
 MOST_GROWTH = 1.03
 MOST_RUNS = 4
 
 
+def count_calls() -> dict[str, Counts]:
+    """Count in a fresh process, since a call costs more where other tests have loaded Ray or a tracer."""
+    command = [sys.executable, "-m", "tests.bench.bytecodes"]
+    printed = subprocess.check_output(command, cwd=RECORDED.parents[2], timeout=100)
+    counted: dict[str, Counts] = json.loads(printed)
+    return counted
+
+
 @pytest.mark.skipif(sys.version_info[:2] != PYTHON, reason="the counts are those of one version of Python")
-@pytest.mark.skipif(sys.gettrace() is not None, reason="a debugger or coverage has the trace function")
+@pytest.mark.timeout(400)
 def test_no_role_executes_more_bytecodes_for_a_call_than_is_recorded() -> None:
     recorded: dict[str, Counts] = json.loads(RECORDED.read_text())
     counted = recorded
