@@ -10,10 +10,12 @@ import pkgutil
 import re
 import sys
 from importlib import import_module
+from types import FunctionType
 from typing import Any
 
 from concoord_ray import exit_hook
 from concoord_ray.aliases import AliasFinder
+from concoord_ray.former_modules import FormerModuleFinder
 
 _STUB = (pkgutil.get_data(__name__, "__init__.pyi") or b"").decode()
 #: The module of each public name.
@@ -32,6 +34,8 @@ def __getattr__(name: str) -> Any:
     public = getattr(import_module(_MODULES[name]), name)
     if _MODULES[name].startswith(f"{__name__}.objects."):  # Users get a shipped class with ``@replicated``.
         public = getattr(import_module(f"{__name__}.api.shipped"), name, public)
+    elif _MODULES[name].startswith(f"{__name__}.api.") and type(public) is FunctionType:
+        public.__module__ = __name__  # Pickles then name it in a way that every release can read, wherever it moves.
     globals()[name] = public
     return public
 
@@ -41,4 +45,5 @@ def __dir__() -> list[str]:
 
 
 sys.meta_path.insert(0, AliasFinder())
+sys.meta_path.insert(0, FormerModuleFinder())
 exit_hook.install()

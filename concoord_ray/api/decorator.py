@@ -35,6 +35,7 @@ from concoord_ray.errors import (
     ConfigurationError,
     NotDeterministic,
 )
+from concoord_ray.former_modules import find_moved
 from concoord_ray.pickling.code_versions import sent_functions
 from concoord_ray.pickling.function_caches import make_replicable
 from concoord_ray.pickling.sent_by_value import goes_by_value, pin
@@ -228,3 +229,9 @@ def _check_async(cls: type, determinism: Determinism) -> None:
         reasons = [*shared_primitives(cls, async_code), *refusals(async_code, uses_asyncio=needs_asyncio(cls))]
         if reasons:
             raise NotDeterministic("\n".join(reasons))
+
+
+if not TYPE_CHECKING:  # Type checkers would otherwise accept any name of this module.
+
+    def __getattr__(name: str) -> object:
+        return find_moved(__name__, name)

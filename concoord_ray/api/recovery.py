@@ -15,7 +15,7 @@ import time
 from collections.abc import Mapping
 from datetime import datetime
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import ray
@@ -46,6 +46,7 @@ from concoord_ray.errors import (
     ConcoordError,
     ConfigurationError,
 )
+from concoord_ray.former_modules import find_moved
 from concoord_ray.handover.controller import Controller, wake_controller
 from concoord_ray.handover.driver_exit import watch_exit
 from concoord_ray.handover.new_runs import recovery_run
@@ -259,3 +260,9 @@ def _describe_loss(old: Plan, saved: SavedState) -> str:
     if saved.ensemble != old.ensemble:
         return f"; the ensemble that it replaces, which is not the one of the source, was at slot {reached}"
     return f"; the ensemble that it replaces was {max(0, reached - saved.next_slot)} slots further, at slot {reached}"
+
+
+if not TYPE_CHECKING:  # Type checkers would otherwise accept any name of this module.
+
+    def __getattr__(name: str) -> object:
+        return find_moved(__name__, name)

@@ -28,6 +28,7 @@ from concoord_ray.client_on_ray.gateway_refs import Resolved, new_ref
 from concoord_ray.client_on_ray.ref_arguments import RefArguments
 from concoord_ray.client_on_ray.reference_counting import token_for
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
+from concoord_ray.former_modules import formerly_in
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import PLAIN, Call, MethodFlag
 from concoord_ray.ray_private.refs_without_tasks import OwnRefs
@@ -237,6 +238,7 @@ def _deliver(
     return resolved
 
 
+@formerly_in("caller.object_refs")
 def _is_unseen(error: BaseException | None) -> bool:
     """Return whether ``error``, to which a ref has resolved, hides from the ref's readers that the call got a grant."""
     if isinstance(error, _UNSEEN):

@@ -33,6 +33,7 @@ from concoord_ray.client.calls import Encoded
 from concoord_ray.client.fast_path import in_background
 from concoord_ray.client_on_ray.gateway_refs import Resolved, new_ref
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.former_modules import formerly_in
 from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.sockets import tune
@@ -61,6 +62,7 @@ class _Streams(NamedTuple):
     writer: asyncio.StreamWriter
 
 
+@formerly_in("caller.relay")
 class RelayActor:
     """The relay's actor. A connection that it does not know, as after a restart, counts as closed."""
 
@@ -296,6 +298,7 @@ class _PassedError(Exception):
         return _as_ray_raises, self.args
 
 
+@formerly_in("caller.relay")
 def _as_ray_raises(cause: BaseException, text: str) -> Any:
     error: Any = ray.exceptions.RayTaskError("collect", text, cause)
     return error.as_instanceof_cause()

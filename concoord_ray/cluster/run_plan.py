@@ -6,7 +6,7 @@ and in the names of its actors. So a slow process that is still starting or stop
 one.
 """
 
-from __future__ import annotations
+# Annotations are evaluated at once here. msgspec would look for their names in the module that ``formerly_in`` names.
 
 import hashlib
 import secrets
@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import force_setattr
 
 from concoord_ray.config import Config
+from concoord_ray.former_modules import formerly_in
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.member_directory import Boot
 
@@ -38,6 +39,7 @@ def new_run_id() -> str:
     return secrets.token_hex(_TOKEN_BYTES)
 
 
+@formerly_in("cluster.gcs")
 class Rescued(msgspec.Struct, frozen=True):
     """The location of a directory that may be the only copy of an ensemble's state."""
 
@@ -48,6 +50,7 @@ class Rescued(msgspec.Struct, frozen=True):
         return f"{self.path} on {self.host}"
 
 
+@formerly_in("cluster.gcs")
 class Plan(msgspec.Struct, frozen=True):
     """The identity and settings of a run. They are fixed before its first actor starts."""
 
@@ -77,7 +80,7 @@ class Plan(msgspec.Struct, frozen=True):
         return f"<plan of run {self.run_id} of {self.name!r} ({self.ensemble})>"  # Without the secret.
 
     @classmethod
-    def of(cls, boot: Boot) -> Plan:
+    def of(cls, boot: Boot) -> "Plan":
         """Return the run's identity and settings, taken from a member's start arguments (``Boot``)."""
         return cls(**{name: getattr(boot, name) for name in _IN_BOOT})
 
@@ -90,7 +93,7 @@ class Plan(msgspec.Struct, frozen=True):
         """An id that runs share if their clients go on from one to the next with the same secret and gateways."""
         return hashlib.blake2b(self.first_run_id.encode(), key=self.secret, digest_size=_TOKEN_BYTES).hexdigest()
 
-    def shares_clients(self, other: Plan) -> bool:
+    def shares_clients(self, other: "Plan") -> bool:
         """Return whether clients go on from this run to the other, with their sessions."""
         return (self.first_run_id, self.ensemble) == (other.first_run_id, other.ensemble)
 

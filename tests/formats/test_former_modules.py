@@ -1,0 +1,72 @@
+"""What pickles name by its module can be read by the last release and by this one, whichever has written it."""
+
+from __future__ import annotations
+
+import json
+import os
+import pickle
+import pkgutil
+import subprocess
+import sys
+from pathlib import Path
+from types import FunctionType
+
+import cloudpickle
+import pytest
+
+import concoord_ray as concoord
+from concoord_ray.former_modules import MOVED
+from tests.support.last_release import unpack_last_release
+
+#: The functions and classes that go by name to a Ray task, or to the relay of Ray Client, and back.
+SENT = (
+    "api.ensemble:_shut_down",
+    "api.ensemble:start_or_attach",
+    "api.health:gather_status",
+    "api.resizing:resize",
+    "caller.object_refs:_is_unseen",
+    "caller.relay:RelayActor",
+    "caller.relay:_as_ray_raises",
+    "cluster.environment:start_gateway",
+    "cluster.gcs:Plan",
+    "cluster.gcs:Rescued",
+    "cluster.settings:check_implicit_start",
+    "disk.files:OtherFormat",
+    "disk.log_files:read_saved",
+)
+#: Loads our pickles, and answers with its own of these names and of all public ones.
+_IN_LAST_RELEASE = """
+import json, pickle, pkgutil, sys
+import concoord_ray as concoord
+from concoord_ray.protocol.releases import RELEASE
+sent = pickle.load(sys.stdin.buffer)
+for name, pickled in sent.items():
+    assert pickle.loads(pickled) is pkgutil.resolve_name(name), name
+names = [*sent, *(f"concoord_ray:{name}" for name in concoord.__all__)]
+json.dump({name: pickle.dumps(pkgutil.resolve_name(name)).hex() for name in names}, sys.stdout)
+"""
+
+
+@pytest.mark.slow
+def test_each_release_loads_the_names_that_the_other_has_pickled(tmp_path: Path) -> None:
+    functions = [name for name in concoord.__all__ if type(getattr(concoord, name)) is FunctionType]
+    names = [*(f"concoord_ray.{name}" for name in SENT), *(f"concoord_ray:{name}" for name in functions)]
+    ours = {name: cloudpickle.dumps(pkgutil.resolve_name(name)) for name in names}
+    unpack_last_release(tmp_path)
+    printed = subprocess.check_output(
+        [sys.executable, "-c", _IN_LAST_RELEASE],
+        input=pickle.dumps(ours),
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": str(tmp_path)},
+        timeout=100,
+    )
+    for name, pickled in json.loads(printed).items():
+        assert pickle.loads(bytes.fromhex(pickled)) is pkgutil.resolve_name(name), name
+
+
+@pytest.mark.parametrize("former_module", MOVED)
+def test_a_former_module_has_the_names_that_have_moved_and_no_others(former_module: str) -> None:
+    module = pkgutil.resolve_name(f"concoord_ray.{former_module}:")
+    for name, present_module in MOVED[former_module].items():
+        assert getattr(module, name) is pkgutil.resolve_name(f"concoord_ray.{present_module}:{name}")
+    assert not hasattr(module, "no_such_name")
