@@ -5,7 +5,8 @@ The way of a call, from its caller to the leader:
 - ``client_thread``: ``Client``, the thread that makes the calls of a process, and the ways to wait for a call.
 - ``fast_path``: lets a blocked thread send its call and read the reply itself.
 - ``call_lifecycle``: ``CallTracker``, which sends, retries, cancels and acknowledges each call.
-- ``call_order``: keeps calls in the order in which they were made. ``held_calls``: those that wait for ``ObjectRef``s.
+- ``call_order``: keeps calls in the order in which they were made. ``calls_awaiting_refs``: those that wait for
+  ``ObjectRef``s.
 - ``request_retries``: sends a request until it is answered. ``leader_tracking``: who leads. Neither does I/O.
 - ``leader_connection``: connects those two to the replicas.
 

@@ -2,7 +2,8 @@
 
 ``pending_call.CallState`` draws the states. Invariants:
 
-- Calls take effect in the order in which they start. ``held_calls`` and ``call_order`` say when each may be sent.
+- Calls take effect in the order in which they start. ``calls_awaiting_refs`` and ``call_order`` say when each may be
+  sent.
 - A call that may have been granted something is acknowledged only after its caller has the result, or after the log
   has cancelled it: an acknowledged grant cannot be taken back.
 - A release is retried until it is answered, even if its caller has been given an error. So are the commands that the
@@ -28,9 +29,9 @@ from concoord_ray.client import caller_names
 from concoord_ray.client.call_order import CallOrder
 from concoord_ray.client.call_timeouts import CallTimeouts
 from concoord_ray.client.calls import is_refused_as, unpack
+from concoord_ray.client.calls_awaiting_refs import HeldCalls
 from concoord_ray.client.ended_tasks import TasksWithGrants
 from concoord_ray.client.gateway_connection import GatewayConnection
-from concoord_ray.client.held_calls import HeldCalls
 from concoord_ray.client.leader_connection import LeaderConnection
 from concoord_ray.client.loss_errors import (
     NO_LOSS,

@@ -124,7 +124,7 @@ class PendingCall:
     queued_at_s = 0.0
     #: Whether it is a read that was answered before an earlier one, and so is sent again.
     was_early = False
-    #: Whether ``ObjectRef``s among its arguments are not ready yet (``held_calls``).
+    #: Whether ``ObjectRef``s among its arguments are not ready yet (``calls_awaiting_refs``).
     lacks_arguments = False
     #: The caller of a command that is for an object, and is no ``Call``.
     _caller = ""

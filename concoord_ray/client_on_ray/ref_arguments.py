@@ -1,7 +1,7 @@
 """Replace the ``ObjectRef``s among the arguments of a call that does not block by their values, as Ray does.
 
 If they are all ready, that happens at once, and the call is like any other. Otherwise the call is held back until they
-are (``client.held_calls``). If a ref has an error, the call is not sent, and ends with that error.
+are (``client.calls_awaiting_refs``). If a ref has an error, the call is not sent, and ends with that error.
 """
 
 from __future__ import annotations

@@ -65,7 +65,7 @@ class Tail:
             frame = memoryview(header + content)
             self._ring[start:] = frame[:room]
             self._ring[: length - room] = frame[room:]
-        self._numbers[_END] = self.end = end  # Last, so that a kill never leaves an end without its frame.
+        self._numbers[_END] = self.end = end  # Last, so that a frame that fits is there before the end covers it.
 
     def move_to(self, end: int) -> None:
         """Set the end, after frames that the file or the ring has already."""

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 from concoord_ray.disk.durable_writes import machine_faults, replace_file
 from concoord_ray.disk.snapshot_files import newest_first, slot_of, snapshot_path
 from concoord_ray.disk.snapshot_format import blocks_of, file_pieces, read_file
+from concoord_ray.disk.temp_storage import TempDirectory
 from concoord_ray.errors import StorageCorrupt, StorageError
 
 if TYPE_CHECKING:
     from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.disk.temp_storage import TempDirectory
 
 logger = logging.getLogger(__name__)
 

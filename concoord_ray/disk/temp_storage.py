@@ -23,14 +23,10 @@ import time
 from collections.abc import Collection, Iterable, Iterator
 from hashlib import blake2b
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from concoord_ray.disk.data_directories import LOCK_NAME, DirectoryLock, is_locked
 from concoord_ray.disk.durable_writes import machine_faults
 from concoord_ray.errors import StorageFailed
-
-if TYPE_CHECKING:
-    pass
 
 logger = logging.getLogger(__name__)
 

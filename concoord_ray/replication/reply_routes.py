@@ -72,7 +72,7 @@ class ReplyRoutes:
         return not route or not crowded.issuperset(route)
 
     def clear(self) -> None:
-        """Forget all routes, because another replica leads. A call with an old route is never proposed again."""
+        """Forget all routes, because another replica leads. A call that kept one would never be proposed again."""
         self.by_call.clear()
 
     def _remove_departed(self) -> None:

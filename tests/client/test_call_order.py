@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.client.held_calls import allows_out_of_order
+from concoord_ray.client.calls_awaiting_refs import allows_out_of_order
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.errors import CallTimeout, Overloaded, QuorumLost
 from concoord_ray.objects import Counter, Lock, Map, Queue
