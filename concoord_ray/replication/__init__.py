@@ -4,7 +4,7 @@
 
 **A command** goes like this, once a client has sent it to the leader:
 
-1. ``admission`` puts it into the ``backlog``, and notes in ``reply_routes`` who has asked. ``batching`` puts the
+1. ``admission`` puts it into the backlog, and notes in ``reply_routes`` who has asked. ``proposing`` puts the
    waiting commands into a batch, and ``paxos.leader`` has a majority of acceptors accept that in one slot. The others
    are asked only if these are late. ``roles.acceptor`` stores its vote before it answers.
 2. Every replica passes the decided slots to its executor (``roles.supervisor``), where ``state_machine``
@@ -22,7 +22,7 @@ then reads (``reads``). A command above 256 kB is attached to its messages inste
 **Every queue has a bound.** From the caller to the executor and back, they are:
 
 - ``client.in_flight_limit.Window``: a process's calls in flight, and the bytes of their arguments.
-- ``backlog.Backlog``: the commands that the leader has accepted and not yet executed.
+- ``backlog_and_batch_sizes.Backlog``: the commands that the leader has accepted and not yet executed.
 - ``reads.Reads``: the reads that the leader has not yet answered.
 - ``roles.peer_sender.PeerSender``: large values on their way to one member.
 - ``state_machine.answer_limits``: the replies that a session has not yet acknowledged.

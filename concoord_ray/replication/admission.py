@@ -1,7 +1,7 @@
 """Decide whether the leader accepts a call, tells its client ``Busy``, or refuses the call as too large.
 
-The work that is accepted and not yet done is bounded, in ``backlog`` for commands and in ``reads`` for reads. A client
-that is told ``Busy`` sends its call again a little later.
+The work that is accepted and not yet done is bounded, in the ``Backlog`` for commands and in ``reads`` for reads. A
+client that is told ``Busy`` sends its call again a little later.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from concoord_ray.paxos.messages import Member
 from concoord_ray.protocol.client_messages import Busy, Read, Reply, Request
 from concoord_ray.protocol.commands import Outcome, Refusal, encode_message
 from concoord_ray.protocol.executor_results import too_large_error
-from concoord_ray.replication.backlog import Backlog, size_of
+from concoord_ray.replication.backlog_and_batch_sizes import Backlog, size_of
 from concoord_ray.replication.reads import Reads
 from concoord_ray.replication.reply_routes import CallId, ClientOutbox, ReplyRoutes
 

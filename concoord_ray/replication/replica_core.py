@@ -28,12 +28,12 @@ from concoord_ray.protocol.executor_results import Applied, Differences
 from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.replication.admission import Admission, SizeLimit
 from concoord_ray.replication.anti_entropy import AntiEntropy
-from concoord_ray.replication.backlog import Backlog, size_of
-from concoord_ray.replication.batching import Batcher
+from concoord_ray.replication.backlog_and_batch_sizes import Backlog, size_of
 from concoord_ray.replication.ensemble_clock import EnsembleClock
 from concoord_ray.replication.leader_announcements import Announcer, LeaderNews
 from concoord_ray.replication.leadership_transfer import SlowLink, Stall
 from concoord_ray.replication.printed_text_forwarding import OutputRelay
+from concoord_ray.replication.proposing import Batcher
 from concoord_ray.replication.reads import Reads
 from concoord_ray.replication.reply_routes import ClientOutbox, ReplyRoutes
 from concoord_ray.replication.session_leases import CALLER_LIMITS, Leases

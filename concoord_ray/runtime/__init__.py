@@ -5,7 +5,7 @@
 1. A primitive, or a user's ``call_later`` (``timer``), puts an **alarm** into the heap that also has the calls'
    timeouts.
 2. When the first is due by its own monotonic clock, the leader proposes an empty slot with that time
-   (``replication.batching``).
+   (``replication.proposing``).
 3. Every replica rings the alarm in that slot. There ``RateLimiter`` grants, ``Map`` drops expired items, ``WorkQueue``
    takes deliveries back, and a grant's ``ttl`` ends (``objects.expiries``).
 

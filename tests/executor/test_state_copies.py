@@ -344,7 +344,7 @@ def test_calls_and_reads_wait_for_the_copy_and_those_of_other_objects_do_not(
     reader.call(calling(counter, "getvalue"), readonly=True)  # This opens its session.
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("concoord_ray.replication.uncommitted_copies.Copies.take_pieces", lambda *_: ())
-        patch.setattr("concoord_ray.replication.batching.Batcher._may_propose_copy", lambda _: False)
+        patch.setattr("concoord_ray.replication.proposing.Batcher._may_propose_copy", lambda _: False)
         # Once a second a leader forks a standby, and for that all calls wait until its copies are committed.
         patch.setattr("concoord_ray.roles.supervisor.Supervisor._has_to_fork", lambda _: False)
         taken = here.client.submit(calling(pids, "take"))

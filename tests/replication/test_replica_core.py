@@ -16,7 +16,7 @@ from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE
-from concoord_ray.replication import backlog
+from concoord_ray.replication import backlog_and_batch_sizes
 from concoord_ray.replication.reply_routes import ToClient
 from concoord_ray.runtime.context import current, now
 from concoord_ray.runtime.methods import readonly
@@ -76,8 +76,8 @@ def test_a_command_waits_for_others_to_share_its_slot_only_while_a_slot_is_in_fl
 
 
 def test_batches_are_limited_in_commands_and_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backlog, "_MAX_BATCH_COMMANDS", 3)
-    monkeypatch.setattr(backlog, "_MAX_BATCH_BYTES", 400)
+    monkeypatch.setattr(backlog_and_batch_sizes, "_MAX_BATCH_COMMANDS", 3)
+    monkeypatch.setattr(backlog_and_batch_sizes, "_MAX_BATCH_BYTES", 400)
     cluster = Cluster()
     client = cluster.client()
     register = client.create(Register)
@@ -102,7 +102,7 @@ def test_a_command_above_max_payload_bytes_is_refused_before_it_is_proposed(exce
     """Otherwise every leader in turn would fail to propose it."""
     cluster = Cluster(Config(max_frame_bytes=64 << 10))
     client, core = cluster.client(), cluster.leader.core
-    size_bytes = cluster.config.max_payload_bytes - backlog.size_of(entry_of(client, 77)) + excess
+    size_bytes = cluster.config.max_payload_bytes - backlog_and_batch_sizes.size_of(entry_of(client, 77)) + excess
     core.receive_client(client.me, Request(entry_of(client, 77, bytes(size_bytes))), cluster.now_s)
     refusals = [(to, isinstance(each, Reply) and refused(each)) for to, each in core.outbox.messages]
     assert (refusals, core.batcher.wants_flush()) == ([(client.me, "FrameTooLarge")] * excess, not excess)
@@ -184,8 +184,8 @@ def test_the_queue_is_limited_in_bytes() -> None:
 
 
 def test_only_one_large_command_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backlog, "_MAX_BYTES_IN_FLIGHT", 1_000)
-    monkeypatch.setattr(backlog, "_MAX_BATCH_BYTES", 5_000)
+    monkeypatch.setattr(backlog_and_batch_sizes, "_MAX_BYTES_IN_FLIGHT", 1_000)
+    monkeypatch.setattr(backlog_and_batch_sizes, "_MAX_BATCH_BYTES", 5_000)
     cluster = Cluster()
     client = cluster.client()
     register = client.create(Register)
@@ -202,9 +202,9 @@ def test_only_one_large_command_is_in_flight(monkeypatch: pytest.MonkeyPatch) ->
 def test_the_window_is_closed_while_the_undecided_slots_fill_it(
     monkeypatch: pytest.MonkeyPatch, room_bytes: int
 ) -> None:
-    monkeypatch.setattr(backlog, "_MAX_BYTES_IN_FLIGHT", 1_000)
-    queue = backlog.Backlog(Config())
-    queue.add(Entry(1, 1, (), b""), backlog._MAX_BYTES_IN_FLIGHT - room_bytes)
+    monkeypatch.setattr(backlog_and_batch_sizes, "_MAX_BYTES_IN_FLIGHT", 1_000)
+    queue = backlog_and_batch_sizes.Backlog(Config())
+    queue.add(Entry(1, 1, (), b""), backlog_and_batch_sizes._MAX_BYTES_IN_FLIGHT - room_bytes)
     queue.take_batch(7)
     assert (queue.has_window(7), queue.has_window(8)) == (bool(room_bytes), True)
 

@@ -1,6 +1,6 @@
 """Decide when the leader proposes a batch, and fill in the batch's fields.
 
-Most batches carry the commands that wait in the ``backlog``. The leader also proposes:
+Most batches carry the commands that wait in the ``Backlog``. The leader also proposes:
 
 - an empty batch to move time on, when a timeout or timer is due, or a read has asked for the time;
 - an empty batch when its executor is stuck, so that followers can show that they are ahead (``leadership_transfer``);
@@ -22,7 +22,7 @@ from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.fencing_tokens import token_floor
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.replication.anti_entropy import AntiEntropy
-from concoord_ray.replication.backlog import Backlog
+from concoord_ray.replication.backlog_and_batch_sizes import Backlog
 from concoord_ray.replication.ensemble_clock import EnsembleClock
 from concoord_ray.replication.leadership_transfer import Stall
 from concoord_ray.replication.quarantine_proposals import QuarantineProposer
