@@ -125,6 +125,7 @@ def test_the_hooks_start_update_and_restart_an_ensemble(tmp_path: Path) -> None:
 
 @pytest.mark.ray
 @pytest.mark.slow
+@pytest.mark.weekly
 @pytest.mark.timeout(900)
 def test_the_state_passes_from_a_job_through_a_rollback_and_an_update_of_the_service(tmp_path: Path) -> None:
     run_behind_filters(run_job_and_update_service, tmp_path)

@@ -68,7 +68,7 @@ def command(side: Side, folder: Path, *arguments: str) -> str:
         return "\n".join([*driver.finish(400), driver.stderr()])
 
 
-@pytest.mark.parametrize("has_archive", [False, True])
+@pytest.mark.parametrize("has_archive", [False, pytest.param(True, marks=pytest.mark.weekly)])
 def test_a_restart_updates_the_ensemble_under_its_old_callers(tmp_path: Path, has_archive: bool) -> None:
     archive = (tmp_path / "archive").as_uri() if has_archive else ""
     with busy_old_cluster(tmp_path, CONCOORD_ARCHIVE=archive) as old:

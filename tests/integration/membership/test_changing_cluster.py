@@ -117,6 +117,7 @@ def rolling_replacement(rounds: str, names: str = "memory,disk", how: str = "del
             assert len(ready("disk").acceptors) == 3
 
 
+@pytest.mark.weekly
 def test_an_ensemble_spreads_as_its_cluster_grows() -> None:
     run_apart(growing_cluster, timeout_s=600)
 
@@ -171,6 +172,7 @@ def two_drains() -> None:
             assert used(ready()) == ids(*workers) - ids(*leaving)
 
 
+@pytest.mark.weekly
 def test_nodes_return_with_their_volumes() -> None:
     if not can_mount():
         pytest.skip("nodes with disks of their own need mount namespaces")
