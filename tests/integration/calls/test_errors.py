@@ -9,6 +9,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
+from tests.integration.members import await_full_strength
 from tests.integration.samples import Call, every_path
 from tests.pickling import raising
 
@@ -82,11 +83,11 @@ def test_an_exception_shows_the_traceback_on_the_replica(call: Call) -> None:
 @pytest.mark.parametrize("error", [SystemExit(3), KeyboardInterrupt(), GeneratorExit()], ids=repr)
 def test_system_exit_in_a_method_ends_neither_the_replica_nor_the_caller(call: Call, error: BaseException) -> None:
     faulty = Faulty.remote()
-    before = [replica.incarnation for replica in concoord.status().replicas]
+    before = [replica.incarnation for replica in await_full_strength("default").replicas]
     with pytest.raises(RuntimeError, match=type(error).__name__):
         call(faulty.raise_this, error)
     assert call(faulty.done) == []
-    assert [replica.incarnation for replica in concoord.status().replicas] == before
+    assert [replica.incarnation for replica in await_full_strength("default").replicas] == before
 
 
 @every_path

@@ -26,9 +26,13 @@ ray.init(address="local", num_cpus=2, include_dashboard=False, log_to_driver=Fal
 ensemble = concoord.init(storage={storage!r}, session_ttl_s=15.0, cancel_timeout_s=15.0)
 """
 _KILL_EVERYTHING = """
-status = concoord.status()
-for member in (*status.acceptors, *status.replicas, *status.registries, *status.gateways):
-    os.kill(member.pid, signal.SIGKILL)
+for _ in range(30):  # On a busy machine a member may miss one status.
+    status = concoord.status()
+    pids = [member.pid for member in (*status.acceptors, *status.replicas, *status.registries, *status.gateways)]
+    if all(pids):
+        break
+for pid in pids:
+    os.kill(pid, signal.SIGKILL)
 ray.shutdown()
 say("dead")
 """

@@ -10,6 +10,7 @@ import pytest
 
 from concoord_ray.classic.log_receiver import LogReceiver
 from tests.integration.conftest import MakeEnsemble
+from tests.integration.members import await_full_strength
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
@@ -25,7 +26,7 @@ def test_a_restarted_member_continues_to_send_its_log(own_ensemble: MakeEnsemble
     ensemble = own_ensemble("logged", replicas=2, acceptors=1, log_to=f"127.0.0.1:{receiver.address.port}")
     for role in ("replica 0", "replica 1", "acceptor 0", "registry 0"):
         until(lambda role=role: sources(role))  # type: ignore[misc]
-    victim = ensemble.status().replicas[1].pid
+    victim = await_full_strength(ensemble.name).replicas[1].pid
     assert victim is not None
     os.kill(victim, signal.SIGKILL)
     until(lambda: len(sources("replica 1")) == 2)
