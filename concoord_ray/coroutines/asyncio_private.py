@@ -34,7 +34,7 @@ def swap_current_task(loop: Any, task: Any) -> Any:
 
 
 class FutureState(NamedTuple):
-    """What a future of asyncio's has, besides the attributes of a subclass."""
+    """The fields of an asyncio future, without the attributes of a subclass."""
 
     #: "PENDING", "CANCELLED" or "FINISHED".
     state: str

@@ -1,4 +1,4 @@
-"""Who holds the permits of a semaphore, and which grant a release gives back.
+"""The record of who holds the permits of a semaphore. It decides which grant a release gives back.
 
 **Releases.** Suppose that process A acquires a permit and process B releases it. When A ends, its permit must not come
 back a second time. So each release is matched to an outstanding grant, and only unmatched grants come back when their

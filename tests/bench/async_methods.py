@@ -1,4 +1,4 @@
-"""What async methods cost: a queue next to the same class as an actor, and a wake-up beside many suspended calls."""
+"""Measure async methods: a queue next to the same class as an actor, and a wake-up beside many suspended calls."""
 
 from __future__ import annotations
 

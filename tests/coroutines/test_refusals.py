@@ -1,4 +1,4 @@
-"""What cannot be kept is refused with its line, and costs no object."""
+"""A construct or value that cannot be kept is refused with its line, and costs no object."""
 
 from __future__ import annotations
 

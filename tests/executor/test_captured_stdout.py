@@ -1,4 +1,4 @@
-"""What a method prints shows once, in the process that has called it. The executors are real processes."""
+"""A method's printed text shows once, in the process that has called it. The executors are real processes."""
 
 # ruff: noqa: T201
 

@@ -1,4 +1,4 @@
-"""What pickles name by its module can be read by the last release and by this one, whichever has written it."""
+"""This release and the last one each load the functions and classes that the other has pickled by name."""
 
 from __future__ import annotations
 
