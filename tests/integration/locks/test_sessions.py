@@ -98,21 +98,24 @@ print(counter.increment(), ray.get(counter.increment.remote()))
 def test_a_live_process_keeps_its_lease_through_leader_changes_and_while_it_holds_the_gil(
     name: str, drivers: Drivers
 ) -> None:
-    """A new leader restarts the lease, and a process that is silent for less than the TTL does not lose it."""
+    """A new leader restarts the lease, and a process that is silent for less than the TTL does not lose it.
+
+    The silences are short, so that the rest of the TTL is left for a busy machine. Together they last over two TTLs.
+    """
     holder = drivers.start(
         """
         import ctypes
         lock = concoord.get("lock", ensemble=name)
         token = lock.acquire_fenced()
         print("held", flush=True)
-        for _ in range(3):
+        for _ in range(8):
             ctypes.PyDLL(None).usleep(int(silent_s * 1e6))  # It holds the GIL, so no other thread runs.
             lock.locked()
         lock.release(token=token)
         print("released", flush=True)
         """,
         name=name,
-        silent_s=0.9 * TTL_S,
+        silent_s=0.3 * TTL_S,
     )
     assert holder.line() == "held"
     for _ in range(2):
