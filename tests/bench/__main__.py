@@ -1,8 +1,9 @@
 """``make bench``: what calls, locks, a start and a failover cost, next to bare Ray actors, etcd and ZooKeeper.
 
 Prints one table, and writes its figures to ``bench.json`` and a plot to ``bench.svg``. It takes some five minutes, and
-means little while the machine does anything else. Each target is what holds on two cores, with a margin for the noise
-between runs. So "missed" means a regression. With ``--network`` it runs ``network.py`` instead.
+means little while the machine does anything else. The targets of the rows that ``--floor`` prints are goals. Each of
+the others is what holds on two cores, with a margin for the noise between runs, so there "missed" means a regression.
+With ``--network`` it runs ``network.py`` instead.
 """
 
 from __future__ import annotations
@@ -24,16 +25,16 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import numpy as np
 import ray
 import ray.util.queue
 
 import concoord_ray as concoord
 from tests.bench import network
 from tests.bench.async_methods import async_methods
+from tests.bench.floor import DIRECT_CALL_TARGET, next_to_the_floor
 from tests.bench.measure import Row, Samples, latencies, rows, throughput_rows, throughputs
 from tests.bench.others import Etcd, others
-from tests.bench.refs import remote_calls
+from tests.bench.refs import awaited_calls, first_calls, remote_calls
 from tests.bench.rest import at_rest
 from tests.deploy.hosts import run_isolated
 
@@ -122,7 +123,7 @@ def _calls(rounds: int, by_clients: dict[str, dict[int, float]]) -> tuple[list[R
         for name, samples in together.items():
             by_clients.setdefault(name, {})[clients] = 1 / samples.quantile(0.5)
     loop.close()
-    targets = {"direct call": 0.5, "direct call, @readonly": 0.42, ".remote()": 0.85}
+    targets = {"direct call": DIRECT_CALL_TARGET, "direct call, @readonly": 0.42, ".remote()": 0.85}
     targets |= {"direct call, a user's class": 0.55, "direct call, replicated by state": 1.2}
     found = rows(alone, _BARE, targets)
     named = {f"{name}, 1,000 at once": samples for name, samples in together.items()}
@@ -231,26 +232,9 @@ def _keys(rounds: int) -> list[Row]:
     return found
 
 
-class Sink:
-    """An object that is given arrays. As a Ray actor it is an async one."""
-
-    async def take(self, array: Any) -> int:
-        """Return the array's length."""
-        return len(array)
-
-
-def _arrays(rounds: int) -> list[Row]:
-    """Measure calls with a NumPy array as the argument."""
-    actor: Any = ray.remote(num_cpus=0)(Sink)
-    bare, sink = actor.remote(), concoord.replicated(Sink).options(ensemble="bench").remote()
-
-    def measure(megabytes: int, target: float) -> list[Row]:
-        array = np.random.default_rng(0).random(megabytes * 10**6 // 8)
-        ours, theirs = (f"{name}, array of {megabytes} MB" for name in ("direct call", _BARE))
-        calls = {theirs: lambda: ray.get(bare.take.remote(array)), ours: lambda: sink.take(array)}
-        return rows(latencies(calls, rounds=rounds, calls_per_round=50 // megabytes, warm_up=5), theirs, {ours: target})
-
-    return [*measure(1, 2.8), *measure(10, 12.0)]
+def _goals(rounds: int) -> list[Row]:
+    """Measure the rows of ``--floor``."""
+    return [*next_to_the_floor("bench", rounds), *awaited_calls("bench", rounds), *first_calls("bench", rounds)]
 
 
 def _queues(rounds: int) -> list[Row]:
@@ -343,6 +327,7 @@ def main() -> None:
     parser.add_argument("--into", type=Path, default=Path(), help="the directory for bench.json and bench.svg")
     parser.add_argument("--quick", action="store_true", help="only calls next to bare actors, in three rounds")
     parser.add_argument("--refs", action="store_true", help="only the cost at rest, and that of .remote()")
+    parser.add_argument("--floor", action="store_true", help="only calls by size, awaited calls, and first calls")
     parser.add_argument("--network", type=float, nargs="?", const=40, metavar="MS", help="only a delayed network")
     options = parser.parse_args()
     if options.network:
@@ -355,6 +340,10 @@ def main() -> None:
     if options.refs:
         with _ensemble("bench"):
             _print([*at_rest("bench"), *remote_calls("bench", rounds)])
+        return
+    if options.floor:
+        with _ensemble("bench"):
+            _print(_goals(rounds))
         return
     data = Path(tempfile.mkdtemp(prefix="bench-", dir="/dev/shm" if Path("/dev/shm").is_dir() else None))
     disk = Path(tempfile.mkdtemp(prefix="bench-"))
@@ -374,7 +363,7 @@ def main() -> None:
                     f"(targets 60 and 150)"
                 )
                 found += remote_calls("bench", rounds)
-                found += _arrays(rounds)
+                found += _goals(rounds)
                 found += _keys(rounds)
                 found += _queues(rounds)
                 found += async_methods("bench", rounds)
@@ -407,7 +396,7 @@ def _print(found: list[Row]) -> None:
             continue
         print(f"{row.ratio:.2f} ({row.ratio_from:.2f} to {row.ratio_to:.2f})", end="")
         bound = "at least" if row.is_throughput else "at most"
-        print(f", {bound} {row.target:g}{'' if row.is_met else ': missed'}" if row.target else "")
+        print(f", {bound} {row.target:.3g}{'' if row.is_met else ': missed'}" if row.target else "")
 
 
 if __name__ == "__main__":

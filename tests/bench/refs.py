@@ -15,9 +15,7 @@ from tests.bench.measure import Row, Samples, latencies, rows
 
 _CONTENDERS = 6
 _TASKS = 200
-#: Missed, at 8: of 125 ms of CPU time, 90 go into importing 96 modules, none of which takes more than 8. Finding the
-#: registry and the gateway, and connecting, take 35.
-_FIRST_CALL_TARGET = 7.0
+_FIRST_CALL_TARGET = 4.0
 #: Missed, at 1.65, where a turn of all six takes longer than the 20 ms that ``.remote()`` waits: then 97% of the grants
 #: also pay for the gateway, and the callers need twice the CPU time that they need with the actor.
 _CONTENDED_TARGET = 1.1
@@ -112,13 +110,53 @@ def first_call_s(handle: Any, *, is_direct: bool = False, **options: Any) -> flo
     return took_s
 
 
-def _first_calls(bare: Any, counter: Any, rounds: int) -> list[Row]:
-    base, ours = "bare first call of a process", "first call of a process"
-    samples = {base: Samples(), ours: Samples()}
+def first_calls(ensemble: str, rounds: int) -> list[Row]:
+    """Measure the first call of a process that has been given a handle."""
+    counter = concoord.Counter.options(name="first hits", ensemble=ensemble).remote()
+    base = "bare first call of a process"
+    ways = {
+        base: partial(first_call_s, bare_actor()),
+        "first call of a process, .remote()": partial(first_call_s, counter),
+        "first call of a process, direct": partial(first_call_s, counter, is_direct=True),
+    }
+    for way in ways.values():
+        way()  # The bare actor and the gateway have to have started.
+    samples = {name: Samples() for name in ways}
     for _ in range(rounds):
-        for name, handle in ((base, bare), (ours, counter)):
-            samples[name].rounds.append([first_call_s(handle)])
-    return rows(samples, base, {ours: _FIRST_CALL_TARGET})
+        for name, way in ways.items():
+            samples[name].rounds.append([way()])
+    return rows(samples, base, dict.fromkeys(ways, _FIRST_CALL_TARGET) | {base: 0.0})
+
+
+def awaited_calls(ensemble: str, rounds: int) -> list[Row]:
+    """Measure ``await handle.method.remote()`` in an async actor, as in a Serve deployment, and ``.aio()`` there."""
+
+    class Awaiter:
+        async def times_s(self, handle: Any, how: str) -> list[float]:
+            call = getattr(handle.increment, how)
+            times_s = []
+            for _ in range(100):
+                began_s = time.perf_counter()
+                await call()
+                times_s.append(time.perf_counter() - began_s)
+            return times_s
+
+    actor_class: Any = ray.remote(num_cpus=0)(Awaiter)
+    awaiter = actor_class.remote()
+    counter = concoord.Counter.options(name="awaited hits", ensemble=ensemble).remote()
+    base = "bare await in an async actor"
+    ways = {
+        base: (bare_actor(), "remote"),
+        "await .remote() in an async actor": (counter, "remote"),
+        "await .aio() in an async actor": (counter, "aio"),
+    }
+    for way in ways.values():
+        ray.get(awaiter.times_s.remote(*way))  # The warm-up.
+    samples = {name: Samples() for name in ways}
+    for _ in range(rounds):
+        for name, way in ways.items():
+            samples[name].rounds.append(ray.get(awaiter.times_s.remote(*way)))
+    return rows(samples, base, {})
 
 
 def remote_calls(ensemble: str, rounds: int) -> list[Row]:
@@ -130,5 +168,4 @@ def remote_calls(ensemble: str, rounds: int) -> list[Row]:
         *_alone("a driver", bare, semaphore, counter, rounds),
         *ray.get(ray.remote(_alone).remote("a task", bare, semaphore, counter, rounds)),
         *_together(bare, semaphore, rounds),
-        *_first_calls(bare, counter, rounds),
     ]
