@@ -31,6 +31,7 @@ MOVED: dict[str, dict[str, str]] = {
         "EditedClassWarning": "api.class_warnings",
         "LibraryMismatch": "api.class_warnings",
         "ReplicatedClass": "api.creation",
+        "_Copying": "api.creation",
         "upgrade": "api.upgrading",
     },
     "api.ensemble": {
@@ -51,6 +52,7 @@ MOVED: dict[str, dict[str, str]] = {
     "cluster.gcs": {"Plan": "cluster.run_plan", "Rescued": "cluster.run_plan"},
     "disk.files": {"OtherFormat": "disk.snapshot_format"},
     "disk.log_files": {"read_saved": "disk.decided_log_files"},
+    "pickling.code_versions": {"StateProperty": "pickling.function_caches", "_new_cache": "pickling.function_caches"},
 }
 _GONE = frozenset({"api.restarting", "caller", "caller.object_refs", "caller.relay", "disk.files", "disk.log_files"})
 

@@ -30,6 +30,7 @@ from concoord_ray.client.pending_call import GIVES_BACK
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, connection_to
 from concoord_ray.client_on_ray.reference_counting import CountedReference, watch_end
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.former_modules import formerly_in
 from concoord_ray.pickling.constructor_arguments import argument_texts, default_texts
 from concoord_ray.pickling.trial_pickling import unloadable_variable
 from concoord_ray.pickling.values import check_ensemble, family_keys
@@ -50,15 +51,28 @@ P = ParamSpec("P")
 H_co = TypeVar("H_co", covariant=True)
 
 
+@formerly_in("api.decorator")
+class _Copying(NamedTuple):
+    """Whether a decorated class is replicated by state. It is pickled with the class, in the form of release 0.4.0."""
+
+    #: Whether ``replicate="state"`` was given.
+    by_state: bool = False
+    #: Ignored. Release 0.4.0 says here why it suspects the class of differing between replicas.
+    suspicion: str = ""
+
+
+_NO_COPYING = _Copying()
+
+
 class ReplicatedClass(Generic[P, H_co]):
     """A decorated class with its options. ``.remote(...)`` creates an object of it in an ensemble."""
 
-    def __init__(self, cls: type[Any], replicate: str = "auto", /, **options: Any) -> None:
+    def __init__(self, cls: type[Any], copying: _Copying = _NO_COPYING, /, **options: Any) -> None:
         warning = check_class_options(cls, options, Options.__annotations__)
         if warning and executing() is None:  # Otherwise an executor is importing the module, and has nobody to tell.
             warn_caller(warning, UserWarning)
         self._cls = cls
-        self._replicate = replicate
+        self._copying = copying
         #: The options that were given.
         self.chosen = options
         name = options.get("name")
@@ -87,7 +101,7 @@ class ReplicatedClass(Generic[P, H_co]):
         chosen = self.chosen | {name: value for name, value in options.items() if value is not None}
         if chosen.get("get_if_exists") and chosen.get("name") is None:
             raise ConfigurationError("get_if_exists=True needs a name: options(name=..., get_if_exists=True).")
-        return ReplicatedClass(self._cls, self._replicate, **chosen)
+        return ReplicatedClass(self._cls, self._copying, **chosen)
 
     def remote(self, /, *args: P.args, **kwargs: P.kwargs) -> H_co:
         """Create an object, and return its handle.
@@ -224,7 +238,7 @@ class ReplicatedClass(Generic[P, H_co]):
             ensembles=ensembles if len(ensembles) > 1 else (),
             creator=Creator(own_job(), site.file, site.line),
             ends_with=own_process() if self._name and self.chosen.get("lifetime") == "non_detached" else None,
-            by_state=self._replicate == "state",
+            by_state=self._copying.by_state,
         )
         return msgspec.structs.replace(creation, addition=addition_in(creation, "__init__", kwargs))
 
@@ -260,7 +274,7 @@ def find_options(cls: Any) -> ClassWithOptions | None:
         cls = cls.options()
     if not isinstance(cls, ReplicatedClass):
         return None
-    return ClassWithOptions(cls._cls, cls.chosen, by_state=cls._replicate == "state")
+    return ClassWithOptions(cls._cls, cls.chosen, by_state=cls._copying.by_state)
 
 
 def _checked_idle_ttl(ttl: Any) -> float | None:

@@ -26,7 +26,7 @@ import ray
 
 from concoord_ray.api.actor_compatibility import check_methods
 from concoord_ray.api.class_encoding import needs_asyncio
-from concoord_ray.api.creation import LocalClass, ReplicatedClass
+from concoord_ray.api.creation import LocalClass, ReplicatedClass, _Copying
 from concoord_ray.api.determinism import Determinism, check_determinism
 from concoord_ray.api.handle import Handle
 from concoord_ray.coroutines.checks import async_functions, refusals, shared_primitives
@@ -56,17 +56,17 @@ C = TypeVar("C", bound=type[Typed])
 class _Attribute(OnClass):
     """One of the attributes ``remote``, ``options``, ``aio``, ``keyed`` and ``__wrapped__`` of a decorated class."""
 
-    def __init__(self, cls: type, name: str, options: Mapping[str, Any], replicate: str) -> None:
+    def __init__(self, cls: type, name: str, options: Mapping[str, Any], copying: _Copying) -> None:
         super().__init__(cls, name)
         self._options = options
-        self._replicate = replicate
+        self._copying = copying
 
     def __get__(self, instance: Any, owner: type) -> Any:
         if instance is None and vars(owner).get(self.name) is self:
             # ``inspect.signature`` and ``inspect.getsource`` follow ``__wrapped__``, and must see the class itself.
             if self.name == "__wrapped__" and sys._getframe(1).f_globals.get("__name__") == inspect.__name__:
                 raise AttributeError("inspect would take the class for a wrapper, and look at something else")
-            return getattr(ReplicatedClass[..., Handle[Any]](owner, self._replicate, **self._options), self.name)
+            return getattr(ReplicatedClass[..., Handle[Any]](owner, self._copying, **self._options), self.name)
         return self.of_class(instance, owner)
 
 
@@ -199,8 +199,9 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", replicat
         for attribute, member in list(vars(decorated).items()):
             if make_replicable(member) is not member:
                 setattr(decorated, attribute, make_replicable(member))
+        copying = _Copying(by_state=replicate == "state")
         for attribute in ("remote", "options", "aio", "keyed", "__wrapped__"):
-            setattr(decorated, attribute, _Attribute(decorated, attribute, options, replicate))
+            setattr(decorated, attribute, _Attribute(decorated, attribute, options, copying))
         decorated.__init__ = _Constructor(decorated)  # type: ignore[misc]
         return decorated
 

@@ -29,9 +29,10 @@ from types import (
     MemberDescriptorType,
     ModuleType,
 )
-from typing import Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
+from concoord_ray.former_modules import find_moved
 from concoord_ray.pickling.bytecode import changed_by, imported_by, variables_of
 from concoord_ray.pickling.class_names import full_name_of, name_of
 from concoord_ray.pickling.code_digests import digest
@@ -441,3 +442,9 @@ class OtherPython(LookupError):
             f"give the object its class again, with concoord.upgrade, in a process that has imported that code"
         )
         self.full_name = full_name
+
+
+if not TYPE_CHECKING:  # Type checkers would otherwise accept any name of this module.
+
+    def __getattr__(name: str) -> object:
+        return find_moved(__name__, name)

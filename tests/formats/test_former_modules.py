@@ -20,6 +20,7 @@ from tests.support.last_release import unpack_last_release
 
 #: The functions and classes that go by name to a Ray task, or to the relay of Ray Client, and back.
 SENT = (
+    "api.decorator:_Copying",
     "api.ensemble:_shut_down",
     "api.ensemble:start_or_attach",
     "api.health:gather_status",
@@ -45,6 +46,20 @@ for name, pickled in sent.items():
 names = [*sent, *(f"concoord_ray:{name}" for name in concoord.__all__)]
 json.dump({name: pickle.dumps(pkgutil.resolve_name(name)).hex() for name in names}, sys.stdout)
 """
+#: Pickles a decorated class by value, as a driver does for a task that uses the class.
+_DECORATING = """
+import cloudpickle, functools, sys
+import concoord_ray as concoord
+@concoord.replicated(name="sums", replicate="state")
+class Sums:
+    @functools.cache
+    def double(self, n): return 2 * n
+    @functools.cached_property
+    def one(self): return 1
+    @concoord.when(lambda self: True)
+    def add(self, n): return self.double(n) + self.one
+sys.stdout.buffer.write(cloudpickle.dumps((Sums, Sums.options(name="other"))))
+"""
 
 
 @pytest.mark.slow
@@ -62,6 +77,17 @@ def test_each_release_loads_the_names_that_the_other_has_pickled(tmp_path: Path)
     )
     for name, pickled in json.loads(printed).items():
         assert pickle.loads(bytes.fromhex(pickled)) is pkgutil.resolve_name(name), name
+
+
+@pytest.mark.slow
+def test_a_task_can_use_a_class_that_the_last_release_has_decorated(tmp_path: Path) -> None:
+    environment = os.environ | {"PYTHONPATH": unpack_last_release(tmp_path)}
+    pickled = subprocess.check_output([sys.executable, "-c", _DECORATING], cwd=tmp_path, env=environment, timeout=100)
+    with concoord.testing.local():
+        for cls in pickle.loads(pickled):
+            assert cls.remote().add(2) == 5
+            assert cls.options()._creation((), {}, None).by_state
+        assert set(concoord.list_objects()) == {"sums", "other"}
 
 
 @pytest.mark.parametrize("former_module", MOVED)
