@@ -10,7 +10,8 @@ from weakref import WeakKeyDictionary
 from concoord_ray.api.class_warnings import is_shipped, warn_of_settings
 from concoord_ray.pickling.class_names import found_at
 from concoord_ray.pickling.code_versions import PYTHON, read_again, required_packages, version_of
-from concoord_ray.pickling.sent_by_value import goes_by_value, pin
+from concoord_ray.pickling.pinned_packages import pin
+from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.values import encode_class
 from concoord_ray.protocol.commands import About, MethodFlag, encode_message
 from concoord_ray.runtime.class_members import functions_in

@@ -32,8 +32,8 @@ from concoord_ray.client_on_ray.reference_counting import CountedReference, watc
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.former_modules import formerly_in
 from concoord_ray.pickling.constructor_arguments import argument_texts, default_texts
+from concoord_ray.pickling.references import check_ensemble, family_keys
 from concoord_ray.pickling.trial_pickling import unloadable_variable
-from concoord_ray.pickling.values import check_ensemble, family_keys
 from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.commands import OWN, Create, HandleRef, Keep, Keeping, ObjectInfo
 from concoord_ray.protocol.family_keys import IDLE_TTL

@@ -38,7 +38,8 @@ from concoord_ray.errors import (
 from concoord_ray.former_modules import find_moved
 from concoord_ray.pickling.code_versions import sent_functions
 from concoord_ray.pickling.function_caches import make_replicable
-from concoord_ray.pickling.sent_by_value import goes_by_value, pin
+from concoord_ray.pickling.pinned_packages import pin
+from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.tracebacks import with_source
 from concoord_ray.runtime.class_members import OnClass, find_definition, functions_in
 from concoord_ray.runtime.context import executing

@@ -7,6 +7,9 @@ pickled as names and ids, and uses the connection of the process that it is unpi
 ``Method`` makes the calls, and ``Handle`` gives a ``Method`` for each attribute. ``_FamilyHandle`` is the handle of a
 family, and ``SpreadHandle`` that of a family in several ensembles. ``received`` makes a handle that has arrived from
 elsewhere. Pickles of earlier releases name these by this module.
+
+A Ray worker imports this module in its first call, when it unpickles a handle. So what a call with plain arguments does
+not need is imported by the method that does.
 """
 
 from __future__ import annotations
@@ -33,7 +36,6 @@ from concoord_ray.client.context_managers import MakeCall
 from concoord_ray.client.current_grant import job_of, origin_of
 from concoord_ray.client.handle_base import HandleBase, checked_timeout
 from concoord_ray.client.idempotency_keys import call_key, check_key
-from concoord_ray.client.pagination import KeyIterator
 from concoord_ray.client.pending_call import GIVES_BACK, HAS_SITE, PARKS, TAKES, PendingCall
 from concoord_ray.client.sharded_families import in_each
 from concoord_ray.client_on_ray.ensemble_connection import (
@@ -45,14 +47,12 @@ from concoord_ray.client_on_ray.ensemble_connection import (
     stand_in,
 )
 from concoord_ray.client_on_ray.object_refs import start_for_ref
-from concoord_ray.client_on_ray.ref_arguments import RefArguments
 from concoord_ray.client_on_ray.reference_counting import CountedReference
 from concoord_ray.cluster import gcs
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.pickling import actor_handles
-from concoord_ray.pickling.opaque_values import make_values_opaque
-from concoord_ray.pickling.sent_by_value import pin
-from concoord_ray.pickling.values import Placeholder, Reference, check_ensemble, family_keys
+from concoord_ray.pickling.pinned_packages import pin
+from concoord_ray.pickling.references import Placeholder, Reference, check_ensemble, family_keys
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import Call, CallKey, Help, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, home_of, key_of, keyed_name, text_of_key
@@ -60,12 +60,14 @@ from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.protocol.version_compatibility import addition_in
 from concoord_ray.ray_private.actor_handles import failed_call, fields_of, handle_of
 from concoord_ray.ray_private.worker import own_job
-from concoord_ray.runtime.methods import OPERATORS, no_method
-from concoord_ray.runtime.signatures import longest_wait_s, method_help, signature_of
-from concoord_ray.runtime.typed import Family
+from concoord_ray.runtime.accepted_calls import OPERATORS, no_method
+from concoord_ray.runtime.wait_limits import longest_wait_s
 
 if TYPE_CHECKING:
     from typing_extensions import Self
+
+    from concoord_ray.client.pagination import KeyIterator
+    from concoord_ray.client_on_ray.ref_arguments import RefArguments
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -154,6 +156,8 @@ class Method(Generic[P, R]):
     @property
     def __signature__(self) -> Signature:
         """The method's parameters without ``self``, for ``inspect.signature``."""
+        from concoord_ray.runtime.signatures import signature_of  # noqa: PLC0415
+
         return signature_of(self.help())
 
     def help(self) -> Help:
@@ -305,6 +309,8 @@ class Method(Generic[P, R]):
         """Return a call that has not started, and the ObjectRefs among its arguments, if there are any."""
         arguments = None
         if (args or kwargs) and (refs := _refs_among(args, kwargs)):
+            from concoord_ray.client_on_ray.ref_arguments import RefArguments  # noqa: PLC0415
+
             refs = list(dict.fromkeys(refs))
             args, kwargs = _with_refs_replaced(
                 {ref: Placeholder(place) for place, ref in enumerate(refs)}, args, kwargs
@@ -326,6 +332,8 @@ class Method(Generic[P, R]):
         self, args: tuple[Any, ...], kwargs: dict[str, Any], values: list[Any]
     ) -> tuple[list[Any], CallKey | None]:
         """Return what to send for the ``values`` of a call's ``Placeholder`` arguments, and the call's key."""
+        from concoord_ray.pickling.opaque_values import make_values_opaque  # noqa: PLC0415
+
         key = None if self._key is None else self._key_of_values(args, kwargs, values)
         return make_values_opaque(self._stored, args, kwargs, values), key
 
@@ -596,7 +604,8 @@ class Handle(HandleBase, Reference, Generic[T]):
 
     def concoord_help(self, method: str) -> Help:
         """Return the docstring and signature of a method."""
-        from concoord_ray import objects  # noqa: PLC0415  # A process that only makes calls need not load this.
+        from concoord_ray import objects  # noqa: PLC0415
+        from concoord_ray.runtime.signatures import method_help  # noqa: PLC0415
 
         sent = self._info.about.help.get(method)  # Shipped classes send no help: every process can import them.
         return sent or method_help(getattr(objects, self._info.class_name, object), (method,))[method]
@@ -651,6 +660,8 @@ class _FamilyHandle(Handle[Any]):
 
     def keys(self) -> KeyIterator:
         """Return an iterator over the keys that have an object, for ``for`` and ``async for``."""
+        from concoord_ray.client.pagination import KeyIterator  # noqa: PLC0415
+
         shards = self.concoord_shards()
         ids = {name: shard._info.object_id for name, shard in shards.items()}
         return KeyIterator(f"keys() of {self.name!r}", ids, lambda name: shards[name].concoord_connection().client)
@@ -661,6 +672,8 @@ class _FamilyHandle(Handle[Any]):
 
     @override
     def concoord_help(self, method: str) -> Help:
+        from concoord_ray.runtime.typed import Family  # noqa: PLC0415
+
         return Help(getattr(Family, method.rpartition(".")[2]).__doc__, None)
 
     def __getattr__(self, name: str) -> NoReturn:

@@ -22,7 +22,7 @@ from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, 
 from concoord_ray.pickling.class_names import found_at
 from concoord_ray.pickling.class_resolution import package_of
 from concoord_ray.pickling.code_versions import OtherPython
-from concoord_ray.pickling.sent_by_value import pin
+from concoord_ray.pickling.pinned_packages import pin
 from concoord_ray.pickling.state import named
 from concoord_ray.pickling.values import encode
 from concoord_ray.protocol.commands import EndWait, Lookup, ObjectInfo, Upgrade

@@ -12,7 +12,8 @@ from typing_extensions import override
 
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import ConcoordError, NoSuchObject
-from concoord_ray.pickling.values import encode_arguments, encode_class
+from concoord_ray.pickling.arguments import encode_arguments
+from concoord_ray.pickling.values import encode_class
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import About, Call, Create, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.tags import stored

@@ -29,12 +29,13 @@ from concoord_ray.client.handle_base import HandleBase
 from concoord_ray.client.idempotency_keys import call_key, check_key
 from concoord_ray.client.pagination import list_all
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, QuorumLost
-from concoord_ray.pickling.sent_by_value import pin
-from concoord_ray.pickling.values import Reference, check_ensemble, encode
+from concoord_ray.pickling.pinned_packages import pin
+from concoord_ray.pickling.references import Reference, check_ensemble
+from concoord_ray.pickling.values import encode
 from concoord_ray.protocol.commands import Call, Construct, ListObjects, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.protocol.version_compatibility import addition_in
 from concoord_ray.runtime.safe_repr import ADDRESS, text_of
-from concoord_ray.runtime.signatures import longest_wait_s
+from concoord_ray.runtime.wait_limits import longest_wait_s
 
 P = ParamSpec("P")
 T = TypeVar("T")

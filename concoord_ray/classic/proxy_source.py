@@ -14,8 +14,9 @@ from inspect import Parameter
 from typing import Any
 
 from concoord_ray.protocol.commands import MethodFlag
+from concoord_ray.runtime.accepted_calls import OPERATORS
 from concoord_ray.runtime.class_members import getter_of
-from concoord_ray.runtime.methods import OPERATORS, method_flags
+from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.safe_repr import annotations_of
 from concoord_ray.runtime.signatures import callers_signature
 

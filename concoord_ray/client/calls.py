@@ -2,6 +2,9 @@
 
 The values of ``ObjectRef``s name ``_decoded`` and ``EncodedError`` by this module, also in pickles that processes of
 other releases read. So neither these names nor the module's may change.
+
+The picklers are imported only where they are needed. They would be a quarter of all that a process's first call loads,
+and a call whose arguments and result are of ``PLAIN_TYPES`` does without them.
 """
 
 from __future__ import annotations
@@ -15,12 +18,12 @@ from typing import Any
 from concoord_ray import errors
 from concoord_ray.client.request_retries import Ending
 from concoord_ray.errors import ConcoordError
-from concoord_ray.pickling.exceptions import as_cause, decode_exception, error_text
-from concoord_ray.pickling.opaque_values import decode_result, make_arguments_opaque
-from concoord_ray.pickling.values import encode_arguments, mentions_objects
+from concoord_ray.pickling.arguments import encode_arguments
+from concoord_ray.pickling.references import mentions_objects
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     PLAIN,
+    PLAIN_TYPES,
     REFUSED,
     MethodFlag,
     ObjectInfo,
@@ -31,7 +34,7 @@ from concoord_ray.protocol.commands import (
     decode_refusal,
     encode_message,
 )
-from concoord_ray.protocol.deliveries import receipt_of
+from concoord_ray.protocol.receipts import receipt_of
 from concoord_ray.roles.wire import Result
 
 #: A plain int, because every call tests it and the & of an IntFlag is slow.
@@ -46,7 +49,9 @@ def sent_arguments(
     used: list[Any] | None = None,
 ) -> bytes:
     """Encode the arguments for a method with these flags and stored parameters. Append any handles to ``used``."""
-    if stored:
+    if stored and not PLAIN_TYPES.issuperset(map(type, (*args, *kwargs.values()))):
+        from concoord_ray.pickling.opaque_values import make_arguments_opaque  # noqa: PLC0415
+
         args, kwargs = make_arguments_opaque(stored, args, kwargs)
     if flags & _BY_RECEIPT:
         args = tuple(map(receipt_of, args))
@@ -76,13 +81,22 @@ def unpack(ending: Ending) -> Any:
     if ending.outcome is PLAIN:
         return decode_plain(ending.payload)
     if ending.outcome == Outcome.VALUE:
-        return decode_result(ending.payload, make_handle)
+        return _unpickled(ending.payload, make_handle)
     raise error_of(ending.outcome, ending.payload, make_handle)
+
+
+def _unpickled(payload: bytes, handles: MakeHandle) -> Any:
+    """Return the result that a reply carries as a pickle."""
+    from concoord_ray.pickling.opaque_values import decode_result  # noqa: PLC0415
+
+    return decode_result(payload, handles)
 
 
 def error_of(outcome: Outcome, payload: bytes, handles: MakeHandle) -> BaseException:
     """Return the exception that a reply carries."""
     if outcome == Outcome.RAISED:
+        from concoord_ray.pickling.exceptions import decode_exception  # noqa: PLC0415
+
         return decode_exception(payload, handles)
     refusal = decode_refusal(payload)
     kind = getattr(errors, refusal.error, None)
@@ -124,7 +138,7 @@ def handles_in(reply: Reply) -> list[Any]:
 
     if reply.outcome == Outcome.VALUE:
         with contextlib.suppress(ConcoordError):  # It cannot be decoded here, which ``ray.get`` reports.
-            decode_result(reply.payload, make)
+            _unpickled(reply.payload, make)
     else:
         error_of(reply.outcome, reply.payload, make)
     return handles
@@ -159,6 +173,8 @@ class EncodedError(Encoded, Exception):
     """An exception that becomes the method's own exception when it is unpickled."""
 
     def __str__(self) -> str:
+        from concoord_ray.pickling.exceptions import error_text  # noqa: PLC0415
+
         payload = self._result.payload
         return error_text(payload) if self._result.outcome == Outcome.RAISED else decode_refusal(payload).message
 
@@ -174,5 +190,7 @@ def _decoded(result: Result, token: object) -> Any:
     if token is not None:
         handles = partial(handles, token=token)
     if result.outcome == Outcome.VALUE:
-        return decode_result(result.payload, handles)
+        return _unpickled(result.payload, handles)
+    from concoord_ray.pickling.exceptions import as_cause  # noqa: PLC0415
+
     return as_cause(error_of(result.outcome, result.payload, handles), (_decoded, (result, token)))

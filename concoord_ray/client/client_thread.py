@@ -295,7 +295,7 @@ class Client:
         Raises CallTimeout if the cancellation is confirmed, and OutcomeUnknown if it is not within
         ``cancel_timeout_s``. A call that is refused because the ensemble is overloaded is retried for a while.
 
-        ``wait_s`` is the method's own timeout, as in ``acquire(timeout=1)``; see ``runtime.signatures.longest_wait_s``.
+        ``wait_s`` is the method's own timeout, as in ``acquire(timeout=1)``; see ``runtime.wait_limits``.
         ``about`` is the called object, for a trace and for ``calls_awaiting_refs``.
         """
         call = PendingCall(command, readonly=readonly, flags=flags, timeout_s=timeout_s, wait_s=wait_s, about=about)

@@ -11,7 +11,7 @@ from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.context_managers import HandleOrProxy, MakeCall
 from concoord_ray.client.pending_call import PARKS
-from concoord_ray.runtime.signatures import seconds_of
+from concoord_ray.runtime.wait_limits import seconds_of
 
 
 def _timeouts(timeout: float | None) -> Iterator[float | None]:

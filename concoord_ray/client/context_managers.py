@@ -45,9 +45,9 @@ from concoord_ray.errors import (
 )
 from concoord_ray.protocol.callers import IN_TASK, BlockId
 from concoord_ray.protocol.commands import BlockCalls, Call, ObjectInfo
-from concoord_ray.protocol.deliveries import REASON_CHARACTERS, receipt_of
+from concoord_ray.protocol.receipts import REASON_CHARACTERS, receipt_of
 from concoord_ray.runtime.safe_repr import summary_of
-from concoord_ray.runtime.signatures import seconds_of
+from concoord_ray.runtime.wait_limits import seconds_of
 
 logger = logging.getLogger(__name__)
 

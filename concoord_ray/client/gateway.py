@@ -30,6 +30,7 @@ from concoord_ray.client.request_retries import Ending, Failed
 from concoord_ray.errors import OutcomeUnknown
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.pickling import exceptions  # noqa: F401  # Or the first error would load it, while all clients wait.
 from concoord_ray.protocol.client_messages import Reply, Request
 from concoord_ray.protocol.commands import NO_SLOT_AFTER, Entry, ExpireSession, encode_message
 from concoord_ray.roles.member_directory import Boot, Discovery, ProcessInfo, gateway_index

@@ -13,10 +13,9 @@ from typing import Any
 
 from concoord_ray.errors import IdempotencyError
 from concoord_ray.pickling.actor_handles import is_actor_handle
-from concoord_ray.pickling.values import Reference
+from concoord_ray.pickling.references import Reference
 from concoord_ray.protocol.commands import PLAIN_TYPES, CallKey, Help, ObjectInfo
-from concoord_ray.runtime.methods import key_refusal
-from concoord_ray.runtime.signatures import method_help, signature_of
+from concoord_ray.runtime.accepted_calls import key_refusal
 
 _LONGEST_KEY_BYTES = 255
 
@@ -61,6 +60,8 @@ def call_key(key: str, info: ObjectInfo, method: str, args: tuple[Any, ...], kwa
 @functools.lru_cache(maxsize=1024)
 def _signature(sent: Help | None, class_name: str, method: str) -> Signature | None:
     """Return a method's signature. Shipped classes send no ``Help``, since every process can import them."""
+    from concoord_ray.runtime.signatures import method_help, signature_of  # noqa: PLC0415  # Slow to import.
+
     if sent is None:
         from concoord_ray import objects  # noqa: PLC0415  # A process that uses no keys need not load this.
 

@@ -17,7 +17,7 @@ from concoord_ray.client.pending_call import PARKS
 from concoord_ray.errors import CallTimeout, HistoryLost, OutcomeUnknown, ResultTooLarge
 from concoord_ray.protocol.changes import Change, Watch
 from concoord_ray.protocol.commands import Call
-from concoord_ray.runtime.signatures import seconds_of
+from concoord_ray.runtime.wait_limits import seconds_of
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import ray
 
@@ -25,7 +25,6 @@ from concoord_ray.client.calls import EncodedError, for_reader, handles_in, has_
 from concoord_ray.client.pending_call import GIVES_BACK, PARKS, PendingCall
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection
 from concoord_ray.client_on_ray.gateway_refs import Resolved, new_ref
-from concoord_ray.client_on_ray.ref_arguments import RefArguments
 from concoord_ray.client_on_ray.reference_counting import token_for
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
 from concoord_ray.former_modules import formerly_in
@@ -33,6 +32,9 @@ from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import PLAIN, Call, MethodFlag
 from concoord_ray.ray_private.refs_without_tasks import OwnRefs
 from concoord_ray.ray_private.worker import is_worker
+
+if TYPE_CHECKING:
+    from concoord_ray.client_on_ray.ref_arguments import RefArguments
 
 logger = logging.getLogger(__name__)
 

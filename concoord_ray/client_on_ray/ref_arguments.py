@@ -17,7 +17,8 @@ from msgspec.structs import replace
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection
 from concoord_ray.pickling.exceptions import encode_exception
-from concoord_ray.pickling.values import check_ensemble, encode, family_keys
+from concoord_ray.pickling.references import check_ensemble, family_keys
+from concoord_ray.pickling.values import encode
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Call, CallKey, Outcome
 

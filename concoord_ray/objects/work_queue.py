@@ -33,8 +33,9 @@ from concoord_ray.objects.bases import ShippedContainer, ShippedPrimitive
 from concoord_ray.objects.queues import never_fit, no_more_items, no_more_puts
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import Shape
-from concoord_ray.protocol.deliveries import REASON_CHARACTERS, DeadLetter, Delivery, QueueStats
+from concoord_ray.protocol.deliveries import DeadLetter, Delivery, QueueStats
 from concoord_ray.protocol.payloads import payload_of
+from concoord_ray.protocol.receipts import REASON_CHARACTERS
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, CallContext, Held, Waiter, current
 from concoord_ray.runtime.methods import (

@@ -25,6 +25,7 @@ from functools import partial
 from types import CodeType, FunctionType
 from typing import Any
 
+from concoord_ray.pickling.arguments import plain_arguments
 from concoord_ray.pickling.cloudpickle_private import (
     CLASS_ID_POSITION,
     ConvertingUnpickler,
@@ -35,10 +36,10 @@ from concoord_ray.pickling.cloudpickle_private import (
 )
 from concoord_ray.pickling.code_versions import Version, sent_version, set_version
 from concoord_ray.pickling.enums import fill_enum, make_enum
+from concoord_ray.pickling.references import Placeholder
 from concoord_ray.pickling.schema_evolution import as_instance_of, known_fields
 from concoord_ray.pickling.set_layouts import order_constants
 from concoord_ray.pickling.unpickling import IMPORTED, KNOWN, Finder, Makers, Unpickler, import_name, version_from
-from concoord_ray.pickling.values import Placeholder, plain_arguments
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import unpickling_user_code
 

@@ -30,8 +30,9 @@ from concoord_ray.pickling.caller_classes import OwnTypes
 from concoord_ray.pickling.class_resolution import ClassTable, Resolve
 from concoord_ray.pickling.cloudpickle_private import REDUCERS, pickled_name
 from concoord_ray.pickling.code_versions import PYTHON, OtherPython, Version
+from concoord_ray.pickling.references import Placeholder, Reference
 from concoord_ray.pickling.unpickling import Makers, why_unreadable
-from concoord_ray.pickling.values import Objects, Placeholder, Reference, ValuePickler, builtin_pickle, encode
+from concoord_ray.pickling.values import Objects, ValuePickler, builtin_pickle, encode
 from concoord_ray.protocol.commands import PLAIN_TYPES, Shape, StoredParameter
 from concoord_ray.protocol.payloads import PAYLOAD_FIELDS, Closed, payload_of
 from concoord_ray.protocol.tags import stored

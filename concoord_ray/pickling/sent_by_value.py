@@ -10,34 +10,20 @@ import functools
 import sys
 import sysconfig
 from pathlib import Path
-from types import (
-    ModuleType,
-)
+from types import ModuleType
 from typing import Any
 
 import cloudpickle
 
 from concoord_ray.pickling.cloudpickle_private import pickles_by_value
+from concoord_ray.pickling.pinned_packages import NEVER_SENT, pinned
 from concoord_ray.protocol.tags import PACKAGE
 
 _INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
 #: Folders of installed packages, in every Python installation and every home directory.
 _SITES = frozenset({"site-packages", "dist-packages"})
-#: Packages that are never sent by value, even if they are not installed: every replica has them.
-_NEVER_SENT = frozenset({PACKAGE, "builtins", "cloudpickle", "msgspec", "ray"})
-#: Packages of replicated classes, which are sent by value even if they are installed.
-_pinned: set[str] = set()
 #: The answers of ``ship_by_value`` so far, by top-level package.
-_by_value: dict[str, bool] = {"__main__": True, **dict.fromkeys(_NEVER_SENT, False)}
-
-
-def pin(module: str) -> None:
-    """Send a module's top-level package by value from now on. Updating the package on a node then changes no object."""
-    package = module.partition(".")[0]
-    if package not in _pinned and package not in _NEVER_SENT and package not in sys.stdlib_module_names:
-        _pinned.add(package)
-        if _by_value.get(package) is False:  # It was found to be installed, and has to be decided again.
-            del _by_value[package]
+_by_value: dict[str, bool] = {"__main__": True, **dict.fromkeys(NEVER_SENT, False)}
 
 
 def ship_by_value(package: str) -> bool:
@@ -45,13 +31,15 @@ def ship_by_value(package: str) -> bool:
 
     A package is sent by value if it is not installed, or if ``pin`` was called for it.
     """
-    if package not in _by_value:
+    answer = _by_value.get(package)
+    # A package may be pinned after it was found to be installed.
+    if answer is None or (not answer and package in pinned):
         module = sys.modules.get(package)
         if module is None:
             return False
         # A namespace package has only folders, and a builtin module has neither.
         file = getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), None)
-        _by_value[package] = file is not None and (package in _pinned or not is_installed(file))
+        _by_value[package] = file is not None and (package in pinned or not is_installed(file))
         if _by_value[package]:
             cloudpickle.register_pickle_by_value(module)
     return _by_value[package]

@@ -24,7 +24,7 @@ import enum
 import io
 import pickle
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from functools import cached_property
 from pkgutil import resolve_name
 from random import SystemRandom
@@ -33,7 +33,6 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 from weakref import WeakKeyDictionary
 
 import cloudpickle
-import msgspec
 from typing_extensions import override
 
 from concoord_ray.coroutines.source import has_source
@@ -64,10 +63,11 @@ from concoord_ray.pickling.dropped_attributes import set_attributes, with_attrib
 from concoord_ray.pickling.enums import reduce_member, with_members
 from concoord_ray.pickling.function_caches import CommandCache, StateProperty, reduce_cache, reduce_dispatcher
 from concoord_ray.pickling.paths import where_used
+from concoord_ray.pickling.references import Reference
 from concoord_ray.pickling.sent_by_value import goes_by_value, is_compiled
 from concoord_ray.pickling.tracebacks import with_source
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
+from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.protocol.payloads import Closed
 from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
@@ -75,9 +75,6 @@ from concoord_ray.runtime.class_members import without_additions
 from concoord_ray.runtime.safe_repr import annotations_of, identity, text_of
 
 _PROTOCOL = 5
-#: The first byte of a pair in MessagePack. No pickle begins with it.
-_PAIR = 0x92
-_decode_plain_arguments = msgspec.msgpack.Decoder(tuple[tuple[Any, ...], dict[str, Any]]).decode
 
 
 class MissingCode(ImportError):
@@ -88,49 +85,6 @@ class MissingCode(ImportError):
 
     #: The module or name that could not be imported, and the reason. They are sent to callers under these names.
     what = why = ""
-
-
-OF_ANOTHER_ENSEMBLE = "A handle of another ensemble was given as an argument; objects share only within one."
-
-
-class Reference:
-    """Base of all handles of replicated objects; a handle is encoded as the id of its object."""
-
-    __slots__ = ()
-
-    def concoord_reference(self) -> tuple[str, int | FamilyKey]:
-        """Return (ensemble id, object id). The handle for a key of a family has that key in place of an id."""
-        raise TypeError(f"{type(self).__name__} does not say which object it stands for")
-
-    def concoord_ensemble_name(self) -> str:
-        """Return the name of the object's ensemble; empty if that is unknown."""
-        return ""
-
-
-def check_ensemble(handles: Iterable[Reference], name: str) -> None:
-    """Raise ValueError if one of the ``handles`` in a call's arguments is not of the ensemble called ``name``.
-
-    The replicas cannot tell if that ensemble is a copy, which was recovered under another name.
-    """
-    if any(handle.concoord_ensemble_name() not in ("", name) for handle in handles):
-        raise ValueError(OF_ANOTHER_ENSEMBLE)
-
-
-def family_keys(handles: Iterable[Reference], known: tuple[FamilyKey, ...] = ()) -> tuple[FamilyKey, ...]:
-    """Return ``known``, followed by the other keys of families that are among ``handles``."""
-    keys = dict.fromkeys(known)
-    for handle in handles:
-        _, target = handle.concoord_reference()
-        if not isinstance(target, int):
-            keys[target] = None
-    return tuple(keys)
-
-
-@stored("Placeholder")
-class Placeholder(NamedTuple):
-    """Stands for an argument that the caller gave as an ObjectRef. Its value is at ``position`` in ``Call.values``."""
-
-    position: int
 
 
 _OBJECT_REFS = ("ObjectRef", "ClientObjectRef", "ReadyRef")
@@ -488,11 +442,6 @@ def _handle_of(ensemble: str, info: Any) -> Any:
     raise pickle.UnpicklingError(f"a handle of {info} in {ensemble} is made by an ``Unpickler``")
 
 
-def mentions_objects(data: bytes) -> bool:
-    """Return whether an encoded result may contain replicated objects. False is certain; True is only likely."""
-    return b"handle_of" in data  # The tag of ``_handle_of``.
-
-
 _sentinels: dict[str, object] = {}
 _sentinel_names: dict[object, str] = {}
 
@@ -551,29 +500,6 @@ def encode(
     pickler.objects = objects
     pickler.dump(value)
     return buffer.getvalue()
-
-
-def encode_arguments(args: tuple[Any, ...], kwargs: dict[str, Any], referred: list[Reference] | None = None) -> bytes:
-    """Encode a call's arguments, and append the handles in them to ``referred``.
-
-    A call without arguments takes no bytes. If all arguments are of ``PLAIN_TYPES``, they are encoded as MessagePack.
-    Otherwise they are pickled: as a tuple if they are all positional, and else as the list [args, kwargs].
-    """
-    if not args and not kwargs:
-        return b""
-    if PLAIN_TYPES.issuperset(map(type, (*args, *kwargs, *kwargs.values()) if kwargs else args)):
-        try:
-            return encode_plain((args, kwargs))
-        except (OverflowError, UnicodeEncodeError):  # Only pickle can express these.
-            pass
-    return encode([args, kwargs] if kwargs else args, referred)
-
-
-def plain_arguments(data: bytes) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
-    """Decode the result of ``encode_arguments`` as (args, kwargs). Return None if it is a pickle."""
-    if not data:
-        return (), {}
-    return _decode_plain_arguments(data) if data[0] == _PAIR else None
 
 
 def builtin_base(cls: type[BaseException]) -> Any:

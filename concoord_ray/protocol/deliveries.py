@@ -8,18 +8,16 @@ from typing import Any, Generic
 from typing_extensions import TypeVar
 
 from concoord_ray.protocol.payloads import has_payload
+from concoord_ray.protocol.receipts import NamedById, NamedByReceipt
 from concoord_ray.protocol.tags import stored
 
 T_co = TypeVar("T_co", covariant=True, default=Any)
-
-#: A dead letter keeps this many characters of its reason.
-REASON_CHARACTERS = 1000
 
 
 @stored("Delivery")
 @has_payload("item")
 @dataclass(frozen=True)
-class Delivery(Generic[T_co]):
+class Delivery(NamedByReceipt, Generic[T_co]):
     """One attempt at one item of a ``WorkQueue``. It can be passed to other threads, tasks and processes."""
 
     #: Reading it raises UnreadableValue if this process cannot unpickle the item.
@@ -32,17 +30,10 @@ class Delivery(Generic[T_co]):
     receipt: str
 
 
-def receipt_of(value: Any) -> Any:
-    """Return the receipt of a delivery, the ids of a collection of dead letters, and any other value unchanged."""
-    if type(value) in (list, tuple, set):  # Not a subclass: the placeholder for an ObjectRef is a named tuple.
-        return [item.id if isinstance(item, DeadLetter) else item for item in value]
-    return value.receipt if isinstance(value, Delivery) else value
-
-
 @stored("DeadLetter", version=2)
 @has_payload("item")
 @dataclass(frozen=True)
-class DeadLetter(Generic[T_co]):
+class DeadLetter(NamedById, Generic[T_co]):
     """An item of a ``WorkQueue`` that was rejected, or has used up its attempts."""
 
     #: Reading it raises UnreadableValue if this process cannot unpickle the item.

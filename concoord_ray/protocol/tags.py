@@ -24,7 +24,14 @@ _Code = TypeVar("_Code", bound=Callable[..., Any])
 
 PACKAGE = __name__.partition(".")[0]
 #: Modules with tags that a process may not have imported yet. They are imported, in this order, to find an unknown tag.
-_IMPORTED_ON_DEMAND = ("objects", "classic.samples", "classic.endpoints", "coroutines.pickles", "coroutines.tasks")
+_IMPORTED_ON_DEMAND = (
+    "protocol.deliveries",
+    "objects",
+    "classic.samples",
+    "classic.endpoints",
+    "coroutines.pickles",
+    "coroutines.tasks",
+)
 
 
 class _Tagged(NamedTuple):

@@ -10,9 +10,10 @@ from inspect import Parameter
 from types import CellType, CodeType, CoroutineType, FunctionType, MethodType
 from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
-from concoord_ray.errors import ConfigurationError, IdempotencyError
-from concoord_ray.protocol.commands import BlockCalls, InCaller, MethodFlag, ObjectInfo, Shape
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.protocol.commands import BlockCalls, InCaller, MethodFlag, Shape
 from concoord_ray.protocol.tags import PACKAGE, stored
+from concoord_ray.runtime.accepted_calls import OPERATORS
 from concoord_ray.runtime.class_members import functions_in, getter_of, own_attribute
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.safe_repr import read_signature
@@ -48,14 +49,6 @@ _FLAGS = {
 _AWAITING = frozenset({dis.opmap["GET_AWAITABLE"], dis.opmap["GET_ANEXT"]})
 #: The parameter in which a method receives the ``CallContext`` of its call. Callers do not see it.
 COMMAND = "_concoord_command"
-#: Special methods, called for ``len(x)``, ``x[key]``, ``with x:`` and the like. Only proxies offer them.
-OPERATORS = frozenset(
-    f"__{name}__"
-    for name in (
-        *("bool", "call", "contains", "delitem", "enter", "exit", "float", "getitem"),
-        *("index", "int", "iter", "len", "next", "reversed", "setitem"),
-    )
-)
 
 
 def readonly(method: _F) -> _F:
@@ -424,18 +417,6 @@ def _functions_of(member: Any) -> Iterator[FunctionType]:
             yield from (cell.cell_contents for cell in cells if type(cell.cell_contents) is FunctionType)
 
 
-def key_refusal(method: str, flags: int) -> IdempotencyError | None:
-    """Return the error for an idempotency key on a method with these flags; None if the method accepts a key."""
-    if flags & MethodFlag.TAKES:
-        reason = "it takes something for its caller, which a later caller with the same key would not hold"
-    elif flags & MethodFlag.PARKS and not flags & (MethodFlag.UNDOABLE | MethodFlag.SUSPENDS):
-        reason = "it may wait, and its call ends when the caller does"
-    else:
-        return None
-    advice = "Call it without a key, and give the key to the call that follows"
-    return IdempotencyError(f"{method} cannot have an idempotency key: {reason}. {advice}.")
-
-
 def check_names(cls: type, methods: Mapping[str, int]) -> None:
     """Raise ConfigurationError if a method has the name of a handle's own attribute, and so could not be called."""
     for name, flags in methods.items():
@@ -469,21 +450,3 @@ def _takes_command(method: Callable[..., Any]) -> bool:
         return COMMAND in read_signature(method).parameters
     except (TypeError, ValueError):  # A builtin without a signature.
         return False
-
-
-#: The call to write in place of each method that ``ray.util.queue.Queue`` has, and our queues lack.
-_OF_RAYS_QUEUE = {
-    "size": "queue.qsize()",
-    "put_async": "await queue.put.aio(item)",
-    "get_async": "await queue.get.aio()",
-    "put_nowait_batch": "queue.put_many(items, block=False)",
-    "get_nowait_batch": "queue.get_many(n, block=False), which returns fewer than n items if there are no more",
-}
-
-
-def no_method(info: ObjectInfo, method: str) -> AttributeError:
-    """Return the error for a method that an object does not have."""
-    since = f" in version {info.version}, to which it was upgraded" if info.version > 1 else ""
-    is_queue = "qsize" in info.methods and "get_many" in info.methods
-    instead = f". Write {_OF_RAYS_QUEUE[method]}" if is_queue and method in _OF_RAYS_QUEUE else ""
-    return AttributeError(f"{info.class_name!r} object has no public method {method!r}{since}{instead}")

@@ -8,7 +8,6 @@ from __future__ import annotations
 import ast
 import functools
 import inspect
-import numbers
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
 
@@ -18,7 +17,6 @@ from concoord_ray.protocol.commands import (
     About,
     Help,
     MethodFlag,
-    ObjectInfo,
     Parameter,
     StoredParameter,
     WaitParameters,
@@ -27,13 +25,12 @@ from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import find_definition, getter_of, own_attribute
 from concoord_ray.runtime.methods import COMMAND, in_caller_methods, method_flags, positional_names, stored_shapes
 from concoord_ray.runtime.safe_repr import read_signature
+from concoord_ray.runtime.wait_limits import may_block, seconds_of
 
 _T = TypeVar("_T")
 
 #: Docstrings are cut to this length, because they are sent with every handle.
 _DOC_CHARACTERS = 2_000
-#: A timeout above this many seconds is treated as no limit.
-_LONGEST_TIMEOUT_S = 1e9
 
 
 def with_declarations(about: About, cls: type, methods: Mapping[str, int]) -> About:
@@ -134,7 +131,7 @@ def wait_parameters(cls: type, methods: Mapping[str, int]) -> dict[str, WaitPara
             by_method[method] = WaitParameters(
                 positional=positional_names(signature.parameters.values()),
                 timeout_s=seconds_of(defaults.get("timeout")),
-                blocks=_blocks(defaults, default=True),
+                blocks=may_block(defaults, default=True),
             )
     return by_method
 
@@ -154,37 +151,6 @@ def _stored_parameters(cls: type, methods: Iterable[str]) -> dict[str, tuple[Sto
         if names:
             by_method[method] = tuple(StoredParameter(name, positions.get(name), shapes[name]) for name in names)
     return by_method
-
-
-def longest_wait_s(info: ObjectInfo, method: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> float | None:
-    """Return for how long a call with these arguments waits in its object at most; None if there is no limit."""
-    parameters = info.about.waits.get(method)
-    if parameters is None:
-        return None
-    if not args and not kwargs:
-        return parameters.timeout_s if parameters.blocks else 0.0
-    given = dict(zip(parameters.positional, args, strict=False), **kwargs)
-    if not _blocks(given, default=parameters.blocks):
-        return 0.0
-    return seconds_of(given["timeout"]) if "timeout" in given else parameters.timeout_s
-
-
-def _blocks(arguments: Mapping[str, Any], *, default: bool) -> bool:
-    """Return the argument ``blocking`` or ``block``, or ``default`` if there is none that is a bool or an int."""
-    value = arguments.get("blocking", arguments.get("block"))
-    return bool(value) if isinstance(value, int) else default
-
-
-def seconds_of(timeout: Any) -> float | None:
-    """Return a ``timeout`` argument as a non-negative float, or None if it sets no limit.
-
-    The result is None for None, for a lock's -1, for a number above ``_LONGEST_TIMEOUT_S``, and for a value that is not
-    a number. This function raises no error for an invalid timeout: refusing it is left to the method.
-    """
-    number: Any = timeout
-    if not isinstance(timeout, numbers.Real) or number == -1 or not number <= _LONGEST_TIMEOUT_S:
-        return None
-    return float(max(0, number))
 
 
 def _annotation_text(annotation: Any) -> str:

@@ -19,7 +19,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from concoord_ray.pickling import values
+from concoord_ray.pickling.arguments import plain_arguments
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Call, Command, Construct, Create, DiscardCalls, Entry, Resume, Upgrade
@@ -280,7 +280,7 @@ def _find_handles(command: Command) -> Iterator[int]:
     """Yield the ids of the objects among a command's arguments, without unpickling the arguments."""
     for pickled in (getattr(command, "args", b""), *getattr(command, "values", ())):
         try:
-            if values.plain_arguments(pickled) is None:
+            if plain_arguments(pickled) is None:
                 yield from _find_persistent_ids(bytes(pickled))  # Large arguments are a memoryview.
         except ValueError:  # The call was refused when it first ran.
             return

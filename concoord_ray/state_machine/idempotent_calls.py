@@ -18,8 +18,8 @@ from concoord_ray.config import Config
 from concoord_ray.errors import IdempotencyError, Overloaded
 from concoord_ray.protocol.callers import Owner
 from concoord_ray.protocol.commands import REFUSED, Call, CallKey, MethodFlag, Outcome
+from concoord_ray.runtime.accepted_calls import key_refusal
 from concoord_ray.runtime.context import CallContext, Effects, Waiter
-from concoord_ray.runtime.methods import key_refusal
 from concoord_ray.runtime.waiting import PARKED
 from concoord_ray.state_machine.cancellation import Cancellation
 from concoord_ray.state_machine.idempotent_answers import IdempotentAnswers, refuse_if_other_call

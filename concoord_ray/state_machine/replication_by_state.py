@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from concoord_ray.pickling.values import plain_arguments
+from concoord_ray.pickling.arguments import plain_arguments
 from concoord_ray.protocol.batches import Batch, StateCopy
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Call, Command

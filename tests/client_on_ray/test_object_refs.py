@@ -19,7 +19,7 @@ from concoord_ray.client_on_ray import reference_counting
 from concoord_ray.client_on_ray.object_refs import _is_unseen
 from concoord_ray.errors import NoSuchObject, OutcomeUnknown, QuorumLost
 from concoord_ray.objects import Condition, Counter, Lock, Queue
-from concoord_ray.pickling.values import encode_arguments
+from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
 from tests.integration.waiting import until
 from tests.support.local import LocalEnsemble, local_ensemble

@@ -9,15 +9,32 @@ import os
 import subprocess
 import sys
 
+from concoord_ray.pickling.exceptions import encode_exception
+from concoord_ray.pickling.opaque_values import encode_result
+from concoord_ray.protocol.deliveries import Delivery
 from tests.package.test_house import ROOT
+
+#: Each module costs a first call about half a millisecond. This leaves room for a few more than there are.
+_MOST_MODULES_OF_A_CALLER = 120
+#: The beginning of a program that encodes arguments and decodes results, as a handle does.
+_CALLER = """
+from concoord_ray.client import calls
+from concoord_ray.protocol.client_messages import Reply
+from concoord_ray.protocol.commands import PLAIN, MethodFlag, Outcome, Shape, StoredParameter, encode_plain
+"""
+
+
+def loaded_after(program: str) -> set[str]:
+    """Run a program in a new process, and return the names of all modules that it has then."""
+    command = [sys.executable, "-c", f"{program}\nimport sys; print(*sys.modules)"]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    environment.pop("COVERAGE_PROCESS_CONFIG", None)  # With it, the process would load the modules of coverage.py too.
+    return set(subprocess.check_output(command, env=environment, text=True, timeout=60).split())
 
 
 def loaded_by(*modules: str) -> set[str]:
     """Import modules of the package in a new process, and return the names of all modules that it has then."""
-    program = f"import sys, {', '.join(f'concoord_ray.{module}' for module in modules)}; print(*sys.modules)"
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    environment.pop("COVERAGE_PROCESS_CONFIG", None)  # With it, the process would load the modules of coverage.py too.
-    return set(subprocess.check_output([sys.executable, "-c", program], env=environment, text=True, timeout=60).split())
+    return loaded_after(f"import {', '.join(f'concoord_ray.{module}' for module in modules)}")
 
 
 def folders_of(loaded: set[str]) -> set[str]:
@@ -34,7 +51,6 @@ def test_a_caller_loads_nothing_that_only_members_need() -> None:
         "client_on_ray",
         "client",
         "cluster",
-        "coroutines",
         "net",
         "paxos",
         "pickling",
@@ -54,8 +70,46 @@ def test_a_caller_loads_nothing_that_only_members_need() -> None:
         "roles.replica",
     )
     of_drivers = ("api.decorator", "api.ensemble", "cluster.members", "cluster.reconciler", "protocol.reports")
-    on_demand = ("client.watch", "pickling.array_and_table_parts", "protocol.decoding")
+    on_demand = (
+        "client.pagination",
+        "client.watch",
+        "pickling.array_and_table_parts",
+        "pickling.values",
+        "protocol.decoding",
+        "protocol.deliveries",
+        "runtime.methods",
+        "runtime.signatures",
+        "runtime.typed",
+    )
     assert not loaded & {f"concoord_ray.{module}" for module in (*of_members, *of_drivers, *on_demand)}
+    assert len({name for name in loaded if name.startswith("concoord_ray.")}) <= _MOST_MODULES_OF_A_CALLER
+
+
+def test_plain_arguments_and_results_load_no_pickler() -> None:
+    program = f"""{_CALLER}
+stored = (StoredParameter("item", 0, Shape.WHOLE),)
+assert calls.sent_arguments(int(MethodFlag.BY_RECEIPT), stored, ("text",), {{"timeout": 1.5}})
+assert calls.unpack(Reply(0, 0, PLAIN, encode_plain(7))) == 7
+"""
+    assert not loaded_after(program) & {"cloudpickle", "concoord_ray.pickling.values"}
+
+
+def test_a_caller_loads_the_picklers_for_its_first_delivery_but_not_the_shipped_objects() -> None:
+    payload = encode_result(Delivery(item=[1], id=2, attempt=1, receipt="r"), dict)
+    program = f"""{_CALLER}
+delivery = calls.unpack(Reply(0, 0, Outcome.VALUE, {payload!r}))
+assert delivery.item == [1]
+assert calls.sent_arguments(int(MethodFlag.BY_RECEIPT), (), (delivery,), {{}}) == encode_plain((["r"], {{}}))
+"""
+    assert "concoord_ray.objects" not in loaded_after(program)
+
+
+def test_a_caller_loads_the_picklers_for_its_first_exception() -> None:
+    payload = encode_exception(KeyError("lost"))
+    program = f"""{_CALLER}
+assert repr(calls.error_of(Outcome.RAISED, {payload!r}, calls.make_handle)) == "KeyError('lost')"
+"""
+    assert "cloudpickle" in loaded_after(program)
 
 
 def test_a_start_without_an_archive_loads_none_of_its_libraries() -> None:

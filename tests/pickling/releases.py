@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 import cloudpickle
 
 from concoord_ray.pickling import sent_by_value
+from concoord_ray.pickling.pinned_packages import pinned
 
 Load = Callable[..., types.ModuleType]
 
@@ -43,6 +44,6 @@ def loader() -> Iterator[Load]:
 
 def forget(name: str) -> None:
     """Forget how a package is sent, as in a new process."""
-    sent_by_value._pinned.discard(name)
+    pinned.discard(name)
     if sent_by_value._by_value.pop(name, False):
         cloudpickle.unregister_pickle_by_value(types.ModuleType(name))

@@ -10,6 +10,7 @@ import pytest
 from concoord_ray.api.creation import ReplicatedClass
 from concoord_ray.objects import AtomicReference, Condition, Counter, Lock, Map, Queue, Set
 from concoord_ray.pickling import caller_classes, sent_by_value
+from concoord_ray.pickling.pinned_packages import pin
 from concoord_ray.protocol.commands import Acknowledge, Delete, Entry, Keep, Keeping, encode_message
 from concoord_ray.state_machine.quarantine import CannotExecute
 from concoord_ray.state_machine.state_machine import StateMachine
@@ -154,7 +155,7 @@ def test_stored_values_get_the_classes_of_an_object_that_joins_them(client: Clie
     table = client.create(Map, {module.Key(1): "found"})
     if folder == "/somewhere":
         module = load(SECOND)
-    sent_by_value.pin(module.__name__)
+    pin(module.__name__)
     create, get = creation(module.Service, Handle(table), name="a"), calling(table, "get", module.Key(1))
     forget(module.__name__)  # Replicas pin nothing.
     assert result(client.ask(get)) == "found"

@@ -21,6 +21,7 @@ from concoord_ray import objects
 from concoord_ray.objects.values import Map
 from concoord_ray.objects.work_queue import WorkQueue
 from concoord_ray.pickling import caller_classes, opaque_values, values
+from concoord_ray.pickling.references import Placeholder
 from concoord_ray.protocol.commands import Acknowledge, Delete, Shape, StoredParameter
 from concoord_ray.state_machine.tables.groups import FIRST_SEARCH
 from tests.pickling.releases import Load
@@ -148,7 +149,7 @@ def test_the_value_of_a_ref_is_opaque_unless_it_is_a_key_too(library: Any) -> No
     ],
 )
 def test_only_what_is_merely_stored_is_made_opaque_however_it_is_passed(shape: Shape, argument: Any, sent: str) -> None:
-    stored, key, ref = [StoredParameter("value", 1, shape)], Job(0), values.Placeholder
+    stored, key, ref = [StoredParameter("value", 1, shape)], Job(0), Placeholder
     (first, by_place, last), _ = opaque_values.make_arguments_opaque(stored, (key, argument, 9), {})
     _, named = opaque_values.make_arguments_opaque(stored, (key,), {"value": argument})
     of_key, by_ref = opaque_values.make_values_opaque(stored, (ref(0),), {"value": ref(1)}, [key, argument])

@@ -16,6 +16,7 @@ import pytest
 
 from concoord_ray.errors import NoSuchObject
 from concoord_ray.pickling import caller_classes, sent_by_value, values
+from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.exceptions import RemoteTraceback, decode_exception, encode_exception
 from concoord_ray.pickling.values import encode_class
@@ -148,7 +149,7 @@ def test_values_survive_encoding(value: Any) -> None:
 
 
 def test_empty_arguments_take_no_bytes() -> None:
-    assert values.encode_arguments((), {}) == b""
+    assert encode_arguments((), {}) == b""
 
 
 # The reader's own classes.

@@ -10,7 +10,8 @@ from concoord_ray import objects
 from concoord_ray.objects import Condition, Event, Lock, Map, Queue, RateLimiter, Semaphore
 from concoord_ray.protocol.commands import About, ObjectInfo
 from concoord_ray.runtime.methods import blocking, method_flags, when
-from concoord_ray.runtime.signatures import longest_wait_s, wait_parameters
+from concoord_ray.runtime.signatures import wait_parameters
+from concoord_ray.runtime.wait_limits import longest_wait_s
 
 
 class Gate:

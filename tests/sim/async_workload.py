@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from concoord_ray.pickling import values
+from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.protocol.commands import Call
 from concoord_ray.runtime.methods import readonly, takes
 from tests.sim.threading_workload import CAPACITY
@@ -78,5 +78,5 @@ class AsyncScripts(Scripts):
         yield self._ask(name, "buffer", "take", timeout_s=0.5)
 
     def _ask(self, name: str, what: str, method: str, *args: Any, timeout_s: float) -> Ask:
-        command = Call(self._ids[what], method, name, values.encode_arguments(args, {}))
+        command = Call(self._ids[what], method, name, encode_arguments(args, {}))
         return Ask(name, what, method, args, command, timeout_s=timeout_s)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from concoord_ray.objects.locks import Lock
-from concoord_ray.pickling.values import encode_arguments
+from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.protocol.commands import Call, Resume
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.runtime.timer import call_later

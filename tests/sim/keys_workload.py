@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from concoord_ray.pickling import values
+from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.protocol.commands import Call, CallKey
 from tests.sim.bugs_workload import Buggy, BugScripts
 from tests.sim.call_history import Raised
@@ -29,7 +29,7 @@ class KeyScripts(BugScripts):
     def _pay(self, name: str) -> Script:
         order = f"order-{int(4 * self._environment.scheduler.now_s) - self._rng.randrange(6)}"
         bug = self._rng.choices(("", "crash", "hang"), (20, 2, 1))[0]
-        arguments = values.encode_arguments((order, bug), {})
+        arguments = encode_arguments((order, bug), {})
         command = Call(self._ids["buggy"], "pay", name, arguments, key=CallKey(order, b""))
         if (yield Ask(name, "buggy", "pay", (order,), command, **self._patience())) == Raised("Quarantined"):
             yield self._resume(name)

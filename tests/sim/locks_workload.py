@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from concoord_ray.objects import CountDownLatch, Lock, RWLock
-from concoord_ray.pickling import values
+from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.family_keys import split_name
 from concoord_ray.runtime.methods import when
@@ -66,7 +66,7 @@ class LockScripts(Scripts):
         if method.endswith("_all"):
             args = ([Handle(keys.get(other) or self._ids[other], "sim") for other in locks[1:]], *args)
         called = self._ids["users" if locks[0] in keys else locks[0]]
-        return Call(called, method, name, values.encode_arguments(args, kwargs), family_keys=tuple(keys.values()))
+        return Call(called, method, name, encode_arguments(args, kwargs), family_keys=tuple(keys.values()))
 
     def _several(self, name: str) -> Script:
         """Take both locks, named in either order, or one of them."""
@@ -102,7 +102,7 @@ class LockScripts(Scripts):
         """Acquire a lock with a linger time, and mostly end without releasing it. The next caller may succeed it."""
         process = self._new_process(name)
         who = {"name": self._rng.choice(("one", "another")), "linger": LINGER_S}
-        acquire = Call(self._ids["lingering"], "acquire_fenced", name, values.encode_arguments((), who))
+        acquire = Call(self._ids["lingering"], "acquire_fenced", name, encode_arguments((), who))
         token = yield Ask(process, "lingering", "acquire", (), acquire, **self._patience())
         if token is Lost.UNKNOWN:
             yield EndSession()
@@ -119,7 +119,7 @@ class LockScripts(Scripts):
         owner = process.replace(
             " ", "-"
         )  # An owner may ask only once, and one whose call was cancelled may wait still.
-        acquire = Call(self._ids["rwlock"], f"acquire_{mode}", owner, values.encode_arguments((), {}))
+        acquire = Call(self._ids["rwlock"], f"acquire_{mode}", owner, encode_arguments((), {}))
         wanted = (("rwlock", mode == "read"),)
         held = yield Ask(process, "rwlock", "acquire", wanted, acquire, **self._patience())
         if held is Lost.UNKNOWN:
@@ -134,7 +134,7 @@ class LockScripts(Scripts):
     def _latch(self, name: str) -> Script:
         op = self._rng.choice(("count_down", "wait", "try_set_count"))
         if op == "wait":
-            command = Call(self._ids["latch"], op, name, values.encode_arguments((0.2,), {}))
+            command = Call(self._ids["latch"], op, name, encode_arguments((0.2,), {}))
             yield Ask(name, "latch", op, (), command)
         elif op == "count_down":
             yield self._call(name, "latch", op)
@@ -146,9 +146,9 @@ class LockScripts(Scripts):
         if self._rng.random() < 0.6:
             self._writes += 1
             item = f"{self._run_id}-{self._writes}"
-            put = Call(self._ids["store"], "put", name, values.encode_arguments((item,), {}))
+            put = Call(self._ids["store"], "put", name, encode_arguments((item,), {}))
             yield Ask(name, "store", "put", (item,), put, timeout_s=0.5)
         else:
             n = self._rng.randint(1, CAPACITY)
-            take = Call(self._ids["store"], "take_many", name, values.encode_arguments((n,), {}))
+            take = Call(self._ids["store"], "take_many", name, encode_arguments((n,), {}))
             yield Ask(name, "store", "take", (n,), take, timeout_s=0.5)

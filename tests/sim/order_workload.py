@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from concoord_ray.objects import Event
-from concoord_ray.pickling import values
+from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.protocol.commands import Call
 from concoord_ray.runtime.context import now
 from concoord_ray.runtime.methods import readonly
@@ -70,7 +70,7 @@ class OrderScripts(Scripts):
     def _any_call(self, name: str) -> Ask:
         op = self._rng.choices(("take", "look", "look_late", "wait"), (8, 5, 1, 1))[0]
         if op == "wait":
-            command = Call(self._ids["never set"], "wait", name, values.encode_arguments((0.3,), {}))
+            command = Call(self._ids["never set"], "wait", name, encode_arguments((0.3,), {}))
             return Ask(name, "never set", "wait", (), command)
         ask = self._call(name, "turns", op, name, next(self._numbers), readonly=op != "take")
         return replace(ask, **self._patience()) if self._rng.random() < 0.3 else ask

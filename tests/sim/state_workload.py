@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from concoord_ray.pickling.values import encode_arguments
+from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.protocol.commands import About, Call, CallKey
 from concoord_ray.runtime.context import current
 from concoord_ray.runtime.methods import blocking, readonly, when

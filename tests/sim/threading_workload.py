@@ -8,7 +8,7 @@ from typing import Any
 
 from concoord_ray.objects import Barrier, BoundedSemaphore, Condition, Event, Lock, RLock, Semaphore
 from concoord_ray.objects.work_queue import _ENDING_TOGETHER_S
-from concoord_ray.pickling import values
+from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import Call, EndTask
 from concoord_ray.protocol.deliveries import Delivery
@@ -77,7 +77,7 @@ class ThreadingScripts(Scripts):
     def _rlock(self, name: str) -> Script:
         """Acquire an RLock twice; the second acquire must be granted at once, with the same token."""
         process = self._new_process(name)
-        acquire = Call(self._ids["rlock"], "acquire_fenced", name, values.encode_arguments((), {}))
+        acquire = Call(self._ids["rlock"], "acquire_fenced", name, encode_arguments((), {}))
         token = yield Ask(process, "rlock", "acquire", (), acquire, **self._patience())
         if token is Lost.UNKNOWN:
             yield EndSession()
@@ -105,7 +105,7 @@ class ThreadingScripts(Scripts):
         process = self._new_process(name)
         task = process.replace(" ", "-")
         acquire = Call(
-            self._ids["lock"], "acquire_fenced", f"{name}{IN_TASK}{task}", values.encode_arguments((), {"timeout": 1.0})
+            self._ids["lock"], "acquire_fenced", f"{name}{IN_TASK}{task}", encode_arguments((), {"timeout": 1.0})
         )
         token = yield Ask(process, "lock", "acquire", (), acquire)
         if token is Lost.UNKNOWN:
@@ -122,14 +122,14 @@ class ThreadingScripts(Scripts):
 
     def _bounded(self, name: str) -> Script:
         process = self._new_process(name)
-        acquire = Call(self._ids["bounded"], "acquire", name, values.encode_arguments((), {}))
+        acquire = Call(self._ids["bounded"], "acquire", name, encode_arguments((), {}))
         granted = yield Ask(process, "bounded", "acquire", (), acquire, **self._patience())
         if granted is Lost.UNKNOWN:
             yield EndSession()
         elif granted is True:
             yield Sleep(self._rng.uniform(0, 0.2))
             if self._is_in_session(process):
-                release = Call(self._ids["bounded"], "release", name, values.encode_arguments((), {}))
+                release = Call(self._ids["bounded"], "release", name, encode_arguments((), {}))
                 released = yield Ask(process, "bounded", "release", (), release)
                 if isinstance(released, Lost):
                     yield EndSession()
@@ -182,7 +182,7 @@ class ThreadingScripts(Scripts):
     def _signal(self, name: str) -> Script:
         op = self._rng.choice(("set", "clear", "wait"))
         if op == "wait":
-            command = Call(self._ids["event"], op, name, values.encode_arguments((0.2,), {}))
+            command = Call(self._ids["event"], op, name, encode_arguments((0.2,), {}))
             yield Ask(name, "event", op, (), command)
         else:
             yield self._call(name, "event", op)
@@ -192,10 +192,10 @@ class ThreadingScripts(Scripts):
         if self._rng.random() < 0.5:
             self._writes += 1
             item = f"{self._run_id}-{self._writes}"
-            put = Call(self._ids["buffer"], "put", name, values.encode_arguments((item,), {}))
+            put = Call(self._ids["buffer"], "put", name, encode_arguments((item,), {}))
             yield Ask(name, "buffer", "put", (item,), put, timeout_s=0.5)
         else:
-            take = Call(self._ids["buffer"], "take", name, values.encode_arguments((), {}))
+            take = Call(self._ids["buffer"], "take", name, encode_arguments((), {}))
             yield Ask(name, "buffer", "take", (), take, timeout_s=0.5)
 
     def _watched_rlock(self, name: str) -> Script:
@@ -206,7 +206,7 @@ class ThreadingScripts(Scripts):
     def _watch(self, name: str) -> Script:
         """Await the loss of a lock that another thread of this process may hold, by a call in that thread's name."""
         holder, of = self._rng.choice(sorted(self._acquirers) or [name]), self._rng.choice(("lock", "rlock"))
-        yield Ask(name, "news", "lost", (), Call(self._ids[of], "lost", holder, values.encode_arguments((), {})))
+        yield Ask(name, "news", "lost", (), Call(self._ids[of], "lost", holder, encode_arguments((), {})))
 
     @cached_property
     def _acquirers(self) -> set[str]:
@@ -255,14 +255,14 @@ class GrantScripts(Scripts):
 
     def _await_signal(self, name: str) -> Script:
         """Acquire permits without releasing them."""
-        arguments = values.encode_arguments((self._rng.choice((0.01, 0.1, 0.5)), self._rng.choice((1, 1, 2))), {})
+        arguments = encode_arguments((self._rng.choice((0.01, 0.1, 0.5)), self._rng.choice((1, 1, 2))), {})
         acquire = Call(self._ids["signals"], "acquire", name, arguments)
         yield Ask(self._new_process(name), "signals", "acquire", (), acquire, **self._patience())
 
     def _permits(self, name: str) -> Script:
         process, n = self._new_process(name), self._rng.randint(1, SHARED_PERMITS)
         keywords = self._rng.choice(({}, {}, {"timeout": 0.2}, {"blocking": False}))
-        acquire = Call(self._ids["permits"], "acquire", name, values.encode_arguments((), {"n": n, **keywords}))
+        acquire = Call(self._ids["permits"], "acquire", name, encode_arguments((), {"n": n, **keywords}))
         granted = yield Ask(process, "permits", "acquire", (n,), acquire, **self._patience())
         if granted is Lost.UNKNOWN:
             yield EndSession()
@@ -271,7 +271,7 @@ class GrantScripts(Scripts):
             if (
                 self._record.acquisitions[process].session == self._client.session_id
             ):  # Else they were released with the old session.
-                release = Call(self._ids["permits"], "release", name, values.encode_arguments((n,), {}))
+                release = Call(self._ids["permits"], "release", name, encode_arguments((n,), {}))
                 released = yield Ask(process, "permits", "release", (n,), release)
                 if isinstance(released, Lost):
                     yield EndSession()
@@ -279,13 +279,13 @@ class GrantScripts(Scripts):
     def _order(self, name: str) -> Script:
         self._writes += 1
         job = f"{self._run_id}-{self._writes}"
-        put = Call(self._ids["jobs"], "put", name, values.encode_arguments((job,), {"timeout": 0.5}))
+        put = Call(self._ids["jobs"], "put", name, encode_arguments((job,), {"timeout": 0.5}))
         yield Ask(name, "jobs", "put", (job,), put, **self._patience())
 
     def _work(self, name: str) -> Script:
         """Take a job; mostly do it."""
         process = self._new_process(name)
-        receive = Call(self._ids["jobs"], "receive", name, values.encode_arguments((), {"timeout": 0.5}))
+        receive = Call(self._ids["jobs"], "receive", name, encode_arguments((), {"timeout": 0.5}))
         job = yield Ask(process, "jobs", "acquire", (), receive, **self._patience())
         if job is Lost.UNKNOWN:
             yield EndSession()

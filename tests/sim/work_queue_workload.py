@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from concoord_ray.objects.work_queue import WorkQueue
-from concoord_ray.pickling import values
+from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.protocol.commands import Call, CallKey
 from tests.sim.workload import Ask, EndSession, Script, Scripts, Sleep
 
@@ -64,15 +64,15 @@ class WorkScripts(Scripts):
         if self._rng.random() < 0.5:
             job = f"order {self._writes // 2}"
             key = CallKey(job, b"")
-        arguments = values.encode_arguments((job, delay_s), {"timeout": 0.5, "priority": self._rng.choice((0, 0, 1))})
+        arguments = encode_arguments((job, delay_s), {"timeout": 0.5, "priority": self._rng.choice((0, 0, 1))})
         put = Call(self._ids["jobs"], "put", name, arguments, key=key)
         item_id = yield Ask(name, "jobs", "put", (job,), put, **self._patience())
         if type(item_id) is int and self._rng.random() < 0.15:
-            remove = Call(self._ids["jobs"], "remove", name, values.encode_arguments((item_id,), {}))
+            remove = Call(self._ids["jobs"], "remove", name, encode_arguments((item_id,), {}))
             yield Ask(name, "jobs", "remove", (job,), remove)
 
     def _work(self, name: str) -> Script:
-        arguments = values.encode_arguments((self._rng.randint(1, 3), 0.5), {"detach": self._rng.random() < 0.25})
+        arguments = encode_arguments((self._rng.randint(1, 3), 0.5), {"detach": self._rng.random() < 0.25})
         receive = Call(self._ids["jobs"], "receive_many", name, arguments)
         deliveries = yield Ask(name, "jobs", "receive", (), receive, **self._patience())
         for delivery in reversed(deliveries) if isinstance(deliveries, list) else ():

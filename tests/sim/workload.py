@@ -26,7 +26,7 @@ from concoord_ray.errors import (
     SessionExpired,
 )
 from concoord_ray.objects import Counter, Lock, Semaphore
-from concoord_ray.pickling import values
+from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.protocol.commands import Call, Command, Create, Delete, Lookup, MethodFlag, ObjectInfo
 from concoord_ray.runtime.methods import method_flags
 from tests.sim.call_history import UNKNOWN, CallHistory, Operation, Raised
@@ -107,7 +107,7 @@ def creation(cls: type, name: str, get_if_exists: bool, *args: Any) -> Create:
     by_reference = pickle.dumps(cls)  # By value, cloudpickle gives a class another id in every process.
     return Create(
         name, get_if_exists, cls.__name__.encode(), cls.__name__, by_reference, method_flags(cls),
-        values.encode_arguments(args, {}), "main",
+        encode_arguments(args, {}), "main",
     )  # fmt: skip
 
 
@@ -429,7 +429,7 @@ class Scripts:
     def _lock(self, name: str) -> Script:
         process = self._new_process(name)
         keywords = self._rng.choice(({}, {}, {"timeout": 0.2}, {"timeout": 1.0}, {"blocking": False}))
-        arguments = values.encode_arguments((), keywords)
+        arguments = encode_arguments((), keywords)
         command = Call(self._ids["lock"], "acquire_fenced", name, arguments)
         token = yield Ask(process, "lock", "acquire", (), command, **self._patience())
         if token is Lost.UNKNOWN:
@@ -441,7 +441,7 @@ class Scripts:
     def _semaphore(self, name: str) -> Script:
         process = self._new_process(name)
         keywords = self._rng.choice(({}, {}, {"timeout": 0.2}, {"timeout": 1.0}, {"blocking": False}))
-        arguments = values.encode_arguments((), keywords)
+        arguments = encode_arguments((), keywords)
         command = Call(self._ids["semaphore"], "acquire", name, arguments)
         granted = yield Ask(process, "semaphore", "acquire", (), command, **self._patience())
         if granted is Lost.UNKNOWN:
@@ -456,7 +456,7 @@ class Scripts:
             yield EndSession()
             return
         while True:
-            command = Call(self._ids[object_name], "release", name, values.encode_arguments(args, {}))
+            command = Call(self._ids[object_name], "release", name, encode_arguments(args, {}))
             released = yield Ask(process, object_name, "release", (), command)
             if released is Lost.UNKNOWN and object_name == "semaphore":
                 yield EndSession()  # A second release could free the permit of another caller.
@@ -481,7 +481,7 @@ class Scripts:
                 yield Ask(name, place, "delete", (found,), Delete(found))
 
     def _call(self, name: str, what: str, op: str, *args: Any, of: str | None = None, readonly: bool = False) -> Ask:
-        command = Call(self._ids[of or what], op, name, values.encode_arguments(args, {}))
+        command = Call(self._ids[of or what], op, name, encode_arguments(args, {}))
         return Ask(name, what, op, args, command, readonly)
 
     def _new_process(self, name: str) -> str:

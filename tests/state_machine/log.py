@@ -9,8 +9,10 @@ from __future__ import annotations
 from typing import Any, NoReturn
 
 from concoord_ray.pickling import caller_classes, values
+from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.pickling.code_versions import version_of
 from concoord_ray.pickling.exceptions import decode_exception
+from concoord_ray.pickling.references import Reference
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
@@ -69,7 +71,7 @@ def describe(reply: Reply) -> str:
     return f"refused {decode_refusal(reply.payload)}"
 
 
-class Handle(values.Reference):
+class Handle(Reference):
     """Stands for an object among arguments, as a client's handle does."""
 
     def __init__(self, object_id: int | FamilyKey, ensemble: str = "here") -> None:
@@ -199,7 +201,7 @@ def creation(
         class_name=cls.__name__,
         cls=values.encode(cls),
         methods=method_flags(cls),
-        args=values.encode_arguments(args, kwargs),
+        args=encode_arguments(args, kwargs),
         owner=owner,
         about=About(version_of(cls).id),
     )
@@ -213,4 +215,4 @@ def upgrading(object_id: int, cls: type, migrate: Any = None, *classes: type, fo
 
 
 def calling(object_id: int, method: str, *args: Any, owner: str = "main", **kwargs: Any) -> Call:
-    return Call(object_id, method, owner, values.encode_arguments(args, kwargs))
+    return Call(object_id, method, owner, encode_arguments(args, kwargs))

@@ -11,9 +11,10 @@ from functools import partial
 from typing import Any
 
 from concoord_ray.errors import NoSuchObject
-from concoord_ray.pickling import values
+from concoord_ray.pickling.arguments import plain_arguments
 from concoord_ray.pickling.code_versions import version_of
 from concoord_ray.pickling.opaque_values import GroupTable, OpaqueValue
+from concoord_ray.pickling.references import OF_ANOTHER_ENSEMBLE
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.family_keys import FamilyKey
@@ -43,7 +44,7 @@ class ArgumentDecoder:
 
     def decode_for_read(self, record: Record, call: Call, given: list[int]) -> Arguments:
         """Return the arguments of a read or a guard, and append the ids of the objects among them to ``given``."""
-        if (plain := values.plain_arguments(call.args)) is not None:
+        if (plain := plain_arguments(call.args)) is not None:
             return plain
         classes = self._classes_of(record)
         self._last_read = executing()
@@ -131,7 +132,7 @@ class ArgumentDecoder:
         grant may have a suspended object as an argument.
         """
         if not are_related(ensemble, self._objects.ensemble):
-            raise ValueError(values.OF_ANOTHER_ENSEMBLE)
+            raise ValueError(OF_ANOTHER_ENSEMBLE)
         if isinstance(id_or_key, int):
             record = self._objects.record(id_or_key)
             if record is None:

@@ -20,7 +20,7 @@ from operator import attrgetter
 
 import msgspec
 
-from concoord_ray.pickling.values import mentions_objects
+from concoord_ray.pickling.references import mentions_objects
 from concoord_ray.protocol.commands import CallKey, Outcome
 
 #: A result up to this size, such as a number or an id, stays as long as its key, and does not count towards the limit.

@@ -13,11 +13,13 @@ import msgspec
 
 from concoord_ray import coroutines
 from concoord_ray.pickling import values
+from concoord_ray.pickling.arguments import plain_arguments
 from concoord_ray.protocol.commands import PLAIN_TYPES, Call, MethodFlag
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, text_of_key
+from concoord_ray.runtime.accepted_calls import OPERATORS, no_method
 from concoord_ray.runtime.context import CallContext, Waiter
-from concoord_ray.runtime.methods import OPERATORS, no_method, run_to_completion, with_command
+from concoord_ray.runtime.methods import run_to_completion, with_command
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.state_machine.tables.answers import Answer, raised, run, value
 from concoord_ray.state_machine.tables.argument_decoding import ArgumentDecoder
@@ -137,7 +139,7 @@ class MethodCaller:
         if command.args:
             context.argument_bytes = len(command.args) + (sum(map(len, command.values)) if command.values else 0)
             decode = self._arguments.decode_for_read if flags & _READONLY else self._arguments.decode_for_write
-            positional, keywords = values.plain_arguments(command.args) or decode(record, command, given)
+            positional, keywords = plain_arguments(command.args) or decode(record, command, given)
         # This comes after the arguments, which may have brought user code into the group, or drawn random numbers.
         if record.group.has_user_code:
             context.begin_user_code()

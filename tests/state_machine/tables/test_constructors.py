@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from concoord_ray.objects import Counter, Semaphore
-from concoord_ray.pickling.values import encode_arguments
+from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.protocol.commands import (
     Construct,
     Create,

@@ -10,7 +10,8 @@ import msgspec
 import pytest
 
 from concoord_ray.objects import Counter, Lock, Queue
-from concoord_ray.pickling import caller_classes, values
+from concoord_ray.pickling import caller_classes
+from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.client_messages import Reply
@@ -75,7 +76,7 @@ def test_undecodable_arguments_raise_an_error(client: Client) -> None:
 )
 def test_arguments_keep_their_type_and_value(given: Any) -> None:
     for args, kwargs in (((), {}), ((given,), {}), ((given, 2), {"a": 2}), ((), {"b": given, "a": None})):
-        decoded = ClassTable({}).arguments(values.encode_arguments(args, kwargs), no_handles)
+        decoded = ClassTable({}).arguments(encode_arguments(args, kwargs), no_handles)
         assert repr(decoded) == repr((args, kwargs))
 
 

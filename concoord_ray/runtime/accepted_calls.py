@@ -1,0 +1,43 @@
+"""Which calls an object accepts, and the errors for the others. A handle and a replica both check this."""
+
+from __future__ import annotations
+
+from concoord_ray.errors import IdempotencyError
+from concoord_ray.protocol.commands import MethodFlag, ObjectInfo
+
+#: Special methods, called for ``len(x)``, ``x[key]``, ``with x:`` and the like. Only proxies offer them.
+OPERATORS = frozenset(
+    f"__{name}__"
+    for name in (
+        *("bool", "call", "contains", "delitem", "enter", "exit", "float", "getitem"),
+        *("index", "int", "iter", "len", "next", "reversed", "setitem"),
+    )
+)
+#: The call to write in place of each method that ``ray.util.queue.Queue`` has, and our queues lack.
+_OF_RAYS_QUEUE = {
+    "size": "queue.qsize()",
+    "put_async": "await queue.put.aio(item)",
+    "get_async": "await queue.get.aio()",
+    "put_nowait_batch": "queue.put_many(items, block=False)",
+    "get_nowait_batch": "queue.get_many(n, block=False), which returns fewer than n items if there are no more",
+}
+
+
+def no_method(info: ObjectInfo, method: str) -> AttributeError:
+    """Return the error for a method that an object does not have."""
+    since = f" in version {info.version}, to which it was upgraded" if info.version > 1 else ""
+    is_queue = "qsize" in info.methods and "get_many" in info.methods
+    instead = f". Write {_OF_RAYS_QUEUE[method]}" if is_queue and method in _OF_RAYS_QUEUE else ""
+    return AttributeError(f"{info.class_name!r} object has no public method {method!r}{since}{instead}")
+
+
+def key_refusal(method: str, flags: int) -> IdempotencyError | None:
+    """Return the error for an idempotency key on a method with these flags; None if the method accepts a key."""
+    if flags & MethodFlag.TAKES:
+        reason = "it takes something for its caller, which a later caller with the same key would not hold"
+    elif flags & MethodFlag.PARKS and not flags & (MethodFlag.UNDOABLE | MethodFlag.SUSPENDS):
+        reason = "it may wait, and its call ends when the caller does"
+    else:
+        return None
+    advice = "Call it without a key, and give the key to the call that follows"
+    return IdempotencyError(f"{method} cannot have an idempotency key: {reason}. {advice}.")

@@ -1,0 +1,43 @@
+"""Read from a call's arguments how long it may wait in its object, by ``signatures.wait_parameters``."""
+
+from __future__ import annotations
+
+import numbers
+from collections.abc import Mapping
+from typing import Any
+
+from concoord_ray.protocol.commands import ObjectInfo
+
+#: A timeout above this many seconds is treated as no limit.
+_LONGEST_TIMEOUT_S = 1e9
+
+
+def longest_wait_s(info: ObjectInfo, method: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> float | None:
+    """Return for how long a call with these arguments waits in its object at most; None if there is no limit."""
+    parameters = info.about.waits.get(method)
+    if parameters is None:
+        return None
+    if not args and not kwargs:
+        return parameters.timeout_s if parameters.blocks else 0.0
+    given = dict(zip(parameters.positional, args, strict=False), **kwargs)
+    if not may_block(given, default=parameters.blocks):
+        return 0.0
+    return seconds_of(given["timeout"]) if "timeout" in given else parameters.timeout_s
+
+
+def may_block(arguments: Mapping[str, Any], *, default: bool) -> bool:
+    """Return the argument ``blocking`` or ``block``, or ``default`` if there is none that is a bool or an int."""
+    value = arguments.get("blocking", arguments.get("block"))
+    return bool(value) if isinstance(value, int) else default
+
+
+def seconds_of(timeout: Any) -> float | None:
+    """Return a ``timeout`` argument as a non-negative float, or None if it sets no limit.
+
+    The result is None for None, for a lock's -1, for a number above ``_LONGEST_TIMEOUT_S``, and for a value that is not
+    a number. This function raises no error for an invalid timeout: refusing it is left to the method.
+    """
+    number: Any = timeout
+    if not isinstance(timeout, numbers.Real) or number == -1 or not number <= _LONGEST_TIMEOUT_S:
+        return None
+    return float(max(0, number))
