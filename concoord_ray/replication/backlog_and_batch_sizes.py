@@ -1,4 +1,8 @@
-"""The leader's queue of commands: its bounds, and how many commands go into one batch."""
+"""The leader's queue of commands: its bounds, and which commands go into one batch.
+
+Slots are executed in order, so a call waits for all that was proposed before it. Bulk data therefore wait here, and not
+in the log. Here another session's call can still pass them.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ _SEQ_BYTES = 9
 
 _MAX_BATCH_COMMANDS = 4096
 _MAX_BATCH_BYTES = 4 << 20
-#: No further batch is proposed while the undecided ones total this size.
+#: No further batch is proposed while those that are not applied total this size.
 _MAX_BYTES_IN_FLIGHT = 16 << 20
 
 
@@ -80,20 +84,24 @@ class Backlog:
             self.waiting = entries[n_fitting:]
             entries = entries[:n_fitting]
             size_bytes = running_totals[n_fitting - 1]
+            if n_fitting < len(running_totals):  # The batch is full of bytes, and not of small commands.
+                self._move_to_back({entry.session for entry in entries})
         self._waiting_bytes -= size_bytes
         self._proposed.append(_ProposedBatch(slot, len(entries), size_bytes))
         return tuple(entries)
 
+    def _move_to_back(self, sessions: set[int]) -> None:
+        """Let the other sessions go first. The sort is stable, so a session's entries keep their order (Rule R8)."""
+        self.waiting.sort(key=lambda entry: entry.session in sessions)
+
     def has_window(self, decided_below: int) -> bool:
-        """Return whether the undecided slots, from ``decided_below`` on, total less than ``_MAX_BYTES_IN_FLIGHT``."""
-        if self._size_bytes < _MAX_BYTES_IN_FLIGHT:  # The usual case, which needs no sum.
+        """Return whether another batch may follow those that are proposed and not applied."""
+        if self._size_bytes < _MAX_BYTES_IN_FLIGHT:  # The usual case.
             return True
-        undecided_bytes = 0
-        for batch in reversed(self._proposed):
-            if batch.slot < decided_below:
-                break
-            undecided_bytes += batch.size_bytes
-        return undecided_bytes < _MAX_BYTES_IN_FLIGHT
+        if self._size_bytes - self._waiting_bytes < _MAX_BYTES_IN_FLIGHT:
+            return True
+        # However large a batch is, the acceptors may vote on the next one while the executor works on it.
+        return len(self._proposed) == 1 and self._proposed[0].slot < decided_below
 
     def forget_applied(self, applied_slot: int) -> None:
         """Stop counting the entries in the slots below ``applied_slot``."""

@@ -209,6 +209,38 @@ def test_the_window_is_closed_while_the_undecided_slots_fill_it(
     assert (queue.has_window(7), queue.has_window(8)) == (bool(room_bytes), True)
 
 
+def test_a_call_passes_the_bulk_data_of_other_sessions_that_wait_for_the_executor(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(backlog_and_batch_sizes, "_MAX_BYTES_IN_FLIGHT", 10_000)
+    monkeypatch.setattr(backlog_and_batch_sizes, "_MAX_BATCH_BYTES", 6_000)
+    cluster = Cluster()
+    flooder, other = cluster.client(), cluster.client()
+    register = flooder.create(Register)
+    flood = [f"{n:5000}" for n in range(30)]
+    cluster.leader.is_stuck = True
+    for text in flood:
+        flooder.submit(calling(register, "append", text))
+    cluster.settle()
+    other.submit(calling(register, "append", "small"))
+    cluster.settle()
+    cluster.leader.is_stuck = False
+    cluster.settle()
+    # Two batches fill the window, and a third was next in line.
+    assert other.read(register, "get") == [*flood[:3], "small", *flood[3:]]
+
+
+def test_sessions_with_large_commands_take_turns_and_each_keeps_its_order() -> None:
+    queue = backlog_and_batch_sizes.Backlog(Config())
+    command = bytes(backlog_and_batch_sizes._MAX_BATCH_BYTES)
+    for session in (1, 2, 3):
+        for seq in (1, 2, 3):
+            entry = Entry(session, seq, (), command)
+            queue.add(entry, backlog_and_batch_sizes.size_of(entry))
+    taken = [(entry.session, entry.seq) for slot in range(9) for entry in queue.take_batch(slot)]
+    assert taken == [(session, seq) for seq in (1, 2, 3) for session in (1, 2, 3)]
+
+
 def test_unconfirmed_reads_are_limited() -> None:
     cluster = Cluster(SMALL)
     client = cluster.client()
