@@ -97,12 +97,20 @@ class Sampler(SampledWalk):
     def __init__(self, seed: int) -> None:
         super().__init__(seed, _describe)
         self._looks_at_ends = False
+        #: The budget that the last ``digest_of_state`` has spent on arrays, of which a whole window is one token.
+        self._spent_on_arrays = 0
+
+    @property
+    def n_values(self) -> int:
+        """How much work the last ``digest_of_state`` was, as a number of values."""
+        return max(len(self.tokens), self._spent_on_arrays)
 
     def digest_of_state(self, instance: Any, budget: int) -> bytes:
         """Return ``digest``, but spend the budget a second time on a large object: on the ends of all its containers.
 
         That is where a call usually adds something, and a random sample of a large container would miss it.
         """
+        self._spent_on_arrays = 0
         used = self._walk(instance, budget)
         is_large = 2 * used >= budget
         if is_large:
@@ -127,6 +135,8 @@ class Sampler(SampledWalk):
         """Add as many consecutive items of an array or a table as the budget allows."""
         self.tokens.append(b"%d:" % items.size)
         count = min(items.size, math.ceil(budget * items.per_unit))
+        if items.per_unit > 1:
+            self._spent_on_arrays += int(count / items.per_unit)
         last_start = items.size - count
         if self._looks_at_ends:
             start = last_start

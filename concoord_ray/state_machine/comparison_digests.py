@@ -124,7 +124,7 @@ class _Digester:
         """Digest about ``budget`` values of an object."""
         key = ObjectState(record.info.object_id).key
         self.states[key] = budget, self._sampler.digest_of_state(record.instance, budget)
-        self.n_values += len(self._sampler.tokens)
+        self.n_values += self._sampler.n_values
 
     def sample_variables(self, record: Record) -> None:
         """Digest a few values of each variable of an object's code."""

@@ -7,6 +7,7 @@ import warnings
 from functools import lru_cache, partial
 from typing import Any, cast
 
+import numpy as np
 import pytest
 from msgspec.structs import replace
 
@@ -154,6 +155,13 @@ def compared(log: Log, **fields: Any) -> list[list[int]]:
         machine.apply_batch(machine.next_slot, Batch(0, 0, (), digests=tuple(digests[0])))
     log._slot += 2
     return [[object_id for each in own for object_id in each.states if object_id > 0] for own in digests]
+
+
+def test_a_large_array_earns_a_pause_as_a_large_list_does(log: Log, client: Client) -> None:
+    worker = client.create(Worker, np.zeros(100_000))
+    compared(log)
+    client.call(worker, "add")
+    assert cast("int", log.machines[0].state.compare_at_ns) - log.time_ns > 0.1 * SECOND_NS
 
 
 def test_called_objects_are_compared_after_a_pause(log: Log, client: Client) -> None:
