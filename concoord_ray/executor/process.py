@@ -81,7 +81,7 @@ class _ReplicaConnection:
             if ancillary:
                 _level, _kind, descriptors = ancillary[0]
                 self._descriptors = struct.unpack("2i", descriptors)
-            self._received = self._parser.feed(data)
+            self._received = self._parser.feed(data) or self._parser.read_rest(self._socket.recv_into)
         payload = self._received.pop(0)
         request: ExecutorRequest = _decode(payload if isinstance(payload, bytes) else payload.head)
         if not isinstance(payload, bytes):

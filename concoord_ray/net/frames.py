@@ -6,9 +6,10 @@ no I/O and imports neither ``asyncio`` nor ``ssl``, which an executor should not
 
 from __future__ import annotations
 
+import io
 import struct
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import msgspec
 
@@ -189,6 +190,32 @@ class FrameParser:
             self._complete(payloads)
         if position < end:
             self._partial_length = data[position:]
+        return payloads
+
+    def read_rest(self, read_into: Callable[[memoryview], int]) -> list[Payload]:
+        """Read the rest of an incomplete frame or piece into its final memory, and return the payload that it ends.
+
+        This saves a copy, and half of the fresh pages. It is for a reader that may block, and that trusts its peer with
+        the memory for the length that it has announced. ``read_into`` is like ``socket.recv_into``.
+
+        Raises EOFError if the stream ends first.
+        """
+        payloads: list[Payload] = []
+        if not self._missing_bytes:
+            return payloads
+        position = sum(map(len, self._chunks))
+        # Of all buffers that can be written, only this one becomes a bytes object without a copy.
+        whole = io.BytesIO(bytes(position + self._missing_bytes))
+        whole.writelines(self._chunks)
+        with whole.getbuffer() as memory:
+            while position < len(memory):
+                n_read = read_into(memory[position:])
+                if not n_read:
+                    raise EOFError
+                position += n_read
+        self._chunks = [whole.getvalue()]
+        self._missing_bytes = 0
+        self._complete(payloads)
         return payloads
 
     def _begin_piece(self, header: int) -> int:

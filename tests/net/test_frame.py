@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import tracemalloc
 from collections import Counter
 
@@ -22,6 +23,38 @@ def test_a_frame_is_a_big_endian_length_and_the_payload() -> None:
 def test_empty_payloads_are_refused() -> None:
     with pytest.raises(ValueError, match="empty payload"):
         frame(b"")
+
+
+@given(st.lists(st.binary(min_size=1, max_size=60), max_size=6), st.integers(1, 30), st.integers(1, 30))
+def test_a_blocking_reader_gets_the_same_payloads(values: list[bytes], read_bytes: int, piece_bytes: int) -> None:
+    parts = [part for value in values for part in (frame(value), *cut(Attached(b"head", value), piece_bytes))]
+    stream = io.BytesIO(b"".join(parts))
+    parser = FrameParser(LIMIT)
+    received: list[Payload] = []
+    while data := stream.read(read_bytes):
+        received += parser.feed(data) or parser.read_rest(lambda memory: stream.readinto(memory[:read_bytes]))
+    assert received == [payload for value in values for payload in (value, Attached(b"head", value))]
+
+
+def test_a_blocking_reader_needs_memory_for_a_large_value_only_once() -> None:
+    value = bytes(range(256)) * 4096
+    stream = io.BytesIO(b"".join(cut(Attached(b"head", value), len(value))))
+    parser = FrameParser()
+    tracemalloc.start()
+    try:
+        received = parser.feed(stream.read(1000)) or parser.read_rest(stream.readinto)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert received == [Attached(b"head", value)]
+    assert peak_bytes < 1.5 * len(value)
+
+
+def test_a_blocking_reader_notices_the_end_of_the_stream_within_a_frame() -> None:
+    parser = FrameParser(LIMIT)
+    parser.feed(frame(b"abc")[:-1])
+    with pytest.raises(EOFError):
+        parser.read_rest(io.BytesIO().readinto)
 
 
 def fed(parser: FrameParser, stream: bytes, reads: list[int]) -> list[Payload]:
