@@ -38,8 +38,8 @@ from concoord_ray.thread_pool import is_exit_error
 
 logger = logging.getLogger(__name__)
 
-#: The largest command for the fast path. The client's loop sends larger ones, so that urgent frames can overtake them.
-_MAX_BYTES = 64 << 10
+#: The largest command for the fast path. The client's loop sends larger ones in pieces, so that urgent frames can pass.
+_MAX_BYTES = 128 << 10
 #: A connection is opened after this many calls without one.
 _OPEN_AFTER_CALLS = 3
 #: The pause before a new connection is opened, after one has failed.
@@ -56,6 +56,7 @@ class FastConnection(BlockingConnection):
     def __init__(self, identity: PeerIdentity, secret: bytes, leader: Member, address: Address, config: Config) -> None:
         """Connect. Raises OSError, or ConcoordError if the handshake fails."""
         self.leader = leader
+        self.max_command_bytes = min(_MAX_BYTES, config.max_payload_bytes)
         self._late_at_s = math.inf
         handshake = ConnectorHandshake(identity, secret, leader)
         super().__init__(address, handshake, config.max_frame_bytes, HANDSHAKE_TIMEOUT_S)
@@ -176,7 +177,7 @@ class FastPath:
         if requests.is_other_release and requests.refusal_of(call.command) is not None:
             return True
         entry = self._tracker.assign_seq(call)
-        if entry is None or len(entry.command) > _MAX_BYTES:
+        if entry is None or len(entry.command) > connection.max_command_bytes:
             return True
         call.may_be_sent = not call.readonly
         may_park = call.flags & PARKS != 0

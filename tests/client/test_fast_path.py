@@ -31,6 +31,7 @@ from concoord_ray.protocol.commands import Entry, MethodFlag, Outcome
 from concoord_ray.roles.wire import encode
 from tests.integration.waiting import until
 from tests.state_machine.log import calling
+from tests.state_machine.samples import Register
 from tests.support.members import PATIENCE_S as TEST_PATIENCE_S
 from tests.support.members import Members, members
 
@@ -82,6 +83,16 @@ def test_the_fast_path_answers_calls_and_reads(here: Members, monkeypatch: pytes
     assert [here.client.call(calling(counter, "increment")) for _ in range(3)] == [1, 2, 3]
     assert here.client.call(calling(counter, "getvalue"), readonly=True) == 3
     assert len(seen) == 5
+
+
+def test_the_fast_path_takes_arguments_that_need_no_pieces(here: Members, monkeypatch: pytest.MonkeyPatch) -> None:
+    register = here.create(Register).object_id
+    path = fast_path(here)
+    seen = exchanges(monkeypatch)
+    here.client.call(calling(register, "append", bytes(path.max_command_bytes)))
+    assert not seen
+    here.client.call(calling(register, "append", bytes(100_000)))
+    assert len(seen) == 1
 
 
 def test_background_work_is_dropped_only_if_the_interpreter_is_exiting() -> None:
