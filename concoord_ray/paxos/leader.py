@@ -48,6 +48,10 @@ from concoord_ray.paxos.messages import (
 
 #: If a majority has not answered within this time, the acceptors that were left out at first are asked too.
 LATE_S = 0.02
+#: A value of this size or more is *bulk*. It takes long to send and to store.
+_BULK_BYTES = 512 << 10
+#: The answer to a bulk value may take this much longer for each ``_BULK_BYTES``.
+_S_PER_BULK = 0.005
 
 
 class _Commander(msgspec.Struct, gc=False):
@@ -94,6 +98,8 @@ class Leader:
         self.is_held = False
         #: The acceptors to ask first. All are asked until it is known which answer soonest.
         self.thrift = Thrift(view.acceptors)
+        #: The same for bulk values, which are too costly to send to all acceptors only to see who answers first.
+        self.bulk_thrift = self.thrift
         #: If phase 1 asks for slots that an acceptor has dropped: the first slot that this acceptor keeps. Otherwise 0.
         self.dropped_below = 0
         self._outputs = outputs
@@ -188,7 +194,7 @@ class Leader:
             return None
         del self._commanders[message.slot]
         if not commander.spared:  # All acceptors were asked, so those that have answered are the quickest.
-            self.thrift = Thrift.of(self.view, commander.accepted_by)
+            self.thrift = self.bulk_thrift = Thrift.of(self.view, commander.accepted_by)
         return Decided(message.slot, commander.value)
 
     def advance(self, now_s: float) -> None:
@@ -206,9 +212,13 @@ class Leader:
                 self._outputs.send.append(Send((acceptor,), P2a(self.view.epoch, self.ballot, slot, commander.value)))
 
     def ask_spared(self, sent_before_s: float = math.inf) -> None:
-        """Send p2a to the acceptors left out at first, for undecided slots proposed up to ``sent_before_s``."""
+        """Send p2a to the acceptors left out at first, for undecided slots proposed up to ``sent_before_s``.
+
+        A bulk value gets more time.
+        """
         for slot, commander in self._commanders.items():
-            if commander.spared and commander.sent_at_s <= sent_before_s:
+            extra_s = len(commander.value) // _BULK_BYTES * _S_PER_BULK
+            if commander.spared and commander.sent_at_s + extra_s <= sent_before_s:
                 spared = commander.spared
                 commander.spared = ()
                 self._outputs.send.append(Send(spared, P2a(self.view.epoch, self.ballot, slot, commander.value)))
@@ -257,8 +267,11 @@ class Leader:
 
     def _command(self, slot: int, value: bytes, now_s: float) -> None:
         """Begin phase 2 for a slot: ask the quickest acceptors to accept the value."""
-        self._commanders[slot] = _Commander(value, now_s, self.thrift.spared)
-        self._outputs.send.append(Send(self.thrift.asked, P2a(self.view.epoch, self.ballot, slot, value)))
+        thrift = self.thrift
+        if not thrift.spared and len(value) >= _BULK_BYTES:
+            thrift = self.bulk_thrift
+        self._commanders[slot] = _Commander(value, now_s, thrift.spared)
+        self._outputs.send.append(Send(thrift.asked, P2a(self.view.epoch, self.ballot, slot, value)))
 
     def _send_p1a(self, acceptor: Member, from_slot: int) -> None:
         self._outputs.send.append(Send((acceptor,), P1a(self.view, self.ballot, from_slot)))

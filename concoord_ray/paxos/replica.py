@@ -304,7 +304,7 @@ class Replica:
         self.progress.forget_report(member)
         self.membership.disconnected(member)
         if member in self._acceptors:  # It may be one of the bare majority that is asked, so ask all.
-            self.leader.thrift = self.quorum_check.thrift = Thrift(self.view.acceptors)
+            self.leader.thrift = self.leader.bulk_thrift = self.quorum_check.thrift = Thrift(self.view.acceptors)
             self.leader.ask_spared()
             self.quorum_check.ask_spared()
         self._exchange.forget_request()

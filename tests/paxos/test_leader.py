@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from concoord_ray.paxos.leader import LATE_S, Leader
-from concoord_ray.paxos.messages import Ballot, Decided, P1a, P1b, P2a, P2b
+from concoord_ray.paxos.messages import Ballot, Decided, P1a, P1b, P2a, P2b, Thrift
 from tests.paxos.pieces import (
     NOOP,
     acceptance,
@@ -176,6 +176,27 @@ def test_phase_2_asks_the_fastest_majority_first() -> None:
     assert asked() == [1]
     leader.tick(1.0 + 2 * LATE_S)
     assert asked() == []
+
+
+def test_a_bulk_value_goes_to_the_last_acceptor_only_if_it_is_late_for_its_size() -> None:
+    leader = leading()
+
+    def asked() -> list[int]:
+        return [to.index for to, message in sent_by(leader) if isinstance(message, P2a)]
+
+    leader.propose(b"a", 0.0)
+    for source in (2, 0):
+        leader.receive_p2b(acceptor(source), acceptance(MINE, 0))
+    sent_by(leader)
+    leader.thrift = Thrift(view().acceptors)  # As at each heartbeat.
+    leader.propose(bytes(10 << 20), 1.0)
+    assert asked() == [0, 2]
+    leader.tick(1.0 + 2 * LATE_S)
+    assert asked() == []
+    leader.tick(1.0 + 10 * LATE_S)
+    assert asked() == [1]
+    leader.propose(b"b", 2.0)
+    assert asked() == [0, 1, 2]
 
 
 def test_a_reconnected_acceptor_gets_unanswered_messages_again() -> None:
