@@ -137,7 +137,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     max_guard_conditions: ClassVar[int] = 1000
     #: Slots of the log that acceptors vote on at once.
     max_slots_in_flight: ClassVar[int] = 16
-    #: Size of the commands, and of the reads, that the leader has accepted and not yet executed.
+    #: Size of the commands, and of the reads, that the leader has accepted and not yet executed. Small commands may
+    #: exceed it.
     max_queued_bytes: ClassVar[int] = 256 << 20
 
     @property

@@ -102,7 +102,7 @@ class Admission:
                 self._reads.add(entry, size_bytes)
         elif size_bytes > self._size_limit.small_bytes and not self._size_limit.check(size_bytes):
             self._outbox.send(client, self._size_limit.make_refusal(call_id, "it", size_bytes))
-        elif self._backlog.is_full() or self._learner.log_bytes >= self._max_log_bytes:
+        elif self._backlog.is_full_for(size_bytes) or self._learner.log_bytes >= self._max_log_bytes:
             # The log is full if it is kept for a replica that lags. Commands then wait until that replica has caught up
             # or left the view, which bounds memory without dropping slots that somebody needs (Rule P14).
             self._outbox.send(client, Busy(*call_id))

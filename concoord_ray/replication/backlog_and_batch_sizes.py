@@ -24,6 +24,8 @@ _MAX_BATCH_COMMANDS = 4096
 _MAX_BATCH_BYTES = 4 << 20
 #: No further batch is proposed while those that are not applied total this size.
 _MAX_BYTES_IN_FLIGHT = 16 << 20
+#: Entries up to this size are limited only in number. Otherwise one process's bulk data could keep out all other calls.
+_SMALL_BYTES = 1 << 10
 
 
 def size_of(entry: Entry) -> int:
@@ -61,9 +63,11 @@ class Backlog:
     def __len__(self) -> int:
         return self._n_entries
 
-    def is_full(self) -> bool:
-        """Return whether clients' commands must be refused for now."""
-        return self._n_entries >= self._max_entries or self._size_bytes >= self._max_bytes
+    def is_full_for(self, size_bytes: int) -> bool:
+        """Return whether a client's entry of this size must be refused for now."""
+        if self._n_entries >= self._max_entries:
+            return True
+        return size_bytes > _SMALL_BYTES and self._size_bytes >= self._max_bytes
 
     def add(self, entry: Entry, size_bytes: int) -> None:
         """Add an entry; ``size_bytes`` is its ``size_of``. The leader adds its own entries even to a full backlog."""

@@ -183,6 +183,16 @@ def test_the_queue_is_limited_in_bytes() -> None:
     assert sum(isinstance(message, Busy) for _, message in core.outbox.messages) == 6
 
 
+def test_a_queue_that_is_full_of_bytes_still_takes_small_commands() -> None:
+    cluster = Cluster(TunedConfig(max_queued_bytes=10_000, max_queued_commands=6))
+    flooder, other = cluster.client(), cluster.client()
+    register = flooder.create(Register)
+    large = encode_message(calling(register, "append", "x" * 3_000))
+    small = encode_message(calling(register, "append", "x"))
+    assert submit_by_hand(cluster, flooder, large, range(100, 105)) == 1
+    assert submit_by_hand(cluster, other, small, range(100, 103)) == 1
+
+
 def test_only_one_large_command_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backlog_and_batch_sizes, "_MAX_BYTES_IN_FLIGHT", 1_000)
     monkeypatch.setattr(backlog_and_batch_sizes, "_MAX_BATCH_BYTES", 5_000)
