@@ -92,7 +92,7 @@ class RequestHandler:
             machine.copies.catch_up(job.plan)
             for value in job.values:
                 machine.apply_batch(state.next_slot, decode_batch(value), job.fault_records, job.plan)
-                if machine.outbox.applied.copy is not None:  # A response has room for one copy only.
+                if machine.outbox.has_copy:  # The replica decides whether the next slot may build on it.
                     break
                 if state.next_slot < end_slot and time.monotonic() > until_s:
                     break
@@ -100,7 +100,7 @@ class RequestHandler:
         MARKER.slot = OUTSIDE_LOG
         held_reads: tuple[int, ...] = ()
         # A read must see all slots of its job, and no state that is known to differ from the leader's.
-        if job.reads and state.next_slot == end_slot and not (applied and applied.differences):
+        if job.reads and state.next_slot == end_slot and not (applied and applied.events and applied.differences):
             for MARKER.entry, reading in enumerate(job.reads):
                 MARKER.session = reading.entry.session
                 replies.append(machine.read(reading.entry, reading.since_slot))

@@ -6,10 +6,11 @@ from typing import Union
 
 import msgspec
 
+from concoord_ray.protocol.applied import Applied
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Reading
 from concoord_ray.protocol.copy_chain import CopyPlan
-from concoord_ray.protocol.executor_results import Applied, Usage
+from concoord_ray.protocol.executor_results import Usage
 from concoord_ray.protocol.user_code_faults import FaultRecord
 
 #: Size of one read from the socket; larger ones make malloc map memory each time.

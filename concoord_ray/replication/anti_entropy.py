@@ -18,8 +18,9 @@ from typing import Any, cast
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import Send
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.applied import Applied, NotesChanged, ReplyDiffered, RestDiffered, Unrepaired
 from concoord_ray.protocol.batches import Batch
-from concoord_ray.protocol.executor_results import Applied, Differences, Divergence
+from concoord_ray.protocol.executor_results import Differences, Divergence
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord, may_be_repaired
 from concoord_ray.replication.repairs import Examinations, Repairs
 from concoord_ray.replication.uncommitted_copies import Copies
@@ -92,14 +93,20 @@ class AntiEntropy:
     def executed(self, applied: Applied, replica: Replica, now_s: float) -> None:
         """Handle the executor's results, and report what has differed."""
         self.digests.executed(applied, now_s)
-        self._repairs.unrepaired = applied.unrepaired
-        if applied.notes is not None:
-            self._update_notes(applied.notes, replica)
-        if applied.other_variables:
-            self._warn_of(applied.other_variables)
-        if applied.other_replies:
-            self._other_replies.update(dict.fromkeys(applied.other_replies))
-        if (self.differences or applied.other_replies) and now_s >= self._report_at_s:
+        self._repairs.unrepaired = ()
+        has_other_reply = False
+        for event in applied.events:
+            match event:
+                case Unrepaired(objects):
+                    self._repairs.unrepaired = objects
+                case NotesChanged(notes):
+                    self._update_notes(notes, replica)
+                case RestDiffered(variables=variables):
+                    self._warn_of(variables)
+                case ReplyDiffered(object_id):
+                    self._other_replies[object_id] = None
+                    has_other_reply = True
+        if (self.differences or has_other_reply) and now_s >= self._report_at_s:
             self._report(replica, None, now_s)
 
     def tick(self, replica: Replica, fault: FaultRecord | None, now_s: float) -> None:

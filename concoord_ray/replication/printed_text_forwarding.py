@@ -6,9 +6,9 @@ from collections import deque
 
 from concoord_ray.paxos.messages import Member
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.applied import Applied, OutputLeft, SessionEnded
 from concoord_ray.protocol.client_messages import ShowOutput
 from concoord_ray.protocol.commands import NO_SESSION
-from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.printed_text import LooseOutput
 from concoord_ray.replication.reply_routes import ClientOutbox
 
@@ -40,13 +40,13 @@ class OutputRelay:
 
     def executed(self, applied: Applied) -> None:
         """Pass on the loose output of executed slots, and forget the sessions that have ended."""
-        for loose in applied.output:
-            if self._is_new(loose):
+        for left in applied.events_of(OutputLeft):
+            for loose in filter(self._is_new, left.outputs):
                 self._send(loose.session, loose.output)
-        for session in applied.ended:
-            self._clients.pop(session, None)
-            self.for_console += self._take_held(session)
-        self._next_slot = max(self._next_slot, applied.next_slot)
+            self._next_slot = max(self._next_slot, applied.next_slot)
+        for ended in applied.events_of(SessionEnded):
+            self._clients.pop(ended.session, None)
+            self.for_console += self._take_held(ended.session)
 
     def _is_new(self, loose: LooseOutput) -> bool:
         """Return whether nobody has passed this on yet. An earlier leader may have, if it has proposed the slot."""

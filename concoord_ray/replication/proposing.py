@@ -16,9 +16,9 @@ from typing import Any
 
 from concoord_ray.config import Config
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.applied import Applied, CallRaised, Crowded, DeadlineBurst, RepliesHeld
 from concoord_ray.protocol.batches import ENTROPY_BYTES, Batch
 from concoord_ray.protocol.commands import Entry, encode_message
-from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.fencing_tokens import token_floor
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.replication.anti_entropy import AntiEntropy
@@ -169,16 +169,24 @@ class Batcher:
     def executed(self, applied: Applied) -> None:
         """Keep those of the executor's results that the next batch needs."""
         self._next_deadline_ns = applied.next_deadline_ns
-        self._horizon_ns = applied.horizon_ns
-        self._crowded_sessions = applied.crowded
         self.last_token = applied.last_token
-        if applied.raised:
-            for fault in applied.raised:
-                self._raised[fault.slot, fault.objects[0]] = None
+        self._horizon_ns = None
+        self._crowded_sessions = ()
+        has_held_replies = False
+        for event in applied.events:
+            match event:
+                case CallRaised(fault):
+                    self._raised[fault.slot, fault.objects[0]] = None
+                case DeadlineBurst(horizon_ns):
+                    self._horizon_ns = horizon_ns
+                case Crowded(sessions):
+                    self._crowded_sessions = sessions
+                case RepliesHeld():
+                    has_held_replies = True
         # A batch lists all calls that have raised in a range of slots, so that a replay can be checked against it (Rule
         # R24). These slots are left out of the range if the list is too long, if this replica has stamped nothing yet,
         # or if their replies depend on a copy that is not committed.
-        if len(self._raised) > _MAX_RAISED or self._stamped_slot == _UNSTAMPED or applied.held:
+        if len(self._raised) > _MAX_RAISED or self._stamped_slot == _UNSTAMPED or has_held_replies:
             self._raised = {}
             self._raised_from_slot = applied.next_slot
 

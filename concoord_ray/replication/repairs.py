@@ -59,7 +59,7 @@ class Repairs:
     """
 
     def __init__(self) -> None:
-        #: The head of that queue: ``Applied.unrepaired``.
+        #: The head of that queue: the executor's ``Unrepaired``.
         self.unrepaired: tuple[tuple[int, int], ...] = ()
         #: By object id, the differences that replicas have reported, and that are not proposed yet.
         self._reported: dict[int, FaultRecord] = {}

@@ -22,9 +22,18 @@ from concoord_ray.paxos.messages import (
     SnapshotPull,
 )
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.applied import (
+    Applied,
+    FaultRecordsExecuted,
+    LeaseGranted,
+    QuarantinesChanged,
+    Resized,
+    RestDiffered,
+    SessionEnded,
+)
 from concoord_ray.protocol.client_messages import KeepAlive, Kept, Read, Reply, Request, ServiceMessage
 from concoord_ray.protocol.commands import NO_SESSION, Entry, ExpireSession, Quarantine, Reading, encode_message
-from concoord_ray.protocol.executor_results import Applied, Differences
+from concoord_ray.protocol.executor_results import Differences
 from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.replication.admission import Admission, SizeLimit
 from concoord_ray.replication.anti_entropy import AntiEntropy
@@ -260,36 +269,36 @@ class ReplicaCore:
             self.reads.requeue_postponed(applied.next_slot)
         self._backlog.forget_applied(applied.next_slot)
         self.batcher.executed(applied)
-        if applied.size is not None:
-            replica.membership.resize(applied.size, applied.resized_slot)
-        if applied.quarantined is not None:
-            self.quarantined = applied.quarantined
-        if applied.fault_records:
-            self.state.obey(applied.fault_records, applied.next_slot, is_late=applied.is_late, now_s=now_s)
-        if applied.opened or applied.ended or applied.output:
-            self._update_sessions(applied, now_s)
+        if applied.events:
+            self._handle_events(applied, now_s)
         self.anti_entropy.executed(applied, replica, now_s)
-        if applied.rest_differs_at:
-            self.state.note_difference(applied.rest_differs_at)
         # A fault record may just have made this leader step down, because its state is wrong. Its replies may be wrong
         # too, so its routes are dropped first.
         if not replica.leader.is_leading:
             self._notice_leadership(now_s)
         # A new leader that differs from the last one may have other replies to the adopted slots. Clients send these
         # calls again, so they are proposed again, and answered once the differences are dealt with.
-        if applied.differences and applied.next_slot <= replica.leader.adopted_below:
+        if applied.next_slot <= replica.leader.adopted_below and applied.differences:
             return
         for reply in applied.replies:
             self.answer(reply)
 
-    def _update_sessions(self, applied: Applied, now_s: float) -> None:
-        """Begin and end the leases of sessions, and pass on what their timers and waiting calls have printed."""
-        for session, ttl_ns in applied.opened:
-            self.leases.grant(session, ttl_ns / 1e9, now_s)
-        for session in applied.ended:
-            self.leases.forget(session)
-        if applied.output or applied.ended:
-            self.output.executed(applied)
+    def _handle_events(self, applied: Applied, now_s: float) -> None:
+        for event in applied.events:
+            match event:
+                case LeaseGranted(session, ttl_ns):
+                    self.leases.grant(session, ttl_ns / 1e9, now_s)
+                case SessionEnded(session):
+                    self.leases.forget(session)
+                case Resized(size, slot):
+                    self.replica.membership.resize(size, slot)
+                case QuarantinesChanged(quarantined):
+                    self.quarantined = quarantined
+                case FaultRecordsExecuted(records, is_late):
+                    self.state.obey(records, applied.next_slot, is_late=is_late, now_s=now_s)
+        if differed := applied.events_of(RestDiffered):
+            self.state.note_difference(differed[-1].slot)
+        self.output.executed(applied)
 
     def answer(self, reply: Reply | Reading) -> None:
         """Send a reply to every client that asked for it.

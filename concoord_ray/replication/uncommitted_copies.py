@@ -16,11 +16,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from concoord_ray.protocol.applied import Applied, CopyMade, RepliesHeld, Uncommitted
 from concoord_ray.protocol.batches import StateCopy
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Reading
 from concoord_ray.protocol.copy_chain import CopyChain, CopyPlan
-from concoord_ray.protocol.executor_results import Applied
 
 
 class _HeldRead(NamedTuple):
@@ -107,13 +107,16 @@ class Copies:
         """Handle the executor's results. Call ``commit`` afterwards."""
         self.next_slot = applied.next_slot
         self.last = applied.last_copy
-        if applied.copy is not None:
-            self._own.append(_OwnCopy(applied.copy))
-        if self._own:
-            self._own[-1].uncommitted.update(applied.uncommitted)
-            self._own[-1].replies += applied.held
-        elif applied.held:  # The copies for which they would wait are committed already.
-            self.released += applied.held
+        if not applied.events:
+            return
+        self._own += (_OwnCopy(made.copy) for made in applied.events_of(CopyMade))
+        held = [reply for event in applied.events_of(RepliesHeld) for reply in event.replies]
+        if not self._own:  # The copies for which they would wait are committed already.
+            self.released += held
+            return
+        self._own[-1].replies += held
+        for uncommitted in applied.events_of(Uncommitted):
+            self._own[-1].uncommitted.update(uncommitted.objects)
 
     def hold(self, reply: Reply, reading: Reading) -> None:
         """Hold back the reply to a read until all copies so far are committed."""

@@ -10,8 +10,8 @@ from __future__ import annotations
 from math import inf
 
 from concoord_ray.config import Config
+from concoord_ray.protocol.applied import Applied
 from concoord_ray.protocol.batches import SlotDigests
-from concoord_ray.protocol.executor_results import Applied
 
 #: Digests wait this long for a batch of calls. After that, the next tick gives them a batch of their own.
 _DIGESTS_WAIT_S = 0.005

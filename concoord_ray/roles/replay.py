@@ -15,12 +15,12 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from concoord_ray.paxos.messages import Decided
+from concoord_ray.protocol.applied import Applied
 from concoord_ray.protocol.batches import has_raised
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Reading
 from concoord_ray.protocol.decoding import decode_outline
-from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.saved_state import SavedState, encode_slot_of_records
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, FaultKind, FaultRecord

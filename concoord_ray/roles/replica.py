@@ -26,11 +26,12 @@ from concoord_ray.archive.manifest import Successor
 from concoord_ray.net.connection import coalescer_of
 from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.applied import Applied, FaultRecordsExecuted, Flushed
 from concoord_ray.protocol.batches import NOOP
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import KeepAlive, Read, Reply, Request
 from concoord_ray.protocol.commands import Reading
-from concoord_ray.protocol.executor_results import Applied, Differences, Usage
+from concoord_ray.protocol.executor_results import Differences, Usage
 from concoord_ray.protocol.snapshots import header
 from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.replica_core import ReplicaCore
@@ -493,12 +494,15 @@ class ReplicaRole(MessageHandler):
             while core.output.for_console:
                 write_output(core.output.for_console.popleft())
             self._alarm.is_next = applied.is_alarm_next
-            self._alarm.set_if_near(core)
-            if applied.flushed_slot and self._archiver is not None:
-                self._archiver.writer.flushed_slot = applied.flushed_slot
-            if applied.fault_records:
-                self.archive_snapshot(applied.next_slot)
-                self._snapshot_requests.note_fault_record(applied.next_slot)
+            if applied.is_alarm_next:
+                self._alarm.set_if_near(core)
+            for event in applied.events:
+                match event:
+                    case Flushed(slot) if self._archiver is not None:
+                        self._archiver.writer.flushed_slot = slot
+                    case FaultRecordsExecuted():
+                        self.archive_snapshot(applied.next_slot)
+                        self._snapshot_requests.note_fault_record(applied.next_slot)
         for reply in reads:
             core.answer(reply)
         self._perform()

@@ -13,11 +13,11 @@ from typing import NamedTuple
 from concoord_ray.archive.chain import time_text
 from concoord_ray.paxos.messages import Member, View, ordinal_of
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.applied import Applied, Audited, Expiry, TimerRaised
 from concoord_ray.protocol.client_messages import Busy, Reply
 from concoord_ray.protocol.clocks import SKEW_NS, jump_text
 from concoord_ray.protocol.commands import REFUSED, Call, Entry, Outcome, Quarantine, decode_refusal
 from concoord_ray.protocol.decoding import decode_batch, decode_command
-from concoord_ray.protocol.executor_results import Applied, Expiry
 from concoord_ray.replication.replica_core import ReplicaCore
 from concoord_ray.replication.reply_routes import ToClient
 from concoord_ray.roles import metric_definitions as metrics
@@ -33,7 +33,7 @@ _NAMED_COMMANDS = 8
 #: The status names at most this many jumps of the clock, each for this long.
 _NOTED_JUMPS = 4
 _JUMP_NOTED_S = 24 * 3600.0
-#: A follower keeps this many of the latest lines of ``Applied.audited``.
+#: A follower keeps this many of the latest ``Audited`` lines.
 _KEPT_LINES = 1000
 #: Only this many audit lines in an hour are warnings, for one action from one source line of one process. Ray prints
 #: warnings in a driver, and a program may well clear a map or delete an object in a loop.
@@ -79,7 +79,7 @@ class ReplicaMonitor:
         self._offset_ns: int | None = None
         self._has_kept_time = False
         self._jumps: tuple[_Jump, ...] = ()
-        #: The lines of ``Applied.audited`` that an earlier leader was to log, by session and seq. If this replica has
+        #: The ``Audited`` lines that an earlier leader was to log, by session and seq. If this replica has
         #: to answer such a call, that leader may have died too soon.
         self._unlogged: dict[tuple[int, int], str] = {}
         #: The hour of ensemble time of the last audit line, and the lines of that hour, by action and caller.
@@ -113,8 +113,14 @@ class ReplicaMonitor:
         self._time_ns = applied.time_ns
         # Skip the slots that earlier leaders have proposed: they may be old ones that are replayed after a restart.
         is_own = self._leads and applied.next_slot > core.replica.leader.adopted_below
-        if applied.audited:
-            self._log_or_keep_audits(applied, is_own=is_own)
+        for event in applied.events:
+            match event:
+                case Audited():
+                    self._log_or_keep_audit(event, applied.wall_ns, is_own=is_own)
+                case Expiry() if is_own:
+                    self._log_expiry(event)
+                case TimerRaised() if is_own:
+                    self._log_timer_error(event)
         if not is_own:
             if is_stamped:
                 self._offset_ns = applied.wall_ns - applied.time_ns
@@ -126,10 +132,6 @@ class ReplicaMonitor:
             observed[metrics.WAIT_DURATION].extend(applied.waited_s)
         if applied.held_s:
             observed[metrics.HOLD_DURATION].extend(applied.held_s)
-        for expiry in applied.expired:
-            self._log_expiry(expiry)
-        if applied.timer_errors:
-            self._log_timer_errors(applied)
 
     def check_clock(self, core: ReplicaCore, now_s: float, wall_ns: int) -> None:
         """Report if the leader's wall clock has jumped since the last call, or differs from the previous leader's.
@@ -218,15 +220,14 @@ class ReplicaMonitor:
         self._meter.counts[metrics.ELECTIONS, ""] += 1
         log_event(EventKind.ELECTION, self._boot.name, text, is_routine=last is None and not self._is_restarted)
 
-    def _log_or_keep_audits(self, applied: Applied, *, is_own: bool) -> None:
-        for session, seq, text in applied.audited:
-            line = f"{text}, on {time_text(applied.wall_ns)}"
-            if is_own:
-                self._log_audit(line)
-            else:
-                self._unlogged[session, seq] = line
-                if len(self._unlogged) > _KEPT_LINES:
-                    del self._unlogged[next(iter(self._unlogged))]
+    def _log_or_keep_audit(self, audited: Audited, wall_ns: int, *, is_own: bool) -> None:
+        line = f"{audited.text}, on {time_text(wall_ns)}"
+        if is_own:
+            self._log_audit(line)
+            return
+        self._unlogged[audited.session, audited.seq] = line
+        if len(self._unlogged) > _KEPT_LINES:
+            del self._unlogged[next(iter(self._unlogged))]
 
     def _log_audit(self, line: str) -> None:
         """Log an audit line: as a warning, unless its source has had many in this hour."""
@@ -244,10 +245,10 @@ class ReplicaMonitor:
             line += ". For up to an hour, further such calls from there are logged only at the level INFO"
         log_event(EventKind.AUDIT, self._boot.name, line, is_routine=self._audits[source] > _AUDIT_WARNINGS)
 
-    def _log_timer_errors(self, applied: Applied) -> None:
-        self._meter.counts[metrics.TIMER_ERRORS, ""] += applied.timer_errors
-        for timer, traceback in applied.tracebacks:
-            log_event(EventKind.TIMER_ERROR, self._boot.name, f"{timer} has raised", traceback=traceback)
+    def _log_timer_error(self, error: TimerRaised) -> None:
+        self._meter.counts[metrics.TIMER_ERRORS, ""] += 1
+        if error.traceback:
+            log_event(EventKind.TIMER_ERROR, self._boot.name, f"{error.timer} has raised", traceback=error.traceback)
 
     def _log_expiry(self, expiry: Expiry) -> None:
         self._meter.counts[metrics.EXPIRIES, "died" if expiry.has_died else "silent"] += 1

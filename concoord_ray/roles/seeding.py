@@ -15,8 +15,8 @@ from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
 from concoord_ray.paxos.messages import Member
+from concoord_ray.protocol.applied import Applied
 from concoord_ray.protocol.client_messages import HandingOver, KeepAlive
-from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.roles.messenger import Messenger
 from concoord_ray.roles.wire import WireMessage
 

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from concoord_ray.paxos.log import NEVER
 from concoord_ray.paxos.messages import Decided
+from concoord_ray.protocol.applied import Applied, CallRaised
 from concoord_ray.protocol.batches import StateCopy, has_raised, is_repaired
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import Reply
@@ -36,7 +37,7 @@ from concoord_ray.protocol.executor_messages import (
     Piece,
     RequestFailed,
 )
-from concoord_ray.protocol.executor_results import Applied, Sizes, Usage
+from concoord_ray.protocol.executor_results import Sizes, Usage
 from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable, header
 from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, OUTSIDE_LOG, FaultRecord, may_be_repaired
 from concoord_ray.replication.anti_entropy import AntiEntropy
@@ -443,7 +444,7 @@ class Supervisor:
         """Handle the end of a job or of a restore."""
         applied = response.applied
         is_replay = self._next_slot < self._reported_slot
-        if applied is not None and applied.raised and (fault := self._find_unexpected_error(applied)):
+        if applied is not None and applied.events and (fault := self._find_unexpected_error(applied)):
             self._stop_at(fault)
             return
         self._activity = _IDLE
@@ -455,7 +456,7 @@ class Supervisor:
             self._next_slot = applied.next_slot
             self._is_overruled = False
             self._copies.executed(applied)
-            if applied.differences or self._anti_entropy.differences:
+            if applied.events or self._anti_entropy.differences:
                 self._note_differences(applied.differences)
             if not is_replay:
                 self._reported_slot = applied.next_slot
@@ -597,7 +598,8 @@ class Supervisor:
         """
         if not self.rollback.has_state:  # The call could not be undone.
             return None
-        for fault in applied.raised:
+        for raised in applied.events_of(CallRaised):
+            fault = raised.fault
             later_batches = map(decode_outline, self.rollback.values_from(fault.slot + 1))
             if has_raised(fault, later_batches) is False and not self._is_repaired(fault):
                 return fault

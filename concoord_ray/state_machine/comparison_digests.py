@@ -16,10 +16,10 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from concoord_ray.pickling.state_digests import WHOLE, Sampler, WholeHasher
+from concoord_ray.protocol.applied import Applied
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.execution_marker import mark
-from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.state_machine.comparison_keys import Counters, Due, HashedVariable, ObjectState, decode_due
 from concoord_ray.state_machine.comparison_schedule import pause_after_comparison

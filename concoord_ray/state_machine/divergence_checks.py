@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from concoord_ray.protocol.applied import Applied, ReplyDiffered, RestDiffered
 from concoord_ray.protocol.batches import SlotDigests
 from concoord_ray.protocol.copy_chain import REPAIR_SLOT_BYTES, SMALL_COPY_BYTES
-from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.state_machine.comparison_keys import Counters, ObjectState, decode_digested
 from concoord_ray.state_machine.state import ReplicatedState
@@ -64,7 +64,7 @@ def _note_other_replies(state: ReplicatedState, own: OwnDigests, logged: SlotDig
         if state.is_known_to_differ(object_id):  # An examination would take longer than the repair.
             note_difference(state, object_id, logged.slot)
         elif object_id not in state.other_states:
-            applied.other_replies += (object_id,)
+            applied.events.append(ReplyDiffered(object_id))
 
 
 def _check_states(state: ReplicatedState, own: OwnDigests, logged: SlotDigests, applied: Applied) -> None:
@@ -78,8 +78,7 @@ def _check_states(state: ReplicatedState, own: OwnDigests, logged: SlotDigests, 
         subject = decode_digested(key)
         if not isinstance(subject, ObjectState):
             if leaders_digest != own_digest:
-                applied.rest_differs_at = logged.slot + 1
-                applied.other_variables += own.names.get(key, ())
+                applied.events.append(RestDiffered(logged.slot + 1, tuple(own.names.get(key, ()))))
         elif leaders_digest != own_digest:
             note_difference(state, subject.object_id, logged.slot)
         elif not _has_other_state(state, subject.object_id):  # So another reply before this slot has left no trace.

@@ -13,6 +13,7 @@ from concoord_ray import coroutines
 from concoord_ray.config import Config
 from concoord_ray.pickling.state import named
 from concoord_ray.pickling.trial_pickling import by_identity, is_too_deep, size_of
+from concoord_ray.protocol.applied import Audited
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import CallKey
 from concoord_ray.protocol.execution_marker import Marker, mark
@@ -212,7 +213,8 @@ class LogEffects:
     def audit(self, call: CallContext, action: str) -> None:
         """Have the leader log an action, with its caller."""
         if call.session:  # Else it is a timer's callback.
-            self.outbox.applied.audited.append((call.session, call.seq, f"{action}, by {call.describe_caller()}"))
+            text = f"{action}, by {call.describe_caller()}"
+            self.outbox.applied.events.append(Audited(call.session, call.seq, text))
 
     def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool) -> bool:
         """Buffer what a call prints, for its caller or else for the leader. Return False to print it here instead."""

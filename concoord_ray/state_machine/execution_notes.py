@@ -10,6 +10,7 @@ from typing import Any
 
 from concoord_ray.pickling.exceptions import error_summary, error_text
 from concoord_ray.pickling.state import named
+from concoord_ray.protocol.applied import CallRaised, TimerRaised
 from concoord_ray.protocol.commands import PLAIN, REFUSED, Outcome
 from concoord_ray.protocol.execution_marker import Marker
 from concoord_ray.protocol.reports import TimerFailure
@@ -64,7 +65,7 @@ class ExecutionNotes:
         digests[object_id] = zlib.crc32(summary, digests.get(object_id, 0))
 
     def note_if_raised(self, object_id: int, method: str, answer: Answer, kind: FaultKind = FaultKind.OTHER) -> None:
-        """If an answer is an exception, report it in ``Applied.raised``.
+        """If an answer is an exception, report it as ``CallRaised``.
 
         The log says which calls have raised on the leader. A call that raises only in a replay, as after a library has
         changed, would silently lose what its caller was told had happened. So it becomes a fault (Rule R24).
@@ -81,21 +82,19 @@ class ExecutionNotes:
             kind=kind,
             is_missing_code=True,
         )
-        self._outbox.applied.raised.append(fault)
+        self._outbox.applied.events.append(CallRaised(fault))
 
     def report_background_error(self, object_id: int, name: str, error: Answer) -> None:
         """Record the exception of a timer or a task for ``inspect``, logging and the metrics. No caller gets it."""
         self.note_if_raised(object_id, name, error)
-        applied = self._outbox.applied
-        applied.timer_errors += 1
+        events = self._outbox.applied.events
         traceback = error_text(error.payload)[-_TRACEBACK_CHARACTERS:]
         now_s = self._state.wall_ns / 1e9
         record = self._state.objects.record(object_id)
         if record is None:
-            applied.tracebacks.append((f"{name} of the deleted object {object_id}", traceback))
+            events.append(TimerRaised(f"{name} of the deleted object {object_id}", traceback))
             return
         last = record.timer_failure
         is_repeat = last is not None and last.traceback == traceback and abs(now_s - last.at_s) < _LOG_AGAIN_S
-        if not is_repeat:
-            applied.tracebacks.append((f"{name} of {named(record.info)}", traceback))
+        events.append(TimerRaised(f"{name} of {named(record.info)}", "" if is_repeat else traceback))
         record.timer_failure = TimerFailure(1 if last is None else last.count + 1, now_s, traceback)

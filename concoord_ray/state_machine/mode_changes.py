@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from concoord_ray.pickling.state import named
+from concoord_ray.protocol.applied import NotesChanged
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.commands import Create, Upgrade
 from concoord_ray.protocol.executor_results import Divergence
@@ -62,7 +63,8 @@ class ModeChanges:
         modes = self._state.modes
         differing_ids = list(filter(self._state.is_known_to_differ, modes))
         switched_ids = [object_id for object_id, mode in modes.items() if mode is Mode.SWITCHED]
-        self._outbox.applied.notes = (*self._make_notes(differing_ids), *self._make_notes(switched_ids))
+        notes = (*self._make_notes(differing_ids), *self._make_notes(switched_ids))
+        self._outbox.applied.replace_event(NotesChanged(notes))
 
     def _make_notes(self, object_ids: list[int]) -> list[Divergence]:
         """Return a note on each of the first objects, and one on all the others."""

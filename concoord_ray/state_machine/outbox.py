@@ -5,9 +5,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from concoord_ray.config import Config
+from concoord_ray.protocol.applied import Applied
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import REFUSED, Entry
-from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.state_machine.answer_limits import AnswerLimits
 from concoord_ray.state_machine.printed_text_buffer import OutputBuffer
 from concoord_ray.state_machine.state import ReplicatedState
@@ -22,6 +22,8 @@ class SlotOutbox:
         self._state = state
         #: ``StateMachine.take_applied`` replaces this by an empty one.
         self.applied = Applied()
+        #: Whether ``applied`` has a ``CopyMade``.
+        self.has_copy = False
         self.output = OutputBuffer(config)
         self.limits = AnswerLimits(state, config)
 

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from concoord_ray.pickling.state import named
+from concoord_ray.protocol.applied import QuarantinesChanged
 from concoord_ray.protocol.commands import Call, Command, Quarantine
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
@@ -169,7 +170,7 @@ class Quarantines:
             if key not in needed and not self.is_recording(key):
                 del incidents[key]
         if ended_ids:
-            self._outbox.applied.quarantined = self.describe_all()
+            self._outbox.applied.replace_event(QuarantinesChanged(self.describe_all()))
 
 
 def cannot_execute(object_id: int, kind: FaultKind, method: str, cause: str) -> CannotExecute:

@@ -13,13 +13,13 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
+from concoord_ray.protocol.applied import Applied, CallRaised, QuarantinesChanged
 from concoord_ray.protocol.batches import Batch, has_raised, is_repaired
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Command, Create, Upgrade, encode_message
 from concoord_ray.protocol.copy_chain import CopyChain, CopyPlan
 from concoord_ray.protocol.decoding import command_of
 from concoord_ray.protocol.execution_marker import MARKER
-from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.runtime.safe_repr import summary_of
 from concoord_ray.state_machine.divergence_checks import list_differences
@@ -137,7 +137,7 @@ class Resumption:
             at_fault = self._state.objects.record(case.component)
             if at_fault is not None and case.fault.method == REFUSED_BY_PICKLE:
                 self._quarantines.suspend(at_fault, case.fault, None)
-                self._outbox.applied.quarantined = self._quarantines.describe_all()
+                self._outbox.applied.replace_event(QuarantinesChanged(self._quarantines.describe_all()))
 
     def _thaw(self, object_ids: Iterable[int], blamed_id: int) -> None:
         """Thaw objects. A fault is blamed on the command's own object, so that it only refuses the command."""
@@ -356,7 +356,8 @@ class _IncidentReplay:
         plan = self._plan if self._checks_replies else None  # The copies have the state of the old class.
         self._temporary.apply_batch(self._state.next_slot, self._remaining[0], self._fault_records, plan)
         later_copies = () if plan is None else plan.copies
-        for fault in self._temporary.take_applied().raised:
+        for raised in self._temporary.take_applied().events_of(CallRaised):
+            fault = raised.fault
             # ``has_raised`` is None if the log does not say.
             had_returned = self._is_replayed(fault.objects[0]) and has_raised(fault, self._remaining) is False
             if had_returned and not is_repaired(fault, later_copies):

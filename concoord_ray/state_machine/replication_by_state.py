@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from concoord_ray.pickling.arguments import plain_arguments
+from concoord_ray.protocol.applied import CallRaised, CopyMade, RepliesHeld, SlotEvent, Uncommitted
 from concoord_ray.protocol.batches import Batch, StateCopy
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Call, Command
@@ -85,7 +86,7 @@ class StateCopies:
             copied_ids = self._check_copied_objects(slot, () if logged is None else logged.objects)
         if plan.uncommitted:  # Fencing tokens depend on how many an uncommitted object has drawn.
             plan.uncommitted = self._add_group_members([*plan.uncommitted, *self._tokens.draws])
-            applied.uncommitted = tuple(plan.uncommitted)
+            applied.replace_event(Uncommitted(tuple(plan.uncommitted)))
         dependent_ids = plan.uncommitted | copied_ids
         if not dependent_ids:
             return
@@ -97,11 +98,12 @@ class StateCopies:
             replies = self._copier.take(logged)
             state.last_copy = logged.checksum
         elif copied_ids:
-            applied.copy = self._copier.make(batch, tuple(sorted(copied_ids)), replies)
-        if plan.uncommitted:
-            applied.held += tuple(replies)
-        else:
+            applied.events.append(CopyMade(self._copier.make(batch, tuple(sorted(copied_ids)), replies)))
+            self._outbox.has_copy = True
+        if not plan.uncommitted:
             applied.replies += replies
+        elif replies:
+            applied.events.append(RepliesHeld(tuple(replies)))
 
     def is_independent(self, command: Command | None, uncommitted: Collection[int]) -> bool:
         """Return whether the answer to a command is known not to depend on the ``uncommitted`` objects."""
@@ -130,7 +132,12 @@ class StateCopies:
     def _exempt_from_checks(self, slot: int, copied_ids: set[int], dependent_ids: set[int]) -> None:
         """Drop the exceptions and digests of a slot that may differ between replicas without doing harm."""
         applied = self._outbox.applied
-        applied.raised = [fault for fault in applied.raised if fault.slot < slot or fault.objects[0] not in copied_ids]
+
+        def is_exempt(event: SlotEvent) -> bool:
+            return type(event) is CallRaised and event.fault.slot >= slot and event.fault.objects[0] in copied_ids
+
+        if copied_ids:
+            applied.events[:] = [event for event in applied.events if not is_exempt(event)]
         if copied_ids or slot in self._state.unchecked:
             drop_digests(get_own_digests(self._state, slot, applied), dependent_ids)
 

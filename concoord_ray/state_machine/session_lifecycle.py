@@ -13,9 +13,9 @@ from collections.abc import Iterable
 
 from concoord_ray.config import Config
 from concoord_ray.errors import CallCancelled, Overloaded
+from concoord_ray.protocol.applied import Expiry, LeaseGranted, SessionEnded
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import NO_SLOT_AFTER, Entry, ExpireSession, OpenSession, SetLease
-from concoord_ray.protocol.executor_results import Expiry
 from concoord_ray.runtime.context import Waiter, entered
 from concoord_ray.runtime.guards import has_run
 from concoord_ray.state_machine.cancellation import Cancellation
@@ -71,13 +71,13 @@ class SessionLifecycle:
         state.next_session += 1
         state.sessions[session.id] = session
         state.session_of_nonce[nonce] = session.id
-        self._outbox.applied.opened.append((session.id, session.ttl_ns))
+        self._outbox.applied.events.append(LeaseGranted(session.id, session.ttl_ns))
         return value(session.id)
 
     def set_lease(self, session: Session, command: SetLease) -> Answer:
         """Change the length of a session's lease. The replica learns of that as it does of a new session."""
         session.ttl_ns = command.ttl_ns
-        self._outbox.applied.opened.append((session.id, session.ttl_ns))
+        self._outbox.applied.events.append(LeaseGranted(session.id, session.ttl_ns))
         return value(None)
 
     def expire_session(self, command: ExpireSession) -> None:
@@ -99,7 +99,7 @@ class SessionLifecycle:
             holds=sum(map(len, session.holdings.values())),
             waiters=len(session.parked),
         )
-        self._outbox.applied.expired.append(expiry)
+        self._outbox.applied.events.append(expiry)
         self.end_session(session)
 
     def end_session(self, session: Session) -> None:
@@ -118,7 +118,7 @@ class SessionLifecycle:
         state.kept_bytes -= session.kept_bytes
         del state.sessions[session.id]
         del state.session_of_nonce[session.nonce]
-        self._outbox.applied.ended.append(session.id)
+        self._outbox.applied.events.append(SessionEnded(session.id))
 
     # Ray tasks.
 

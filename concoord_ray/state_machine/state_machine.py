@@ -31,6 +31,20 @@ from concoord_ray.errors import (
 from concoord_ray.paxos.log import NEVER
 from concoord_ray.paxos.membership import Size
 from concoord_ray.pickling.values import MissingCode
+from concoord_ray.protocol.applied import (
+    Applied,
+    Crowded,
+    DeadlineBurst,
+    FaultRecordsExecuted,
+    Flushed,
+    LeaseGranted,
+    OutputLeft,
+    QuarantinesChanged,
+    Resized,
+    SessionEnded,
+    StatesDiffer,
+    Unrepaired,
+)
 from concoord_ray.protocol.batches import RULES_VERSION, Batch
 from concoord_ray.protocol.callers import Owner
 from concoord_ray.protocol.chunks import ChunkedBytes
@@ -75,7 +89,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.copy_chain import REPAIR_SLOT_BYTES, SMALL_COPY_BYTES, CopyPlan
 from concoord_ray.protocol.decoding import decode_batch, decode_command, decode_large_command
 from concoord_ray.protocol.execution_marker import MARKER, Marker
-from concoord_ray.protocol.executor_results import Applied, Usage
+from concoord_ray.protocol.executor_results import Usage
 from concoord_ray.protocol.fencing_tokens import LOST_TOKENS, token_floor
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.protocol.user_code_faults import AFTER_ENTRIES, BEFORE_ENTRIES, FaultKind, FaultRecord
@@ -351,11 +365,11 @@ class StateMachine:
         faults.enforce(by_entry.get(AFTER_ENTRIES, ()), None)
         applied = self.outbox.applied
         if batch.fault_records:
-            applied.is_late |= faults.end_slot(batch.fault_records)
-            applied.fault_records += batch.fault_records
+            is_late = faults.end_slot(batch.fault_records)
+            applied.events.append(FaultRecordsExecuted(batch.fault_records, is_late=is_late))
         if in_slot or batch.fault_records:
             self._run_ready(None)
-            applied.quarantined = self.quarantined
+            applied.replace_event(QuarantinesChanged(self.quarantined))
 
     def _drop_unused_keys(self, batch: Batch) -> None:
         """After a slot's entries, delete the objects of keys that are as new or idle."""
@@ -387,6 +401,7 @@ class StateMachine:
         outbox = self.outbox
         applied = outbox.applied
         outbox.applied = Applied()
+        outbox.has_copy = False
         applied.next_slot = state.next_slot
         applied.time_ns = state.time_ns
         applied.waiters = state.n_parked
@@ -395,23 +410,21 @@ class StateMachine:
         applied.compare_at_ns = state.compare_at_ns
         applied.uncompared_slot = state.uncompared_slot
         applied.last_copy = state.last_copy
-        if outbox.output.is_used:
-            applied.output = outbox.output.end_job()
-        if state.other_states:
-            applied.differences = divergence_checks.list_differences(state)
-        if state.unrepaired:
-            applied.unrepaired = tuple(islice(state.unrepaired.items(), _NEXT_REPAIRS))
         applied.unchecked_slot = next(iter(state.unchecked)) if state.unchecked else state.next_slot
+        if outbox.output.is_used and (outputs := outbox.output.end_job()):
+            applied.events.append(OutputLeft(outputs))
         if state.may_have_timers:
             applied.next_deadline_ns = state.timers.next_deadline_ns()
             applied.is_alarm_next = state.timers.is_alarm_next()
-            applied.horizon_ns = state.timers.horizon_ns()
             state.may_have_timers = applied.next_deadline_ns is not None
-        if state.size is not None:
-            applied.size = state.size
-            applied.resized_slot = state.resized_slot
-        if state.kept_bytes >= outbox.limits.uncrowded_bytes:
-            applied.crowded = outbox.limits.find_crowded()
+            if (horizon_ns := state.timers.horizon_ns()) is not None:
+                applied.events.append(DeadlineBurst(horizon_ns))
+        if state.other_states and (faults := divergence_checks.list_differences(state)):
+            applied.events.append(StatesDiffer(faults))
+        if state.unrepaired:
+            applied.events.append(Unrepaired(tuple(islice(state.unrepaired.items(), _NEXT_REPAIRS))))
+        if state.kept_bytes >= outbox.limits.uncrowded_bytes and (sessions := outbox.limits.find_crowded()):
+            applied.events.append(Crowded(sessions))
         return applied
 
     # Entries.
@@ -571,11 +584,11 @@ class StateMachine:
 
     def _flush(self, _session: Session, _seq: int, _command: Flush) -> Answer:
         """Ask the replica to archive all slots up to this one, and answer with the number of the next."""
-        self.outbox.applied.flushed_slot = self.next_slot + 1
+        self.outbox.applied.events.append(Flushed(self.next_slot + 1))
         return value(self.next_slot + 1)
 
     def _resize(self, _session: Session, _seq: int, command: Resize) -> Answer:
-        """Record how many members are wanted. The replicas learn of it from ``Applied.size``."""
+        """Record how many members are wanted. The replicas learn of it from ``Resized``."""
         state = self.state
         present = state.size or Size(self._config.acceptors, self._config.replicas)
         size = Size(
@@ -587,6 +600,7 @@ class StateMachine:
             return refuse(ConfigurationError(text))
         state.size = size
         state.resized_slot = state.next_slot
+        self.outbox.applied.events.append(Resized(size, state.resized_slot))
         return value((state.resized_slot, *size))
 
     # Reads.
@@ -662,11 +676,13 @@ class StateMachine:
         if load:  # Only now, so that a user's ``__setstate__`` sees the snapshot's time.
             snapshot.load(state, self.effects, skip)
         applied = self.outbox.applied
-        applied.quarantined = self.quarantined
+        applied.replace_event(QuarantinesChanged(self.quarantined))
         applied.digests = [own.digests for own in state.unchecked.values()]
         self._modes.report()
-        applied.opened.extend((session.id, session.ttl_ns) for session in state.sessions.values())
-        applied.ended.extend(session_id for session_id in former_sessions if session_id not in state.sessions)
+        if state.size is not None:
+            applied.events.append(Resized(state.size, state.resized_slot))
+        applied.events += (LeaseGranted(session.id, session.ttl_ns) for session in state.sessions.values())
+        applied.events += (SessionEnded(former) for former in former_sessions if former not in state.sessions)
 
     def moved_to(self, ensemble: str, generation: int = 0) -> bytes:
         """Rewrite this state for a start of ``ensemble``, without stop-sign and size, and return a snapshot of it.

@@ -13,6 +13,7 @@ from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import ConcoordError
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.applied import Crowded, TimerRaised
 from concoord_ray.protocol.batches import ENTROPY_BYTES, Batch
 from concoord_ray.protocol.client_messages import Burst, KeepAlive, Kept, Leading, Read, Reply, Request
 from concoord_ray.protocol.commands import Acknowledge, Entry
@@ -127,12 +128,13 @@ class InProcessReplica:
                 text = f"The local ensemble has stopped, where a real one would refuse or quarantine: {error}"
                 raise ConcoordError(text) from error
             applied = self.machine.take_applied()
-            self._crowded = applied.crowded
-            self.timer_errors += applied.timer_errors
-            self.last_traceback = "".join(text for _, text in applied.tracebacks) or self.last_traceback
-            if entries:  # The clock reports what fails while it moves.
-                for name, text in applied.tracebacks:
-                    logger.error("%s has raised:\n%s", name, text)
+            self._crowded = tuple(session for event in applied.events_of(Crowded) for session in event.sessions)
+            errors = applied.events_of(TimerRaised)
+            self.timer_errors += len(errors)
+            self.last_traceback = "".join(raised.traceback for raised in errors) or self.last_traceback
+            for raised in errors:
+                if entries and raised.traceback:  # Without entries the clock moves, and reports what fails itself.
+                    logger.error("%s has raised:\n%s", raised.timer, raised.traceback)
             self.send(*applied.replies)
         return applied.replies
 

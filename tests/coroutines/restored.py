@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from concoord_ray.protocol.executor_results import Applied
+from concoord_ray.protocol.applied import Applied
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.state_machine.restored import AlwaysRestoredLog
 

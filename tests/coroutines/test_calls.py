@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.coroutines import frames
+from concoord_ray.protocol.applied import TimerRaised
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import CallKey, Cancel, CloseSession, Construct, Delete, EndTask
 from concoord_ray.runtime.methods import readonly, takes, when
@@ -217,7 +218,7 @@ def test_the_limit_on_waiting_calls_refuses_only_those_that_have_to_wait() -> No
     client.call(gate, "put", 7)
     assert client.call(gate, "get") == 7
     assert client.call(gate, "state")[0] == ["came a", "came b", "cancelled b"]
-    assert log.applied.timer_errors == 0
+    assert log.applied.events_of(TimerRaised) == []
 
 
 def test_a_task_of_the_constructor_goes_on_by_the_ensembles_clock_and_ends_with_its_object(client: Client) -> None:
@@ -251,22 +252,23 @@ def test_a_tasks_exception_is_reported_with_its_lines_unless_it_is_awaited(clien
     log = client.log
     client.call(gate, "start", "fail")
     log.pass_time(1)
-    ((name, text),) = log.applied.tracebacks
-    assert name.startswith("the task _run of Gate")
+    (raised,) = log.applied.events_of(TimerRaised)
+    assert raised.timer.startswith("the task _run of Gate")
+    text = raised.traceback
     assert "in _run\n    await method()\n" in text
     assert 'in fail\n    raise KeyError("the key")\n' in text
     client.park(gate, "await_failure_later")
     log.pass_time(1)
-    assert log.applied.timer_errors == 0
+    assert log.applied.events_of(TimerRaised) == []
     assert results(log.pass_time(1)) == ["caught"]
-    assert log.applied.timer_errors == 0
+    assert log.applied.events_of(TimerRaised) == []
 
 
 def test_an_exception_that_a_background_task_catches_is_not_reported(client: Client, gate: int) -> None:
     client.call(gate, "start", "retry")
     for _ in range(3):
         client.log.pass_time(1)
-        assert client.log.applied.timer_errors == 0
+        assert client.log.applied.events_of(TimerRaised) == []
 
 
 @pytest.mark.parametrize(
@@ -277,7 +279,7 @@ def test_a_failure_is_reported_only_after_the_wait_for_it(method: str, reports: 
     client.call(client.create(Gate), "start", method)
     for expected in reports:
         client.log.pass_time(1)
-        assert client.log.applied.timer_errors == expected
+        assert len(client.log.applied.events_of(TimerRaised)) == expected
 
 
 def test_a_long_call_forgets_the_failed_tasks_that_it_has_awaited(client: Client, gate: int) -> None:
@@ -319,11 +321,11 @@ def test_no_task_runs_during_a_quarantine(client: Client, gate: int, is_frozen: 
     client.call(gate, "start", "fail")
     on_both(begin)
     client.log.pass_time(5)
-    assert client.log.applied.timer_errors == 0
+    assert client.log.applied.events_of(TimerRaised) == []
     assert client.log.machines[0].objects[gate].instance.notes == ["came a"]
     on_both(lambda machine: machine.quarantine_modes.thaw(gate))
     client.log.pass_time(0.01)
-    assert client.log.applied.timer_errors == 1
+    assert len(client.log.applied.events_of(TimerRaised)) == 1
     assert client.call(gate, "state")[0] == ["came a", "cancelled a"]
 
 

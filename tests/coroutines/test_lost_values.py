@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from concoord_ray.protocol.applied import TimerRaised
 from concoord_ray.protocol.user_code_faults import FaultKind
 from tests.coroutines.restored import RebornLog
 from tests.state_machine.log import Client, calling, error, result
@@ -153,8 +154,8 @@ def test_a_callback_that_has_lost_a_value_is_reported(log: SweptLog, client: Cli
     client.call(holder, method)
     sweep(log)
     log.pass_time(1)
-    ((_, text),) = log.applied.tracebacks
-    assert re.search(r"TypeError: .* of the callback _note at .*test_lost_values.py:\d+", text)
+    (raised,) = log.applied.events_of(TimerRaised)
+    assert re.search(r"TypeError: .* of the callback _note at .*test_lost_values.py:\d+", raised.traceback)
     assert client.call(holder, "seen") == ["before", "after"]
 
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from concoord_ray import Change, IdempotencyError
 from concoord_ray.objects import Map, Set, values
+from concoord_ray.protocol.applied import TimerRaised
 from concoord_ray.protocol.commands import CallKey, CloseSession
 from concoord_ray.runtime.methods import readonly, when
 from concoord_ray.runtime.timer import call_later
@@ -122,7 +123,7 @@ def test_a_timer_a_read_and_an_idempotent_call_write_no_ephemeral_item() -> None
     client = story.session("server")
     story.call("server", "join_later", "a")
     story.passes(1)
-    assert "has none" in story.log.applied.tracebacks[0][1]
+    assert "has none" in story.log.applied.events_of(TimerRaised)[0].traceback
     assert isinstance(error(client.read(story.object_id, "sneak_in")), TypeError)
     with_key = replace(calling(story.object_id, "join", "a"), key=CallKey("once", b""))
     assert isinstance(error(client.ask(with_key)), IdempotencyError)

@@ -19,6 +19,7 @@ from typing_extensions import override
 from concoord_ray import objects
 from concoord_ray.objects.work_queue import WorkQueue
 from concoord_ray.pickling.code_digests import digest
+from concoord_ray.protocol.applied import Applied, LeaseGranted, SessionEnded
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.client_messages import Reply
@@ -34,7 +35,6 @@ from concoord_ray.protocol.commands import (
     OpenSession,
     encode_message,
 )
-from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.runtime.context import CallContext, Primitive, entered
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.state_machine.state_machine import StateMachine
@@ -290,7 +290,8 @@ def outcome(executor: StateMachine, slot: int, batch: bytes) -> tuple[Any, ...]:
     executor.apply(slot, batch)
     applied = executor.take_applied()
     replies = [(reply.session, reply.seq, describe(reply)) for reply in applied.replies]
-    return replies, applied.opened, applied.ended, applied.time_ns, applied.next_deadline_ns, executor.state.last_token
+    sessions = applied.events_of(LeaseGranted), applied.events_of(SessionEnded)
+    return replies, sessions, applied.time_ns, applied.next_deadline_ns, executor.state.last_token
 
 
 def decoded(value: Any) -> list[Any] | None:
@@ -312,7 +313,8 @@ def restored(executor: StateMachine) -> StateMachine:
     another = StateMachine("here")
     another.restore(executor.snapshot())
     known: Applied = another.take_applied()
-    assert known.opened == [(session.id, session.ttl_ns) for session in executor.state.sessions.values()]
+    leases = [LeaseGranted(session.id, session.ttl_ns) for session in executor.state.sessions.values()]
+    assert known.events_of(LeaseGranted) == leases
     return another
 
 

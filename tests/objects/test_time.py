@@ -15,6 +15,7 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray.objects import Counter, Map, Queue, RateLimiter
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.applied import TimerRaised
 from concoord_ray.protocol.commands import Construct, Delete, DescribeObject
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.reports import decode_report
@@ -147,7 +148,7 @@ def test_a_callback_that_would_wait_raises_and_harms_no_queue() -> None:
     story.call("a", "put", "first")
     client.call(client.create(Careless), "put_later", Handle(story.object_id))
     story.passes(1)
-    assert "cannot wait" in story.log.applied.tracebacks[0][1]
+    assert "cannot wait" in story.log.applied.events_of(TimerRaised)[0].traceback
     assert (story.call("a", "get"), story.call("a", "qsize")) == ("first", 0)
 
 

@@ -10,12 +10,12 @@ from concoord_ray.config import Config
 from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import SnapshotChunk, SnapshotComing, SnapshotPull
 from concoord_ray.pickling.sampled_walk import in_turn
+from concoord_ray.protocol.applied import Applied, CopyMade, FaultRecordsExecuted
 from concoord_ray.protocol.batches import Batch, SlotDigests, StateCopy
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import NotLeader, Read, Reply, Request
 from concoord_ray.protocol.commands import Outcome
 from concoord_ray.protocol.decoding import decode_batch
-from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.snapshot_transfer import Snapshot
@@ -174,7 +174,7 @@ def test_a_leader_that_is_elected_a_second_time_proposes_its_copies_again() -> N
     slot = node.core.applied_slot
     copy = StateCopy(slot, b"", b"checksum", (), {}, 1, b"x")
     cluster.cut.add(node.me)  # No acceptor gets the slot with the copy.
-    node.core.anti_entropy.copies.executed(Applied(slot, copy=copy))
+    node.core.anti_entropy.copies.executed(Applied(slot, events=[CopyMade(copy)]))
     cluster.run(2 * cluster.config.election_timeout_s)
     assert not node.core.replica.is_leader
     cluster.heal()
@@ -258,7 +258,7 @@ def test_a_leader_that_is_out_of_step_sends_no_results() -> None:
     core.receive_client(client.me, Request(entry_of(client, 8, b"call")), cluster.now_s)
     core.outbox.messages.clear()
     read, called = (Reply(entry_of(client, 0).session, seq, Outcome.VALUE, b"wrong") for seq in (7, 8))
-    core.executed(Applied(core.applied_slot, fault_records=LATE, is_late=True, replies=[called]), cluster.now_s)
+    core.executed(Applied(core.applied_slot, [called], [FaultRecordsExecuted(LATE, is_late=True)]), cluster.now_s)
     core.answer(read)
     assert not any(isinstance(message, Reply) for _, message in core.outbox.messages)
     assert core.reads.ready == []

@@ -10,10 +10,10 @@ import pytest
 from concoord_ray.config import Config
 from concoord_ray.objects import Counter, Lock, Semaphore
 from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.applied import Applied, Crowded
 from concoord_ray.protocol.client_messages import Busy, KeepAlive, Kept, Leading, NotLeader, Read, Reply, Request
 from concoord_ray.protocol.commands import Entry, encode_message
 from concoord_ray.protocol.decoding import decode_batch
-from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE
 from concoord_ray.replication import backlog_and_batch_sizes
@@ -533,7 +533,7 @@ def test_only_a_fault_in_the_leaders_own_snapshot_becomes_a_fault_record(cluster
     assert (state.wants_trial, state.fault_records.take_due(cluster.now_s)) == (True, ())
     state.snapshot_failed(str(fault), [fault], cluster.now_s)
     core, slot, wants_trial = cluster.leader.core, cluster.leader.executor.next_slot, state.wants_trial
-    core.executed(Applied(slot, last_token=7, crowded=(3,)), cluster.now_s)
+    core.executed(Applied(slot, last_token=7, events=[Crowded((3,))]), cluster.now_s)
     core.batcher.propose_upkeep(cluster.now_s, 0)
     cluster.settle()
     (batch,) = (decode_batch(each.value) for each in core.replica.learner.page(slot, 1 << 20))

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from concoord_ray.protocol.applied import Applied, CopyMade, RepliesHeld, SlotEvent
 from concoord_ray.protocol.batches import Batch, StateCopy
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Entry, Outcome, Reading
-from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.replication.uncommitted_copies import Copies
 
 FIRST = StateCopy(5, b"", b"first", (1,), {}, 6, b"abcdef")
@@ -21,7 +21,8 @@ def with_own(*made: StateCopy) -> Copies:
     """Return the copies of a replica that has made these, each for a call whose seq is the slot."""
     copies = Copies()
     for copy in made:
-        copies.executed(Applied(copy.slot + 1, copy=copy, last_copy=copy.checksum, held=(reply(copy.slot),)))
+        events: list[SlotEvent] = [CopyMade(copy), RepliesHeld((reply(copy.slot),))]
+        copies.executed(Applied(copy.slot + 1, events=events, last_copy=copy.checksum))
     return copies
 
 

@@ -8,9 +8,9 @@ import pytest
 
 from concoord_ray.objects import Lock, Map, RWLock, Semaphore
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.applied import Applied
 from concoord_ray.protocol.client_messages import Busy, Reply
 from concoord_ray.protocol.commands import Delete, Outcome, Quarantine, Refusal, Resize, encode_message
-from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.roles import metric_definitions
 from concoord_ray.roles.metric_definitions import Meter
 from concoord_ray.roles.replica_telemetry import ReplicaMonitor

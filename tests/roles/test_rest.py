@@ -12,10 +12,10 @@ import pytest
 
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import BOTTOM, Ballot, Decisions, Heartbeat, Member, P1b, Pong, Role, TakeOver
+from concoord_ray.protocol.applied import Applied, LeaseGranted
 from concoord_ray.protocol.batches import NOOP
 from concoord_ray.protocol.client_messages import KeepAlive, Read, Request
 from concoord_ray.protocol.commands import Entry
-from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.roles.replica_timers import TICK_INTERVAL_S
 from tests.roles.test_replica import ACCEPTORS, CLIENT, replica
 
@@ -94,7 +94,7 @@ def test_a_rest_ends_when_something_is_due(due: str) -> None:
     def make(now_s: float) -> Any:
         role, in_ns = leader(now_s), 50_000_000
         if due == "lease":
-            role._core.executed(Applied(0, opened=[(5, in_ns)]), now_s)
+            role._core.executed(Applied(0, events=[LeaseGranted(5, in_ns)]), now_s)
         else:
             role._core.executed(Applied(0, next_deadline_ns=in_ns), now_s)
         return role

@@ -36,6 +36,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, Outputs, Record, Role, Send, TakeOver, View, following_view
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.applied import RestDiffered, SessionEnded
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Call, CloseSession, Command, Entry, encode_message
 from concoord_ray.protocol.log_segments import Segment
@@ -361,14 +362,14 @@ class WatchedMachine(StateMachine):
             return
         now = self.state
         state = (now.time_ns, now.wall_ns, now.last_token, now.next_session, len(now.sessions))
-        for session in self.outbox.applied.ended:
-            self._watch.ended_sessions_ns.setdefault(session, self._scheduler.now_ns)
+        for ended in self.outbox.applied.events_of(SessionEnded):
+            self._watch.ended_sessions_ns.setdefault(ended.session, self._scheduler.now_ns)
         self._watch.fault_records.update(dict.fromkeys(batch.fault_records))
         for logged in batch.digests:
             self._watch.compared.checked(self._me, logged, self._scheduler.now_s)
-        self._watch.counts["copies made"] += self.outbox.applied.copy is not None
+        self._watch.counts["copies made"] += self.outbox.has_copy
         self._watch.counts["repairs"] += len(batch.repairs)
-        if (now.other_states or self.outbox.applied.rest_differs_at) and not self._watch.is_flaky:
+        if (now.other_states or self.outbox.applied.events_of(RestDiffered)) and not self._watch.is_flaky:
             raise Broken(CheckpointsAgree(), f"{self._me} differs in slot {slot}: {now.other_states or 'the rest'}")
         self._watch.modes.check(slot, batch, now)
         NoLostWakeups().check(self._me, self)

@@ -13,6 +13,7 @@ from concoord_ray.errors import SessionExpired
 from concoord_ray.objects import locks
 from concoord_ray.objects.held_permits import Holdings, OutstandingGrant
 from concoord_ray.objects.locks import _LockRequest
+from concoord_ray.protocol.applied import RepliesHeld
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.intervals import Intervals
@@ -469,7 +470,7 @@ def _logs_no_answers(*_: Any) -> Any:
 @mutant(Copies, "executed", Kind.STATE, _TOLD, seeds=60)
 def _answers_early(original: Any, self: Copies, applied: Any) -> None:
     """Replies are sent before their copy is committed."""
-    self.released += applied.held
+    self.released += (reply for held in applied.events_of(RepliesHeld) for reply in held.replies)
     original(self, applied)
 
 

@@ -13,6 +13,7 @@ from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.pickling.code_versions import version_of
 from concoord_ray.pickling.exceptions import decode_exception
 from concoord_ray.pickling.references import Reference
+from concoord_ray.protocol.applied import Applied, Crowded
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
@@ -31,7 +32,6 @@ from concoord_ray.protocol.commands import (
     decode_refusal,
     encode_message,
 )
-from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.state_machine.state_machine import StateMachine
@@ -98,7 +98,8 @@ class Log:
 
     def decide(self, *entries: Entry) -> list[Reply]:
         """Decide one slot, and return its replies."""
-        crowded, digests = self.applied.crowded, tuple(self.applied.digests)
+        crowded = tuple(session for event in self.applied.events_of(Crowded) for session in event.sessions)
+        digests = tuple(self.applied.digests)
         now_ns = self.time_ns
         batch = encode_message(
             Batch(now_ns, now_ns, entries, b"", crowded, self._slot, compares=self.compares, digests=digests)

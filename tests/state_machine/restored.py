@@ -6,12 +6,18 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from concoord_ray.protocol.applied import Applied, CallRaised, DeadlineBurst
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Entry, encode_message
-from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.state_machine.log import Log, describe
+
+
+def _following_from_state(applied: Applied) -> Applied:
+    """Return the results without the replies, and without what each process works out for itself."""
+    events = [event for event in applied.events if type(event) is not DeadlineBurst]
+    return replace(applied, replies=[], waited_s=[], held_s=[], events=events)
 
 
 class RestoredLog(Log):
@@ -22,7 +28,7 @@ class RestoredLog(Log):
         self.batches: list[bytes] = []
 
     def decide(self, *entries: Entry, **fields: Any) -> list[Reply]:
-        raised = tuple((each.slot, each.objects[0]) for each in self.applied.raised)
+        raised = tuple((event.fault.slot, event.fault.objects[0]) for event in self.applied.events_of(CallRaised))
         stamped = Batch(self.time_ns, self.time_ns, entries, checked_slots=1, raised=raised, **fields)
         batch = encode_message(replace(stamped, applied_below=len(self.batches), digests=tuple(self.applied.digests)))
         outcomes = []
@@ -32,8 +38,7 @@ class RestoredLog(Log):
         self.batches.append(batch)
         self.applied, other = outcomes
         assert comparable(self.applied.replies) == comparable(other.replies)
-        local: dict[str, Any] = {"replies": [], "waited_s": [], "held_s": [], "horizon_ns": None}  # No state.
-        assert replace(self.applied, **local) == replace(other, **local)
+        assert _following_from_state(self.applied) == _following_from_state(other)
         return self.applied.replies
 
     def restore(self) -> Applied:

@@ -11,8 +11,8 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.objects import Counter, values
+from concoord_ray.protocol.applied import Applied, Audited
 from concoord_ray.protocol.commands import Delete, EndSession, Resume
-from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.answers import refuse
 from tests.state_machine.log import Log, result
@@ -24,7 +24,7 @@ def lines(concoord_local: Any, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     take_applied = StateMachine.take_applied
 
     def take(machine: StateMachine) -> Applied:
-        found.extend(text for _, _, text in machine.outbox.applied.audited)
+        found.extend(event.text for event in machine.outbox.applied.events_of(Audited))
         return take_applied(machine)
 
     monkeypatch.setattr(StateMachine, "take_applied", take)
@@ -100,5 +100,5 @@ def test_a_restore_a_resume_and_the_end_of_a_session_are_one_line_each() -> None
     restore = copy.reinstatement(copy.objects[counter].info, "b", "here")
     for command in (restore, Resume(2), Resume(1), Delete(1, is_trial=True), EndSession(other.session, 1)):
         result(client.ask(command))
-        actions += [text.partition(", by ")[0] for _, _, text in log.applied.audited]
+        actions += [event.text.partition(", by ")[0] for event in log.applied.events_of(Audited)]
     assert actions == ["restore of 'b'", "resume of Counter, object 1 called 'a'", "kill_session of session 2 (a test)"]

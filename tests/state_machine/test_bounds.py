@@ -9,6 +9,7 @@ import pytest
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, Overloaded
 from concoord_ray.objects import Condition, Counter, Lock
+from concoord_ray.protocol.applied import Crowded
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Acknowledge, Cancel, CloseSession, Delete, Entry, OpenSession, encode_message
@@ -192,7 +193,7 @@ def test_the_size_of_kept_results_survives_a_snapshot() -> None:
     client.ask(calling(register, "echo", "z" * 900))
     restored = StateMachine("here", TunedConfig(max_kept_bytes=10_000))
     restored.restore(bytes(log.machines[0].snapshot()))
-    assert restored.take_applied().crowded == (client.session,)
+    assert restored.take_applied().events_of(Crowded) == [Crowded((client.session,))]
     log.machines[1] = restored
     assert refused(client.ask(calling(register, "echo", 1))) == "Overloaded"
     log.decide(client.entry(Acknowledge(), (1, client.seq)))

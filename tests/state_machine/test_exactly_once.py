@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from concoord_ray.objects import Counter, Lock
+from concoord_ray.protocol.applied import LeaseGranted, SessionEnded
 from concoord_ray.protocol.commands import Acknowledge, Call, Entry, ExpireSession, Lookup, OpenSession, encode_message
 from tests.state_machine.log import Client, Log, calling, refused, result
 from tests.state_machine.samples import Register
@@ -116,10 +117,10 @@ def test_undecodable_commands_are_refused_and_the_log_goes_on(log: Log, client: 
 def test_a_resent_open_returns_the_same_session(log: Log) -> None:
     opening = Entry(0, 12345, (), encode_message(OpenSession(10, "me")))
     (first,) = log.decide(opening)
-    assert log.applied.opened == [(result(first), 10)]
+    assert log.applied.events == [LeaseGranted(result(first), 10)]
     (again,) = log.decide(opening)
     assert again == first
-    assert log.applied.opened == []
+    assert log.applied.events_of(LeaseGranted) == []
     (other,) = log.decide(Entry(0, 54321, (), encode_message(OpenSession(10, "another"))))
     assert result(other) != result(first)
 
@@ -138,8 +139,8 @@ def test_clients_cannot_send_the_ensembles_own_commands(command: OpenSession | E
     client = log.open()
     assert client.session == 1
     assert refused(client.ask(command)) == "ProtocolViolation"
-    assert log.applied.opened == []
-    assert log.applied.ended == []
+    assert log.applied.events_of(LeaseGranted) == []
+    assert log.applied.events_of(SessionEnded) == []
 
 
 def test_calls_of_missing_or_private_methods_raise_an_error(client: Client) -> None:

@@ -25,6 +25,7 @@ from concoord_ray.objects import (
     Set,
 )
 from concoord_ray.objects.locks import Lock
+from concoord_ray.protocol.applied import CallRaised
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
@@ -316,8 +317,9 @@ def test_a_constructor_that_raises_fails_its_call_and_leaves_no_object(log: Judg
 
     workers = family(client, Picky)
     assert isinstance(error(client.ask(of_key(workers, 0, "add"))), ZeroDivisionError)
-    assert [(each.method, each.kind) for each in log.applied.raised] == [("Picky.__init__", FaultKind.CONSTRUCTOR)]
-    assert log.applied.raised[0].is_missing_code, "so that a later start tries the replay again"
+    (raised,) = log.applied.events_of(CallRaised)
+    assert (raised.fault.method, raised.fault.kind) == ("Picky.__init__", FaultKind.CONSTRUCTOR)
+    assert raised.fault.is_missing_code, "so that a later start tries the replay again"
     assert (names(log), ask(client, workers, 2, "add")) == (["all"], 4)
 
 

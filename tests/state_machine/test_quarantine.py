@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray.objects import Condition, Lock, Map, Queue, Semaphore, WorkQueue
+from concoord_ray.protocol.applied import FaultRecordsExecuted, QuarantinesChanged
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
@@ -43,7 +44,8 @@ BOTH_KINDS = pytest.mark.parametrize("kind", [FaultKind.OTHER, FaultKind.HOOK], 
 class JudgedLog(AlwaysRestoredLog):
     def decide(self, *entries: Entry, **fields: Any) -> list[Reply]:
         before, replies = self.machines[0].quarantined, super().decide(*entries, **fields)
-        untold = set(self.machines[0].quarantined) ^ set(before if (told := self.applied.quarantined) is None else told)
+        told = next((event.quarantined for event in self.applied.events_of(QuarantinesChanged)), before)
+        untold = set(self.machines[0].quarantined) ^ set(told)
         assert {each.method for each in untold} <= {"restore()"}, "only a copy that awaits its Resume is not reported"
         return replies
 
@@ -78,8 +80,8 @@ class JudgedLog(AlwaysRestoredLog):
         self.batches.append(encode_message(batch))
         first, second = (machine.take_applied() for machine in self.machines)
         assert comparable(first.replies) == comparable(second.replies)
-        assert (first.fault_records, first.is_late) == ((fault,), False)
-        assert first.quarantined == self.machines[0].quarantined
+        assert first.events_of(FaultRecordsExecuted) == [FaultRecordsExecuted((fault,), is_late=False)]
+        assert first.events_of(QuarantinesChanged) == [QuarantinesChanged(self.machines[0].quarantined)]
         assert fault not in self.machines[0].state.quarantines.pending
         return first.replies
 
@@ -182,7 +184,8 @@ def test_a_fault_record_that_comes_too_late_suspends_the_present_state(log: Judg
     bad, machine = client.create(Worker, Handle(client.create(Lock))), log.machines[0]
     late = FaultRecord((bad,), "it", "crashed", 1, 0, answered_below=2, keeps_calls=True)
     machine.apply_batch(machine.next_slot, Batch(0, 0, (), fault_records=(late,)))
-    assert (machine.take_applied().is_late, len(machine.quarantined)) == (True, 1)
+    (executed,) = machine.take_applied().events_of(FaultRecordsExecuted)
+    assert (executed.is_late, len(machine.quarantined)) == (True, 1)
     assert re.search(r"crashed on other replicas.*waiting\. Give", describe(log.look(calling(bad, "missing"))))
 
 

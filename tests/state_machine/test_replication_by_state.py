@@ -8,11 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.objects import Counter, Map
+from concoord_ray.protocol.applied import Applied, CallRaised, CopyMade, NotesChanged, RepliesHeld, Unrepaired
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.commands import Command, Delete, Entry, OpenSession, Resume
 from concoord_ray.protocol.commands import encode_message as encode
 from concoord_ray.protocol.copy_chain import MAX_COPY_BYTES, SMALL_COPY_BYTES, CopyPlan
-from concoord_ray.protocol.executor_results import Applied
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.runtime.timer import call_later
 from concoord_ray.state_machine import divergence_checks
@@ -76,9 +76,13 @@ class Leader:
                 machine.restore(before)
             assert len(faults) == len(set(faults)), "a fault record has not avoided its fault"
         self.applied = machine.take_applied()
-        if self.applied.notes is not None:
-            self.notes = [(note.subject, note.is_warning) for note in self.applied.notes]
-        return () if self.applied.copy is None else self.applied.copy.objects
+        for changed in self.applied.events_of(NotesChanged):
+            self.notes = [(note.subject, note.is_warning) for note in changed.notes]
+        return next((made.copy.objects for made in self.applied.events_of(CopyMade)), ())
+
+    @property
+    def held(self) -> tuple[Reply, ...]:
+        return tuple(reply for event in self.applied.events_of(RepliesHeld) for reply in event.replies)
 
     def send(self, *commands: Command) -> tuple[int, ...]:
         first, self._seq = self._seq + 1, self._seq + len(commands)
@@ -86,11 +90,11 @@ class Leader:
 
     @property
     def answer(self) -> str:
-        return describe((*self.applied.replies, *self.applied.held)[-1])
+        return describe((*self.applied.replies, *self.held)[-1])
 
     def create(self, cls: type, *args: Any, name: str = "box", **fields: Any) -> int:
         self.send(replace(creation(cls, *args, name=name), **fields))
-        return int(result((*self.applied.replies, *self.applied.held)[-1]).object_id)
+        return int(result((*self.applied.replies, *self.held)[-1]).object_id)
 
     def differ(self, object_id: int, *, repairs: bool = True) -> tuple[int, ...]:
         fault = FaultRecord((object_id,), "", "", kind=FaultKind.STATE, size_bytes=LARGE)
@@ -128,12 +132,12 @@ def test_a_large_object_has_a_warning_while_it_waits_and_for_good_after_its_seco
     for notes_after_repair in ([], warning):
         for _ in range(2):  # Another leader may log the same difference again.
             assert (leader.differ(box, repairs=False), leader.notes) == ((), warning)
-        assert leader.applied.unrepaired == ((box, LARGE),)
+        assert leader.applied.events_of(Unrepaired) == [Unrepaired(((box, LARGE),))]
         assert leader.decide(repairs=(box,)) == (box,)
         assert leader.machine.state.unrepaired == {}
         assert (leader.copies_calls_of(box), leader.notes) == (False, notes_after_repair)
     leader.send(calling(box, "fail"))
-    assert leader.applied.raised == [], "it may raise on one replica only"
+    assert leader.applied.events_of(CallRaised) == [], "it may raise on one replica only"
     leader.send(Delete(box))
     assert (leader.notes, leader.machine.state.modes) == ([], {})
 
@@ -170,7 +174,7 @@ def test_a_switched_object_that_grows_large_gets_a_warning_in_place_of_copies(le
 def test_a_counter_that_was_an_argument_causes_no_copies(leader: Leader) -> None:
     box, counter = leader.create(Box, by_state=True), leader.create(Counter, name="counter")
     assert leader.send(calling(box, "meet", Handle(counter))) == (box, counter)
-    assert (leader.send(calling(counter, "increment")), leader.applied.held) == ((), ())
+    assert (leader.send(calling(counter, "increment")), leader.held) == ((), ())
 
 
 def test_the_timers_of_large_objects_share_one_rate_of_copies(leader: Leader) -> None:

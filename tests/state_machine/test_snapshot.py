@@ -14,6 +14,7 @@ import pytest
 
 from concoord_ray.objects import Condition, Lock, Semaphore
 from concoord_ray.protocol import execution_marker, snapshots
+from concoord_ray.protocol.applied import LeaseGranted, SessionEnded
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Cancel, CloseSession, EndTask, Entry, OpenSession, encode_message
 from concoord_ray.protocol.snapshots import SnapshotUnusable
@@ -245,13 +246,14 @@ def test_a_restore_reports_opened_and_ended_sessions(log: RestoredLog) -> None:
     one, other = log.open(ttl_s=3), log.open(ttl_s=4)
     machine = StateMachine("here")
     machine.restore(log.machines[0].snapshot())
-    assert machine.take_applied().opened == [(one.session, 3 * SECOND_NS), (other.session, 4 * SECOND_NS)]
+    leases = [LeaseGranted(one.session, 3 * SECOND_NS), LeaseGranted(other.session, 4 * SECOND_NS)]
+    assert machine.take_applied().events_of(LeaseGranted) == leases
     one.send(CloseSession())
     late = log.open()
     machine.restore(log.machines[0].snapshot())
     applied = machine.take_applied()
-    assert [session for session, _ in applied.opened] == [other.session, late.session]
-    assert applied.ended == [one.session]
+    assert [lease.session for lease in applied.events_of(LeaseGranted)] == [other.session, late.session]
+    assert applied.events_of(SessionEnded) == [SessionEnded(one.session)]
     assert applied.next_slot == log.machines[0].next_slot
 
 

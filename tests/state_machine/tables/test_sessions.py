@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from concoord_ray.objects import Counter, Lock, Semaphore
+from concoord_ray.protocol.applied import SessionEnded
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     NO_SLOT_AFTER,
@@ -45,9 +46,9 @@ def test_locks_of_an_ended_session_go_to_the_first_waiter(cleanly: bool, log: Lo
     replies = dead.send(CloseSession()) if cleanly else expire(log, dead.session)
     assert woken(replies)[0] == (first.session, waiting)
     assert (second.session, second.seq) not in woken(replies)
-    assert log.applied.ended == [dead.session]
+    assert log.applied.events_of(SessionEnded) == [SessionEnded(dead.session)]
     assert not cleanly or result(dead.only(replies)) is None
-    assert (expire(log, dead.session), log.applied.ended) == ([], []), "a session ends once"
+    assert (expire(log, dead.session), log.applied.events_of(SessionEnded)) == ([], []), "a session ends once"
 
 
 def test_an_expired_session_is_not_granted_a_lock_that_it_waits_for(log: Log) -> None:
@@ -125,7 +126,7 @@ def test_an_expiry_is_void_if_the_session_was_active_since(log: Log, client: Cli
     seen = log.machines[0].next_slot - 1
     client.call(counter, "increment")
     assert expire(log, client.session, seen) == []
-    assert log.applied.ended == []
+    assert log.applied.events_of(SessionEnded) == []
     assert client.call(counter, "increment") == 2
 
 

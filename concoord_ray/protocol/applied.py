@@ -1,0 +1,256 @@
+"""The results that an executor reports to its replica after executing slots.
+
+``Applied`` has what the usual slot needs. All that is rare is an **event** in ``Applied.events``, so a slot pays only
+for the events that it has. Most events tell of something that has happened. A **standing** event describes the state
+instead: every ``Applied`` has it for as long as it is true, and its absence says that it is true no more.
+"""
+
+from __future__ import annotations
+
+from typing import TypeVar, Union
+
+import msgspec
+
+from concoord_ray.paxos.membership import Size
+from concoord_ray.protocol.batches import SlotDigests, StateCopy
+from concoord_ray.protocol.client_messages import Reply
+from concoord_ray.protocol.commands import Quarantine
+from concoord_ray.protocol.executor_results import Divergence
+from concoord_ray.protocol.printed_text import LooseOutput
+from concoord_ray.protocol.user_code_faults import FaultRecord
+
+E = TypeVar("E", bound="_SlotEvent")
+
+
+class _SlotEvent(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=True):
+    """Base of the events."""
+
+
+# Sessions.
+
+
+class LeaseGranted(_SlotEvent, frozen=True):
+    """A session was opened, or was given a lease of another length."""
+
+    session: int
+    ttl_ns: int
+
+
+class SessionEnded(_SlotEvent, frozen=True):
+    """A session has ended, for whatever reason."""
+
+    session: int
+
+
+class Expiry(_SlotEvent, frozen=True):
+    """A session ends because its process died or was silent, with its numbers of holdings and parked calls."""
+
+    session: int
+    process: str
+    has_died: bool
+    holds: int
+    waiters: int
+
+
+class Crowded(_SlotEvent, frozen=True):
+    """Standing: these sessions have too many unacknowledged results."""
+
+    sessions: tuple[int, ...]
+
+
+class OutputLeft(_SlotEvent, frozen=True):
+    """User code has printed text that no reply carries."""
+
+    outputs: tuple[LooseOutput, ...]
+
+
+# Timers.
+
+
+class DeadlineBurst(_SlotEvent, frozen=True):
+    """Standing: so many deadlines are near that the next slot must leave those after ``horizon_ns`` to later ones."""
+
+    horizon_ns: int
+
+
+class TimerRaised(_SlotEvent, frozen=True):
+    """The callback of a timer, or a task, has raised."""
+
+    timer: str
+    #: Empty if the same error was reported a short while ago.
+    traceback: str
+
+
+# Operators' commands.
+
+
+class Resized(_SlotEvent, frozen=True):
+    """The last ``Resize``, in ``slot``, has asked for these numbers of acceptors and replicas."""
+
+    size: Size
+    slot: int
+
+
+class Flushed(_SlotEvent, frozen=True):
+    """A ``Flush`` asks that all slots below ``slot`` are archived."""
+
+    slot: int
+
+
+class Audited(_SlotEvent, frozen=True):
+    """A call has made a deletion, an upgrade or the like. ``text`` says who has done what, for the leader's log."""
+
+    session: int
+    seq: int
+    text: str
+
+
+# Faults of user code.
+
+
+class CallRaised(_SlotEvent, frozen=True):
+    """A command has raised. Its ``fault`` applies only if it did not raise on the leader (Rule R24)."""
+
+    fault: FaultRecord
+
+
+class FaultRecordsExecuted(_SlotEvent, frozen=True):
+    """A slot has carried fault records."""
+
+    records: tuple[FaultRecord, ...]
+    #: Whether this replica had already executed calls that one of them skips.
+    is_late: bool
+
+
+class QuarantinesChanged(_SlotEvent, frozen=True):
+    """These are now all the quarantined objects."""
+
+    quarantined: tuple[Quarantine, ...]
+
+
+# Differences between replicas.
+
+
+class ReplyDiffered(_SlotEvent, frozen=True):
+    """An object has just been found to have replied otherwise than the leader's."""
+
+    object_id: int
+
+
+class RestDiffered(_SlotEvent, frozen=True):
+    """Sessions, tokens, time or variables have differed from the leader's after the slots below ``slot``."""
+
+    slot: int
+    #: The names of the variables among them.
+    variables: tuple[str, ...]
+
+
+class StatesDiffer(_SlotEvent, frozen=True):
+    """Standing: the log lacks these differences from the leader's states (``divergence_checks.list_differences``)."""
+
+    faults: tuple[FaultRecord, ...]
+
+
+class Unrepaired(_SlotEvent, frozen=True):
+    """Standing: these large objects have waited longest for a repair."""
+
+    #: Pairs of an object's id and its size.
+    objects: tuple[tuple[int, int], ...]
+
+
+class NotesChanged(_SlotEvent, frozen=True):
+    """These are now all the status's notes on objects that have differed."""
+
+    notes: tuple[Divergence, ...]
+
+
+# Replication by state.
+
+
+class CopyMade(_SlotEvent, frozen=True):
+    """The executor has made a copy of the last slot. Its job has ended there, so an ``Applied`` has one at most."""
+
+    copy: StateCopy
+
+
+class RepliesHeld(_SlotEvent, frozen=True):
+    """These replies must wait until all copies so far are committed."""
+
+    replies: tuple[Reply, ...]
+
+
+class Uncommitted(_SlotEvent, frozen=True):
+    """The states of these objects depend on copies that are not committed."""
+
+    objects: tuple[int, ...]
+
+
+SlotEvent = Union[
+    LeaseGranted,
+    SessionEnded,
+    Expiry,
+    Crowded,
+    OutputLeft,
+    DeadlineBurst,
+    TimerRaised,
+    Resized,
+    Flushed,
+    Audited,
+    CallRaised,
+    FaultRecordsExecuted,
+    QuarantinesChanged,
+    ReplyDiffered,
+    RestDiffered,
+    StatesDiffer,
+    Unrepaired,
+    NotesChanged,
+    CopyMade,
+    RepliesHeld,
+    Uncommitted,
+]
+
+
+class Applied(msgspec.Struct, array_like=True, gc=False):
+    """The results of applying slots."""
+
+    #: Every slot below this one is applied.
+    next_slot: int = 0
+    replies: list[Reply] = []
+    #: All that is rare, in the order in which it has happened. The standing events come last.
+    events: list[SlotEvent] = []
+    #: The ensemble time of the state, and the wall time that goes with it; 0 before the first stamp.
+    time_ns: int = 0
+    wall_ns: int = 0
+    #: The ensemble time of the next deadline; None if there is none.
+    next_deadline_ns: int | None = None
+    #: Whether that deadline is an alarm's. An alarm must ring on time, while a timeout may wait for the next tick.
+    is_alarm_next: bool = False
+    #: The last fencing token that the state has issued.
+    last_token: int = 0
+    #: For monitoring: the number of parked calls, and the durations of the waits and holds that have ended.
+    waiters: int = 0
+    waited_s: list[float] = []
+    held_s: list[float] = []
+    #: This replica's digests of these slots, and the first slot whose digests are not in the log yet.
+    digests: list[SlotDigests] = []
+    unchecked_slot: int = 0
+    #: The ensemble time at which the replicas should compare their states; None if no user's object waits for that.
+    compare_at_ns: int | None = None
+    #: The first slot whose states wait for that comparison.
+    uncompared_slot: int = 0
+    #: The checksum of the last copy that the state has.
+    last_copy: bytes = b""
+
+    def events_of(self, kind: type[E]) -> list[E]:
+        """Return the events of one kind, in order."""
+        return [event for event in self.events if isinstance(event, kind)]
+
+    def replace_event(self, event: QuarantinesChanged | NotesChanged | Uncommitted) -> None:
+        """Add an event that makes the earlier ones of its kind needless."""
+        self.events[:] = [earlier for earlier in self.events if type(earlier) is not type(event)]
+        self.events.append(event)
+
+    @property
+    def differences(self) -> tuple[FaultRecord, ...]:
+        """The faults of ``StatesDiffer``; empty if the state is not known to differ from the leader's."""
+        return next((event.faults for event in self.events_of(StatesDiffer)), ())
