@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 import time
 import traceback
 import warnings
@@ -88,8 +89,10 @@ class RequestHandler:
             gc.freeze()
             gc.disable()
         if job.values or job.plan.copies:
-            until_s = time.monotonic() + _JOB_S
-            machine.copies.catch_up(job.plan)
+            # In the sandbox the clock is slow to read, and a single slot needs none.
+            until_s = time.monotonic() + _JOB_S if len(job.values) > 1 else math.inf
+            if job.plan.copies:
+                machine.copies.catch_up(job.plan)
             for value in job.values:
                 machine.apply_batch(state.next_slot, decode_batch(value), job.fault_records, job.plan)
                 if machine.outbox.has_copy:  # The replica decides whether the next slot may build on it.

@@ -65,6 +65,7 @@ class Batcher:
         self._reads = reads
         self._clock = clock
         self._anti_entropy = anti_entropy
+        self._copies = anti_entropy.copies
         self._fault_records = fault_records
         self._stall = stall
         self._entropy = entropy
@@ -96,7 +97,7 @@ class Batcher:
         """Return whether ``flush`` has work: commands or copies to propose, or reads that can move on."""
         if self._backlog.waiting and self._may_propose_commands():
             return True
-        if self._anti_entropy.copies.has_unproposed and self._may_propose_copy():
+        if self._copies.own and self._copies.has_unproposed and self._may_propose_copy():
             return True
         if not self._reads.unanswered:
             return False
@@ -140,7 +141,7 @@ class Batcher:
     def _may_propose_copy(self) -> bool:
         """Return whether to propose the next pieces of copies. Large ones leave most of the window to calls."""
         leader = self._replica.leader
-        oldest = self._anti_entropy.copies.first_own
+        oldest = self._copies.first_own
         if oldest is None:
             return False
         if oldest.size_bytes > self._config.copy_piece_bytes and not leader.has_window(_LARGE_COPY_WINDOW):
@@ -195,7 +196,7 @@ class Batcher:
     def flush(self, now_s: float, wall_ns: int) -> None:
         """End a loop turn: propose the waiting entries, in as few slots as limits allow, and move reads on."""
         leader = self._replica.leader
-        while self._anti_entropy.copies.has_unproposed and self._may_propose_copy():
+        while self._copies.own and self._copies.has_unproposed and self._may_propose_copy():
             self._propose_copy_pieces(now_s)
         if not leader.is_leading or self._replica.is_ending:
             return
@@ -237,7 +238,7 @@ class Batcher:
         if self._replica.progress.applied_slot < leader.adopted_below:  # An adopted slot may have the last leader's.
             return
         while leader.may_propose and (digests := anti_entropy.digests.take(is_alone=True)):
-            copied_below = anti_entropy.copies.committed_below
+            copied_below = self._copies.committed_below
             batch = Batch(stamp_ns=0, wall_ns=0, entries=(), digests=digests, copied_below=copied_below)
             leader.propose(encode_message(batch), now_s)
 
@@ -249,7 +250,7 @@ class Batcher:
             self._propose_stamped((), now_s, wall_ns, fault_records=quarantines)
 
     def _propose_copy_pieces(self, now_s: float) -> None:
-        copies = self._anti_entropy.copies
+        copies = self._copies
         pieces = copies.take_pieces(self._config.copy_piece_bytes)
         # The batch has no time. Otherwise timers would fire in it, and their copies would need ever more slots.
         batch = Batch(stamp_ns=0, wall_ns=0, entries=(), copies=pieces, copied_below=copies.committed_below)
@@ -275,7 +276,7 @@ class Batcher:
             entropy=self._entropy(ENTROPY_BYTES),
             digests=digests.take() if has_digests else (),
             horizon_ns=horizon_ns,
-            copied_below=self._anti_entropy.copies.committed_below,
+            copied_below=self._copies.committed_below,
             **fields,
         )
         self._raised_from_slot = applied_slot

@@ -60,26 +60,27 @@ class Copies:
         self.last = b""
         #: Replies that need wait no longer, and reads that have to run again. ``ReplicaCore`` takes them.
         self.released: list[Reply | Reading] = []
-        self._own: deque[_OwnCopy] = deque()
+        #: The copies that are not committed, oldest first. Mostly there are none, so others test this before a call.
+        self.own: deque[_OwnCopy] = deque()
 
     @property
     def first_own(self) -> StateCopy | None:
         """The oldest copy that is not committed."""
-        return self._own[0].copy if self._own else None
+        return self.own[0].copy if self.own else None
 
     @property
     def committed_below(self) -> int:
         """All slots below this one are executed, and their copies committed. It goes into ``Batch.copied_below``."""
-        return min(self._own[0].copy.slot, self.next_slot) if self._own else self.next_slot
+        return min(self.own[0].copy.slot, self.next_slot) if self.own else self.next_slot
 
     @property
     def has_unproposed(self) -> bool:
         """Whether ``take_pieces`` would return any."""
-        return bool(self._own) and self._own[-1].proposed_bytes < self._own[-1].copy.size_bytes
+        return bool(self.own) and self.own[-1].proposed_bytes < self.own[-1].copy.size_bytes
 
     def has_only(self, slot: int | None) -> bool:
         """Return whether the copy of this slot is the only one that is not committed."""
-        return len(self._own) == 1 and self._own[0].copy.slot == slot
+        return len(self.own) == 1 and self.own[0].copy.slot == slot
 
     def restored(self) -> None:
         """Forget all copies, because a snapshot replaces the executor's state."""
@@ -89,18 +90,18 @@ class Copies:
 
     def plan(self, end_slot: int) -> CopyPlan:
         """Return the plan for a job that ends before ``end_slot``. After a rollback it may have own copies too."""
-        if self.chain.is_empty and not self._own:  # As for every call, unless some object is replicated by state.
+        if self.chain.is_empty and not self.own:  # As for every call, unless some object is replicated by state.
             return CopyPlan([], self.chain.complete_below)
         copies = list(self.chain.after(self.last, end_slot))
         last = copies[-1].checksum if copies else self.last
-        for own in self._own:
+        for own in self.own:
             if own.copy.previous == last:
                 copies.append(own.copy)
                 last = own.copy.checksum
         return CopyPlan(
             copies=[copy for copy in copies if copy.slot < end_slot],
             complete_below=max(self.chain.complete_below, copies[-1].slot if copies else 0),
-            uncommitted={object_id for own in self._own for object_id in own.uncommitted},
+            uncommitted={object_id for own in self.own for object_id in own.uncommitted},
         )
 
     def executed(self, applied: Applied) -> None:
@@ -109,19 +110,19 @@ class Copies:
         self.last = applied.last_copy
         if not applied.events:
             return
-        self._own += (_OwnCopy(made.copy) for made in applied.events_of(CopyMade))
+        self.own += (_OwnCopy(made.copy) for made in applied.events_of(CopyMade))
         held = [reply for event in applied.events_of(RepliesHeld) for reply in event.replies]
-        if not self._own:  # The copies for which they would wait are committed already.
+        if not self.own:  # The copies for which they would wait are committed already.
             self.released += held
             return
-        self._own[-1].replies += held
+        self.own[-1].replies += held
         for uncommitted in applied.events_of(Uncommitted):
-            self._own[-1].uncommitted.update(uncommitted.objects)
+            self.own[-1].uncommitted.update(uncommitted.objects)
 
     def hold(self, reply: Reply, reading: Reading) -> None:
         """Hold back the reply to a read until all copies so far are committed."""
-        if self._own:
-            self._own[-1].reads.append(_HeldRead(reply, reading))
+        if self.own:
+            self.own[-1].reads.append(_HeldRead(reply, reading))
         else:
             self.released.append(reply)
 
@@ -131,9 +132,9 @@ class Copies:
         This reply must then be held too. The client repeats a read that is answered out of turn, but only if the
         replies show it the order in which the reads have run (Rule R8).
         """
-        if not (self._own or self.released):
+        if not (self.own or self.released):
             return False
-        held = [*self.released, *(read.reply for own in self._own for read in own.reads)]
+        held = [*self.released, *(read.reply for own in self.own for read in own.reads)]
         # Reads are numbered from -1 downwards.
         return any(type(other) is Reply and other.session == reply.session and other.seq < reply.seq for other in held)
 
@@ -149,27 +150,27 @@ class Copies:
             if decided is None or decided.checksum != own.checksum:
                 self.drop_from(0)
                 return Overruled(own, decided)
-            committed = self._own.popleft()
+            committed = self.own.popleft()
             self.released += committed.replies
             self.released += (read.reply for read in committed.reads)
         return None
 
     def drop_from(self, slot: int) -> None:
         """Drop the own copies from this slot on, with their replies. The reads that have seen them run again."""
-        while self._own and self._own[-1].copy.slot >= slot:
-            dropped = self._own.pop()
+        while self.own and self.own[-1].copy.slot >= slot:
+            dropped = self.own.pop()
             self.released += (read.reading for read in dropped.reads)
 
     def propose_anew(self) -> None:
         """Have all own copies proposed from their beginning, because a leadership begins."""
-        for own in self._own:
+        for own in self.own:
             own.proposed_bytes = 0
 
     def take_pieces(self, piece_bytes: int) -> tuple[StateCopy, ...]:
         """Return the pieces for the next batch, which have ``piece_bytes`` of data at most."""
         pieces = []
         room_bytes = piece_bytes
-        for own in self._own:
+        for own in self.own:
             data = own.copy.data[own.proposed_bytes : own.proposed_bytes + piece_bytes]
             room_bytes -= len(data)
             if room_bytes < 0:

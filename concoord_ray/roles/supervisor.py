@@ -391,20 +391,21 @@ class Supervisor:
         rollback = self.rollback
         first_slot = self._next_slot
         log_end = rollback.slot + len(rollback.log)
+        if first_slot == log_end and not self._reads.waiting and not self._is_overruled:
+            return None
         # A replay is a job of its own, since its results must not be reported again.
         end_slot = self._reported_slot if first_slot < self._reported_slot else log_end
         if self.fault is not None and self.fault.slot != OUTSIDE_LOG:
             end_slot = min(end_slot, self.fault.slot)
         may_read = self.fault is None and not self._anti_entropy.differences
         reads = []
-        own_copy = self._copies.first_own
-        if own_copy is not None:
+        if self._copies.own:
             if may_read:
                 reads = self._reads.oldest_ready(first_slot)
             if reads:
                 end_slot = first_slot
             if self._waits_for_own_copy():
-                end_slot = min(end_slot, own_copy.slot + 1)
+                end_slot = min(end_slot, self._copies.own[0].copy.slot + 1)
         elif self._is_overruled and self._has_to_fork():
             end_slot = first_slot  # The job only takes the leader's copy, since the next slot may make another copy.
         values = rollback.take_job_values(first_slot, end_slot)
@@ -572,7 +573,7 @@ class Supervisor:
 
         Of the copies of one slot, the first in the log counts. It may be another leader's (Rule R30).
         """
-        if self._copies.first_own is None:
+        if not self._copies.own:
             return
         overruled = self._copies.commit()
         if overruled is None:

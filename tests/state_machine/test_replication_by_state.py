@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from concoord_ray.objects import Counter, Map
 from concoord_ray.protocol.applied import Applied, CallRaised, CopyMade, NotesChanged, RepliesHeld, Unrepaired
 from concoord_ray.protocol.batches import Batch
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Command, Delete, Entry, OpenSession, Resume
 from concoord_ray.protocol.commands import encode_message as encode
 from concoord_ray.protocol.copy_chain import MAX_COPY_BYTES, SMALL_COPY_BYTES, CopyPlan
