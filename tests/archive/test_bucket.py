@@ -188,9 +188,9 @@ def test_a_claim_that_is_still_under_way_is_not_taken_for_a_lost_one(store: Stor
 
 @pytest.mark.slow
 def test_a_download_goes_on_while_bytes_arrive(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_TIMEOUTS_S", (1.0,))
-    store.objects["/team/key"], store.byte_interval_s = bytes(150), 0.01
-    assert Bucket("s3://team").get("key") == bytes(150)
+    monkeypatch.setattr(module, "_TIMEOUTS_S", (3.0,))
+    store.objects["/team/key"], store.byte_interval_s = bytes(40), 0.1
+    assert Bucket("s3://team").get("key") == bytes(40)
 
 
 @pytest.mark.slow

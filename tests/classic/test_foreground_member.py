@@ -23,7 +23,7 @@ from concoord_ray.client_on_ray import ray_connection
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.objects import Counter
 from tests.support.certificates import use
-from tests.support.members import members
+from tests.support.members import PATIENCE_S, members
 
 ROOT = Path(__file__).resolve().parents[2]
 TOKEN = "a long and random text"
@@ -100,7 +100,10 @@ def test_a_class_that_cannot_be_replicated_is_refused(
     assert said in capsys.readouterr().err
 
 
-def test_joining_fails_with_a_wrong_token_object_or_storage(capsys: pytest.CaptureFixture[str]) -> None:
+def test_joining_fails_with_a_wrong_token_object_or_storage(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(foreground_member, "_FIND_TIMEOUT_S", PATIENCE_S)
     with members() as ensemble:
         ticket = ensemble.ticket(ensemble.create(Counter, name="counter.Counter"))
         endpoint = Endpoint("127.0.0.1", 0, lambda: ticket, token=TOKEN)

@@ -188,10 +188,12 @@ def test_fetch_ticket_waits_until_the_ensemble_is_ready() -> None:
         assert fetch_ticket(where) == TICKET
 
 
-def test_fetch_ticket_times_out_with_the_reason() -> None:
+def test_fetch_ticket_times_out_with_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     def make() -> Ticket:
         raise QuorumLost("no replica yet")
 
+    for pause in ("_SHORTEST_PAUSE_S", "_LONGEST_PAUSE_S"):  # The last attempt has as much time as a pause.
+        monkeypatch.setattr(f"concoord_ray.classic.join_ticket.{pause}", 60.0)
     with endpoint(make=make) as where, pytest.raises(CallTimeout, match=r"within 0\.1 s .*no replica yet"):
         fetch_ticket(where, timeout_s=0.1)
     with pytest.raises(CallTimeout, match="refused"):

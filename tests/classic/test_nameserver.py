@@ -303,7 +303,6 @@ def test_answers_switch_to_the_ensemble_that_replaces_the_first(
     ensemble: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(nameserver, "_LOOK_S", 0.02)
-    monkeypatch.setattr("concoord_ray.classic.endpoints._CALL_TIMEOUT_S", 0.5)
     begun, other = Terminal(ensemble), Terminal(ensemble)
     server = NameServer(DOMAIN, "127.0.0.1", 0)
     watch, is_ended = EnsembleWatch(DOMAIN, begun.where, None, server, server.address), threading.Event()
@@ -311,6 +310,7 @@ def test_answers_switch_to_the_ensemble_that_replaces_the_first(
     thread.start()
     until(lambda: len(watch._served) == 2)
     begun.close()
+    monkeypatch.setattr("concoord_ray.classic.endpoints._CALL_TIMEOUT_S", 0.5)
     other.endpoint.close()
     with socket.socket() as reserved, members() as successor:
         reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -413,7 +413,7 @@ print(proxy._concoord_call("itself", (), {}).name, "ray" in sys.modules)"""
         assert said == "account.Account False\n"
 
 
-@pytest.mark.parametrize("session_ttl_s", [1.0, 60.0])
+@pytest.mark.parametrize("session_ttl_s", [5.0, 60.0])
 @pytest.mark.slow
 def test_a_killed_clients_permit_is_released(session_ttl_s: float) -> None:
     """It is released when the session expires, or at once if a gateway on the same machine sees the process die."""

@@ -180,9 +180,11 @@ def test_blocking_an_event_loop_logs_one_warning_per_place(
                 lock.acquire.options(timeout=0.15)()
             for _ in range(2):
                 wait()
-        await hold()
+        with monkeypatch.context() as patched:  # A call that ends in time gets no warning.
+            patched.setattr("concoord_ray.client.client_thread._LOOP_HELD_UP_S", PATIENCE_S)
+            await hold()
 
-    monkeypatch.setattr("concoord_ray.client.client_thread._LOOP_HELD_UP_S", 0.05)
+    monkeypatch.setattr("concoord_ray.client.client_thread._LOOP_HELD_UP_S", 0.001)
     with local_ensemble(monkeypatch) as ensemble:
         lock = ensemble.make(Lock)
         asyncio.run(main())

@@ -32,15 +32,15 @@ from concoord_ray.roles.wire import encode
 from tests.integration.waiting import until
 from tests.state_machine.log import calling
 from tests.state_machine.samples import Register
+from tests.support.members import NO_ELECTION, Members, members
 from tests.support.members import PATIENCE_S as TEST_PATIENCE_S
-from tests.support.members import Members, members
 
 ACQUIRE, RELEASE = MethodFlag.PARKS | MethodFlag.TAKES_COMMAND, MethodFlag.GIVES_BACK | MethodFlag.TAKES_COMMAND
 
 
 @pytest.fixture
-def here() -> Iterator[Members]:
-    with members() as made:
+def here(request: pytest.FixtureRequest) -> Iterator[Members]:
+    with members(**getattr(request, "param", NO_ELECTION)) as made:
         yield made
 
 
@@ -62,6 +62,18 @@ def fast_path(here: Members) -> FastConnection:
     return path
 
 
+def patient_fast_path(here: Members, monkeypatch: pytest.MonkeyPatch) -> FastConnection:
+    """Return a fast path that the next calls take, and that no reply closes by being late on a busy machine.
+
+    No other one can be opened meanwhile, since a socket takes no such timeout.
+    """
+    path = fast_path(here)
+    monkeypatch.setattr("concoord_ray.client.fast_path.PATIENCE_S", TEST_PATIENCE_S / 2)
+    monkeypatch.setattr("concoord_ray.client.fast_path._LATE_S", TEST_PATIENCE_S)
+    until(lambda: here.client.tracker._order.is_clear and not here.client._inbox)
+    return path
+
+
 def exchanges(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return a list that gets the number of each entry that the fast path answers."""
     seen: list[int] = []
@@ -77,7 +89,7 @@ def exchanges(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 def test_the_fast_path_answers_calls_and_reads(here: Members, monkeypatch: pytest.MonkeyPatch) -> None:
-    fast_path(here)
+    patient_fast_path(here, monkeypatch)
     seen = exchanges(monkeypatch)
     counter = here.create(Counter).object_id
     assert [here.client.call(calling(counter, "increment")) for _ in range(3)] == [1, 2, 3]
@@ -103,12 +115,12 @@ def test_background_work_is_dropped_only_if_the_interpreter_is_exiting() -> None
             in_background(print)
 
 
-def test_a_brief_wait_needs_no_other_thread(here: Members) -> None:
-    fast_path(here)
+def test_a_brief_wait_needs_no_other_thread(here: Members, monkeypatch: pytest.MonkeyPatch) -> None:
+    patient_fast_path(here, monkeypatch)
     call = PendingCall(calling(here.create(Counter).object_id, "increment"))
     until(lambda: here.client.tracker._order.is_clear)
-    with loop_held(here):
-        assert here.client.run_briefly(call, 1.0)
+    with loop_held(here, TEST_PATIENCE_S):
+        assert here.client.run_briefly(call, TEST_PATIENCE_S / 2)
     assert call.result() == 1
 
 
@@ -119,8 +131,10 @@ def test_a_first_call_waits_briefly_although_its_client_is_still_starting(here: 
         assert client.run_briefly(call, TEST_PATIENCE_S)
 
 
-def test_calls_that_outlast_a_brief_wait_run_once_and_keep_the_connection(here: Members) -> None:
-    path, permits = fast_path(here), here.create(Semaphore, 0).object_id
+def test_calls_that_outlast_a_brief_wait_run_once_and_keep_the_connection(
+    here: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, permits = patient_fast_path(here, monkeypatch), here.create(Semaphore, 0).object_id
     for method, flags in (("release", RELEASE), ("acquire", ACQUIRE), ("describe", 0)) * 3:
         call = PendingCall(calling(permits, method), flags=flags)
         here.client.run_briefly(call, 0.0)
@@ -178,7 +192,7 @@ def test_the_next_call_does_not_acknowledge_a_grant_that_is_being_cancelled(
 
     fast_path(here)
     lock, counter = here.create(Lock).object_id, here.create(Counter).object_id
-    with loop_held(here):
+    with loop_held(here, 0.5):  # No longer, since the call after the interrupt waits for the loop.
         with monkeypatch.context() as patched:
             patched.setattr(PendingCall, "result", interrupted)
             with pytest.raises(KeyboardInterrupt):
@@ -188,13 +202,13 @@ def test_the_next_call_does_not_acknowledge_a_grant_that_is_being_cancelled(
 
 
 @contextlib.contextmanager
-def loop_held(here: Members) -> Iterator[None]:
-    """Keep the client's loop from running; for two seconds at most, since a call that is late needs it."""
+def loop_held(here: Members, longest_s: float) -> Iterator[None]:
+    """Keep the client's loop from running during a block, but for no more than ``longest_s``."""
     is_held, may_go_on = threading.Event(), threading.Event()
 
     def hold() -> None:
         is_held.set()
-        may_go_on.wait(2.0)
+        may_go_on.wait(longest_s)
 
     here.client._loop.call_soon_threadsafe(hold)
     assert is_held.wait(TEST_PATIENCE_S)
@@ -213,14 +227,16 @@ def test_a_blocking_call_does_not_overtake_submitted_ones(here: Members) -> None
         assert submitted.result(TEST_PATIENCE_S) == n
 
 
-def test_a_slow_call_moves_to_the_event_loop_and_runs_once(here: Members) -> None:
-    path = fast_path(here)
+def test_a_slow_call_moves_to_the_event_loop_and_runs_once(here: Members, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = patient_fast_path(here, monkeypatch)
     lock, other = here.create(Lock).object_id, here.another_client()
     other.call(calling(lock, "acquire"), flags=ACQUIRE)
     release = threading.Timer(3 * PATIENCE_S, lambda: other.call(calling(lock, "release"), flags=RELEASE))
     release.start()
     assert here.client.call(calling(lock, "acquire"), flags=ACQUIRE) is True
     release.join()
+    path._late_at_s = 0.0  # As without the extra patience.
+    here.client._fast_path.tick()
     assert path.descriptor() >= 0, "it was not to blame"
     here.client.call(calling(lock, "release"), flags=RELEASE)
     assert here.client.call(calling(lock, "locked"), readonly=True) is False
@@ -273,6 +289,7 @@ def test_exchange_finds_its_reply_in_a_burst_with_late_ones() -> None:
         assert path.exchange(Entry(5, 7, (), b"command"), readonly=False) == own
 
 
+@pytest.mark.parametrize("here", [{"election_timeout_s": 0.5}], indirect=True)
 def test_a_call_without_a_leader_times_out_without_effect(here: Members) -> None:
     """The fast path sends nothing to a replica that has said that it does not lead."""
     path = fast_path(here)
@@ -298,16 +315,17 @@ def test_only_one_fast_path_is_opened_at_a_time(here: Members, monkeypatch: pyte
     monkeypatch.setattr(FastConnection, "_shake_hands", slowly)
     for _ in range(50):
         here.client.call(calling(counter, "getvalue"), readonly=True)
-    assert len(opened) == 1
+    assert len(until(lambda: opened)) == 1
     opened.clear()
     may_open.set()
     fast_path(here)
 
 
-def test_a_call_replaces_a_fast_path_that_was_closed(here: Members) -> None:
-    path = fast_path(here)
-    counter = here.create(Counter).object_id
-    here.client.call(calling(counter, "increment"))
+def test_a_call_replaces_a_fast_path_that_was_closed(here: Members, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patched:
+        path = patient_fast_path(here, patched)
+        counter = here.create(Counter).object_id
+        here.client.call(calling(counter, "increment"))
     path._sock.shutdown(2)
     assert here.client.call(calling(counter, "increment")) == 2
     assert path.descriptor() == -1
@@ -320,7 +338,7 @@ def test_a_call_replaces_a_fast_path_that_was_closed(here: Members) -> None:
 def test_an_interrupted_acquire_or_release_leaves_the_lock_free(
     here: Members, monkeypatch: pytest.MonkeyPatch, is_sent: bool, method: str, flags: int
 ) -> None:
-    fast_path(here)
+    patient_fast_path(here, monkeypatch)
     lock = here.create(Lock).object_id
     if method == "release":
         here.client.call(calling(lock, "acquire"), flags=ACQUIRE)
@@ -392,14 +410,15 @@ def test_interrupts_at_any_moment_of_a_with_block_return_its_permit_once(
     def free() -> Any:
         return here.client.call(calling(info.object_id, "value"), readonly=True)
 
-    fast_path(here)
     info = here.create(Semaphore, 2)
     connection = SimpleNamespace(client=here.client, plan=SimpleNamespace(ensemble=here.ensemble))
     monkeypatch.setattr(handle, "connection_to", lambda *_: connection)
     semaphore: Handle[Semaphore] = Handle("here", here.ensemble, info)
-    seen = exchanges(monkeypatch)
-    with semaphore:
-        assert free() == 1
+    with monkeypatch.context() as patched:
+        patient_fast_path(here, patched)
+        seen = exchanges(patched)
+        with semaphore:
+            assert free() == 1
     assert len(seen) == 3
     assert free() == 2
     before = signal.signal(signal.SIGALRM, raise_it)

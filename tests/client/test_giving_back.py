@@ -31,6 +31,13 @@ ON_DIRECT_PATHS: tuple[Callable[[Any], Any], ...] = (lambda method: method(), la
 
 @pytest.fixture
 def ensemble(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalEnsemble]:
+    with local_ensemble(monkeypatch) as made:
+        yield made
+
+
+@pytest.fixture
+def impatient(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalEnsemble]:
+    """An ensemble whose client soon gives up without a leader, but also on a release that a busy machine delays."""
     with local_ensemble(monkeypatch, quorum_timeout_s=0.2, cancel_timeout_s=0.2) as made:
         yield made
 
@@ -215,18 +222,18 @@ def assert_comes_free(ensemble: LocalEnsemble, thing: Handle[Any]) -> None:
     until(lambda: not is_held(thing))
 
 
-def test_a_release_without_a_leader_is_made_once_there_is_one(ensemble: LocalEnsemble) -> None:
-    lock = ensemble.make(Lock)
+def test_a_release_without_a_leader_is_made_once_there_is_one(impatient: LocalEnsemble) -> None:
+    lock = impatient.make(Lock)
     timed = [partial(path, lock.release.options(timeout=0.01)) for path in ON_DIRECT_PATHS]
     for release in (partial(lock.release), *timed):
         lock.acquire()
-        ensemble.lead(leads=False)
+        impatient.lead(leads=False)
         with pytest.raises(OutcomeUnknown, match=f"{LATE}.*No leader was found"):
             release()
-        assert_comes_free(ensemble, lock)
+        assert_comes_free(impatient, lock)
 
 
-def test_a_cancelled_release_is_made_once_there_is_a_leader(ensemble: LocalEnsemble) -> None:
+def test_a_cancelled_release_is_made_once_there_is_a_leader(impatient: LocalEnsemble) -> None:
     async def cancelled() -> None:
         releasing = asyncio.create_task(lock.release.aio())
         await asyncio.sleep(0.01)
@@ -234,36 +241,36 @@ def test_a_cancelled_release_is_made_once_there_is_a_leader(ensemble: LocalEnsem
         with pytest.raises(asyncio.CancelledError):
             await releasing
 
-    lock = ensemble.make(Lock)
+    lock = impatient.make(Lock)
     lock.acquire()
-    ensemble.lead(leads=False)
+    impatient.lead(leads=False)
     asyncio.run(cancelled())
-    assert_comes_free(ensemble, lock)
+    assert_comes_free(impatient, lock)
 
 
 def test_leaving_a_with_block_without_a_leader_releases_later(
-    ensemble: LocalEnsemble, caplog: pytest.LogCaptureFixture
+    impatient: LocalEnsemble, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def hold() -> None:
         async with lock:
-            ensemble.lead(leads=False)
+            impatient.lead(leads=False)
 
-    lock = ensemble.make(Lock)
+    lock = impatient.make(Lock)
     with lock:
-        ensemble.lead(leads=False)
-    assert_comes_free(ensemble, lock)
+        impatient.lead(leads=False)
+    assert_comes_free(impatient, lock)
     asyncio.run(hold())
-    assert_comes_free(ensemble, lock)
+    assert_comes_free(impatient, lock)
     assert [LATE in record.getMessage() for record in caplog.records if record.levelno == logging.WARNING] == [True] * 2
 
 
-def test_a_release_before_the_session_is_open_is_made_later(ensemble: LocalEnsemble) -> None:
+def test_a_release_before_the_session_is_open_is_made_later(impatient: LocalEnsemble) -> None:
     """A semaphore can be a signal, from a process that has never acquired anything."""
-    semaphore = ensemble.make_elsewhere(Semaphore, 0)
-    ensemble.lead(leads=False)
+    semaphore = impatient.make_elsewhere(Semaphore, 0)
+    impatient.lead(leads=False)
     with pytest.raises(OutcomeUnknown, match=LATE):
         semaphore.release()
-    ensemble.lead()
+    impatient.lead()
     assert semaphore.acquire(timeout=PATIENCE_S)
 
 
@@ -280,12 +287,15 @@ def test_an_exception_leaves_a_with_block_though_its_release_fails(ensemble: Loc
     async def wait_for_a_moment() -> None:
         await asyncio.wait_for(wait(), 0.01)
 
+    def interrupt_the_wait(thread: int) -> None:
+        until(lambda: condition.inspect().waiting)
+        signal.pthread_kill(thread, signal.SIGINT)
+
     condition = ensemble.make(Condition)
     with pytest.raises(asyncio.TimeoutError):
         asyncio.run(wait_for_a_moment())
-    main = threading.main_thread().ident
-    assert main is not None
-    timer = threading.Timer(0.05, signal.pthread_kill, (main, signal.SIGINT))
+    until(lambda: not condition.inspect().waiting and not is_held(condition))
+    timer = threading.Timer(0.05, interrupt_the_wait, (threading.get_ident(),))
     timer.start()
     with pytest.raises(KeyboardInterrupt) as interrupted, condition:
         condition.wait()

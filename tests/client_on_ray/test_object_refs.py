@@ -66,10 +66,10 @@ def test_dropping_a_call_withdraws_it_only_while_it_waits(monkeypatch: pytest.Mo
 
 
 @pytest.fixture
-def here(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalEnsemble]:
+def here(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalEnsemble]:
     """An ensemble, with Python's garbage collector off."""
     gc.disable()
-    with local_ensemble(monkeypatch, quorum_timeout_s=0.5) as ensemble:
+    with local_ensemble(monkeypatch, **getattr(request, "param", {})) as ensemble:
         yield ensemble
     gc.enable()
 
@@ -185,6 +185,7 @@ def test_a_shared_object_is_deleted_with_its_last_handle_anywhere(
     assert objects(here) == []
 
 
+@pytest.mark.parametrize("here", [{"quorum_timeout_s": 0.5}], indirect=True)
 def test_pickling_a_handle_without_a_leader_raises_quorum_lost(here: LocalEnsemble) -> None:
     counter = here.make(Counter)
     here.lead(leads=False)

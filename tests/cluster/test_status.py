@@ -25,9 +25,10 @@ from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.roles import executor_process
 from concoord_ray.roles.member_directory import Directory, MemberReport
 from concoord_ray.roles.process_priority import CpuWaits
+from tests.executor.test_quarantine import leader_of
 from tests.integration.waiting import until
 from tests.state_machine.log import calling
-from tests.support.members import Members, members
+from tests.support.members import PATIENCE_S, Members, members
 
 PLAN = Plan("default", "an id", b"secret", Config())
 
@@ -52,7 +53,7 @@ def test_a_replica_is_ready_when_it_has_caught_up_and_is_not_stuck_while_it_star
     with members(replicas=2, heartbeat_interval_s=0.02, election_timeout_s=0.3) as ensemble:
         increment = calling(ensemble.create(Counter).object_id, "increment")
         until(lambda: not warnings(ensemble))
-        (index,) = (i for i in (0, 1) if not ensemble.roles[Role.REPLICA, i]._core.replica.is_leader)
+        index = 1 - leader_of(ensemble)
         with stopped_executor(ensemble, index):
             ensemble.client.call(increment)
             until(lambda: any(f"replica {index} is catching up" in each for each in warnings(ensemble)))
@@ -63,7 +64,8 @@ def test_a_replica_is_ready_when_it_has_caught_up_and_is_not_stuck_while_it_star
         monkeypatch.setattr(executor_process, "_PROGRAM", "import time; time.sleep(60)")
         ensemble.start(Role.REPLICA, index)
         until(lambda: ensemble.roles[Role.REPLICA, index]._supervisor.status.stuck_slot is not None)
-        assert warnings(ensemble) == (f"not at full strength without replica {index}.",)
+        # A stall may have caused an election. A warning that it is stuck would stay for longer than this wait.
+        until(lambda: warnings(ensemble) == (f"not at full strength without replica {index}.",), PATIENCE_S)
 
 
 def test_the_node_of_a_slow_link_is_named_in_a_note_which_does_not_fail_readiness() -> None:

@@ -149,5 +149,5 @@ def partitions() -> None:
     cluster.check(leader_reaches_members_but_no_clients)
     cluster.check(gcs_is_cut_off_during_a_move)
     assert drained_nodes()
-    assert drained_nodes().isdisjoint(each.node_id for each in concoord.status().acceptors)
+    until(lambda: drained_nodes().isdisjoint(member.node_id for member in await_full_strength(NAME).acceptors))
     until(lambda: {event.kind for event in find_events(NAME)} >= {"election", "view change", "move"})

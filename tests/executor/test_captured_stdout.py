@@ -31,7 +31,7 @@ from concoord_ray.protocol.printed_text import decode_output
 from concoord_ray.threadingobject import DEvent
 from tests.integration.waiting import until
 from tests.state_machine.log import calling, creation, upgrading
-from tests.support.members import PATIENCE_S, Members, members
+from tests.support.members import NO_ELECTION, PATIENCE_S, Members, members
 
 
 class Talker:
@@ -100,7 +100,7 @@ def console(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def ensemble(console: Path) -> Iterator[Members]:
-    with members(replicas=2) as made:
+    with members(replicas=2, **NO_ELECTION) as made:
         yield made
 
 
@@ -252,9 +252,10 @@ def test_a_migration_prints_in_the_process_that_upgrades(here: Members) -> None:
     assert lines == ["(Talker) migrates"]
 
 
-def test_a_replay_prints_nothing(here: Members, capsys: pytest.CaptureFixture[str]) -> None:
-    talker = here.create(Talker).object_id
-    with caller(here) as (client, lines):
+def test_a_replay_prints_nothing(console: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    console.write_text("")
+    with members(replicas=2) as here, caller(here) as (client, lines):  # The shared ensemble is slow to restart.
+        talker = here.create(Talker).object_id
         client.call(calling(talker, "say_later", "rings", 0.0))
         until(lambda: lines)
         client.call(calling(talker, "say", "once"))
@@ -267,7 +268,7 @@ def test_a_replay_prints_nothing(here: Members, capsys: pytest.CaptureFixture[st
         here.client.learn(here.directory())
         client.call(calling(talker, "say", "after"))
     assert lines == ["(Talker) rings", "(Talker) once", "(Talker) after"]
-    assert capsys.readouterr().out == ""
+    assert capsys.readouterr().out == console.read_text() == ""
 
 
 def test_the_next_leader_has_the_output_of_a_reply_that_was_lost(monkeypatch: pytest.MonkeyPatch) -> None:

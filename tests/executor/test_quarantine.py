@@ -424,14 +424,16 @@ def leader_of(here: Members) -> int:
     return until(lambda: [each.member for each in here.directory().members if each.is_leader])[0].index
 
 
-def crash_slowly(_: Any = None) -> None:
-    time.sleep(0.5)
+def crash_after(file: Path, _: Any = None) -> None:
+    """End the process as soon as a file exists."""
+    while not file.exists():
+        time.sleep(0.01)
     os._exit(3)
 
 
 class Stillborn(Buggy):
-    def __init__(self) -> None:
-        crash_slowly()
+    def __init__(self, file: Path) -> None:
+        crash_after(file)
 
 
 @SLOW
@@ -441,11 +443,16 @@ def test_a_constructor_or_migration_that_crashes_is_only_undone_when_the_leader_
 ) -> None:
     with members(replicas=3, storage=str(tmp_path) if is_stored else None, **QUICK) as here:
         old = here.create(Buggy).object_id
-        for command in (creation(Stillborn, name="never"), upgrading(old, Stillborn, crash_slowly)):
+        first_loss, second_loss = tmp_path / "first loss", tmp_path / "second loss"
+        for loss, command in (
+            (first_loss, creation(Stillborn, first_loss, name="never")),
+            (second_loss, upgrading(old, Stillborn, functools.partial(crash_after, second_loss))),
+        ):
             index = leader_of(here)
             future, supervisor = here.client.submit(command), here.roles[Role.REPLICA, index]._supervisor
             until(lambda: supervisor._executor.position().method in ("Stillborn.__init__", "migrate"))  # noqa: B023
             here.stop(Role.REPLICA, index)
+            loss.touch()
             with pytest.raises(Quarantined, match="nothing has changed"):
                 future.result(PATIENCE_S)
             here.start(Role.REPLICA, index)

@@ -22,7 +22,7 @@ import pytest
 import concoord_ray as concoord
 from tests.integration.waiting import until
 from tests.state_machine.log import calling
-from tests.support.members import Members, members
+from tests.support.members import NO_ELECTION, Members, members
 
 pytestmark = pytest.mark.slow
 
@@ -74,7 +74,7 @@ class Doer:
 
 @pytest.fixture(scope="module")
 def here() -> Iterator[Members]:
-    with members(replicas=2, method_timeout_s=120.0) as made:
+    with members(replicas=2, method_timeout_s=120.0, **NO_ELECTION) as made:
         yield made
 
 

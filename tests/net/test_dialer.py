@@ -120,6 +120,7 @@ async def test_a_refused_dialer_reports_the_error_and_waits(
     async with Listener() as listener, dialing(await listener.listen(), identity=identity, secret=secret) as dialer:
         await until(lambda: dialer.refusal is not None)
         assert isinstance(dialer.refusal, error)
+        await until(lambda: listener.refused.total() >= 1)
         await asyncio.sleep(0.2)  # many times _RECONNECT_MAX_S
         assert listener.refused.total() == 1
 

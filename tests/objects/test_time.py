@@ -22,7 +22,7 @@ from concoord_ray.protocol.reports import decode_report
 from concoord_ray.roles.metric_definitions import TIMER_ERRORS
 from tests.objects.calls import RestoredStory, Story
 from tests.state_machine.log import Handle, calling, creation, error, upgrading
-from tests.support.members import PATIENCE_S, members
+from tests.support.members import NO_ELECTION, PATIENCE_S, members
 
 
 class Clock:
@@ -128,7 +128,7 @@ class Careless(Clock):
 def test_a_callback_that_raises_keeps_its_changes_and_is_reported(
     raised: BaseException, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with members(replicas=3) as here:
+    with members(replicas=3, **NO_ELECTION) as here:
         clock = here.create(Careless, name="clock").object_id
         here.client.call(calling(clock, "start", 0.01, raised))
         assert here.client.call(calling(clock, "reached", 3), timeout_s=PATIENCE_S) == 3

@@ -31,7 +31,7 @@ from concoord_ray.errors import ArchiveUnavailable, ConcoordError, Configuration
 from concoord_ray.handover.claiming import members_answer
 from concoord_ray.handover.flush import await_archive
 from concoord_ray.handover.observer import Observation, Observer
-from concoord_ray.paxos.messages import Role
+from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.roles import archiver, registry
 from concoord_ray.roles.member_directory import ArchiveReport
@@ -84,6 +84,9 @@ class Archived:
             r"Its state is in (\S+?)(?::| on \S+:) give", self.await_report(attrgetter("is_over")).fenced
         )
         return self.count_in(read_source(source, self.ensemble.name, None, lambda *_: None).saved), source
+
+    def await_leader(self) -> Member:
+        return until(lambda: [report for report in self.ensemble.directory().members if report.is_leader])[0].member
 
     def await_report(self, holds: Callable[[ArchiveReport], object]) -> ArchiveReport:
         until_s = time.monotonic() + PATIENCE_S
@@ -243,7 +246,7 @@ def test_the_next_leader_writes_a_deleted_log_again(archived: Archived) -> None:
     archived.add(3)
     archived.flush()
     archived.flush()
-    (leader,) = (each.member for each in archived.ensemble.directory().members if each.is_leader)
+    leader = archived.await_leader()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Bucket, "create", refuse)
         delete(archived, "log")
@@ -331,7 +334,7 @@ def test_a_replica_that_leads_next_goes_on_without_a_gap(archived: Archived) -> 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Bucket, "create", refuse)
         archived.add(200)
-        (leader,) = (each.member for each in archived.ensemble.directory().members if each.is_leader)
+        leader = archived.await_leader()
         archived.ensemble.stop(Role.REPLICA, leader.index)
         archived.add(1)
     archived.flush()

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -199,7 +199,8 @@ async def test_submissions_without_records_are_not_released_after_a_failure(scen
 
 async def test_commits_run_on_the_event_loop_while_the_disk_is_quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_commit, "_INLINE_AFTER_COMMITS", 2)
-    monkeypatch.setattr(group_commit, "_QUICK_COMMIT_S", 0.2)
+    durations_s: list[float] = []
+    monkeypatch.setattr(group_commit, "time", SimpleNamespace(monotonic=lambda: sum(durations_s)))
     threads: list[int] = []
     released: list[int] = []
     failures: list[BaseException] = []
@@ -207,9 +208,8 @@ async def test_commits_run_on_the_event_loop_while_the_disk_is_quick(monkeypatch
 
     def append(given: Sequence[Stored]) -> None:
         threads.append(threading.get_ident())
-        if given == [accepted(4)]:
-            time.sleep(0.3)
-        elif given == [accepted(9)]:
+        durations_s.append(group_commit._QUICK_COMMIT_S * (1.5 if given == [accepted(4)] else 0.5))
+        if given == [accepted(9)]:
             raise error
 
     group = GroupCommit(append, asyncio.get_running_loop(), failures.append)

@@ -22,7 +22,7 @@ from concoord_ray.roles.supervisor import Supervisor
 from tests.integration.waiting import until
 from tests.roles.test_archiver import refuse
 from tests.state_machine.log import calling
-from tests.support.members import PATIENCE_S, Members, members
+from tests.support.members import NO_ELECTION, PATIENCE_S, Members, members
 
 
 class Pair:
@@ -50,7 +50,7 @@ class Pair:
 def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
     monkeypatch.setattr(upload_policy, "_INTERVAL_S", 0.02)
     monkeypatch.setattr(upload_policy, "_UPLOAD_RETRY_S", 0.01)
-    settings: dict[str, Any] = {"archive": f"file://{tmp_path}", "session_ttl_s": 2.0}
+    settings: dict[str, Any] = {"archive": f"file://{tmp_path}", "session_ttl_s": 2.0, **NO_ELECTION}
     with members(**settings) as blue, members(after=blue, is_guest=True, **settings) as green:
         yield Pair(blue, green)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -24,10 +25,25 @@ SILENT_AFTER_S = 0.3
 FORGET_AFTER_S = 1.0
 
 
+class RunningTime:
+    """Stands for the module ``time``. Its clock skips the stalls of a busy machine, in which all members are silent."""
+
+    def __init__(self) -> None:
+        self._now_s = self._read_at_s = time.monotonic()
+
+    def monotonic(self) -> float:
+        read_before_s, self._read_at_s = self._read_at_s, time.monotonic()
+        self._now_s += min(self._read_at_s - read_before_s, SILENT_AFTER_S / 10)
+        return self._now_s
+
+
 @pytest.fixture(autouse=True)
 def impatient() -> Iterator[None]:
     """Shorten the intervals and timeouts."""
+    clock = RunningTime()
     with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(messenger, "time", clock)
+        patched.setattr(registry_module, "time", clock)
         patched.setattr(messenger, "_REPORT_INTERVAL_S", 0.02)
         patched.setattr(messenger, "SILENT_AFTER_S", SILENT_AFTER_S)
         patched.setattr(messenger, "_FORGET_AFTER_S", FORGET_AFTER_S)

@@ -33,6 +33,8 @@ from tests.state_machine.log import creation
 
 T = TypeVar("T")
 PATIENCE_S = 20.0
+#: Settings with which no stall of a busy machine causes an election. A restart of all replicas then takes longer.
+NO_ELECTION: dict[str, Any] = {"election_timeout_s": 5.0}
 _ROLES: dict[Role, Any] = {
     Role.ACCEPTOR: AcceptorRole,
     Role.GATEWAY: GatewayRole,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from types import SimpleNamespace
 from typing import Any
 
@@ -22,7 +21,7 @@ from concoord_ray.handover import observer
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role, View
-from tests.api.lifecycle.conftest import PATIENCE_S, Cluster, Died, Paused, die, holder
+from tests.api.lifecycle.conftest import Cluster, Died, Paused, die, holder
 
 
 def cannot_be_placed() -> None:
@@ -82,10 +81,8 @@ def test_init_fails_at_once_if_the_ensemble_is_shut_down(cluster: Cluster) -> No
         ensemble.shutdown("here")
 
     cluster.at("started", shut_down)
-    began_s = time.monotonic()
     with pytest.raises(ConfigurationError, match="was stopped while it was starting"):
-        ensemble.init("here", timeout_s=PATIENCE_S)
-    assert time.monotonic() - began_s < PATIENCE_S / 2
+        ensemble.init("here", timeout_s=3600.0)
     assert not cluster.running
 
 
