@@ -5,6 +5,7 @@ cloudpickle, no file names a machine.
 from __future__ import annotations
 
 import ast
+import gc
 import inspect
 import re
 import subprocess
@@ -44,11 +45,15 @@ Nodes = list[tuple[str, ast.AST]]
 def nodes() -> Nodes:
     """Every syntax node of the package's modules, with its place."""
     sources = {str(path.relative_to(ROOT)): path.read_bytes() for path in (ROOT / "concoord_ray").rglob("*.py")}
-    return [
-        (f"{name}:{getattr(node, 'lineno', 1)}", node)
-        for name, source in sources.items()
-        for node in ast.walk(ast.parse(source))
-    ]
+    gc.disable()  # Its runs over half a million new nodes would double the time.
+    try:
+        return [
+            (f"{name}:{getattr(node, 'lineno', 1)}", node)
+            for name, source in sources.items()
+            for node in ast.walk(ast.parse(source))
+        ]
+    finally:
+        gc.enable()
 
 
 def is_random(node: ast.AST) -> bool:
