@@ -99,10 +99,11 @@ def test_the_fast_path_answers_calls_and_reads(here: Members, monkeypatch: pytes
 
 def test_the_fast_path_takes_arguments_that_need_no_pieces(here: Members, monkeypatch: pytest.MonkeyPatch) -> None:
     register = here.create(Register).object_id
-    path = fast_path(here)
+    path = patient_fast_path(here, monkeypatch)
     seen = exchanges(monkeypatch)
     here.client.call(calling(register, "append", bytes(path.max_command_bytes)))
     assert not seen
+    until(lambda: here.client.tracker._order.is_clear)
     here.client.call(calling(register, "append", bytes(100_000)))
     assert len(seen) == 1
 
