@@ -254,7 +254,7 @@ class LocalClass:
         return self._cls(*args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:
-        if name == "__wrapped__":
+        if name in ("__wrapped__", "_cls"):  # While an instance is unpickled, it has no ``_cls`` yet.
             raise AttributeError(name)
         return getattr(self._cls, name)
 

@@ -85,6 +85,7 @@ def test_a_replicated_class_keeps_its_type_signature_and_source() -> None:
     assert node.grow(4) == Node.parse("4")
     assert Node.root().value == 1
     assert pickle.loads(pickle.dumps(node)) == copy.deepcopy(node) == node
+    assert pickle.loads(pickle.dumps(NODE.__wrapped__))(3) == node
     assert node.remote() == "the user's"
     assert typing.get_type_hints(Node.grow)["return"] is Node
     assert str(inspect.signature(Node)) == "(value: 'int' = 0) -> 'None'"
