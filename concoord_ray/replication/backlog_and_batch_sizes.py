@@ -13,7 +13,8 @@ from itertools import accumulate
 import msgspec
 
 from concoord_ray.config import Config
-from concoord_ray.protocol.commands import Entry
+from concoord_ray.protocol.commands import NO_SESSION, Entry, ExpireSession, Keep
+from concoord_ray.protocol.decoding import command_of
 
 #: The encoded size of an entry without its command and acks, of each ack, and of each seq in ``Entry.after``.
 _ENTRY_BYTES = 32
@@ -31,6 +32,17 @@ _SMALL_BYTES = 1 << 10
 def size_of(entry: Entry) -> int:
     """Return an upper bound for an entry's encoded size in a batch, assuming realistic session ids and seqs."""
     return len(entry.command) + _ENTRY_BYTES + _ACK_BYTES * len(entry.acks) + _SEQ_BYTES * len(entry.after)
+
+
+def _session_concerned(entry: Entry) -> int:
+    """Return the session of an entry, or the one that it names if it has none.
+
+    So the end of a session does not pass the calls that the leader has accepted from it.
+    """
+    if entry.session != NO_SESSION:
+        return entry.session
+    command = command_of(entry)
+    return command.session if isinstance(command, (ExpireSession, Keep)) else NO_SESSION
 
 
 class _ProposedBatch(msgspec.Struct, gc=False):
@@ -89,14 +101,14 @@ class Backlog:
             entries = entries[:n_fitting]
             size_bytes = running_totals[n_fitting - 1]
             if n_fitting < len(running_totals):  # The batch is full of bytes, and not of small commands.
-                self._move_to_back({entry.session for entry in entries})
+                self._move_to_back(set(map(_session_concerned, entries)))
         self._waiting_bytes -= size_bytes
         self._proposed.append(_ProposedBatch(slot, len(entries), size_bytes))
         return tuple(entries)
 
     def _move_to_back(self, sessions: set[int]) -> None:
         """Let the other sessions go first. The sort is stable, so a session's entries keep their order (Rule R8)."""
-        self.waiting.sort(key=lambda entry: entry.session in sessions)
+        self.waiting.sort(key=lambda entry: _session_concerned(entry) in sessions)
 
     def has_window(self, decided_below: int) -> bool:
         """Return whether another batch may follow those that are proposed and not applied."""

@@ -12,7 +12,7 @@ from concoord_ray.objects import Counter, Lock, Semaphore
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.applied import Applied, Crowded
 from concoord_ray.protocol.client_messages import Busy, KeepAlive, Kept, Leading, NotLeader, Read, Reply, Request
-from concoord_ray.protocol.commands import Entry, encode_message
+from concoord_ray.protocol.commands import NO_SLOT_AFTER, Command, Entry, ExpireSession, Keep, Keeping, encode_message
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE
@@ -249,6 +249,16 @@ def test_sessions_with_large_commands_take_turns_and_each_keeps_its_order() -> N
             queue.add(entry, backlog_and_batch_sizes.size_of(entry))
     taken = [(entry.session, entry.seq) for slot in range(9) for entry in queue.take_batch(slot)]
     assert taken == [(session, seq) for seq in (1, 2, 3) for session in (1, 2, 3)]
+
+
+@pytest.mark.parametrize("ending", [ExpireSession(1, NO_SLOT_AFTER), Keep(1, Keeping.LETS_GO)], ids=["expiry", "keep"])
+def test_a_command_about_a_session_does_not_pass_that_sessions_large_commands(ending: Command) -> None:
+    queue = backlog_and_batch_sizes.Backlog(Config())
+    command = bytes(backlog_and_batch_sizes._MAX_BATCH_BYTES)
+    entries = [*(Entry(1, seq, (), command) for seq in (1, 2, 3)), Entry(0, 0, (), encode_message(ending))]
+    for entry in entries:
+        queue.add(entry, backlog_and_batch_sizes.size_of(entry))
+    assert [entry.seq for slot in range(4) for entry in queue.take_batch(slot)] == [1, 2, 3, 0]
 
 
 def test_unconfirmed_reads_are_limited() -> None:
