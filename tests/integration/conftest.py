@@ -18,6 +18,8 @@ from tests.integration.drivers import Drivers
 
 #: A busy machine takes its time to start seven processes.
 INIT_TIMEOUT_S = 150.0
+#: For ensembles whose calls time out on purpose. With the default, a stall of 3 s turns a timeout into OutcomeUnknown.
+CANCEL_TIMEOUT_S = 15.0
 
 MakeEnsemble = Callable[..., concoord.Ensemble]
 
@@ -35,7 +37,7 @@ def cluster() -> Iterator[str]:
 @pytest.fixture(scope="package")
 def ensemble(cluster: str) -> Iterator[concoord.Ensemble]:
     """The ensemble called "default", which lives as long as the tests do."""
-    yield concoord.init(timeout_s=INIT_TIMEOUT_S)
+    yield concoord.init(timeout_s=INIT_TIMEOUT_S, cancel_timeout_s=CANCEL_TIMEOUT_S)
     concoord.shutdown()
 
 

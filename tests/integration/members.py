@@ -6,34 +6,43 @@ import contextlib
 import os
 import shutil
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import concoord_ray as concoord
 from concoord_ray import EnsembleStatus, MemberStatus
 from tests.integration.waiting import until
 
+#: A status costs every member some CPU time, which a member that is starting needs.
+_LOOK_AGAIN_S = 0.2
+
+
+def await_status(name: str, holds: Callable[[EnsembleStatus], object]) -> EnsembleStatus:
+    """Wait for a status of which something holds, and return it.
+
+    A single status proves little on a busy machine: a member that takes a second to answer is shown as not alive.
+    """
+    return until(lambda: status if holds(status := concoord.status(name)) else None, interval_s=_LOOK_AGAIN_S)
+
 
 def await_all_alive(name: str) -> EnsembleStatus:
     """Wait until every member is alive and a replica leads, and return the status."""
 
-    def look() -> EnsembleStatus | None:
-        status = concoord.status(name)
+    def holds(status: EnsembleStatus) -> bool:
         members = (*status.replicas, *status.acceptors, *status.registries, *status.gateways)
-        return status if status.leader is not None and all(member.alive for member in members) else None
+        return status.leader is not None and all(member.alive for member in members)
 
-    return until(look)
+    return await_status(name, holds)
 
 
 def await_full_strength(name: str) -> EnsembleStatus:
     """Wait until all acceptors and replicas are alive and in the view, and one leads. Return the status."""
 
-    def look() -> EnsembleStatus | None:
-        status = concoord.status(name)
+    def holds(status: EnsembleStatus) -> bool:
         members = (*status.replicas, *status.acceptors)
-        return status if status.leader and all(each.alive and each.in_view for each in members) else None
+        return status.leader is not None and all(member.alive and member.in_view for member in members)
 
-    return until(look)
+    return await_status(name, holds)
 
 
 def kill(member: MemberStatus | None) -> None:
@@ -94,4 +103,4 @@ def await_restart(name: str, role: str, old: MemberStatus) -> MemberStatus:
         members: tuple[MemberStatus, ...] = getattr(concoord.status(name), role)
         return next((m for m in members if m.index == old.index and m.alive and m.pid != old.pid), None)
 
-    return until(look)
+    return until(look, interval_s=_LOOK_AGAIN_S)

@@ -34,12 +34,13 @@ __all__ = [
     "worker_logs",
 ]
 
-#: For the head of a ``Cluster``: Ray takes a silent node for dead after 1.5 s instead of half a minute or more.
+#: For the head of a ``Cluster``: Ray takes a silent node for dead after 6 s instead of half a minute or more.
+#: A killed node refuses the checks at once, so that takes 1.5 s.
 QUICK_HEALTH_CHECKS: dict[str, Any] = {
     "_system_config": {
         "health_check_initial_delay_ms": 500,
         "health_check_period_ms": 500,
-        "health_check_timeout_ms": 500,
+        "health_check_timeout_ms": 1500,
         "health_check_failure_threshold": 3,
     }
 }

@@ -11,6 +11,7 @@ import ray
 
 import concoord_ray as concoord
 from tests.integration.conftest import MakeEnsemble
+from tests.integration.members import await_full_strength
 from tests.integration.waiting import PATIENCE_S, until
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
@@ -65,14 +66,18 @@ def test_a_read_sees_all_earlier_writes_and_no_later_one() -> None:
         assert (counter.getvalue(), get(between)) == (before + 20, before + 10)
 
 
+def applied_slot() -> int:
+    return max(replica.applied_slot or 0 for replica in await_full_strength("default").replicas)
+
+
 def test_reads_with_nothing_in_flight_bypass_the_log() -> None:
     counter, never = new(concoord.Counter), new(concoord.Event)
     parked = never.wait.remote()
     counter.getvalue()
-    before = max(replica.applied_slot or 0 for replica in concoord.status().replicas)
+    before = applied_slot()
     for _ in range(200):
         assert (counter.getvalue(), get(counter.getvalue.remote())) == (0, 0)
-    assert max(replica.applied_slot or 0 for replica in concoord.status().replicas) < before + 100
+    assert applied_slot() < before + 100
     never.set()
     assert get(parked)
 

@@ -19,7 +19,7 @@ import concoord_ray as concoord
 from concoord_ray.ray_private.worker import ReadyRef
 from tests.integration.drivers import Drivers
 from tests.integration.samples import Call, every_path
-from tests.integration.waiting import until
+from tests.integration.waiting import until, until_async
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
 
@@ -180,7 +180,7 @@ async def test_an_await_cancelled_after_its_grant_releases_the_permit() -> None:
         with pytest.raises(asyncio.CancelledError):
             await waiting
         await asyncio.sleep(1.0)  # Time for the acknowledgement.
-        assert "count=1" in semaphore.describe()
+        await until_async(lambda: "count=1" in semaphore.describe())
 
 
 @every_path

@@ -16,9 +16,9 @@ import concoord_ray as concoord
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.cluster import gcs
 from concoord_ray.testing import Faults
-from tests.integration.conftest import MakeEnsemble
+from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.drivers import Drivers
-from tests.integration.members import await_all_alive, leader, paused
+from tests.integration.members import await_all_alive, await_status, leader, paused
 from tests.integration.samples import PATHS, Tally
 from tests.integration.waiting import until
 
@@ -76,7 +76,7 @@ def limited(method: Any) -> list[Callable[[], Any]]:
 @pytest.fixture(scope="module")
 def sleeping(cluster: str) -> Iterator[str]:
     timeouts: dict[str, Any] = {"cancel_timeout_s": GRACE_S, "quorum_timeout_s": 4.0, "election_timeout_s": 3.0}
-    yield concoord.init("sleeping", timeout_s=90, **timeouts).name
+    yield concoord.init("sleeping", timeout_s=INIT_TIMEOUT_S, **timeouts).name
     concoord.shutdown("sleeping")
 
 
@@ -92,7 +92,7 @@ def test_a_call_that_times_out_behind_a_slow_one_fails_with_outcome_unknown(slee
         own = [functools.partial(path, lock.acquire, True, LIMIT_S) for path in PATHS]
         ends = outcomes_of([*own, *limited(slow.count), *limited(lock.acquire), *limited(slow.get)])
         call.result(60)
-    assert [each.method for each in concoord.status(sleeping).load.methods][:1] == ["SleeperState.sleep"]
+    assert [timing.method for timing in await_all_alive(sleeping).load.methods][:1] == ["SleeperState.sleep"]
     for error, took_s in ends[:9]:
         assert isinstance(error, concoord.OutcomeUnknown), error
         assert "may yet be" in str(error)
@@ -106,6 +106,20 @@ def test_a_call_that_times_out_behind_a_slow_one_fails_with_outcome_unknown(slee
     assert lock.acquire(timeout=30) is True  # The grants of the calls that timed out were released.
     lock.release()
     assert slow.count.options(timeout=30)() == counted + 1
+
+
+def test_a_slow_method_causes_no_election_and_is_shown_in_status(sleeping: str) -> None:
+    slow = concoord.replicated(determinism="ignore")(SleeperState).options(ensemble=sleeping).remote()
+    before = await_all_alive(sleeping)
+    with ThreadPoolExecutor(1) as pool:
+        call = pool.submit(slow.sleep, 8.0)  # Longer than any election timeout.
+        await_status(sleeping, lambda status: status.leader and status.leader.executing == "SleeperState.sleep")
+        call.result(60)
+    after = await_all_alive(sleeping)
+    assert leader(after).incarnation == leader(before).incarnation
+    assert [r.incarnation for r in after.replicas] == [r.incarnation for r in before.replicas]
+    assert slow.count() == 1
+    await_status(sleeping, lambda status: status.leader and status.leader.executing is None)
 
 
 def test_every_call_ends_while_all_replicas_are_paused(sleeping: str) -> None:
@@ -162,19 +176,3 @@ def test_a_new_process_needs_no_registry_even_after_a_replica_has_restarted(
         calling = drivers.start("print('got', concoord.get('hits', ensemble=name).increment())", name=ensemble.name)
         assert "got 2" in "".join(calling.finish())
     assert "Task was destroyed" not in calling.stderr()
-
-
-@pytest.mark.usefixtures("ensemble")
-def test_a_slow_method_causes_no_election_and_is_shown_in_status() -> None:
-    slow = concoord.replicated(determinism="ignore")(SleeperState).remote()
-    before = await_all_alive("default")
-    with ThreadPoolExecutor(1) as pool:
-        # Longer than any election timeout.
-        call = pool.submit(slow.sleep, 5.0)
-        until(lambda: leader(concoord.status()).executing == "SleeperState.sleep")
-        call.result(60)
-    after = concoord.status()
-    assert leader(after).incarnation == leader(before).incarnation
-    assert [r.incarnation for r in after.replicas] == [r.incarnation for r in before.replicas]
-    assert slow.count() == 1
-    until(lambda: leader(concoord.status()).executing is None)

@@ -36,8 +36,7 @@ def test_two_thousand_calls_survive_the_death_of_each_role(concoord_faults: Faul
     load = Load(concoord.Counter.options(name="counter", ensemble=name).remote(), "counter")
     for role, choose in VICTIMS:
         load.run(8, lambda: None)  # Start a gateway, and open all connections.
-        status = concoord.status(name)
-        victim = choose(status)
+        victim = choose(await_all_alive(name))
 
         def disturb(victim: MemberStatus = victim) -> None:
             kill(victim)
@@ -64,7 +63,7 @@ def test_parked_calls_survive_the_death_of_leader_and_gateway_in_order(concoord_
         for n in range(first, first + 10):
             semaphore.release()
             assert ray.wait(parked[n:], timeout=60)[0] == [parked[n]]
-            assert ray.get(parked[n], timeout=1) is True
+            assert ray.get(parked[n], timeout=60) is True
 
     answered_in_order(0)
     status = await_all_alive(name)

@@ -12,7 +12,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray import EnsembleStatus
-from tests.integration.machines import Ensembles, Machines, is_running, node_of, run_apart
+from tests.integration.machines import Ensembles, Machines, await_members, is_running, node_of, run_apart
 from tests.integration.members import await_full_strength, leader
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(620)]
@@ -35,7 +35,7 @@ def lost_machines(storage: str) -> None:
         lost = node_of(leader(first))
         both.call_while(lambda: both.lose(lost))
         both.await_strength(lost)
-        second = await_full_strength("durable")
+        second = await_members("durable")
         assert second.epoch == 0
         assert _incarnations(second) == _incarnations(first)
 

@@ -12,7 +12,7 @@ import ray
 
 import concoord_ray as concoord
 from tests.integration.conftest import MakeEnsemble
-from tests.integration.members import await_all_alive, await_restart, kill_with_data
+from tests.integration.members import await_all_alive, await_restart, await_status, kill_with_data
 from tests.integration.samples import Tally
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
@@ -35,7 +35,7 @@ def test_calls_fail_after_a_majority_of_the_acceptors_lost_its_data(own_ensemble
         again = await_restart(name, "acceptors", lost)
         assert again.alive
         assert not again.in_view
-    status = concoord.status(name)
+    status = await_status(name, lambda status: all(acceptor.alive for acceptor in status.acceptors))
     assert not status.has_quorum
     assert status.leader is None
     assert [acceptor.alive for acceptor in status.acceptors] == [True] * 3

@@ -26,7 +26,7 @@ from concoord_ray.client.caller_names import current_owner
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.objects import Lock
 from concoord_ray.protocol.callers import IN_TASK
-from tests.integration.conftest import INIT_TIMEOUT_S
+from tests.integration.conftest import CANCEL_TIMEOUT_S, INIT_TIMEOUT_S
 from tests.integration.drivers import Drivers
 from tests.integration.members import kill
 from tests.integration.waiting import until
@@ -42,11 +42,25 @@ WAIT_S = 60.0
 #: Much longer than the gateway takes to see that a worker is idle.
 LONG_S = 1.5
 
+#: Takes a lock, and says when a gateway has accepted its connection. Only from then on is its death noticed at once.
+HOLDER = """
+import time
+lock = concoord.get(lock_name, ensemble=name)
+print(lock.acquire(), flush=True)
+gateway, watcher = lock.concoord_connection().client.tracker.gateway, None
+for _ in range(6000):
+    if (member := gateway.member) not in (None, watcher):
+        watcher = member
+        print("watched", flush=True)
+    time.sleep(0.1)
+"""
+
 
 @pytest.fixture(scope="module")
 def name(cluster: str) -> Iterator[str]:
     """An ensemble with leases that outlast every test."""
-    yield concoord.init("tasks", acceptors=1, replicas=2, session_ttl_s=TTL_S, timeout_s=INIT_TIMEOUT_S).name
+    timeouts: dict[str, Any] = {"session_ttl_s": TTL_S, "cancel_timeout_s": CANCEL_TIMEOUT_S}
+    yield concoord.init("tasks", acceptors=1, replicas=2, timeout_s=INIT_TIMEOUT_S, **timeouts).name
     concoord.shutdown("tasks")
 
 
@@ -57,16 +71,9 @@ def lock_in(name: str) -> Any:
 @pytest.mark.promise
 def test_the_lock_of_a_killed_driver_is_released_at_once(name: str, drivers: Drivers) -> None:
     lock = concoord.Lock.options(name="held", ensemble=name).remote()
-    holder = drivers.start(
-        """
-        import time
-        lock = concoord.get("held", ensemble=name)
-        print(lock.acquire(), flush=True)
-        time.sleep(600)
-        """,
-        name=name,
-    )
+    holder = drivers.start(HOLDER, name=name, lock_name="held")
     assert holder.line() == "True"
+    assert holder.line() == "watched"
     mine = lock.acquire.remote()
     assert ray.wait([mine], timeout=1)[0] == []
     holder.kill()
@@ -99,23 +106,16 @@ def test_a_killed_actor_loses_its_lock_and_its_place_in_the_queue(name: str) -> 
 
 def test_a_restarted_gateway_still_detects_dead_processes(name: str, drivers: Drivers) -> None:
     lock = concoord.Lock.options(name="held again", ensemble=name).remote()
-    holder = drivers.start(
-        """
-        import time
-        lock = concoord.get("held again", ensemble=name)
-        print(lock.acquire(), flush=True)
-        for _ in range(600):
-            time.sleep(1)
-        """,
-        name=name,
-    )
+    holder = drivers.start(HOLDER, name=name, lock_name="held again")
     assert holder.line() == "True"
+    assert holder.line() == "watched"
     (gateway,) = until(lambda: [g for g in concoord.status(name).gateways if g.alive])
     kill(gateway)
     until(lambda: [g for g in concoord.status(name).gateways if g.alive and g.pid != gateway.pid])
+    assert holder.line() == "watched"
     assert ray.get(lock.locked.remote(), timeout=WAIT_S) is True
     mine = lock.acquire.remote()
-    assert ray.wait([mine], timeout=2)[0] == []  # Time for the holder to register with the new gateway.
+    assert ray.wait([mine], timeout=2)[0] == []  # Time for the new gateway to read the holder's pid.
     holder.kill()
     assert ray.get(mine, timeout=WAIT_S) is True
 

@@ -53,7 +53,7 @@ def test_a_restart_completes_a_resize_to_more_acceptors(own_ensemble: MakeEnsemb
     second = own_ensemble("growing", storage=str(tmp_path))
     assert second.id == first.id
     assert concoord.get("c", ensemble=second.name).increment() == 2
-    assert second.status().epoch >= 1
+    until(lambda: second.status().epoch >= 1)
     # The log has no resize, so the ensemble returns to its size.
     until(lambda: len(second.status().acceptors) == 1)
     second.resize()
@@ -65,7 +65,7 @@ def test_a_restart_completes_a_resize_to_more_acceptors(own_ensemble: MakeEnsemb
     third = own_ensemble("growing", storage=str(tmp_path))
     assert concoord.get("c", ensemble=third.name).increment() == 3
     assert [acceptor.index for acceptor in third.status().acceptors] == [0]
-    assert third.status().has_quorum
+    until(lambda: third.status().has_quorum)
 
 
 def test_a_restart_does_not_return_removed_acceptors_to_the_view(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:

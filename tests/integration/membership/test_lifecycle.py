@@ -13,6 +13,7 @@ from concoord_ray.cluster import gcs, member_requests, members, named_actors, ru
 from concoord_ray.paxos.messages import Role
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.drivers import Drivers
+from tests.integration.members import await_all_alive
 from tests.integration.samples import Tally
 from tests.integration.waiting import until
 
@@ -38,7 +39,7 @@ def test_init_at_once_from_several_processes_gives_one_ensemble(drivers: Drivers
             driver.finish()
         assert len(ids) == 1
         assert concoord.get("counter", ensemble="raced").getvalue() == 3
-        status = concoord.status("raced")
+        status = await_all_alive("raced")
         assert status.id in ids
         assert [len(status.acceptors), len(status.replicas), len(status.registries)] == [3, 2, 1]
         assert all(member.alive and member.in_view for member in (*status.acceptors, *status.replicas))

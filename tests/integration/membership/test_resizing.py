@@ -16,7 +16,7 @@ from concoord_ray.config import MAX_MEMBERS
 from concoord_ray.paxos.membership import Size
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers
-from tests.integration.waiting import until
+from tests.integration.members import await_status
 
 pytestmark = [pytest.mark.ray]
 
@@ -54,8 +54,7 @@ def test_a_resize_goes_on_without_its_caller_and_with_another_reconciler(own_ens
     with pytest.raises(concoord.CallTimeout, match="not reached the new size yet"):
         ensemble.resize(acceptors=2, timeout_s=0.0)
     named_actors.kill(plan_of(ensemble).reconciler_name)
-    until(lambda: ensemble.status().is_ready)
-    assert ensemble.status().voters == 2
+    assert await_status(ensemble.name, lambda status: status.is_ready).voters == 2
 
 
 def test_concurrent_resizes_leave_a_healthy_ensemble(own_ensemble: MakeEnsemble) -> None:
@@ -70,7 +69,7 @@ def test_concurrent_resizes_leave_a_healthy_ensemble(own_ensemble: MakeEnsemble)
         calls += 1
         assert counter.increment() == calls
         time.sleep(0.01)
-    status = ensemble.status()
+    status = await_status(ensemble.name, lambda status: all(m.alive for m in (*status.acceptors, *status.replicas)))
     assert status.has_quorum
     assert status.voters == len(status.acceptors)
     assert all(member.alive and member.in_view for member in (*status.acceptors, *status.replicas))

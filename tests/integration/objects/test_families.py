@@ -18,7 +18,7 @@ from concoord_ray.client.client_thread import Client
 from concoord_ray.client_on_ray.ensemble_connection import connections
 from concoord_ray.testing import Faults
 from tests.integration.conftest import MakeEnsemble
-from tests.integration.members import kill, leader, paused
+from tests.integration.members import await_all_alive, await_full_strength, kill, leader, paused
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixtures("cluster")]
@@ -54,7 +54,7 @@ def test_keys_outlast_the_leader_a_crash_and_a_deletion(concoord_faults: Faults,
     counting = [count.remote(locks, cells, 150) for _ in range(2)]
     with locks["held"]:
         until(lambda: cells[0].get() > 2)
-        kill(leader(ensemble.status()))
+        kill(leader(await_full_strength(ensemble.name)))
         assert ray.get(locks["held"].acquire.remote(blocking=False)) is False
     ray.get(counting)
     assert (asyncio.run(limits["a"].acquire.aio()), ray.get(locks["new"].locked.remote())) == (True, False)
@@ -92,7 +92,7 @@ def test_a_family_in_two_ensembles_needs_only_that_of_a_key(own_ensemble: MakeEn
             assert not wait.called
             return pool.apply_async(methodcaller("getvalue"), (family[0],)).get(60)
 
-    first = own_ensemble("one", acceptors=1, replicas=1, storage=tmp_path / "one").status()
+    first = await_all_alive(own_ensemble("one", acceptors=1, replicas=1, storage=tmp_path / "one").name)
     own_ensemble("two", acceptors=1, replicas=1)
     concoord.backup(tmp_path / "before", "two")
     family = counters()

@@ -12,6 +12,7 @@ import pytest
 import concoord_ray as concoord
 from concoord_ray.testing import Faults
 from tests.integration.conftest import MakeEnsemble
+from tests.integration.members import await_full_strength, leader
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
@@ -38,7 +39,7 @@ class Books:
 
 
 def test_the_followers_get_the_state_that_has_answered_and_the_status_tells(own_ensemble: MakeEnsemble) -> None:
-    ensemble = own_ensemble(acceptors=1)
+    ensemble = own_ensemble(acceptors=1, election_timeout_s=4.0)  # A leader that stalls must stay the leader.
     books: Any = Books.options(name="books", ensemble=ensemble.name).remote()  # type: ignore[attr-defined]
     add = books.add.options(idempotency_key="first")
     rows = pd.DataFrame({"kind": pd.Categorical(["tea"]), "price": 2.0})
@@ -50,13 +51,11 @@ def test_the_followers_get_the_state_that_has_answered_and_the_status_tells(own_
     def notes() -> list[str]:
         return [each for each in ensemble.status().notes if "replicated by state" in each]
 
-    leader = ensemble.status().leader
-    assert leader is not None
+    marked = leader(await_full_strength(ensemble.name))
     told = []
 
     def is_switched() -> bool:
-        assert leader is not None
-        told.append(books.mark(leader.pid))
+        told.append(books.mark(marked.pid))
         return bool(notes())
 
     until(is_switched)
@@ -68,6 +67,6 @@ def test_the_followers_get_the_state_that_has_answered_and_the_status_tells(own_
     assert books.mark(0) == told[-1]
     assert books.add(rows) == 3
     faults.wait_ready()
-    note, *others = notes()
+    note, *others = until(notes)
     assert others == []
     assert "called 'books' is replicated by state, because it has differed" in note

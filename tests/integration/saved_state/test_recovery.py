@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.ray, pytest.mark.slow]
 def test_recover_restarts_an_ensemble_without_a_majority_from_a_replica(
     own_ensemble: MakeEnsemble, caplog: pytest.LogCaptureFixture
 ) -> None:
-    old = own_ensemble("recovered", session_ttl_s=3.0, quorum_timeout_s=2.0)
+    old = own_ensemble("recovered", session_ttl_s=7.0, quorum_timeout_s=5.0)
     counter = concoord.Counter.options(name="c", ensemble=old.name).remote(0)
     lock = concoord.Lock.options(name="l", ensemble=old.name).remote()
     token = lock.acquire_fenced()

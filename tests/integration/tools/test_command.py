@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import concoord_ray as concoord
-from tests.integration.members import kill_with_data
+from tests.integration.members import await_full_strength, kill_with_data
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
@@ -48,11 +48,11 @@ def test_commands_start_inspect_and_stop_an_ensemble(cluster: str) -> None:
         assert "shell" in command(cluster, "ls").stdout.splitlines()
         assert command(cluster, "ls", "--name", "shell").stdout == "hits\n"
 
-        table = command(cluster, "status", "--name", "shell")
+        table = command(cluster, "status", "--name", "shell", "--wait-ready")
         assert table.returncode == 0
         assert table.stdout.count("\nreplica ") == 2
-        told = json.loads(command(cluster, "status", "--name", "shell", "--json").stdout)
-        (acceptor,) = concoord.status("shell").acceptors
+        told = json.loads(command(cluster, "status", "--name", "shell", "--wait-ready", "--json").stdout)
+        (acceptor,) = await_full_strength("shell").acceptors
         assert told["acceptors"][0]["pid"] == acceptor.pid
         kill_with_data(acceptor)
         lost = command(cluster, "status", "--name", "shell")

@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.api import ensemble
+from concoord_ray import EnsembleStatus
 from concoord_ray.classic.log_receiver import LogReceiver
 from concoord_ray.cluster import gcs
 from tests.integration.drivers import Driver, Drivers
+from tests.integration.members import await_status
 from tests.integration.waiting import until
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -113,8 +114,12 @@ def ready(*terminals: Driver) -> list[str]:
 
 def members() -> tuple[int, int]:
     """Return the numbers of replicas and acceptors in the view."""
-    status = ensemble.status(NAME)
-    return len([r for r in status.replicas if r.in_view]), len([a for a in status.acceptors if a.in_view and a.alive])
+
+    def has_heard_the_view(status: EnsembleStatus) -> bool:
+        return status.leader is not None and all(acceptor.alive for acceptor in status.acceptors if acceptor.in_view)
+
+    status = await_status(NAME, has_heard_the_view)
+    return sum(replica.in_view for replica in status.replicas), sum(acceptor.in_view for acceptor in status.acceptors)
 
 
 def test_the_tutorial_prints_what_it_says(terminals: Terminals, logdaemon: tuple[str, set[str]]) -> None:
