@@ -59,7 +59,7 @@ def test_rays_waiting_actors_survive_a_failover_and_a_restart(
     own_ensemble: MakeEnsemble, rays_queue: Any, tmp_path: Path, has_archive: bool
 ) -> None:
     """With an archive, the restart is a hand-over: the old run releases the archive, and the new one claims it."""
-    ensemble = own_ensemble(archive=f"file://{tmp_path}") if has_archive else own_ensemble()
+    ensemble = own_ensemble(acceptors=1, replicas=2, archive=f"file://{tmp_path}" if has_archive else "")
 
     def as_actor(cls: Any, *args: Any) -> Any:
         return ray.remote(num_cpus=0)(plain(cls)).remote(*args)

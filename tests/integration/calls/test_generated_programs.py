@@ -20,8 +20,6 @@ pytestmark = pytest.mark.ray
 
 CALLERS = ("driver", "task", "actor", "async actor")
 _PATIENCE_S = 280.0
-#: Each new replica takes seconds of CPU time from the programs.
-_MOST_KILLS = 12
 
 
 def start(caller: str, drivers: Drivers, ensemble: str, seeds: range, times: int) -> Callable[[], list[str]]:
@@ -55,12 +53,16 @@ def test_many_programs_keep_their_meaning(caller: str, ensemble: concoord.Ensemb
 
 
 @pytest.mark.slow
-def test_programs_keep_their_meaning_while_leaders_die(concoord_faults: Faults, drivers: Drivers) -> None:
+@pytest.mark.parametrize(("times", "most_kills"), [(1, 4), pytest.param(3, 12, marks=pytest.mark.weekly)])
+def test_programs_keep_their_meaning_while_leaders_die(
+    concoord_faults: Faults, drivers: Drivers, times: int, most_kills: int
+) -> None:
+    """The kills are limited, since each new replica takes seconds of CPU time from the programs."""
     name = concoord_faults.wait_ready().name
     with ThreadPoolExecutor(len(CALLERS)) as threads:
-        runs = [threads.submit(start(caller, drivers, name, seeds_for(caller, 6), 3)) for caller in CALLERS]
+        runs = [threads.submit(start(caller, drivers, name, seeds_for(caller, 6), times)) for caller in CALLERS]
         n_killed = 0
-        while n_killed < _MOST_KILLS and not all(run.done() for run in runs):
+        while n_killed < most_kills and not all(run.done() for run in runs):
             concoord_faults.kill_leader()
             concoord_faults.wait_ready()
             n_killed += 1

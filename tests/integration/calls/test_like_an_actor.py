@@ -26,6 +26,7 @@ from concoord_ray.api.lookup import list_details
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers
+from tests.integration.members import await_status, kill
 from tests.integration.waiting import until
 from tests.support.ray_private import id_of_actor, is_actor_dead, is_in_object_store
 
@@ -520,12 +521,10 @@ def test_outcome(case: Case, ensemble: concoord.Ensemble, monkeypatch: pytest.Mo
 
 @pytest.mark.slow
 def test_outcomes_during_a_change_of_leader(own_ensemble: MakeEnsemble) -> None:
-    ensemble = own_ensemble()
+    ensemble = own_ensemble(acceptors=1, replicas=2)
 
     def kill_leader() -> None:
-        leader = until(lambda: status.leader if (status := ensemble.status()).is_ready else None)
-        assert leader.pid is not None
-        os.kill(leader.pid, signal.SIGKILL)
+        kill(await_status(ensemble.name, lambda status: status.is_ready).leader)
 
     plain = REPLICATED.plain.options(ensemble=ensemble.name)
     cases = [case for case in CASES if "disturb" in case.program.__code__.co_names]
