@@ -31,6 +31,7 @@ _IMPORTED_ON_DEMAND = (
     "classic.endpoints",
     "coroutines.pickles",
     "coroutines.tasks",
+    "coroutines.lost_values",
 )
 
 
