@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import collections
 import enum
 import functools
+import threading
 from dataclasses import dataclass
 from typing import Any
 
@@ -72,3 +74,65 @@ class Visit:
     def greet(self) -> tuple[str, int]:
         seen().append(now())
         return f"{self.greeting} {key()}", len(set(seen()))
+
+
+class Kitchen:
+    def __init__(self) -> None:
+        self.dishes: asyncio.Queue[str] = asyncio.Queue()
+        self.turn = asyncio.Lock()
+        self.closing = asyncio.Event()
+        self.guard = threading.Lock()
+        self.minutes = 0
+        self.cancelled: list[str] = []
+
+    async def open(self) -> None:
+        self.clock = asyncio.create_task(self._count_minutes())
+
+    async def _count_minutes(self) -> None:
+        while True:
+            await asyncio.sleep(60)
+            with self.guard:
+                self.minutes += 1
+
+    def cook(self, dish: str) -> None:
+        self.dishes.put_nowait(dish)
+
+    async def serve(self, *guests: str) -> dict[str, str]:
+        served = {}
+        try:
+            async with self.turn:
+                for guest in guests:
+                    served[guest] = await self.dishes.get()
+        except asyncio.CancelledError:
+            self.cancelled += guests
+            raise
+        return served
+
+    async def clean(self) -> list[Any]:
+        both = asyncio.gather(self.closing.wait(), asyncio.sleep(30, "swept"))
+        return list(await asyncio.wait_for(both, 3600))
+
+    def close(self) -> None:
+        self.closing.set()
+
+    def check(self) -> list[Any]:
+        return [self.minutes, self.turn.locked(), self.clock.cancelled(), sorted(self.cancelled)]
+
+
+class Codes:
+    """A set whose order follows from its history. Its members are numbers, whose hashes need no seed."""
+
+    def __init__(self) -> None:
+        self.free = set(range(0, 3700, 37))
+        self.free.update([self.free.pop() for _ in range(40)][:10])
+
+    def take(self, count: int) -> list[int]:
+        return [self.free.pop() for _ in range(count)]
+
+
+class Dice:
+    def __init__(self) -> None:
+        self.rolls: list[int] = []
+
+    def roll(self) -> None:
+        self.rolls.append(hash("differs in each ensemble"))

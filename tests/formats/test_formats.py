@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
+import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -12,17 +14,23 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray import objects, threadingobject
+from concoord_ray.api.restore_sources import read_source
+from concoord_ray.cluster.progress import ignore_progress
 from concoord_ray.disk.snapshot_format import read_file
+from concoord_ray.paxos.messages import Accepted
 from concoord_ray.pickling.caller_classes import decode
 from concoord_ray.protocol import tags
-from concoord_ray.protocol.batches import NOOP
+from concoord_ray.protocol.applied import CopyMade
+from concoord_ray.protocol.batches import NOOP, Batch
 from concoord_ray.protocol.commands import CloseSession, Ended, Lookup
+from concoord_ray.protocol.copy_chain import CopyPlan
 from concoord_ray.protocol.family_keys import CONTAINS
 from concoord_ray.protocol.snapshots import STATE_FORMAT
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.answers import refuse
+from tests.disk.pieces import opened
 from tests.formats import app
 from tests.formats.write import ATTRIBUTES, FOLDER, attributes_by_tag, first_half, keyed
 from tests.state_machine.log import Client, calling, error, result
@@ -32,6 +40,10 @@ from tests.support.local import local_ensemble
 
 BACKUPS = sorted(FOLDER.glob("*.backup"))
 OURS = [path for path in BACKUPS if path.stem.endswith(f"python3{sys.version_info.minor}")]
+SINCE_FORMAT_5 = [path for path in BACKUPS if not path.stem.startswith("format4-")]
+OURS_SINCE_FORMAT_5 = [path for path in SINCE_FORMAT_5 if path in OURS]
+#: Only these have a log that this release replays. ``test_older_saved_state`` has the others refused.
+OF_THIS_RELEASE = [path for path in BACKUPS if path.stem.startswith(f"format{STATE_FORMAT}-")]
 FROZEN = refuse(concoord.StorageError("frozen"))
 
 
@@ -139,6 +151,57 @@ def test_ephemeral_items_and_short_lived_names_end(path: Path) -> None:
     assert holder.log.machines[1].objects.find("nightly") is None
 
 
+@each_of(OURS_SINCE_FORMAT_5)
+def test_snapshots_are_read_with_their_suspended_calls_and_tasks(path: Path) -> None:
+    holder, ids = resumed(path)
+    kitchen = ids["kitchen"]
+
+    def answers_of_suspended_calls(method: str, *args: Any) -> list[Any]:
+        replies = holder.send(calling(kitchen, method, *args))
+        return [result(reply) for reply in replies if reply.session != holder.session]
+
+    assert holder.call(kitchen, "check") == [0, True, False, []]
+    assert answers_of_suspended_calls("cook", "fish") == [{"Ann": "soup", "Bob": "fish"}]
+    assert answers_of_suspended_calls("cook", "cake") == [{"Cy": "cake"}]
+    for _ in range(2):
+        holder.log.pass_time(61)
+    assert answers_of_suspended_calls("close") == [[True, "swept"]]
+    assert holder.call(kitchen, "check") == [2, False, False, []]
+
+
+@each_of(OURS_SINCE_FORMAT_5)
+def test_a_set_keeps_its_order(path: Path) -> None:
+    holder, ids = resumed(path)
+    never_stored = app.Codes()
+    rebuilt = list(set(list(never_stored.free)))  # noqa: C414  # As pickle alone would do it.
+    assert holder.call(ids["codes"], "take", 70) == never_stored.take(70) != rebuilt
+
+
+@each_of(OURS_SINCE_FORMAT_5)
+def test_an_object_stays_replicated_by_state(path: Path) -> None:
+    holder, ids = resumed(path)
+    machine, now_ns = holder.log.machines[1], holder.log.time_ns
+    calls = holder.entry(calling(ids["dice"], "roll")), holder.entry(calling(ids["codes"], "take", 1))
+    machine.apply_batch(machine.next_slot, Batch(now_ns, now_ns, calls), plan=CopyPlan())
+    assert [made.copy.objects for made in machine.take_applied().events_of(CopyMade)] == [(ids["dice"],)]
+
+
+@each_of([path for path in OF_THIS_RELEASE if path in OURS])
+def test_archives_and_data_directories_of_this_release_are_replayed(path: Path, tmp_path: Path) -> None:
+    shutil.unpack_archive(path.with_suffix(".zip"), tmp_path)
+    with opened(tmp_path / "acceptor-0", ensemble="here") as storage:
+        voted = tuple(record.pvalue.value for record in storage.load() if isinstance(record, Accepted))
+    for source in (f"file://{tmp_path}/archive", str(tmp_path / "replica-0")):
+        saved = read_source(source, "default", None, ignore_progress).saved
+        assert (saved.snapshot, saved.values) == (read_file(path)[1], voted)
+
+    holder, ids = resumed(path)
+    machine = holder.log.machines[0]
+    for value in voted:
+        machine.apply(machine.next_slot, value)
+    assert result(holder.log.look(calling(ids["keys"], "get", app.Key(2)))) is app.State.RUN
+
+
 @each_of(OURS)
 def test_shipped_objects_get_the_methods_of_this_release(path: Path) -> None:
     holder, ids = resumed(path)
@@ -156,7 +219,7 @@ def test_shipped_objects_work_at_once_under_every_python(path: Path) -> None:
 
 
 @each_of([path for path in BACKUPS if path not in OURS])
-@pytest.mark.filterwarnings("ignore:Jobs.add changes")
+@pytest.mark.filterwarnings("ignore:Jobs.add changes", "ignore:The upgrade of Kitchen")
 def test_objects_of_another_python_work_when_they_get_their_classes(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -173,9 +236,28 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
         assert concoord.upgrade(keys, concoord.Map).get(app.Key(1)) is app.State.DONE
         visits: Any = concoord.upgrade(here._handle(here.executor.objects.find("visits")), app.Visit)
         assert visits[17].greet()[0] == "welcome 17"
+        if path in SINCE_FORMAT_5:
+            for name, cls in (("kitchen", app.Kitchen), ("codes", app.Codes), ("dice", app.Dice)):
+                concoord.upgrade(here._handle(here.executor.objects.find(name)), cls)
         again = StateMachine(here.client.boot.ensemble)
         again.restore(here.executor.snapshot())
         assert len(again.objects.instances()) == len(again.objects)
+
+
+@each_of([path for path in SINCE_FORMAT_5 if path not in OURS])
+def test_another_python_cancels_suspended_calls_and_tasks(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with local_ensemble(monkeypatch) as here:
+        moving = StateMachine("here")
+        moving.restore(read_file(path)[1], load=False)
+        restore(here.executor, moving.moved_to(here.client.boot.ensemble))
+        kitchen, codes = (here._handle(here.executor.objects.find(name)) for name in ("kitchen", "codes"))
+        with pytest.warns(UserWarning, match="has cancelled the calls and tasks"):
+            kitchen = concoord.upgrade(kitchen, app.Kitchen)
+        assert kitchen.check() == [0, False, True, ["Ann", "Bob", "Cy"]]
+        kitchen.cook("fish")
+        assert kitchen.serve("Di") == {"Di": "fish"}
+        # The order of a set is not promised under another Python.
+        assert set(concoord.upgrade(codes, app.Codes).take(70)) == app.Codes().free
 
 
 def test_snapshots_and_logs_name_none_of_our_modules_but_the_schema() -> None:
@@ -208,8 +290,14 @@ def test_every_shipped_class_has_a_tag() -> None:
 
 def test_no_tag_of_a_release_is_gone() -> None:
     """Golden files do not have them all. Add new tags to the list at a release."""
-    for tag in (FOLDER / "tags.txt").read_text(encoding="utf-8").splitlines():
-        assert callable(tags.tagged(tag, 1))
+    released = (FOLDER / "tags.txt").read_text(encoding="utf-8").splitlines()
+    # In a new process, as in a new executor: other tests have imported modules that it must find by itself.
+    program = f"""
+import concoord_ray.state_machine.state_machine
+from concoord_ray.protocol.tags import tagged
+assert all(callable(tagged(tag, 1)) for tag in {released})
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
 
 
 def test_attributes_change_only_with_the_version_of_their_tag() -> None:

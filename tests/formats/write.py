@@ -7,6 +7,7 @@ them in an archive, a replica's directory and an acceptor's directory. Files are
 
 from __future__ import annotations
 
+import asyncio
 import copyreg
 import gc
 import inspect
@@ -17,8 +18,9 @@ import sys
 import tempfile
 from fractions import Fraction
 from pathlib import Path
-from types import FunctionType, ModuleType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
+from unittest import mock
 
 import msgspec
 
@@ -30,6 +32,8 @@ from concoord_ray.archive.timeline import readings_in
 from concoord_ray.classic import samples
 from concoord_ray.client.idempotency_keys import call_key
 from concoord_ray.config import Config
+from concoord_ray.coroutines import asyncio_private, frames
+from concoord_ray.coroutines.source import AsyncSource, read_source
 from concoord_ray.disk.acceptor_state import EnsembleMetadata
 from concoord_ray.disk.decided_log_files import LogFiles
 from concoord_ray.disk.snapshot_files import SnapshotFiles
@@ -134,6 +138,7 @@ def first_half() -> tuple[Client, dict[str, int]]:
     _use_format_2(log.open())
     _use_format_3(log.open())
     _use_format_4(log.open())
+    _use_format_5(log.open())
     return holder, ids
 
 
@@ -191,6 +196,18 @@ def _use_format_4(client: Client) -> None:
     client.ask(msgspec.structs.replace(_creation("nightly", concoord.Set), ends_with="a process"))
 
 
+def _use_format_5(client: Client) -> None:
+    """Use what format 5 has added, as session 7: suspended calls, tasks, thread locks, layouts of sets, and modes."""
+    kitchen = _create(client, "kitchen", app.Kitchen)
+    client.call(kitchen, "open")
+    client.call(kitchen, "cook", "soup")
+    client.park(kitchen, "serve", "Ann", "Bob")  # Has the lock and one dish, and waits in the queue.
+    client.park(kitchen, "serve", "Cy")  # Waits for the lock.
+    client.park(kitchen, "clean")
+    _create(client, "codes", app.Codes)
+    client.ask(msgspec.structs.replace(_creation("dice", app.Dice), by_state=True))
+
+
 def attributes_by_tag() -> dict[str, str]:
     executor = first_half()[0].log.machines[0]
     todo: list[Any] = [instance for _, instance in executor.objects.instances()] + list(executor.state.inbound.all())
@@ -199,7 +216,9 @@ def attributes_by_tag() -> dict[str, str]:
         kind = type(each)
         if reduced := tags.reduce_tagged(kind):
             ordered = getattr(kind, "_fields" if isinstance(each, tuple) else "__struct_fields__", ())
-            names = ordered or sorted({*getattr(each, "__dict__", ()), *vars(copyreg)["_slotnames"](kind)})
+            is_future = isinstance(each, asyncio.Future)
+            attributes = asyncio_private.attributes_of(each) if is_future else getattr(each, "__dict__", ())
+            names = ordered or sorted({*attributes, *vars(copyreg)["_slotnames"](kind)})
             found["{} {}".format(*reduced[1])] = " ".join(name for name in names if not name.endswith("_"))
         for part in gc.get_referents(each):
             if id(part) not in seen and not isinstance(part, (type, FunctionType, ModuleType)):
@@ -238,6 +257,13 @@ def write_directories(folder: Path, snapshot: bytes, batches: list[bytes]) -> No
         storage.append([metadata, *START, *votes, Truncated(slot, 0)])
 
 
+def _read_source_without_path(code: CodeType) -> AsyncSource | None:
+    """Return the source of a function of asyncio. A suspended call takes that along, with the path of its file."""
+    source = read_source(code)
+    return None if source is None else source._replace(file="/".join(Path(source.file).parts[-2:]))
+
+
+@mock.patch.object(frames, "read_source", _read_source_without_path)
 def main() -> None:
     backup = FOLDER / f"format{STATE_FORMAT}-python3{sys.version_info.minor}.backup"
     if backup.exists():
