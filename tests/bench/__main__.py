@@ -2,7 +2,7 @@
 
 Prints one table, and writes its figures to ``bench.json`` and a plot to ``bench.svg``. It takes some five minutes, and
 means little while the machine does anything else. The targets of the rows that ``--floor`` prints are goals. Each of
-the others is what holds on two cores, with a margin for the noise between runs, so there "missed" means a regression.
+the others is what an earlier release has reached on two cores, with a margin for the noise between runs.
 With ``--network`` it runs ``network.py`` instead.
 """
 

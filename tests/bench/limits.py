@@ -1,4 +1,4 @@
-"""``python -m tests.bench.limits [PART ...]``: the figures of docs/limits.md. Linux only; about five minutes."""
+"""``python -m tests.bench.limits [PART ...]``: the figures of docs/limits.md. Linux only; five to ten minutes."""
 
 from __future__ import annotations
 
