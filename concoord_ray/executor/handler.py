@@ -104,18 +104,25 @@ class RequestHandler:
         held_reads: tuple[int, ...] = ()
         # A read must see all slots of its job, and no state that is known to differ from the leader's.
         if job.reads and state.next_slot == end_slot and not (applied and applied.events and applied.differences):
-            for MARKER.entry, reading in enumerate(job.reads):
-                MARKER.session = reading.entry.session
-                replies.append(machine.read(reading.entry, reading.since_slot))
-                # A new leader may overrule an uncommitted copy, so a reply that depends on one has to wait (Rule R29).
-                uncommitted = job.plan.uncommitted
-                if uncommitted and not machine.copies.is_independent(command_of(reading.entry), uncommitted):
-                    held_reads += (MARKER.entry,)
+            held_reads = self._read(job, replies)
         if job.keeps_garbage:
             gc.freeze()
             gc.enable()
         mark(0, "")
         return Executed(applied=applied, replies=replies, names=names, held_reads=held_reads)
+
+    def _read(self, job: Execute, replies: list[Reply | None]) -> tuple[int, ...]:
+        """Run a job's reads, and append their replies. Return ``Executed.held_reads``."""
+        machine = self.machine
+        uncommitted = job.plan.uncommitted
+        held_reads: tuple[int, ...] = ()
+        for MARKER.entry, reading in enumerate(job.reads):
+            MARKER.session = reading.entry.session
+            replies.append(machine.read(reading.entry, reading.since_slot))
+            # A new leader may overrule an uncommitted copy, so a reply that depends on one has to wait (Rule R29).
+            if uncommitted and not machine.copies.is_independent(command_of(reading.entry), uncommitted):
+                held_reads += (MARKER.entry,)
+        return held_reads
 
     def _describe_sampled(self, sampled: list[tuple[int, int]]) -> tuple[dict[int, str], dict[int, str]]:
         """Return the descriptions of those objects and sessions in the slow log's samples that still exist."""

@@ -398,14 +398,9 @@ class Supervisor:
         if self.fault is not None and self.fault.slot != OUTSIDE_LOG:
             end_slot = min(end_slot, self.fault.slot)
         may_read = self.fault is None and not self._anti_entropy.differences
-        reads = []
+        reads: list[Reading] = []
         if self._copies.own:
-            if may_read:
-                reads = self._reads.oldest_ready(first_slot)
-            if reads:
-                end_slot = first_slot
-            if self._waits_for_own_copy():
-                end_slot = min(end_slot, self._copies.own[0].copy.slot + 1)
+            end_slot, reads = self._plan_beside_own_copy(end_slot, may_read=may_read)
         elif self._is_overruled and self._has_to_fork():
             end_slot = first_slot  # The job only takes the leader's copy, since the next slot may make another copy.
         values = rollback.take_job_values(first_slot, end_slot)
@@ -422,6 +417,15 @@ class Supervisor:
             sampled=self.status.slow_log.take_sampled(),
             plan=self._copies.plan(end_slot),
         )
+
+    def _plan_beside_own_copy(self, end_slot: int, *, may_read: bool) -> tuple[int, list[Reading]]:
+        """Return where the next job ends while a copy is not committed, and the oldest reads if they may run first."""
+        reads = self._reads.oldest_ready(self._next_slot) if may_read else []
+        if reads:
+            end_slot = self._next_slot
+        if self._waits_for_own_copy():
+            end_slot = min(end_slot, self._copies.own[0].copy.slot + 1)
+        return end_slot, reads
 
     # Responses.
 
