@@ -1,4 +1,4 @@
-"""What a consumer sends back to a ``WorkQueue``: receipts and ids in place of the records of ``deliveries``.
+"""The receipts and ids that a consumer sends back to a ``WorkQueue``, in place of the records of ``deliveries``.
 
 Those records are slow to import, so callers recognize them by the base classes here.
 """
