@@ -1,27 +1,23 @@
-"""The modules in which release 0.4.0 had things that have moved since, and that pickles name.
+"""The former modules of functions and classes that have moved, under which pickles still name them.
 
-A pickle names a function or class by its module. Such pickles pass between releases: a laptop sends its relay to the
-head through Ray Client, ``recover`` runs a task on a node, and a user's task or stored class may name ``concoord.get``.
+A pickle names a function or class by its module. A stored class may be older than the move, and release 0.5.0 still
+writes the former names: for the relay of Ray Client, for the tasks of ``recover``, and in a decorated class.
 
-- **To read theirs,** a former module still gives these names. ``FormerModuleFinder`` supplies the modules that are
-  gone, and those that still exist use ``find_moved`` as their ``__getattr__``.
-- **For them to read ours,** ``formerly_in`` has our pickles name the former module too. Public functions need no
-  decorator: they are pickled as members of the package itself.
+Ray reads some of these pickles, so the names must be importable. ``FormerModuleFinder`` supplies the modules that are
+gone, and those that still exist use ``find_moved`` as their ``__getattr__``. This release writes only present names.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 from typing_extensions import override
-
-_Code = TypeVar("_Code", bound=Callable[..., Any])
 
 _PACKAGE = __name__.partition(".")[0]
 #: By former module, each name that has moved, with its present module.
@@ -63,19 +59,6 @@ def find_moved(former_module: str, name: str) -> Any:
     if present_module is None:
         raise AttributeError(f"module {former_module!r} has no attribute {name!r}")
     return getattr(import_module(f"{_PACKAGE}.{present_module}"), name)
-
-
-def formerly_in(former_module: str) -> Callable[[_Code], _Code]:
-    """Return a decorator by which pickles name a class or function as a member of its former module."""
-
-    def rename(code: _Code) -> _Code:
-        assert code.__name__ in MOVED[former_module]
-        code.__module__ = f"{_PACKAGE}.{former_module}"
-        if former_module in _GONE:  # cloudpickle sends code by value unless its module is loaded.
-            import_module(code.__module__)
-        return code
-
-    return rename
 
 
 class FormerModuleFinder(MetaPathFinder, Loader):

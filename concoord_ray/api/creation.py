@@ -30,7 +30,6 @@ from concoord_ray.client.pending_call import GIVES_BACK
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, connection_to
 from concoord_ray.client_on_ray.reference_counting import CountedReference, watch_end
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.former_modules import formerly_in
 from concoord_ray.pickling.constructor_arguments import argument_texts, default_texts
 from concoord_ray.pickling.references import check_ensemble, family_keys
 from concoord_ray.pickling.trial_pickling import unloadable_variable
@@ -51,13 +50,12 @@ P = ParamSpec("P")
 H_co = TypeVar("H_co", covariant=True)
 
 
-@formerly_in("api.decorator")
 class _Copying(NamedTuple):
-    """Whether a decorated class is replicated by state. It is pickled with the class, in the form of release 0.4.0."""
+    """Whether a decorated class is replicated by state. It is pickled with the class."""
 
     #: Whether ``replicate="state"`` was given.
     by_state: bool = False
-    #: Ignored. Release 0.4.0 says here why it suspects the class of differing between replicas.
+    #: Ignored. The last release's pickles have this field.
     suspicion: str = ""
 
 

@@ -52,8 +52,6 @@ class Ensemble:
     the object that the next ``init`` or ``recover`` returns, even if the state and the id are the same.
     """
 
-    _run_id = ""  # Release 0.1.0 has pickled these objects without one.
-
     def __init__(self, plan: Plan) -> None:
         # Not the plan itself: it has the secret, and a user's class or argument may carry this object into the log.
         self._name = plan.name

@@ -155,7 +155,7 @@ def _send_upgrade(handle: Handle[Any], command: Upgrade) -> ObjectInfo:
 def _read_answer(answer: Any) -> ObjectInfo:
     """Return the ``ObjectInfo`` in the answer to an upgrade, and warn of the tasks that the upgrade has cancelled."""
     info: ObjectInfo
-    info, cancelled = answer if type(answer) is tuple else (answer, {})  # Release 0.4.0 has no tasks.
+    info, cancelled = answer
     if cancelled:
         places = "; ".join(f"{count} in {place}" for place, count in cancelled.items())
         text = f"The upgrade of {named(info)} has cancelled the calls and tasks that were suspended in changed code"

@@ -90,7 +90,6 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.lineage import is_recovery
-from concoord_ray.protocol.version_compatibility import is_older
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery
 from concoord_ray.roles.wire import Serving, ShuttingDown, WireMessage
 
@@ -98,8 +97,6 @@ logger = logging.getLogger(__name__)
 
 #: Maximum number of unnamed objects that one command reports as no longer used.
 _LET_GO_AT_ONCE = 1000
-#: The first release whose ensembles know ``Entry.after`` and ``Entry.may_defer``.
-_FIRST_TO_DEFER = "0.5.0"
 
 #: The result of ``lost()``, for when this process knows of the loss by itself.
 _IS_LOST = own_reply(result=True)
@@ -489,10 +486,8 @@ class CallTracker(LeaderConnection):
         """Return whether to make an overloaded call anew, behind all that this process has sent meanwhile."""
         if type(call.command) is not Call or self.timeouts.has_timed_out(call):
             return False
-        # A pipelined call has had its retries in its place (``DEFERRED``), unless the ensemble is too old for that.
-        leading = self.requests.leading
-        is_too_old = leading is not None and is_older(leading.release, _FIRST_TO_DEFER)
-        if call.is_pipelined and not is_too_old:
+        # A pipelined call has had its retries in its place (``DEFERRED``).
+        if call.is_pipelined:
             return False
         call.retry_until_s = call.retry_until_s or time.monotonic() + self._config.quorum_timeout_s
         return time.monotonic() < call.retry_until_s
@@ -734,7 +729,6 @@ class CallTracker(LeaderConnection):
                 self.gateway.served_by(source)
                 self.gone(message.following)
             elif type(message) is Serving:
-                self.gateway.has_receipts = message.has_receipts
                 self.gateway.served_by(source)
                 self._gateways_news = Serving() if message.leader in self._replicas.values() else message
                 self._open_early(source)

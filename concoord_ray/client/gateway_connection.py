@@ -34,8 +34,6 @@ class GatewayConnection:
         self._index = index
         #: The gateway, while this process is connected to it. The gateway does not retire meanwhile.
         self.member: Member | None = None
-        #: ``Serving.has_receipts`` of the last gateway.
-        self.has_receipts = False
         #: The client's parameters when it connected to ``member``. The name of that gateway's actor follows from them.
         self.boot = messenger.boot
         #: The calls whose refs have not resolved, by key.

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 import ray
 
-from concoord_ray.ray_private.ref_counts import on_drop, on_end_unheld
+from concoord_ray.ray_private.ref_counts import on_drop
 from concoord_ray.roles.wire import WITH_RECEIPT
 
 #: Takes the error to which a ref has resolved, or None if it has a value.
@@ -27,9 +27,7 @@ class Resolved(Protocol):
         """``is_unseen`` says that the ref has an error in place of the call's result, so nobody learns of a grant."""
 
 
-def new_ref(
-    gateway: Any, dropped: Callable[[], None] | None, *, has_receipts: bool
-) -> tuple[ray.ObjectRef[Any], Callable[[Ended], None]]:
+def new_ref(gateway: Any, dropped: Callable[[], None] | None) -> tuple[ray.ObjectRef[Any], Callable[[Ended], None]]:
     """Start a task on a gateway. Return its ref, and a function that registers a callback for when that has resolved.
 
     ``dropped`` is called when the last reference in any process is gone, whether or not the ref has resolved by then.
@@ -37,18 +35,12 @@ def new_ref(
     """
     if dropped is None:
         ref = receipt = gateway.collect.remote()
-    elif has_receipts:
+    else:
         ref, receipt = gateway.collect.options(name=WITH_RECEIPT, num_returns=2).remote()
-    else:  # The gateway is of release 0.4.0.
-        ref = gateway.collect.remote()
-        receipt = None
-    if dropped is not None:
         on_drop(ref, dropped)
 
     def on_end(ended: Ended) -> None:
-        if receipt is None:
-            on_end_unheld(ref, ended)
-        else:  # The future keeps the receipt alive.
-            receipt.future().add_done_callback(lambda future: ended(future.exception()))
+        # The future keeps the receipt alive.
+        receipt.future().add_done_callback(lambda future: ended(future.exception()))
 
     return ref, on_end

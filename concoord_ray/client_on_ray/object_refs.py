@@ -27,7 +27,6 @@ from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection
 from concoord_ray.client_on_ray.gateway_refs import Resolved, new_ref
 from concoord_ray.client_on_ray.reference_counting import token_for
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
-from concoord_ray.former_modules import formerly_in
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import PLAIN, Call, MethodFlag
 from concoord_ray.ray_private.refs_without_tasks import OwnRefs
@@ -185,12 +184,11 @@ def _by_gateway(connection: EnsembleConnection, call: PendingCall, finished: Cal
     gateway = connection.gateway()
     drop = partial(client.on_loop, client.tracker.drop, call) if call.flags & _TAKES else None
     deliver = partial(_deliver, connection, gateway, call, finished)
-    has_receipts = client.tracker.gateway.has_receipts
     if relay is not None and drop is not None:  # Ray reports a drop only to the ref's owner, so the relay must own it.
-        ref: ray.ObjectRef[Any] = relay.collect(gateway, _is_unseen, has_receipts=has_receipts)
+        ref: ray.ObjectRef[Any] = relay.collect(gateway, _is_unseen)
         relay.follow(ref.hex(), deliver(ref), drop, client.off_loop)
         return ref
-    ref, on_end = new_ref(gateway, drop, has_receipts=has_receipts)
+    ref, on_end = new_ref(gateway, drop)
 
     def follow() -> None:
         resolved = deliver(ref)
@@ -240,7 +238,6 @@ def _deliver(
     return resolved
 
 
-@formerly_in("caller.object_refs")
 def _is_unseen(error: BaseException | None) -> bool:
     """Return whether ``error``, to which a ref has resolved, hides from the ref's readers that the call got a grant."""
     if isinstance(error, _UNSEEN):

@@ -33,7 +33,6 @@ from concoord_ray.client.calls import Encoded
 from concoord_ray.client.fast_path import in_background
 from concoord_ray.client_on_ray.gateway_refs import Resolved, new_ref
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.former_modules import formerly_in
 from concoord_ray.net.connection import HANDSHAKE_TIMEOUT_S
 from concoord_ray.net.handshake import Address
 from concoord_ray.net.sockets import tune
@@ -62,7 +61,6 @@ class _Streams(NamedTuple):
     writer: asyncio.StreamWriter
 
 
-@formerly_in("caller.relay")
 class RelayActor:
     """The relay's actor. A connection that it does not know, as after a restart, counts as closed."""
 
@@ -111,7 +109,11 @@ class RelayActor:
     async def collect(
         self, gateway: Any, is_unseen: Callable[[BaseException | None], bool], *, has_receipts: bool = False
     ) -> list[Any]:
-        """Start a gateway's ``collect``, and return its ref, in a list. ``next_event`` says what becomes of it."""
+        """Start a gateway's ``collect``, and return its ref, in a list. ``next_event`` says what becomes of it.
+
+        ``has_receipts`` is ignored. Callers pass it because a relay of release 0.5.0 needs it.
+        """
+        del has_receipts
         loop = asyncio.get_running_loop()
         events: asyncio.Queue[bool | None] = asyncio.Queue()
 
@@ -121,7 +123,7 @@ class RelayActor:
         def ended(error: BaseException | None) -> None:
             loop.call_soon_threadsafe(events.put_nowait, is_unseen(error))
 
-        ref, on_end = new_ref(gateway, dropped, has_receipts=has_receipts)
+        ref, on_end = new_ref(gateway, dropped)
         self._events[ref.hex()] = events
         on_end(ended)
         return [ref]
@@ -181,14 +183,10 @@ class Relay:
             raise error
         return result
 
-    def collect(
-        self, gateway: Any, is_unseen: Callable[[BaseException | None], bool], *, has_receipts: bool
-    ) -> ray.ObjectRef[Any]:
+    def collect(self, gateway: Any, is_unseen: Callable[[BaseException | None], bool]) -> ray.ObjectRef[Any]:
         """Return the ref of a gateway's ``collect``. The relay owns it, and the caller has to ``follow`` it."""
-        # Beside a gateway without receipts, the relay may be of release 0.4.0 too, which has no such parameter.
-        keywords = {"has_receipts": True} if has_receipts else {}
         ref: ray.ObjectRef[Any]
-        (ref,) = self._wait(self._actor.collect.options(max_task_retries=-1), gateway, is_unseen, **keywords)
+        (ref,) = self._wait(self._actor.collect.options(max_task_retries=-1), gateway, is_unseen, has_receipts=True)
         return ref
 
     def follow(self, key: str, resolved: Resolved, dropped: Callable[[], None], run: Callable[[Any], None]) -> None:
@@ -298,7 +296,6 @@ class _PassedError(Exception):
         return _as_ray_raises, self.args
 
 
-@formerly_in("caller.relay")
 def _as_ray_raises(cause: BaseException, text: str) -> Any:
     error: Any = ray.exceptions.RayTaskError("collect", text, cause)
     return error.as_instanceof_cause()

@@ -70,10 +70,7 @@ def _lack_of_release(_: bytes, timeout_s: float | None = None) -> str:
 
     def try_import() -> str:  # A local function is sent by value.
         try:
-            # Release 0.4.0 has its number in a module of another name.
-            is_older = importlib.util.find_spec("concoord_ray.protocol.releases") is not None
-            module = "releases" if is_older else "version_compatibility"
-            release = importlib.import_module(f"concoord_ray.protocol.{module}").RELEASE
+            release = importlib.import_module("concoord_ray.protocol.version_compatibility").RELEASE
             importlib.import_module("concoord_ray.roles.replica")
         except ImportError as error:
             return str(error)

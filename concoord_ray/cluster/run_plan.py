@@ -16,7 +16,6 @@ import msgspec
 from msgspec.structs import force_setattr
 
 from concoord_ray.config import Config
-from concoord_ray.former_modules import formerly_in
 from concoord_ray.paxos.messages import Role
 from concoord_ray.roles.member_directory import Boot
 
@@ -39,7 +38,6 @@ def new_run_id() -> str:
     return secrets.token_hex(_TOKEN_BYTES)
 
 
-@formerly_in("cluster.gcs")
 class Rescued(msgspec.Struct, frozen=True):
     """The location of a directory that may be the only copy of an ensemble's state."""
 
@@ -50,7 +48,6 @@ class Rescued(msgspec.Struct, frozen=True):
         return f"{self.path} on {self.host}"
 
 
-@formerly_in("cluster.gcs")
 class Plan(msgspec.Struct, frozen=True):
     """The identity and settings of a run. They are fixed before its first actor starts."""
 

@@ -33,7 +33,7 @@ from concoord_ray.disk.data_directories import directory_of
 from concoord_ray.disk.decided_log_files import read_saved
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.paxos.messages import Accepted, Joined, Role, is_stop_sign
-from concoord_ray.protocol.older_saved_state import older_log_error, too_old_error
+from concoord_ray.protocol.older_saved_state import older_log_error
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
 from concoord_ray.ray_private.cluster import session_directory
@@ -116,7 +116,7 @@ def _find_furthest_replica(storage: str, name: str, scan: DiskScan) -> tuple[str
 def find_last_snapshot(plan: Plan) -> FoundState:
     """Return the newest snapshot of a stopped run of an earlier release. That release's log is never replayed.
 
-    Raises OtherVersion if an acceptor has a later call, as after a crash, or if the release is before the last.
+    Raises OtherVersion if an acceptor has a later call, as after a crash.
     """
     storage = plan.config.storage
     root = directory_of(storage, plan.name, plan.data_name or plan.ensemble)
@@ -125,14 +125,12 @@ def find_last_snapshot(plan: Plan) -> FoundState:
     if run is None or lack:  # Only a majority of the acceptors is sure to know of the last call.
         raise ConfigurationError(refusal_text(storage, plan.name, lack or "its data have just gone", scan))
     votes = all_votes(data for _, data in scan.finds)
-    if not all(acceptor.format for acceptor in votes):  # The scan of an earlier release does not report the format.
+    if any(acceptor.reader_format <= acceptor.format for acceptor in votes):
         raise ConfigurationError(
             f"A node with data in {root} has an earlier release, and cannot tell whether {RELEASE} can start from "
             f"them. Nothing was changed. Install concoord_ray {RELEASE} on every node. Or start the ensemble with "
             f"{LAST_RELEASE}, and then call concoord.restart({plan.name!r}) here."
         )
-    if run.release != LAST_RELEASE:
-        raise too_old_error(f"The state in {root}")
     snapshots = [(slot, node) for node, data in scan.finds for slot in data.replicas.values()]
     slot, node = max(snapshots, default=(NO_SNAPSHOT, ""))
     if any(slot < acceptor.needed_below for acceptor in votes):

@@ -26,7 +26,6 @@ from concoord_ray.disk.acceptor_state import AcceptorState, DataIdentity, Ensemb
 from concoord_ray.disk.data_directories import DirectoryLock, is_locked
 from concoord_ray.disk.durable_writes import machine_faults, make_directory, sync_directory
 from concoord_ray.disk.snapshot_format import FILE_FORMAT, OtherFormat
-from concoord_ray.disk.sqlite_votes import DATABASE_NAME, read_database
 from concoord_ray.disk.vote_log import LogContents, VoteLog, frame_of, read_log, segment_paths
 from concoord_ray.disk.watermark import (
     WATERMARK_FILE,
@@ -37,6 +36,8 @@ from concoord_ray.disk.watermark import (
 from concoord_ray.errors import StorageCorrupt, StorageError, StorageFailed
 from concoord_ray.paxos.messages import Ballot, Record, Role, Truncated, View, following_view
 from concoord_ray.protocol.older_saved_state import OlderLog
+from concoord_ray.protocol.snapshots import LAST_FORMAT
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE
 
 #: A truncation begins a new segment, and so deletes old ones, if the log is larger than this.
 _GROWTH_BYTES = 1 << 20
@@ -208,10 +209,12 @@ class Votes(msgspec.Struct, frozen=True):
     dropped_below: int
     #: The acceptor has never accepted a value for this slot, or for a later one.
     next_slot: int = 0
-    #: The format of the data, which says which release has last opened them. 0 if a node with 0.4.0 has read them.
+    #: The format of the data, which says which release has last opened them.
     format: int = 0
     #: If that was an earlier release: ``OlderLog.needed_below`` of its votes.
     needed_below: int = 0
+    #: The format of the release that has read the data; 0 for 0.5.0. For its own data, ``needed_below`` stays 0.
+    reader_format: int = 0
 
     @property
     def epoch(self) -> int:
@@ -229,11 +232,12 @@ def read_votes(directory: Path) -> Votes | None:
         mark = _served_mark(directory)
         if mark is None:
             return None
-        if (directory / DATABASE_NAME).exists():
-            with _as_corruption(directory):
-                state, end = read_database(directory / DATABASE_NAME)
-        else:
-            _, state, end = _read_sound_log(directory)
+        if mark.format < LAST_FORMAT:
+            raise OtherFormat(
+                f"{directory} was written by a release before {LAST_RELEASE}. First start the ensemble with "
+                f"concoord_ray {LAST_RELEASE}, and shut it down."
+            )
+        _, state, end = _read_sound_log(directory)
     _check_mark(directory, state.identity, end, mark)
     proposed = []
     older_log = OlderLog()
@@ -254,6 +258,7 @@ def read_votes(directory: Path) -> Votes | None:
         next_slot=max((slot + 1 for slot, _ in state.votes), default=state.truncated.below),
         format=mark.format,
         needed_below=older_log.needed_below,
+        reader_format=FILE_FORMAT,
     )
 
 
@@ -299,7 +304,7 @@ def retire_data(root: Path, role: Role, indices: Collection[int]) -> None:
 def _served_mark(directory: Path) -> WatermarkRecord | None:
     """Return a directory's watermark. Returns None if it has no data, or if their creation was never finished."""
     mark = read_watermark(directory)
-    if mark is None and (segment_paths(directory) or (directory / DATABASE_NAME).exists()):
+    if mark is None and segment_paths(directory):
         raise _corrupt(directory, "its watermark, which is created first, is gone")
     return mark if mark is not None and mark.position > 0 else None
 

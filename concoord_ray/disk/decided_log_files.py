@@ -19,7 +19,6 @@ from concoord_ray.disk.durable_writes import machine_faults, open_privately, syn
 from concoord_ray.disk.snapshot_files import newest_first, slot_of
 from concoord_ray.disk.snapshot_format import read_file
 from concoord_ray.errors import StorageCorrupt
-from concoord_ray.former_modules import formerly_in
 from concoord_ray.protocol.log_segments import Segment, decode_segments, encode_segment
 from concoord_ray.protocol.saved_state import SavedState
 
@@ -93,7 +92,6 @@ class LogFiles:
                     path.unlink()
 
 
-@formerly_in("disk.log_files")
 def read_saved(directory: Path) -> SavedState | None:
     """Return the newest sound snapshot in a replica's directory, with the log after it up to the first gap or damage.
 

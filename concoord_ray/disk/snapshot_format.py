@@ -19,7 +19,6 @@ import msgspec
 
 from concoord_ray.disk.durable_writes import machine_faults, replace_file
 from concoord_ray.errors import ConfigurationError, StorageCorrupt, StorageError
-from concoord_ray.former_modules import formerly_in
 from concoord_ray.protocol.batches import RULES_VERSION
 from concoord_ray.protocol.chunks import ChunkedBytes
 
@@ -37,7 +36,6 @@ _DIGEST_BYTES = 32
 BLOCK_BYTES = 1 << 20
 
 
-@formerly_in("disk.files")
 class OtherFormat(StorageError):
     """A file is undamaged, but this version of concoord_ray does not read its format. Nothing was changed."""
 

@@ -282,9 +282,9 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     is_only_cluster: bool = False
     #: Whether the class has ``replicate="state"``.
     by_state: bool = False
-    #: Ignored. Callers of 0.4.0 send it, so the position is taken.
+    #: Ignored. Callers of the last release send it, so the position is taken.
     suspicion: str = ""
-    #: Whether the class needs an event loop, which ensembles of release 0.4.0 do not have.
+    #: Whether the class needs an event loop.
     uses_asyncio: bool = False
 
 
@@ -376,7 +376,7 @@ class Call(_Command, frozen=True, array_like=True, tag=6):
     #: The key in ``version_compatibility.ADDITIONS`` of a keyword in ``args`` that older ensembles lack. Only the
     #: caller reads it.
     addition: str = ""
-    #: Only an ensemble of release 0.4.0 reads this. If it is False, that chooses grants by an older rule.
+    #: Ignored. Callers of the last release send it, so the position is taken.
     knows_jobs: bool = True
 
 

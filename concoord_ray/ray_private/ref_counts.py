@@ -8,7 +8,7 @@ import sys
 import traceback
 from collections.abc import Callable
 from types import FrameType
-from typing import Any, cast
+from typing import Any
 
 import ray
 
@@ -98,23 +98,3 @@ def on_drop(ref: ray.ObjectRef[Any], dropped: Callable[[], None]) -> None:
     """
     with contextlib.suppress(*signs_of_change()):
         find(RAYS_WORKER, _ADD_DROPPED)(ref, lambda _: dropped())
-
-
-def on_end_unheld(ref: ray.ObjectRef[Any], ended: Callable[[BaseException | None], None]) -> None:
-    """Call ``ended`` when ``ref`` has resolved, with its error if it has one, and do not keep it alive until then.
-
-    This is only for the gateways of release 0.4.0. Ray aborts the process if the ref is freed just as a large value
-    arrives, or one that contains a ref.
-
-    If Ray's internals change: the ref is kept alive, so dropping it cancels nothing.
-    """
-
-    def complete(result: Any) -> None:
-        is_raised = isinstance(result, ray.exceptions.RayTaskError)
-        error = result.as_instanceof_cause() if is_raised else result
-        ended(error if isinstance(error, ray.exceptions.RayError) else None)
-
-    try:
-        cast("Any", ref)._on_completed(complete)
-    except signs_of_change():
-        ref.future().add_done_callback(lambda future: ended(future.exception()))

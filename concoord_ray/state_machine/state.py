@@ -167,14 +167,6 @@ class _StoredSession(msgspec.Struct, array_like=True):
     shows_output: bool = False
 
 
-class _FormerByState(msgspec.Struct, array_like=True):
-    class_name: str
-    slot: int
-    reason: str
-    #: "*" is among them if the class has ``replicate="state"``. Otherwise that release has guessed.
-    methods: dict[str, None] = {}
-
-
 class StoredState(_PlainState, kw_only=True):
     """The state without its objects, as a snapshot stores it. The defaults are the state of a new ensemble."""
 
@@ -191,8 +183,6 @@ class StoredState(_PlainState, kw_only=True):
     #: The idempotency keys, the oldest first.
     keys: list[UsedKey] = []
     waiting_keys: list[WaitingKey] = []
-    #: Only in a snapshot of release 0.4.0: the classes that it has replicated by state, by the id of their ``Code``.
-    by_state: dict[bytes, _FormerByState] = {}
 
 
 class ReplicatedState(_PlainState, kw_only=True):
@@ -467,16 +457,7 @@ class ReplicatedState(_PlainState, kw_only=True):
             may_have_timers=True,
         )
         state.note_holders(objects.groups())
-        if stored.by_state:
-            state.modes |= _modes_of_release_0_4(stored.by_state, objects)
         return state
-
-
-def _modes_of_release_0_4(by_state: dict[bytes, _FormerByState], objects: ObjectTable) -> dict[int, Mode]:
-    """Return the modes for the objects whose classes have ``replicate="state"``. That release's guesses are dropped."""
-    declared = {code_id for code_id, former in by_state.items() if "*" in former.methods}
-    records = (record for group in objects.groups() for record in group.objects.values())
-    return {record.info.object_id: Mode.DECLARED for record in records if record.code.id in declared}
 
 
 def _plain_fields(state: _PlainState) -> dict[str, Any]:

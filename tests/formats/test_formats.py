@@ -40,8 +40,6 @@ from tests.support.local import local_ensemble
 
 BACKUPS = sorted(FOLDER.glob("*.backup"))
 OURS = [path for path in BACKUPS if path.stem.endswith(f"python3{sys.version_info.minor}")]
-SINCE_FORMAT_5 = [path for path in BACKUPS if not path.stem.startswith("format4-")]
-OURS_SINCE_FORMAT_5 = [path for path in SINCE_FORMAT_5 if path in OURS]
 #: Only these have a log that this release replays. ``test_older_saved_state`` has the others refused.
 OF_THIS_RELEASE = [path for path in BACKUPS if path.stem.startswith(f"format{STATE_FORMAT}-")]
 FROZEN = refuse(concoord.StorageError("frozen"))
@@ -151,7 +149,7 @@ def test_ephemeral_items_and_short_lived_names_end(path: Path) -> None:
     assert holder.log.machines[1].objects.find("nightly") is None
 
 
-@each_of(OURS_SINCE_FORMAT_5)
+@each_of(OURS)
 def test_snapshots_are_read_with_their_suspended_calls_and_tasks(path: Path) -> None:
     holder, ids = resumed(path)
     kitchen = ids["kitchen"]
@@ -169,7 +167,7 @@ def test_snapshots_are_read_with_their_suspended_calls_and_tasks(path: Path) -> 
     assert holder.call(kitchen, "check") == [2, False, False, []]
 
 
-@each_of(OURS_SINCE_FORMAT_5)
+@each_of(OURS)
 def test_a_set_keeps_its_order(path: Path) -> None:
     holder, ids = resumed(path)
     never_stored = app.Codes()
@@ -177,7 +175,7 @@ def test_a_set_keeps_its_order(path: Path) -> None:
     assert holder.call(ids["codes"], "take", 70) == never_stored.take(70) != rebuilt
 
 
-@each_of(OURS_SINCE_FORMAT_5)
+@each_of(OURS)
 def test_an_object_stays_replicated_by_state(path: Path) -> None:
     holder, ids = resumed(path)
     machine, now_ns = holder.log.machines[1], holder.log.time_ns
@@ -236,15 +234,14 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
         assert concoord.upgrade(keys, concoord.Map).get(app.Key(1)) is app.State.DONE
         visits: Any = concoord.upgrade(here._handle(here.executor.objects.find("visits")), app.Visit)
         assert visits[17].greet()[0] == "welcome 17"
-        if path in SINCE_FORMAT_5:
-            for name, cls in (("kitchen", app.Kitchen), ("codes", app.Codes), ("dice", app.Dice)):
-                concoord.upgrade(here._handle(here.executor.objects.find(name)), cls)
+        for name, cls in (("kitchen", app.Kitchen), ("codes", app.Codes), ("dice", app.Dice)):
+            concoord.upgrade(here._handle(here.executor.objects.find(name)), cls)
         again = StateMachine(here.client.boot.ensemble)
         again.restore(here.executor.snapshot())
         assert len(again.objects.instances()) == len(again.objects)
 
 
-@each_of([path for path in SINCE_FORMAT_5 if path not in OURS])
+@each_of([path for path in BACKUPS if path not in OURS])
 def test_another_python_cancels_suspended_calls_and_tasks(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with local_ensemble(monkeypatch) as here:
         moving = StateMachine("here")

@@ -39,7 +39,6 @@ SENT = (
 _IN_LAST_RELEASE = """
 import json, pickle, pkgutil, sys
 import concoord_ray as concoord
-from concoord_ray.protocol.releases import RELEASE
 sent = pickle.load(sys.stdin.buffer)
 for name, pickled in sent.items():
     assert pickle.loads(pickled) is pkgutil.resolve_name(name), name

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import shutil
-import sqlite3
 import struct
 from collections.abc import Sequence
 from contextlib import closing
@@ -26,7 +25,6 @@ from concoord_ray.disk.acceptor_storage import read_votes
 from concoord_ray.disk.data_directories import LOCK_NAME
 from concoord_ray.disk.snapshot_files import snapshot_path
 from concoord_ray.disk.snapshot_format import OtherFormat, read_file, write_file
-from concoord_ray.disk.sqlite_votes import DATABASE_NAME
 from concoord_ray.disk.watermark import Watermark, read_watermark
 from concoord_ray.errors import ConfigurationError, Diverged, OtherVersion, StorageCorrupt
 from concoord_ray.paxos.messages import stop_sign
@@ -86,12 +84,12 @@ def in_format(snapshot: bytes, version: int) -> bytes:
 
 
 def contents(folder: Path) -> dict[Path, bytes]:
-    """Return the files' contents. SQLite rewrites the index of its log for a reader, and a lock has a process's id."""
+    """Return the files' contents. A lock is left out, since it has a process's id."""
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file() and not is_transient(path)}
 
 
 def is_transient(path: Path) -> bool:
-    return path.name.endswith(("-shm", LOCK_NAME)) or not path.stat().st_size
+    return path.name.endswith(LOCK_NAME) or not path.stat().st_size
 
 
 @pytest.fixture(scope="module")
@@ -202,24 +200,7 @@ def test_an_acceptor_does_not_open_the_votes_of_the_last_release(crashed: Path, 
     assert contents(crashed) == before
 
 
-@pytest.mark.parametrize(
-    ("statement", "reason"),
-    [
-        ("DELETE FROM records WHERE kind=3", "rows of acceptor.sqlite are lost"),
-        ("DELETE FROM records WHERE kind=4", "rows of acceptor.sqlite are lost"),
-        ("UPDATE records SET content=x'00' WHERE kind=3", "does not match its checksum"),
-        ("UPDATE records SET content='text' WHERE kind=3", "does not match its checksum"),
-        ("DROP TABLE records", "SQLite cannot read"),
-    ],
-)
-def test_damage_to_the_database_of_the_last_release_is_detected(crashed: Path, statement: str, reason: str) -> None:
-    with closing(sqlite3.connect(crashed / "acceptor-0" / DATABASE_NAME)) as connection, connection:
-        connection.execute(statement)
-    with pytest.raises(StorageCorrupt, match=reason):
-        read_votes(crashed / "acceptor-0")
-
-
-def test_a_database_of_the_last_release_that_lacks_acknowledged_commits_is_detected(crashed: Path) -> None:
+def test_a_log_of_the_last_release_that_lacks_acknowledged_commits_is_detected(crashed: Path) -> None:
     mark = read_watermark(crashed / "acceptor-0")
     assert mark is not None
     with closing(Watermark(crashed / "acceptor-0", mark.identity)) as watermark:
@@ -297,7 +278,7 @@ def test_after_a_crash_the_disks_are_refused(stopped: Stopped, case: str) -> Non
 
 def test_the_disks_of_a_release_before_the_last_are_refused(stopped: Stopped) -> None:
     stopped.write([], LAST_FORMAT - 1)
-    with pytest.raises(OtherVersion, match=TOO_OLD):
+    with pytest.raises(ConfigurationError, match=f"by a release before {LAST_RELEASE}.*Nothing was changed"):
         stopped.update()
 
 
@@ -307,7 +288,7 @@ def test_a_node_with_the_last_release_cannot_vouch_for_its_votes(
     stopped.write(OF_A_CRASH["a call"])
     ((node, data),) = stopped.scan()
     as_it_reports = {
-        index: votes and replace(votes, format=0, needed_below=0) for index, votes in data.acceptors.items()
+        index: votes and replace(votes, reader_format=0, needed_below=0) for index, votes in data.acceptors.items()
     }
     monkeypatch.setattr(stopped, "scan", lambda: [(node, replace(data, acceptors=as_it_reports))])
     with pytest.raises(ConfigurationError, match=f"Install concoord_ray {RELEASE} on every node"):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
 import io
 import itertools
 import logging
@@ -24,21 +23,9 @@ from typing import Any, TypeVar
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.cluster import gcs
+from concoord_ray.api import draining
+from concoord_ray.cluster import gcs, gcs_notes, named_actors
 from tests.integration.waiting import until
-
-
-def _import_of_this_side(name: str, *, in_last_release: str) -> Any:
-    """Import a module that has another name in the last release, which a side may have."""
-    try:
-        return importlib.import_module(f"concoord_ray.{name}")
-    except ModuleNotFoundError:
-        return importlib.import_module(f"concoord_ray.{in_last_release}")
-
-
-draining = _import_of_this_side("api.draining", in_last_release="api.resizing")
-gcs_notes = _import_of_this_side("cluster.gcs_notes", in_last_release="cluster.gcs")
-named_actors = _import_of_this_side("cluster.named_actors", in_last_release="cluster.actors")
 
 T = TypeVar("T")
 PATIENCE_S = 180.0

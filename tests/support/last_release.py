@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-LAST_RELEASE, _COMMIT = "0.4.0", "5bf4a0bab5f747fa118f506c6001a074a14acab4"
+LAST_RELEASE, _COMMIT = "0.5.0", "87698173278bdd577453beeeeb43b5ba9c6a3795"
 _ROOT = Path(__file__).resolve().parents[2]
 
 
