@@ -168,6 +168,11 @@ class Clock:
             if failures := _timer_failures(before):
                 raise ConcoordError(failures)
 
+    def check_restarts(self) -> None:
+        """Do ``InProcessReplica.check_restarts`` for all ensembles, also those that have been stopped."""
+        for replica in self._replicas:
+            replica.check_restarts()
+
     def is_deadlocked(self) -> bool:
         """Return whether nothing is left that could end a wait of this thread: no deadline, and no other thread."""
         with self._moving:

@@ -60,12 +60,12 @@ class _SteppingClient(Client):
     When ``begin`` returns, the call has ended or is parked. So a test knows the order of its calls and of ``advance``.
     """
 
-    def __init__(self, boot: Boot, clock: Clock) -> None:
+    def __init__(self, boot: Boot, clock: Clock, *, restarts: bool) -> None:
         super().__init__(boot, None, "this test")
         self.clock = clock
         #: The calls of ``.remote()``. Nobody waits for such a call until its ref is read.
         self.with_refs: WeakSet[PendingCall] = WeakSet()
-        self.replica = InProcessReplica(self)
+        self.replica = InProcessReplica(self, restarts=restarts)
         clock.add(self.replica)
         self.on_loop(self.tracker.open_session)
         self.replica.settle()
@@ -81,6 +81,8 @@ class _SteppingClient(Client):
         while not call.wait(_LOOK_AGAIN_S):
             if call.flags & PARKS and self.clock.is_deadlocked() and call.ending is None:
                 raise ConfigurationError(_FOR_EVER.format(method=getattr(call.command, "method", "This call")))
+        if not call.flags & GIVES_BACK:
+            self.replica.check_restarts()
 
     @property
     @override
@@ -126,9 +128,9 @@ class _LocalConnection(EnsembleConnection):
 
     client: _SteppingClient
 
-    def __init__(self, plan: Plan, clock: Clock) -> None:
+    def __init__(self, plan: Plan, clock: Clock, *, restarts: bool) -> None:
         self.plan = plan
-        self.client = _SteppingClient(plan.boot(Role.CLIENT, 0), clock)
+        self.client = _SteppingClient(plan.boot(Role.CLIENT, 0), clock, restarts=restarts)
         self.needs_gateway = set()
         self.make_ref = self._make_ref
 
@@ -159,7 +161,8 @@ class _LocalConnection(EnsembleConnection):
 class _Ensembles:
     """The ensembles of one ``local()`` block. Each starts when its name is first used."""
 
-    def __init__(self, settings: Mapping[str, Any]) -> None:
+    def __init__(self, settings: Mapping[str, Any], *, restarts: bool) -> None:
+        self._restarts = restarts
         self._settings = {"acceptors": 1, "replicas": 1, **_PATIENT, **settings}
         config_of(**self._settings)  # Refuse bad settings now, and not at the first call.
         self.clock = Clock()
@@ -179,7 +182,7 @@ class _Ensembles:
             if name not in self.running:
                 config = config_of(**{**settings, **self._settings})
                 plan = Plan(name=name, ensemble=uuid.uuid4().hex, secret=secrets.token_bytes(32), config=config)
-                self.running[name] = _LocalConnection(plan, self.clock)
+                self.running[name] = _LocalConnection(plan, self.clock, restarts=self._restarts)
             return self.running[name]
 
     def stop(self, name: str) -> None:
@@ -228,6 +231,7 @@ class LocalEnsemble:
         for replica in self._clock.replicas:
             replica.acknowledge()
         self._clock.advance(round(seconds * 1e9))
+        self._clock.check_restarts()
 
     def restart(self) -> None:
         """Write the whole state to a snapshot, and go on from that snapshot, as a replica does after a crash.
@@ -266,7 +270,7 @@ class LocalEnsemble:
 
 
 @contextlib.contextmanager
-def local(**settings: Any) -> Iterator[LocalEnsemble]:
+def local(*, restart_every_call: bool = False, **settings: Any) -> Iterator[LocalEnsemble]:
     """Run a new ensemble in this process for the length of a ``with`` block. It does not start Ray.
 
     Within the block, on all threads, every name of an ensemble stands for a local one, which starts when it is first
@@ -277,12 +281,16 @@ def local(**settings: Any) -> Iterator[LocalEnsemble]:
     ``ray.get``, ``ray.wait`` and ``ray.cancel`` are replaced meanwhile, so that they accept the refs of ``.remote()``.
     Ray tasks and actors cannot reach this ensemble. ``settings`` are fields of ``concoord_ray.config.Config``, and take
     precedence over those of ``concoord.init``.
+
+    With ``restart_every_call``, the ensemble goes on from a snapshot of its state after every call and every timer.
+    If that fails, SnapshotFailed is raised by the next blocking call or ``advance`` to end, or else by the block.
     """
     with (
-        contextlib.closing(_Ensembles(settings)) as ensembles,
+        contextlib.closing(_Ensembles(settings, restarts=restart_every_call)) as ensembles,
         standing_in(ensembles),
         known_to_ray(),
         sharing_mocks(),
         import_time_handles.created_again(in_every_ensemble=True),
     ):
         yield LocalEnsemble(ensembles.clock)
+        ensembles.clock.check_restarts()

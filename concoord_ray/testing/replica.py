@@ -37,8 +37,12 @@ class InProcessReplica:
     Thread-safe: one thread executes at a time.
     """
 
-    def __init__(self, client: Client) -> None:
-        """Start the ``client``, and connect it to this replica."""
+    def __init__(self, client: Client, *, restarts: bool = False) -> None:
+        """Start the ``client``, and connect it to this replica. With ``restarts``, that restarts after every slot."""
+        self._restarts = restarts
+        #: The failure of such a restart, until it is raised; and the texts of all so far, since each is raised once.
+        self._restart_failure: SnapshotFailed | None = None
+        self._known_failures: set[str] = set()
         self.client = client
         self.machine = self._new_machine()
         #: Ensemble time. It moves only by ``move_to``.
@@ -135,8 +139,25 @@ class InProcessReplica:
             for raised in errors:
                 if entries and raised.traceback:  # Without entries the clock moves, and reports what fails itself.
                     logger.error("%s has raised:\n%s", raised.timer, raised.traceback)
+            if self._restarts:
+                self._restart_or_note_failure()
             self.send(*applied.replies)
         return applied.replies
+
+    def _restart_or_note_failure(self) -> None:
+        """Restart. This may be the thread of the client or of the clock, where the test would not see an error."""
+        try:
+            self.restart()
+        except SnapshotFailed as failure:
+            if self._restart_failure is None and str(failure) not in self._known_failures:
+                self._known_failures.add(str(failure))
+                self._restart_failure = failure
+
+    def check_restarts(self) -> None:
+        """Raise SnapshotFailed if the restart after a slot has failed, and that was not raised yet."""
+        failure, self._restart_failure = self._restart_failure, None
+        if failure is not None:
+            raise failure
 
     def next_deadline_ns(self) -> int | None:
         """Return the ensemble time at which the next timer or timeout of a method is due; None if there is none."""

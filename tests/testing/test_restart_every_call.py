@@ -1,0 +1,67 @@
+"""``local(restart_every_call=True)`` goes on from a snapshot after every step."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+import ray
+
+import concoord_ray as concoord
+from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.testing import local
+
+
+class _Forgetful:
+    def __init__(self) -> None:
+        self.is_restored = False
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, is_restored=True)
+
+    def was_restored(self) -> bool:
+        was_restored, self.is_restored = self.is_restored, False
+        return was_restored
+
+    async def naps(self, seconds: float) -> list[bool]:
+        return [await asyncio.sleep(seconds, self.was_restored()) for _ in range(3)]
+
+    def spoil(self) -> None:
+        self.rows = (row for row in "ab")
+
+    def spoil_later(self) -> None:
+        concoord.call_later(1, self.spoil)
+
+
+Forgetful: Any = concoord.replicated(_Forgetful)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_snapshot_is_loaded_after_each_call_and_each_timer(*, restarts: bool) -> None:
+    with local(restart_every_call=restarts) as ensemble:
+        forgetful = Forgetful.remote()
+        assert [forgetful.was_restored(), forgetful.was_restored()] == [restarts] * 2
+        naps = forgetful.naps.remote(10)
+        ensemble.advance(31)
+        assert ray.get(naps, timeout=60) == [restarts] * 3
+
+
+def test_the_call_that_spoils_the_state_raises_once() -> None:
+    with local(restart_every_call=True):
+        forgetful = Forgetful.remote()
+        with pytest.raises(SnapshotFailed, match=r"self\.rows"):
+            forgetful.spoil()
+        forgetful.was_restored()
+
+
+def test_advance_raises_if_a_timer_spoils_the_state() -> None:
+    with local(restart_every_call=True) as ensemble:
+        Forgetful.options(name="kept").remote().spoil_later()
+        with pytest.raises(SnapshotFailed, match=r"self\.rows"):
+            ensemble.advance(2)
+
+
+def test_the_block_raises_what_no_call_has() -> None:
+    with pytest.raises(SnapshotFailed, match=r"self\.rows"), local(restart_every_call=True):
+        Forgetful.options(name="kept").remote().spoil.remote()
