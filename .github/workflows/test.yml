@@ -1,4 +1,4 @@
-# The linters and the quick tests. .ci/run has the whole suite, which needs root and takes an hour.
+# What .ci/run checks of each change, with a machine for each part.
 name: test
 
 on:
@@ -26,6 +26,7 @@ jobs:
       matrix:
         include:
           - { target: lint, python: "3.11" }
+          - { target: docs, python: "3.11" }
           - { target: libraries, python: "3.11" }
           - { target: test, python: "3.10" }
           - { target: test, python: "3.14" }
@@ -40,3 +41,21 @@ jobs:
           cache: pip
           cache-dependency-path: constraints.txt
       - run: make ${{ matrix.target }}
+  deep:
+    name: .ci/run ${{ matrix.section }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        section: [shared-cluster, own-clusters, slow, simulator]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # The tests run the last release, from the history.
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@v2
+      - run: sudo --preserve-env env "PATH=$PATH" .ci/run setup packages ${{ matrix.section }} # Namespaces need root.
