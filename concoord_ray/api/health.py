@@ -11,7 +11,7 @@ from concoord_ray.api.status_warnings import (
     divergence_texts,
     member_notes,
     member_warnings,
-    notes_on_ray,
+    notes_on_versions,
     run_notes,
     starvation_notes,
 )
@@ -162,7 +162,7 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     run = gcs.find_run(plan)  # It may have taken over meanwhile.
     if run is not None and run.is_guest:
         status = _status_of_guest(run, status)
-    return dataclasses.replace(status, notes=(*status.notes, *run_notes(run), *starved, *notes_on_ray()))
+    return dataclasses.replace(status, notes=(*status.notes, *run_notes(run), *starved, *notes_on_versions()))
 
 
 def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:

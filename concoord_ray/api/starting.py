@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from concoord_ray.api.closed_ports import find_closed_ports
 from concoord_ray.api.health import await_answer
-from concoord_ray.api.status_warnings import notes_on_ray
+from concoord_ray.api.status_warnings import notes_on_versions
 from concoord_ray.api.update_from_disks import UpdateFromDisks
 from concoord_ray.archive.ownership import DesiredState
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
@@ -55,7 +55,7 @@ def start_and_await_leader(
     plan = _await_serving_run(name, config, given, desired, until_s)
     if desired is DesiredState.OWN and (run := gcs.find_run(plan)) is not None and run.way_back:
         _warn_once(run.way_back)
-    warnings = notes_on_ray()
+    warnings = notes_on_versions()
     if is_start:
         warnings += find_closed_ports(plan)
     for warning in warnings:

@@ -6,6 +6,8 @@ The texts about placement are in ``cluster.placement_warnings``, and those about
 
 from __future__ import annotations
 
+import sys
+import sysconfig
 from collections.abc import Collection, Iterable
 
 from concoord_ray.archive.ownership import Reason
@@ -21,6 +23,7 @@ from concoord_ray.roles.slow_log import advice_on
 
 #: A slow method is listed in ``EnsembleStatus.notes`` if it takes at least this share of the executor's time.
 _NOTED_SHARE = 0.1
+NEWEST_TESTED_PYTHON = (3, 14)
 
 
 def member_warnings(observed: Observed) -> list[str]:
@@ -158,9 +161,22 @@ def starvation_notes(run: Run, nodes: Collection[str]) -> list[str]:
     return notes
 
 
-def notes_on_ray() -> list[str]:
-    """Return texts that say what no longer holds with this cluster's Ray, and whether it is newer than the tested ones.
+def notes_on_versions() -> list[str]:
+    """Return texts that say what no longer holds with this cluster's Ray, and whether it or Python is untested.
 
     In the status they are not warnings, because a warning fails readiness probes, and no waiting would end them.
     """
-    return [*untested_release(), *gcs_notes.find_losses()]
+    return [*untested_python(), *untested_release(), *gcs_notes.find_losses()]
+
+
+def untested_python() -> list[str]:
+    """Return a text for the user if this Python is newer than the tested ones, or another build; and else none."""
+    is_special_build = any(map(sysconfig.get_config_var, ("Py_GIL_DISABLED", "Py_DEBUG")))
+    if sys.implementation.name == "cpython" and not is_special_build and sys.version_info[:2] <= NEWEST_TESTED_PYTHON:
+        return []
+    major, minor = NEWEST_TESTED_PYTHON
+    text = (
+        f"concoord_ray was not tested with this Python ({sys.version}), and it relies on the interpreter's "
+        f"internals. For data that matter, use an ordinary build of CPython 3.10 to {major}.{minor}."
+    )
+    return [text]
