@@ -120,6 +120,7 @@ $(RUNTIME): pyproject.toml constraints.txt | $(BIN)/python
 	$(PINNED) $(PIP) --editable '.[dns]'
 	@touch $@
 
-$(DEV): pyproject.toml constraints.txt | $(BIN)/python
+# The plugin for pytest is the one file that is installed as a copy.
+$(DEV): pyproject.toml constraints.txt concoord_ray/pytest_plugin.py | $(BIN)/python
 	$(PINNED) $(PIP) --editable '.[dev]'
 	@touch $@ $(RUNTIME)

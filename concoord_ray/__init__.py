@@ -15,7 +15,6 @@ from typing import Any
 
 from concoord_ray import exit_hook
 from concoord_ray.aliases import AliasFinder
-from concoord_ray.former_modules import FormerModuleFinder
 
 _STUB = (pkgutil.get_data(__name__, "__init__.pyi") or b"").decode()
 #: The module of each public name.
@@ -45,5 +44,4 @@ def __dir__() -> list[str]:
 
 
 sys.meta_path.insert(0, AliasFinder())
-sys.meta_path.insert(0, FormerModuleFinder())
 exit_hook.install()

@@ -1,4 +1,4 @@
-"""ConCoord's module names, for objects that were written for it.
+"""Second names of modules: ConCoord's, for objects that were written for it, and those in ``former_modules``.
 
 ``import concoord`` gives this package, and ``concoord.threadingobject.dsemaphore`` gives the module that has
 ``DSemaphore``. ``concoord.object.bank`` gives ``classic.samples``. No module is loaded twice. This works in every
@@ -17,6 +17,8 @@ from importlib.util import find_spec
 from types import ModuleType
 
 from typing_extensions import override
+
+from concoord_ray.former_modules import RENAMED
 
 _PACKAGE = __name__.partition(".")[0]
 
@@ -39,7 +41,7 @@ class _AliasLoader(Loader):
 
 
 class AliasFinder(MetaPathFinder):
-    """Finds ``concoord`` and its modules.
+    """Finds ``concoord`` and its modules, and this package's renamed modules.
 
     It must come first in ``sys.meta_path``, because Python's own finders would load the files a second time.
     """
@@ -48,18 +50,24 @@ class AliasFinder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        top, _, inner = fullname.partition(".")
-        if top != "concoord":
-            return None
-        # A submodule is ours if the imported ``concoord`` is this package.
-        is_ours = sys.modules.get(top) is sys.modules[_PACKAGE] if inner else not self._is_taken()
-        real_name = _real_name(inner) if is_ours else None
+        real_name = self._resolve(fullname)
         if real_name is None:
             return None
         module = import_module(real_name)
         return ModuleSpec(
             fullname, _AliasLoader(module), origin=module.__file__, is_package=hasattr(module, "__path__")
         )
+
+    def _resolve(self, alias: str) -> str | None:
+        """Return the real name of a module, or None if ``alias`` is no second name of one of ours."""
+        top, _, inner = alias.partition(".")
+        if top == _PACKAGE and inner in RENAMED:
+            return f"{_PACKAGE}.{RENAMED[inner]}"
+        if top != "concoord":
+            return None
+        # A submodule is ours if the imported ``concoord`` is this package.
+        is_ours = sys.modules.get(top) is sys.modules[_PACKAGE] if inner else not self._is_taken()
+        return _real_name(inner) if is_ours else None
 
     def _is_taken(self) -> bool:
         """Return whether another module is called ``concoord``. A directory without ``__init__.py`` does not count."""

@@ -1,4 +1,7 @@
-"""The fixtures that pytest finds wherever this package is installed. Ray is imported only when a test uses one."""
+"""The fixtures that pytest finds wherever this package is installed.
+
+This file is installed as ``pytest_concoord_ray``, so neither the package nor Ray is imported until a test uses one.
+"""
 
 from __future__ import annotations
 

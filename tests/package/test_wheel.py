@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 import zipfile
@@ -27,7 +28,8 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_the_wheel_has_the_files_of_the_package(wheel: Path) -> None:
     shipped = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
     assert "concoord_ray/py.typed" in shipped
-    assert shipped == {str(path) for path in files() if path.parts[0] == "concoord_ray"}
+    in_tree = {str(path) for path in files() if path.parts[0] == "concoord_ray"}
+    assert shipped == in_tree - {"concoord_ray/pytest_plugin.py"} | {"pytest_concoord_ray.py"}
 
 
 def test_the_wheel_has_the_command_and_the_licence(wheel: Path) -> None:
@@ -40,9 +42,25 @@ def test_the_wheel_has_the_command_and_the_licence(wheel: Path) -> None:
     assert "Requires-Python: >=3.10" in metadata
 
 
-def test_the_installed_package_can_be_imported_elsewhere(wheel: Path, tmp_path: Path) -> None:
-    site = tmp_path / "site"
-    subprocess.run([*PIP, "install", "--no-deps", "--target", str(site), str(wheel)], check=True, timeout=100)
+@pytest.fixture(scope="module")
+def site(wheel: Path) -> Path:
+    """A folder into which the wheel is installed."""
+    folder = wheel.parent / "site"
+    subprocess.run([*PIP, "install", "--no-deps", "--target", str(folder), str(wheel)], check=True, timeout=100)
+    return folder
+
+
+def test_the_plugin_imports_nothing_until_a_fixture_is_used(site: Path, tmp_path: Path) -> None:
+    (tmp_path / "test_user.py").write_text(
+        "from sys import modules\n"
+        "def test_before(): assert not modules.keys() & {'concoord_ray', 'ray'}\n"
+        "def test_with(concoord_local): assert 'concoord_ray' in modules\n"
+    )
+    environment = os.environ | {"PYTHONPATH": str(site)}
+    subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, env=environment, check=True, timeout=100)
+
+
+def test_the_installed_package_can_be_imported_elsewhere(site: Path, tmp_path: Path) -> None:
     script = f"import sys; sys.path.insert(0, {str(site)!r}); import concoord_ray; print(concoord_ray.__file__)"
     found = subprocess.run(
         [sys.executable, "-I", "-c", script],

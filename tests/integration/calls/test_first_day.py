@@ -137,14 +137,6 @@ def test_the_fixture_leaves_other_ensembles_alone(
     concoord.delete(precious)
 
 
-def test_the_plugin_imports_no_ray_until_it_is_used(drivers: Drivers, tmp_path: Path) -> None:
-    source = (
-        "from sys import modules\ndef test(): assert 'concoord_ray.pytest_plugin' in modules and 'ray' not in modules"
-    )
-    (tmp_path / "test_user.py").write_text(source)
-    assert "1 passed" in drivers.process("-m", "pytest", cwd=tmp_path).finish()[-1]
-
-
 def test_a_call_with_a_key_counts_once_though_its_task_and_the_leader_die(concoord_faults: Faults) -> None:
     @ray.remote(max_retries=1)
     def pay(totals: Any, runs: concoord.Counter) -> Any:
