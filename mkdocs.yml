@@ -59,6 +59,7 @@ nav:
   - Explanation:
       - docs/how-it-works.md
       - docs/speed.md
+      - docs/internals.md
       - SECURITY.md
   - API reference:
       - reference/handles.md

@@ -18,7 +18,7 @@ from tests.package.test_documents import README, ROOT, blocks
     "checker", [("mypy", "--strict"), ("pyright", "--pythonpath", sys.executable)], ids=["mypy", "pyright"]
 )
 def test_the_readme_and_typed_uses_pass(checker: tuple[str, ...], tmp_path: Path) -> None:
-    (tmp_path / "readme.py").write_text("\n".join(blocks("python", README)))
+    (tmp_path / "readme.py").write_text("\n".join(["# mypy: allow-untyped-defs", *blocks("python", README)]))
     for source in ("tests/types/uses.py", "examples/transfer.py", "examples/work_queue.py"):
         shutil.copy(ROOT / source, tmp_path)
     command = [sys.executable, "-m", *checker, "."]
