@@ -8,13 +8,14 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from concoord_ray.api.class_warnings import is_shipped, warn_of_settings
+from concoord_ray.api.timed_reads import timed_reads
 from concoord_ray.pickling.class_names import found_at
 from concoord_ray.pickling.code_versions import PYTHON, read_again, required_packages, version_of
 from concoord_ray.pickling.pinned_packages import pin
 from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.values import encode_class
-from concoord_ray.protocol.commands import About, MethodFlag, encode_message
-from concoord_ray.runtime.class_members import functions_in
+from concoord_ray.protocol.commands import About, Help, MethodFlag, encode_message
+from concoord_ray.runtime.class_members import OnClass, functions_in
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import method_help, with_declarations
 from concoord_ray.runtime.typed import Typed
@@ -32,6 +33,27 @@ class DescribedClass(NamedTuple):
 _last_encoded: WeakKeyDictionary[type, DescribedClass] = WeakKeyDictionary()
 
 
+class _RefusedMethods(OnClass):
+    """The attribute in which a class keeps why handles may not call some methods. Ray takes it along to workers."""
+
+    NAME = "_concoord_refused"
+
+    def __init__(self, cls: type, reasons: dict[str, str]) -> None:
+        super().__init__(cls, self.NAME)
+        self.reasons = reasons
+
+
+def keep_from_handles(cls: type, reasons: dict[str, str]) -> None:
+    """Record which methods of a class only callers may run, each with the reason."""
+    if reasons != _refused_methods(cls):
+        setattr(cls, _RefusedMethods.NAME, _RefusedMethods(cls, reasons))
+        _last_encoded.pop(cls, None)
+
+
+def _refused_methods(cls: type) -> dict[str, str]:
+    return getattr(vars(cls).get(_RefusedMethods.NAME), "reasons", {})
+
+
 def encode_for_ensemble(cls: type) -> DescribedClass:
     """Encode a class as it is now, so that a new object sees the latest values of the class's attributes."""
     pin(cls.__module__)
@@ -44,7 +66,10 @@ def encode_for_ensemble(cls: type) -> DescribedClass:
 
 def _describe(cls: type, pickled: bytes) -> DescribedClass:
     """Work out the methods and the version of a class that is new, or whose pickle has changed."""
-    methods = method_flags(cls)
+    refused = _refused_methods(cls)
+    methods = {name: flags for name, flags in method_flags(cls).items() if name not in refused}
+    for name in timed_reads(cls, methods):
+        methods[name] |= int(MethodFlag.NEEDS_TIME)
     uses_asyncio = needs_asyncio(cls)
     if uses_asyncio:  # Even a plain method may start a task.
         methods = {name: flags | int(MethodFlag.ON_LOOP) for name, flags in methods.items()}
@@ -62,7 +87,7 @@ def _describe(cls: type, pickled: bytes) -> DescribedClass:
         about = About(
             class_id=class_id,
             place=location,
-            help=method_help(cls, methods),
+            help=method_help(cls, methods) | {name: Help(reason, None) for name, reason in refused.items()},
             module=cls.__module__,
             source=_source_digest(cls),
             python=PYTHON[1],

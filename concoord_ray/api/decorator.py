@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Mapping
-from types import FrameType
+from collections.abc import Callable, Iterable, Mapping
+from types import FrameType, FunctionType
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -25,9 +25,10 @@ from typing import (
 import ray
 
 from concoord_ray.api.actor_compatibility import check_methods
-from concoord_ray.api.class_encoding import needs_asyncio
+from concoord_ray.api.class_encoding import keep_from_handles, needs_asyncio
 from concoord_ray.api.creation import LocalClass, ReplicatedClass, _Copying
 from concoord_ray.api.determinism import Determinism, check_determinism
+from concoord_ray.api.determinism_scan import findings, unused_class_methods
 from concoord_ray.api.handle import Handle
 from concoord_ray.coroutines.checks import async_functions, refusals, shared_primitives
 from concoord_ray.coroutines.source import has_async_code
@@ -41,6 +42,7 @@ from concoord_ray.pickling.function_caches import make_replicable
 from concoord_ray.pickling.pinned_packages import pin
 from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.tracebacks import with_source
+from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime.class_members import OnClass, find_definition, functions_in
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.methods import check_names, method_flags
@@ -210,17 +212,44 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", replicat
 
 
 def check_class(cls: type, determinism: Determinism) -> None:
-    """Raise an error for a class that cannot be replicated, and warn of doubtful code."""
+    """Raise an error for a class that cannot be replicated, and warn of doubtful code.
+
+    A class method such as ``find()`` may be meant for callers. If no other method uses it, its faults do not count
+    against the class, and only its calls through a handle are refused.
+    """
     methods = method_flags(cls)
+    unused = unused_class_methods(cls, methods)
+    refused = {name: reason for name in unused if (reason := _why_refused(cls, name, methods[name], determinism))}
+    methods = {name: flags for name, flags in methods.items() if name not in refused}
     check_names(cls, methods)
     check_methods(cls, methods)
-    _check_async(cls, determinism)
+    _check_async(cls, determinism, skipped=_functions_of(cls, refused))
     check_determinism(cls, methods, determinism)
+    keep_from_handles(cls, refused)
 
 
-def _check_async(cls: type, determinism: Determinism) -> None:
+def _why_refused(cls: type, name: str, flags: int, determinism: Determinism) -> str:
+    """Return why replicas cannot execute one method, or "" if they can."""
+    try:
+        check_names(cls, {name: flags})
+        check_methods(cls, (name,))
+    except ConfigurationError as error:
+        return str(error)
+    if determinism != "refuse":
+        return ""
+    reasons = [str(finding) for finding in findings(cls, {name: flags}) if finding.rule.is_sure]
+    if flags & MethodFlag.SUSPENDS:
+        reasons += refusals(filter(goes_by_value, _functions_of(cls, (name,))), uses_asyncio=needs_asyncio(cls))
+    return "\n".join(reasons)
+
+
+def _functions_of(cls: type, methods: Iterable[str]) -> list[FunctionType]:
+    return [function for name in methods for function in functions_in(find_definition(cls.__mro__, name)[1])]
+
+
+def _check_async(cls: type, determinism: Determinism, skipped: list[FunctionType]) -> None:
     """Attach their source to a class's async functions, and raise NotDeterministic for an await that cannot work."""
-    async_code = async_functions(cls, goes_by_value)
+    async_code = async_functions(cls, lambda function: goes_by_value(function) and function not in skipped)
     if not async_code:
         return
     # The file may be edited before the class is sent, or Ray may take the class to another node first.

@@ -10,7 +10,7 @@ warning** (``NondeterminismWarning``): ``id``, and changes of globals or of a li
 A false alarm is worse than a miss, because the executor notices what a library does (``executor.side_effects``), and
 replicas compare their states. So the check knows no value that is computed. It does not read ``@readonly`` methods,
 which run on one replica only, nor methods that run in the caller's process, nor installed packages other than the
-class's own.
+class's own. A class method that no other method uses is refused only at a handle (``api.decorator``).
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ import warnings
 from collections.abc import Mapping
 from typing import Literal
 
+import ray.util.metrics  # noqa: F401  # The check knows only imported modules, and a method may import this one itself.
+
 from concoord_ray.api.class_warnings import is_shipped
+from concoord_ray.api.determinism_rules import RAYS_METRICS
 from concoord_ray.api.determinism_scan import findings
 from concoord_ray.errors import ConfigurationError, NotDeterministic
 
@@ -49,6 +52,9 @@ def check_determinism(cls: type, methods: Mapping[str, int], determinism: Determ
         if all(finding.rule.can_run for finding in certain):
             message += '\nIf this is harmless, decorate the class with @concoord.replicated(determinism="warn").'
         raise NotDeterministic(message)
+    of_metrics = [finding for finding in all_findings if finding.rule is RAYS_METRICS]
     for finding in all_findings:
+        if finding in of_metrics[1:]:  # One warning says it for all of them.
+            continue
         text = f'{finding} (@concoord.replicated(determinism="ignore") turns this warning off.)'
         warnings.warn_explicit(text, NondeterminismWarning, finding.file, finding.line, str(cls.__module__))

@@ -33,6 +33,10 @@ PROCESS_SETTING = Rule("changes a setting of its process, which later calls and 
                  "use a with block in each method that needs it, as in 'with decimal.localcontext()'", """
     decimal: getcontext setcontext; csv: register_dialect; locale: setlocale; numpy: seterr; pandas: set_option;
     torch: set_default_dtype set_default_device use_deterministic_algorithms""", is_sure=False)
+RAYS_METRICS = Rule("uses Ray's metrics, which are not exported from replicas",
+                    "record them in the caller, or in an actor that reads the object", """
+    ray.util.metrics: Counter Gauge Histogram; ray.serve.metrics: Counter Gauge Histogram;
+    ray.util.metrics.Counter: inc; ray.util.metrics.Gauge: set; ray.util.metrics.Histogram: observe""", is_sure=False)
 #: ``*`` stands for all names in a module's ``__all__``. ``-fspath`` exempts ``fspath`` from a later ``*``.
 #: If two rules have the same name, the first rule applies.
 _RULES = (
@@ -80,6 +84,7 @@ _RULES = (
          "builtins: id", is_sure=False),
     PROCESS_SETTING,
     GLOBAL_SEED,
+    RAYS_METRICS,
 )
 NUMPYS_CLOCK = Rule("reads the clock of its replica", "use numpy.datetime64(datetime.now())")
 REMOTE_CALL = Rule("calls Ray, and would do so on every replica", "do it in the caller", is_sure=False)

@@ -13,6 +13,7 @@ import logging
 import os
 import sys
 from collections.abc import Iterator, Mapping
+from itertools import pairwise
 from pathlib import Path
 from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
@@ -64,11 +65,37 @@ def findings(cls: type, methods: Mapping[str, int]) -> list[Finding]:
 
     ``@readonly`` methods and methods that run in the caller's process are skipped.
     """
+    return list(_scan(cls, methods).findings.values())
+
+
+def unused_class_methods(cls: type, methods: Mapping[str, int]) -> list[str]:
+    """Return those of ``methods`` that are class methods or static methods, and that no other kind of method uses."""
+    names = [name for name in methods if _is_public_class_method(cls, name)]
+    if not names:
+        return []
+    scan = _scan(cls, {name: flags for name, flags in methods.items() if name not in names})
+    return [name for name in names if not scan.has_read(find_definition(cls.__mro__, name)[1])]
+
+
+def called_names(code: CodeType) -> Iterator[str]:
+    """Yield the last part of each name that some bytecode calls, such as "save" for ``np.save(...)``."""
+    instructions = list(dis.get_instructions(code))
+    for step, following in pairwise(_simplified_instructions(code)):
+        is_name = step.op.startswith(("LOAD_GLOBAL", "LOAD_FAST", "LOAD_DEREF", *_LOAD_ATTRIBUTE))
+        if is_name and _find_call(instructions, step, following) is not None:
+            yield step.argument
+
+
+def _scan(cls: type, methods: Mapping[str, int]) -> _ClassScan:
     scan = _ClassScan(cls)
     for name, flags in {"__new__": 0, "__init__": 0, **methods}.items():
         if not flags & (MethodFlag.IN_CALLER | MethodFlag.READONLY):
             scan.read_method(name, is_guarded=bool(flags & MethodFlag.GUARDED))
-    return list(scan.findings.values())
+    return scan
+
+
+def _is_public_class_method(cls: type, name: str) -> bool:
+    return not name.startswith("_") and isinstance(find_definition(cls.__mro__, name)[1], (classmethod, staticmethod))
 
 
 class _ClassScan:
@@ -78,7 +105,7 @@ class _ClassScan:
         self.bans = find_bans()
         #: By file, line and code. A line that several methods reach is reported for the first of them.
         self.findings: dict[tuple[str, int, str], Finding] = {}
-        self._cls = cls
+        self.cls = cls
         #: The method that is being read, as "Class.method".
         self._method = ""
         self._package = str(cls.__module__).partition(".")[0]
@@ -86,7 +113,7 @@ class _ClassScan:
 
     def read_method(self, name: str, *, is_guarded: bool) -> None:
         """Check one method of the class, and its ``@when`` condition if it has one."""
-        cls = self._cls
+        cls = self.cls
         self._method = f"{cls.__name__}.{name}"
         try:
             if is_guarded:
@@ -113,6 +140,11 @@ class _ClassScan:
                 variables[code.co_varnames[0]] = cls if isinstance(member, classmethod) else _Instance(cls, cls.__mro__)
             _FunctionScan(self, code, function.__globals__, variables).read()
 
+    def has_read(self, member: Any) -> bool:
+        """Return whether the scan has come to a member of the class."""
+        innermost = next(functions_in(member), None)  # Other members may have the same wrappers.
+        return innermost is not None and innermost.__code__ in self._seen
+
     def _is_users_code(self, function: FunctionType) -> bool:
         """Return whether a function is the user's code: in the checked class's package, or in no installed package."""
         if str(function.__globals__.get("__name__")).partition(".")[0] == self._package:
@@ -130,6 +162,9 @@ class _Instance(NamedTuple):
 
 #: Stands for the result of ``decimal.getcontext()``. A method may read it, and only a change is reported.
 _DECIMAL_CONTEXT = _Instance(object, object.__mro__)
+#: Stands for the checked class in ``type(self)``, ``self.__class__``, and its own name, which is not defined yet. Only
+#: its public class methods and static methods are followed.
+_OWN_CLASS = _Instance(type, ())
 
 
 class _FunctionScan:
@@ -151,7 +186,7 @@ class _FunctionScan:
         #: The values of the instructions so far. The two at the beginning stand for none.
         self._values: list[Any] = [None, None]
         self._instructions = list(dis.get_instructions(code))
-        #: The values of the calls of ``Path`` and of ``decimal.getcontext``, by their offsets.
+        #: The values of the calls of ``Path``, ``type`` and ``decimal.getcontext``, by their offsets.
         self._results: dict[int, _Instance] = {}
 
     def read(self) -> None:
@@ -172,6 +207,8 @@ class _FunctionScan:
     def _value_of(self, step: _Instruction) -> Any:
         """Return the object that an instruction leaves on the stack, or None. Also keep track of local variables."""
         name = step.argument
+        if step.op in ("LOAD_GLOBAL", "LOAD_DEREF") and self._names_own_class(name):
+            return _OWN_CLASS
         if step.op in ("LOAD_GLOBAL", "LOAD_NAME"):
             return self._globals.get(name, getattr(builtins, name, None))
         if step.op.startswith(("LOAD_FAST", "LOAD_DEREF")):
@@ -193,10 +230,25 @@ class _FunctionScan:
             self._variables[name] = self._values[-1]
         return None
 
+    def _names_own_class(self, name: str) -> bool:
+        """Return whether a variable is about to get the checked class. In a notebook it may have an older one now."""
+        cls = self._scan.cls
+        is_beside_class = self._globals.get("__name__") == cls.__module__
+        return (
+            name == cls.__name__ and is_beside_class and self._variables.get(name, self._globals.get(name)) is not cls
+        )
+
+    def _is_self(self, value: Any) -> bool:
+        return type(value) is _Instance and value.cls is self._scan.cls
+
     def _attribute(self, owner: Any, name: str) -> Any:
         """Return the value of ``owner.name``, or None. If that is a method of the user's, check it too."""
         if isinstance(owner, ModuleType):
             return getattr(owner, name, None) if owner.__name__ in _LAZY else vars(owner).get(name)
+        if name == "__class__" and self._is_self(owner):
+            return _OWN_CLASS
+        if owner is _OWN_CLASS and _is_public_class_method(self._scan.cls, name):
+            owner = self._scan.cls
         if owner is None:
             return None
         if type(owner) is _Instance:
@@ -225,7 +277,7 @@ class _FunctionScan:
         elif callable(value) or isinstance(value, classmethod):
             if callable(value) and not isinstance(value, type):
                 self._scan.read(value, None)
-            call_offset = self._find_call(step, following)
+            call_offset = _find_call(self._instructions, step, following)
             if call_offset is not None:
                 self._check_call(value, call_offset, step, following)
 
@@ -233,6 +285,8 @@ class _FunctionScan:
         """Check a function or class that ``step`` has loaded, and that the instruction at ``call_offset`` calls."""
         if called is Path:
             self._results[call_offset] = _Instance(Path, Path.__mro__)
+        if called is type and following.op != "LOAD_CONST" and self._is_self(self._variables.get(following.argument)):
+            self._results[call_offset] = _OWN_CLASS
         if isinstance(called, type):
             for name in ("__new__", "__init__"):
                 self._scan.read(find_definition(called.__mro__, name)[1], called)
@@ -252,14 +306,6 @@ class _FunctionScan:
         # A seed in any other function than a constructor is meant for that call, where it works.
         if ban.rule is not GLOBAL_SEED or self._code.co_name == "__init__":
             self._note(step, ban.code_text, ban.rule)
-
-    def _find_call(self, step: _Instruction, following: _Instruction) -> int | None:
-        """Return the offset of the instruction that calls what ``step`` has loaded, or None if nothing does."""
-        if following.op in _LOAD_ATTRIBUTE:  # The name goes on, as in ``Path.home``.
-            return None
-        if following.offset == step.offset:  # Python joins two loads only if the first value is not called.
-            return None
-        return _offset_of_call(self._instructions, step.offset)
 
     def _check_assignment(self, step: _Instruction, following: _Instruction) -> None:
         """Report an assignment to a global, or to an attribute of anything but ``self``."""
@@ -315,6 +361,15 @@ def _simplified_instructions(code: CodeType) -> Iterator[_Instruction]:
             yield _Instruction("LOAD_METHOD", instruction.argval, line, instruction.offset)
         elif op not in ("EXTENDED_ARG", "PRECALL", "PUSH_NULL"):
             yield _Instruction(op, instruction.argval, line, instruction.offset)
+
+
+def _find_call(instructions: list[dis.Instruction], step: _Instruction, following: _Instruction) -> int | None:
+    """Return the offset of the instruction that calls what ``step`` has loaded, or None if nothing does."""
+    if following.op in _LOAD_ATTRIBUTE:  # The name goes on, as in ``Path.home``.
+        return None
+    if following.offset == step.offset:  # Python joins two loads only if the first value is not called.
+        return None
+    return _offset_of_call(instructions, step.offset)
 
 
 def _offset_of_call(instructions: list[dis.Instruction], loaded_at: int) -> int | None:

@@ -522,6 +522,8 @@ class Handle(HandleBase, Reference, Generic[T]):
         if flags is None and name.startswith("_"):
             instead = HANDLE_ATTRIBUTES.get(name, "To call a method through a handle, name it without the leading _")
             raise AttributeError(f"{no_method(self._info, name)}. {instead}.")
+        if flags is None and name in self._info.about.help:  # The replicas refuse its calls, and say why.
+            return Method(self, name, 0)
         if flags is None:
             raise no_method(self._info, name)
         handle = self.__copy__()  # A method that referred to self would form a cycle, and delay its collection.

@@ -18,13 +18,14 @@ from concoord_ray.runtime.safe_repr import type_name
 Reducer = Callable[[Any], Any]
 _PICKLING = {"__reduce__", "__reduce_ex__", "__getstate__"}
 #: Classes whose pickles leave out attributes, such as those of a subclass, each with a pattern of the names to skip all
-#: the same: pandas's caches, and the wrapper by which a scheduler checks the order of calls.
+#: the same: pandas's caches, the wrapper by which a scheduler checks the order of calls, and a metric's native part.
 _FORGETFUL = {
     "collections.Counter": "__",
     "collections.defaultdict": "__",
     "random.Random": "__",
     "pandas.core.generic.NDFrame": "_",
     "torch.optim.optimizer.Optimizer": "step$",
+    **{f"ray.util.metrics.{name}": "_metric$" for name in ("Counter", "Gauge", "Histogram")},
 }
 
 

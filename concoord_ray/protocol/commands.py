@@ -90,6 +90,8 @@ class MethodFlag(IntFlag):
     #: The object's ``allow_out_of_order_execution`` is True, or False. All its methods have the same of these, or none.
     OUT_OF_ORDER = 1 << 14
     IN_ORDER = 1 << 15
+    #: Is a read that runs only once the log has the present time, so that it need not run again (``api.timed_reads``).
+    NEEDS_TIME = 1 << 16
 
 
 class _Command(msgspec.Struct, frozen=True, array_like=True, tag_field="type", gc=False):
@@ -229,7 +231,8 @@ class About(msgspec.Struct, frozen=True, array_like=True):
     class_id: bytes = b""
     #: "file:line" of its source, empty if unknown.
     place: str = ""
-    #: By method name, without methods inherited from classes of this package.
+    #: By method name, without methods inherited from classes of this package. A name that is not among the object's
+    #: methods is that of a class method which only callers may run, and its text says why.
     help: dict[str, Help] = {}
     #: The module that defines it.
     module: str = ""

@@ -20,7 +20,7 @@ leads, and whatever the replicas' clocks say:
 - a read that sees a later time than another sees no older state.
 
 A read that asks for the time therefore waits for the log as a command does, unless a slot has just been logged.
-Other reads never touch the log.
+One that is known to ask, or that may write a file, waits before it runs at all. Other reads never touch the log.
 """
 
 from __future__ import annotations

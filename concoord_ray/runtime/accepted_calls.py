@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from concoord_ray.errors import IdempotencyError
+from concoord_ray.errors import IdempotencyError, NotDeterministic
 from concoord_ray.protocol.commands import MethodFlag, ObjectInfo
 
 #: Special methods, called for ``len(x)``, ``x[key]``, ``with x:`` and the like. Only proxies offer them.
@@ -29,6 +29,14 @@ def no_method(info: ObjectInfo, method: str) -> AttributeError:
     is_queue = "qsize" in info.methods and "get_many" in info.methods
     instead = f". Write {_OF_RAYS_QUEUE[method]}" if is_queue and method in _OF_RAYS_QUEUE else ""
     return AttributeError(f"{info.class_name!r} object has no public method {method!r}{since}{instead}")
+
+
+def only_for_callers(info: ObjectInfo, method: str) -> NotDeterministic:
+    """Return the error for the call of a class method or static method that replicas cannot execute."""
+    return NotDeterministic(
+        f"{method} cannot be called through a handle. Write {info.class_name}.{method}(...), which runs in your own "
+        f"process.\n{info.about.help[method].doc}"
+    )
 
 
 def key_refusal(method: str, flags: int) -> IdempotencyError | None:

@@ -625,6 +625,8 @@ class StateMachine:
             command = replace(command, object_id=state.keyed_objects.target_of(command))
         effects: ReadOnlyEffects
         if type(command) is Call and state.objects.is_readonly(command.object_id, command.method):
+            if self._stamped_slot < since_slot and state.methods.needs_time(command):
+                return None
             effects = ReadEffects(self.effects, is_in_log=False)
             context = CallContext(effects, entry.session, entry.seq, command.owner, command.object_id)
             try:
@@ -641,6 +643,8 @@ class StateMachine:
         if not effects.saw_time or self._stamped_slot >= since_slot:
             answer = result if type(result) is Answer else state.methods.encode_result(context.object_id, result)
             reply = as_reply(entry, answer)
+        elif type(command) is Call:
+            state.methods.note_old_time(command)
         return self.outbox.add_output_of_read(reply) if self.outbox.output.is_used else reply
 
     # Snapshots.

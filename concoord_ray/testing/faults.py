@@ -11,7 +11,7 @@ from concoord_ray.api import ensemble
 from concoord_ray.api.health import EnsembleStatus, MemberStatus
 from concoord_ray.api.sessions import kill_session
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
-from concoord_ray.cluster import named_actors
+from concoord_ray.cluster import gcs, named_actors
 from concoord_ray.errors import CallTimeout
 from concoord_ray.paxos.messages import Role
 
@@ -57,7 +57,9 @@ class Faults:
             alive = [(other.node_id, other.pid) for other in members if other.alive]
             return (member.node_id, member.pid) not in alive
 
-        name = connection_to(self.ensemble.name).plan.actor_name(Role(member.role), member.index)
+        # A connection outlasts a restart, and keeps the plan of the run that it was made for.
+        plan = gcs.find_plan(self.ensemble.name) or connection_to(self.ensemble.name).plan
+        name = plan.actor_name(Role(member.role), member.index)
         ray.kill(named_actors.find_actor(name), no_restart=False)
         self._wait_until(is_dead)
         return member

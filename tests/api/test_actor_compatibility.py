@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 import ray
 from ray._common.ray_option_utils import actor_options
+from ray.util import metrics
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import concoord_ray as concoord
@@ -105,3 +108,78 @@ def test_async_methods_that_never_suspend_work() -> None:
     story = Story(Actor)
     assert story.call("a", "quadruple", 3) == 12
     assert "cannot wait" in str(story.fails("a", "nap"))
+
+
+@pytest.mark.usefixtures("concoord_local")
+def test_a_class_method_for_callers_is_refused_only_through_a_handle() -> None:
+    class Registry:
+        def look_up(self, key: str) -> int | None:
+            return {"a": self.double(1)}.get(key)
+
+        @classmethod
+        def get(cls) -> Any:
+            return concoord.get(cls.name())
+
+        @staticmethod
+        def name() -> str:
+            return "registry"
+
+        @classmethod
+        async def ask(cls, handle: Any) -> Any:
+            return await handle.look_up.aio("a")
+
+        @classmethod
+        def each(cls) -> Iterator[int]:
+            yield 1
+
+        @staticmethod
+        def double(n: int) -> int:
+            return 2 * n
+
+    registry = concoord.replicated(Registry).options(name="registry").remote()
+    assert Registry.get().look_up("a") == registry.double(1) == asyncio.run(Registry.ask(registry)) == 2
+    for name, reason in (("get", "calls Ray"), ("ask", "awaits a call"), ("each", "is a generator")):
+        with pytest.raises(concoord.NotDeterministic, match=rf"Write Registry\.{name}\(.*\n.*{reason}"):
+            getattr(registry, name)()
+
+
+@pytest.mark.parametrize(
+    "use", ["self.pid()", "type(self).pid()", "self.__class__.pid()", "A.pid()", "self.by_class()"]
+)
+def test_a_class_method_that_a_method_uses_is_refused_at_the_decorator(use: str) -> None:
+    source = f"""
+@concoord.replicated
+class A:
+    pid = staticmethod(lambda: os.getpid())
+    by_class = classmethod(lambda cls: cls.pid())
+    def act(self): return {use}
+"""
+    with pytest.raises(concoord.NotDeterministic, match=r"A\.act asks where it runs"):
+        exec(source, {"__name__": __name__, "concoord": concoord, "os": os})
+
+
+@pytest.mark.usefixtures("concoord_local")
+def test_a_class_method_of_an_unchecked_class_can_be_called_through_a_handle() -> None:
+    class Unchecked:
+        @staticmethod
+        def pid() -> int:
+            return os.getpid()
+
+    assert concoord.replicated(determinism="ignore")(Unchecked).remote().pid() == os.getpid()
+
+
+def test_rays_metrics_draw_one_warning_and_keep_their_default_tags() -> None:
+    class Measured:
+        def __init__(self) -> None:
+            self.calls = metrics.Counter("calls", tag_keys=("shop",)).set_default_tags({"shop": "a"})
+            self.level = metrics.Gauge("level")
+
+        def count(self) -> str:
+            self.calls.inc()
+            return "counted"
+
+    with pytest.warns(concoord.NondeterminismWarning, match="not exported") as caught:
+        cls = concoord.replicated(Measured)
+    assert len(caught) == 1
+    with concoord.testing.local(restart_every_call=True):
+        assert cls.remote().count() == "counted"

@@ -12,16 +12,20 @@ import sqlite3
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 import concoord_ray as concoord
+from concoord_ray.api.class_encoding import encode_for_ensemble
+from concoord_ray.protocol.commands import MethodFlag
 from tests.integration.waiting import until
-from tests.state_machine.log import calling
+from tests.state_machine.log import calling, creation
 from tests.support.members import NO_ELECTION, Members, members
 
 pytestmark = pytest.mark.slow
@@ -134,3 +138,46 @@ def test_imports_logging_reading_and_readonly_methods_draw_no_warning(
     assert run("look", connect) == run("look_through_the_log", connect) == []
     assert (tmp_path / "a_writer.py.cache").exists()
     assert run("do", connect)
+
+
+class Journal:
+    def append(self, path: Path) -> None:
+        with path.open("a") as file:
+            file.write("saved\n")
+
+
+class Saver:
+    def __init__(self) -> None:
+        self.journal = Journal()
+        self.time = 0
+
+    @concoord.readonly
+    def before_the_clock(self, path: Path) -> float:
+        self.journal.append(path)
+        return time.time()
+
+    @concoord.readonly
+    def with_a_hidden_clock(self, path: Path) -> float:
+        self.journal.append(path)
+        return float(vars(time)["time"]())
+
+    @concoord.readonly
+    def with_all_hidden(self, path: Path) -> float:
+        return float(vars(Saver)["before_the_clock"](self, path))
+
+    @concoord.readonly
+    def plain(self) -> int:
+        return self.time
+
+
+@pytest.mark.parametrize(
+    ("method", "most"), [("before_the_clock", 5), ("with_a_hidden_clock", 5), ("with_all_hidden", 6)]
+)
+def test_a_read_that_saves_and_asks_for_the_time_runs_once(
+    here: Members, tmp_path: Path, method: str, most: int
+) -> None:
+    described = encode_for_ensemble(Saver)
+    assert described.methods["plain"] == MethodFlag.READONLY
+    saver = here.client.call(replace(creation(Saver), methods=described.methods, about=described.about)).object_id
+    times = {here.client.call(calling(saver, method, tmp_path / "saved"), readonly=True) for _ in range(5)}
+    assert 5 == len(times) <= (tmp_path / "saved").read_text().count("saved") <= most

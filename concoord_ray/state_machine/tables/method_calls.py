@@ -17,7 +17,7 @@ from concoord_ray.pickling.arguments import plain_arguments
 from concoord_ray.protocol.commands import PLAIN_TYPES, Call, MethodFlag
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, text_of_key
-from concoord_ray.runtime.accepted_calls import OPERATORS, no_method
+from concoord_ray.runtime.accepted_calls import OPERATORS, no_method, only_for_callers
 from concoord_ray.runtime.context import CallContext, Waiter
 from concoord_ray.runtime.methods import run_to_completion, with_command
 from concoord_ray.runtime.safe_repr import identity
@@ -35,6 +35,7 @@ _PARKS = int(MethodFlag.PARKS)
 _IN_CALLER = int(MethodFlag.IN_CALLER)
 _GUARDED = int(MethodFlag.GUARDED)
 _TAKES = int(MethodFlag.TAKES)
+_NEEDS_TIME = int(MethodFlag.NEEDS_TIME)
 _ON_LOOP = int(MethodFlag.ON_LOOP)
 _GUARDED_OR_ON_LOOP = _GUARDED | _ON_LOOP
 _IN_CALLER_OR_PROPERTY = _IN_CALLER | int(MethodFlag.PROPERTY)
@@ -55,6 +56,22 @@ class MethodCaller:
         self._keyed_objects = keyed_objects
         self._arguments = arguments
         self._guards = guards
+        #: The class id and name of each read of a user's that has had to run twice here. This is not replicated.
+        self._timed_reads: set[tuple[bytes, str]] = set()
+
+    def needs_time(self, read: Call) -> bool:
+        """Return whether a read must not start before the log has the present time."""
+        record = self._objects.by_id.get(read.object_id)
+        if record is None:
+            return False
+        is_declared = record.info.methods.get(read.method, 0) & _NEEDS_TIME != 0
+        return is_declared or (record.info.about.class_id, read.method) in self._timed_reads
+
+    def note_old_time(self, read: Call) -> None:
+        """Record that a read has to run again for the present time. If it is a user's, it may have written a file."""
+        info = self._objects.info(read.object_id)
+        if info is not None and read.method in info.about.help:
+            self._timed_reads.add((info.about.class_id, read.method))
 
     def call(self, context: CallContext, command: Call) -> Any:
         """Call a method and return its result, not yet encoded; or an ``Answer`` if it raised or was refused."""
@@ -176,6 +193,8 @@ class MethodCaller:
                 return self._has_key(record, command)
             if method == CONFIGURE and record.info.is_family:
                 return self._configure(record, context, command)
+            if method in record.info.about.help:
+                raise only_for_callers(record.info, method)
         if flags is None or flags & _IN_CALLER:
             raise no_method(record.info, method)
         # A property. ``getattr`` is avoided, because its use of the stack shrinks once Python 3.11 has specialized it.
