@@ -18,18 +18,19 @@ from typing import Any, Literal
 from concoord_ray.coroutines import asyncio_private
 from concoord_ray.coroutines.frames import function_of
 from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.begun_iterators import as_they_are
 from concoord_ray.runtime.safe_repr import identity
 
-#: The part of a dict's entries that an iterator yields. The items of a set or a deque count as keys.
+#: The part of a dict's entries that an iterator yields. The items of a set count as keys.
 _View = Literal["keys", "values", "items"]
 _VIEWS: tuple[_View, ...] = "keys", "values", "items"
 _VIEW_OF_FORWARD = {type(iter(getattr({}, view)())): view for view in _VIEWS}
 _VIEW_OF_BACKWARD = {type(reversed(getattr({}, view)())): view for view in _VIEWS}
 #: All iterators of an OrderedDict have this one type, whatever their view and their direction.
 _ORDERED: type = type(iter(OrderedDict()))
-_OF_SETS_AND_DEQUES: tuple[type, ...] = type(iter(set())), type(iter(deque())), type(reversed(deque()))
+_OF_SETS: type = type(iter(set()))
 #: Python's iterators that notice a change of their container.
-_FOLLOWING = frozenset({*_VIEW_OF_FORWARD, *_VIEW_OF_BACKWARD, _ORDERED, *_OF_SETS_AND_DEQUES})
+_FOLLOWING = frozenset({*_VIEW_OF_FORWARD, *_VIEW_OF_BACKWARD, _ORDERED, _OF_SETS})
 
 #: The iterators around other iterators, which their ``__reduce__`` gives.
 WRAPPERS = frozenset({enumerate, zip, map, filter})
@@ -69,7 +70,7 @@ def _rewrapped(wrapper: Any, replacements: Replacements) -> Any:
     new_parts = [picklable(part, replacements) for part in old_parts]
     if all(new is old for new, old in zip(new_parts, old_parts, strict=True)):
         return wrapper
-    wrapper = make(*new_parts)
+    wrapper = make(*as_they_are(new_parts))
     if state:  # ``strict=True``.
         wrapper.__setstate__(*state)
     return wrapper
@@ -91,7 +92,7 @@ def _called(function: Callable[[], Any]) -> Any:
 
 @stored("FollowingIterator")
 class FollowingIterator:
-    """The rest of a loop over a dict, a set or a deque. Like Python's iterator, it raises if the size has changed."""
+    """The rest of a loop over a dict or a set. Like Python's iterator, it raises if the size has changed."""
 
     #: The text of the TypeError that the next turn raises, if the container was dropped.
     _loss = ""
@@ -134,9 +135,9 @@ class FollowingIterator:
 
 
 def _following(iterator: Any) -> Iterator[Any]:
-    """Return the replacement for one of Python's iterators over a dict, a set or a deque."""
+    """Return the replacement for one of Python's iterators over a dict or a set."""
     # Only the garbage collector can tell what an iterator iterates over.
-    containers = [part for part in gc.get_referents(iterator) if isinstance(part, (dict, set, frozenset, deque))]
+    containers = [part for part in gc.get_referents(iterator) if isinstance(part, (dict, set, frozenset))]
     if not containers:  # It is exhausted.
         return iter(())
     container = containers[0]
@@ -153,7 +154,7 @@ def _remaining_keys(iterator: Any, container: Any) -> tuple[list[Any], _View]:
     if kind is _ORDERED:
         return _remaining_ordered_keys(iterator)
     rest = list(iterator)
-    if kind in _OF_SETS_AND_DEQUES:
+    if kind is _OF_SETS:
         return rest, "keys"
     n_visited = len(container) - len(rest)
     if kind in _VIEW_OF_FORWARD:

@@ -38,7 +38,7 @@ _TRUSTED = (
 )
 _CONTAINERS = frozenset({list, tuple, set, frozenset, deque})
 _MAPPINGS = frozenset({dict, OrderedDict, defaultdict, Counter})
-_SEQUENCES: tuple[Any, ...] = [], (), range(0), reversed([])
+_SEQUENCES: tuple[Any, ...] = [], (), range(0), reversed([]), deque(), reversed(deque())
 #: The ``__reduce__`` of these types is quick, and gives their parts.
 _REDUCED = WRAPPERS | {range, slice, reversed, partial} | {type(iter(items)) for items in _SEQUENCES}
 

@@ -12,13 +12,12 @@ that is not possible, pickling the array view raises TypeError.
   optimizer keeps its hooks too. A tensor that shares its storage with a NumPy array is refused.
 - **pandas tables** share memory only until they are written to, so they are written as copies.
 - **Nested functions** keep sharing their variables, and a ``MappingProxyType`` keeps following its mapping.
-- A **memoryview**, a **view of a dict**, and an **iterator of a dict or set** are refused. Iterators of sequences need
-  no help: pickle writes them as their sequence and an index.
+- A **memoryview**, a **view of a dict**, and an **iterator of a dict or set** are refused. Iterators of sequences are
+  kept, with ``corrections``.
 
 This module imports none of those packages. A process that has such an object has already imported its package.
 
-Two kinds of sharing are lost. One is a shared ``__dict__``, of which the decorator warns. The other is the identity of
-a NaN, which matters because ``nan in values`` is true only for the very same NaN object.
+The identity of a NaN is lost, which matters because ``nan in values`` is true only for the very same NaN object.
 """
 
 from __future__ import annotations
@@ -37,6 +36,7 @@ from typing import Any, NoReturn
 
 from concoord_ray.pickling.dropped_attributes import Reducer, faithful_reducer, set_attributes, with_attributes
 from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.begun_iterators import REWINDING, reduce_wrapper
 from concoord_ray.runtime.safe_repr import identity, type_name
 
 _BUFFERS = (bytearray, bytes, array.array)
@@ -59,6 +59,7 @@ def reducers() -> dict[Any, Reducer]:
     """Return the reducers for builtin types that expose another object's contents, such as ``memoryview``, by type."""
     return {
         **dict.fromkeys(_REFUSED, _refuse),
+        **dict.fromkeys(REWINDING, reduce_wrapper),
         MappingProxyType: lambda proxy: (MappingProxyType, tuple(gc.get_referents(proxy))),
     }
 

@@ -100,7 +100,7 @@ def references_of(parent: Any) -> Iterator[tuple[str, Any]]:
     if kind is FunctionType:
         for name, cell in zip(parent.__code__.co_freevars, parent.__closure__ or (), strict=True):
             yield from ((f".<{name}>", value) for value in gc.get_referents(cell))  # An unset cell has none.
-    yield from _attributes_of(parent)
+    yield from attributes_of(parent)
 
 
 def _items_of(parent: Any) -> Iterator[tuple[str, Any]]:
@@ -118,7 +118,8 @@ def _items_of(parent: Any) -> Iterator[tuple[str, Any]]:
             yield from (("{...}", member) for member in set_type.__iter__(parent))
 
 
-def _attributes_of(parent: Any) -> Iterator[tuple[str, Any]]:
+def attributes_of(parent: Any) -> Iterator[tuple[str, Any]]:
+    """Yield that part of ``references_of`` which is in an object's ``__dict__`` and slots."""
     kind = type(parent)
     # The attributes of a module or of an installed class are in no pickle, and would lead all over the process.
     is_searched = came_by_value(parent) if issubclass(kind, type) else kind is not ModuleType

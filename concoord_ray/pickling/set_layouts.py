@@ -19,7 +19,7 @@ import ctypes
 import logging
 import sys
 from array import array
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 from itertools import compress, count, repeat
 from types import CodeType
@@ -55,9 +55,9 @@ class SetRecorder:
         self.note: Callable[[Any], None] = self._met.append
 
     @property
-    def n_noted(self) -> int:
-        """The number of values, of any type, that the pickler has met."""
-        return len(self._met)
+    def met(self) -> Sequence[Any]:
+        """The values, of any type, that the pickler has met, once for each reference."""
+        return self._met
 
     def dump_layouts(self, pickler: Any) -> None:
         """Write the pickle for ``load_layouts``. The pickler's memo must still have all that was noted."""

@@ -132,6 +132,9 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
 
     def _reduce_exception(self, error: BaseException) -> Any:
         reduced: Any = error.__reduce_ex__(_PROTOCOL)
+        if self._is_state and _is_plain_group(error):
+            # Its ``args`` have the very list that it was made from, which may be half-loaded, or changed since.
+            reduced = (reduced[0], (error.args[0], list(error.exceptions)), *reduced[2:])  # type: ignore[attr-defined]
         if _needs_rebuilding(type(error)):
             cls, args, *state = reduced
             reduced = (rebuild_error, (cls, args), *state)
@@ -505,6 +508,13 @@ def encode(
 def builtin_base(cls: type[BaseException]) -> Any:
     """Return the first builtin class in an exception class's MRO."""
     return next(base for base in cls.__mro__ if base.__module__ == "builtins")
+
+
+def _is_plain_group(error: BaseException) -> bool:
+    """Return whether this is one of Python's own exception groups, and was made from a list."""
+    kind = type(error)
+    is_group = kind.__module__ == "builtins" and kind.__name__.endswith("ExceptionGroup")
+    return is_group and list(map(type, error.args)) == [str, list]
 
 
 def _needs_rebuilding(cls: type[BaseException]) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import io
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from types import CodeType, FunctionType, ModuleType, NoneType
+from types import CellType, CodeType, FunctionType, ModuleType, NoneType
 from typing import Any
 
 from typing_extensions import override
@@ -282,7 +282,12 @@ class Rebuild(Reader):
         key = code_id, reference
         if key not in self._resolved:
             kind, *rest = reference
-            find: Any = {"class": self._resolve_class, "part": self._resolve_part, "globals": self._new_globals}[kind]
+            find: Any = {
+                "class": self._resolve_class,
+                "part": self._resolve_part,
+                "cell": self._resolve_cell,
+                "globals": self._new_globals,
+            }[kind]
             self._resolved[key] = find(code_id, *rest)
         return self._resolved[key]
 
@@ -323,6 +328,19 @@ class Rebuild(Reader):
         if len(self._groups) > 1 and type(copy) not in (FunctionType, ModuleType):
             raise WouldShare
         return copy
+
+    def _resolve_cell(self, code_id: bytes, name: str) -> CellType:
+        """Return the new code's variable of a closure if it has the value that the data need; or else a new one."""
+        value = self._resolve(code_id, ("part", name))
+        for code in self._codes:
+            cell = self.parts(code).cells.get(name)
+            if cell is None:
+                continue
+            if cell.cell_contents is value or self._is_as_before(code_id, name, cell.cell_contents):
+                return cell
+        if len(self._groups) > 1:
+            raise WouldShare
+        return CellType(value)
 
     def _copy(self, code_id: bytes, name: str) -> Any:
         """Return a copy of a function or variable of the old code; the same copy each time."""

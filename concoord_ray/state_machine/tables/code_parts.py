@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import cached_property, partial
 from itertools import chain, islice
-from types import CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
+from types import CellType, CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple, TypeVar
 
 from concoord_ray.pickling.bytecode import bind, variables_of
@@ -25,6 +25,7 @@ from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.value_parts import PLAIN, is_iterator
 from concoord_ray.runtime.class_members import functions_in, nested_code
 from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.state_machine.tables.inner_values import UNORDERED, places_in
 
 #: A variable is compared with its initial value by a digest. The digest looks at no more than this many values.
 _BUDGET = 20_000
@@ -33,6 +34,8 @@ _WHOLE_BUDGET = 200_000
 _LEVELS = 3
 #: A container with more items than this is a *large table*, which a copy of a state does not search again.
 _TABLE_ITEMS = 100
+#: Beyond those items, about this many values inside each variable get names.
+_INNER_VALUES = 2000
 _WRAPPERS = (classmethod, staticmethod, property, CommandCache, StateProperty)
 _NO_VARIABLES = (type, TypeVar, FunctionType, ModuleType, MemberDescriptorType, GetSetDescriptorType, *_WRAPPERS)
 
@@ -50,6 +53,8 @@ class Parts:
         self.setters: dict[str, Callable[[Any], object]] = {}
         #: The dicts of globals.
         self.namespaces: dict[str, dict[str, Any]] = {}
+        #: The variables of closures, by the names of their values.
+        self.cells: dict[str, CellType] = {}
         #: The bytecode of functions, also of nested ones.
         self.bytecode: dict[str, CodeType] = {}
         #: For each cached result, and each item in one: the name of the cache's entries, and its key.
@@ -193,8 +198,12 @@ class Parts:
         self._containers.append(vars(function).values())
         for key, value in variables.globals.items():
             self._add_variable(prefix, namespace, key, value)
+        cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
         for key, value in variables.bound.items():
-            self._add_setter(self._add(f"{name}({key})", value), partial(bind, function, key))
+            bound_name = self._add(f"{name}({key})", value)
+            self._add_setter(bound_name, partial(bind, function, key))
+            if key in cells:
+                self.cells[bound_name] = cells[key]
         for key, value in sorted(vars(function).items()):
             if key == "__wrapped__":
                 self._add_cache(name, value)
@@ -218,22 +227,58 @@ class Exports(Parts):
         self._code_id = code_id
         self._classes = classes
         self._names = names
+        self._inner = self._find_inner_values()
+        self._add_inner_values()
         self._outside_tables = _SeenItems.of(self._searched())
         self._inside_tables = _SeenItems.of(self._in_tables)
         #: A cache of the picklers, which would take a quarter of the time of a small copy to fill again.
         self.by_name: dict[int, tuple[Any, Any]] = {}
 
+    def _find_inner_values(self) -> dict[str, Any]:
+        """Return all in the variables whose identity matters, such as the list ``METRICS.times``, by new names.
+
+        They count as items, so their names end in a bracket.
+        """
+        found = {}
+        for variable in self.setters:
+            if identity(type(self.values[variable])) in PLAIN or "/" in variable:  # That is a cache's.
+                continue
+            for value, _, steps in places_in(self.values[variable], _INNER_VALUES):
+                kind: Any = type(value)
+                is_constant = kind.__hash__ is not None and kind.__eq__ is not object.__eq__
+                if steps and UNORDERED not in steps and not is_constant:
+                    found[f"{variable}[{''.join(steps)}]"] = value
+        return found
+
+    def _add_inner_values(self) -> None:
+        """Add those of ``_inner`` that have no name yet."""
+        named = set(map(identity, self.values.values())) if self._inner else set()
+        for name, value in self._inner.items():
+            if type(value) is CellType:
+                for contents in gc.get_referents(value):  # An empty cell has none.
+                    self.values[name] = contents
+                    self.cells[name] = value
+            elif identity(value) not in named:
+                self.values[name] = value
+
     def is_current(self, *, in_tables: bool = True) -> bool:
-        """Return whether a new search would find the same. Without ``in_tables``, large tables are not looked at."""
+        """Return whether a new search would find the same.
+
+        Without ``in_tables``, large tables and inner values are not looked at.
+        """
         if not self._outside_tables.are_still_in(self._searched()):
             return False
-        return not in_tables or self._inside_tables.are_still_in(self._in_tables)
+        if not in_tables:
+            return True
+        inner = self._find_inner_values()
+        is_same = inner.keys() == self._inner.keys() and all(inner[name] is self._inner[name] for name in inner)
+        return is_same and self._inside_tables.are_still_in(self._in_tables)
 
     def _searched(self) -> list[Collection[Any]]:
         """Return views of all that was searched outside of large tables, and of all that the functions refer to."""
         functions = self.functions
         cells = (cell for function in functions for cell in function.__closure__ or ())
-        return [*self._containers, gc.get_referents(*functions, *cells)]
+        return [*self._containers, gc.get_referents(*functions, *cells, *self.cells.values())]
 
     @cached_property
     def references(self) -> dict[int, tuple[bytes, tuple[Any, ...]]]:
@@ -243,6 +288,8 @@ class Exports(Parts):
             references[identity(namespace)] = "globals", name
         for name, value in self.shareable():
             references[identity(value)] = "part", name
+        for name, cell in reversed(self.cells.items()):
+            references[identity(cell)] = "cell", name
         name_of_class = {identity(cls): name for name, cls in self._names.items()}
         for class_id, cls in self._classes.items():
             references[identity(cls)] = "class", class_id, name_of_class.get(identity(cls), ""), fields_of(cls)

@@ -5,14 +5,16 @@ The data are a series of pickles that share one memo:
 1. (instances by object id, guard queues by object id, targets of inbound references), and then the
    ``Record.caches`` and the ``Record.tasks`` by object id, if there are any;
 2. any number of (object, attributes), if ``OutOfOrderPickler`` wrote the data;
-3. the instances of deleted objects that are still referred to, by object id;
-4. the layouts of the sets in all of these (``pickling.set_layouts``).
+3. the list of ``pickling.corrections``;
+4. the instances of deleted objects that are still referred to, by object id;
+5. the layouts of the sets in all of these (``pickling.set_layouts``).
 
 Where the data refer to code, they contain (id of the ``Code``, reference). The things that can be referred to in this
 way are the **exports** of the ``Code``. A reference is one of:
 
 - ``("class", version id, "module:Class", fields)``
 - ``("part", name)``: a function, or the value of a variable; see ``code_parts``
+- ``("cell", name)``: a variable of a closure itself, which a frame or a nested function shares with the code
 - ``("globals", name)``: the globals of a function that a method has created
 
 ``group_picklers`` has the picklers. If they fail on the result of a cache, ``cache_sweep`` drops it.
@@ -21,9 +23,10 @@ way are the **exports** of the ``Code``. A reference is one of:
 from __future__ import annotations
 
 import marshal
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property, partial
-from types import CodeType
+from itertools import compress
+from types import CellType, CodeType
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
@@ -34,6 +37,7 @@ from concoord_ray.errors import StorageError
 from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.cloudpickle_private import pickled_name
 from concoord_ray.pickling.code_versions import PYTHON, OtherPython
+from concoord_ray.pickling.corrections import correct, recover_corrections
 from concoord_ray.pickling.set_layouts import load_layouts
 from concoord_ray.pickling.trial_pickling import is_too_deep, size_of, snapshot_failure
 from concoord_ray.pickling.unpickling import Makers, Unpickler
@@ -65,6 +69,7 @@ from concoord_ray.state_machine.tables.groups import Group, Record, object_id_of
 from concoord_ray.state_machine.tables.user_code import Code, Library, StoredCode
 
 _T = TypeVar("_T")
+_HASHING: tuple[Any, ...] = dict, set, frozenset
 
 
 class Loaded(NamedTuple):
@@ -167,7 +172,7 @@ class Writer:
         try:
             data = pickler.write_apart_from_code(group, value)
             if pickler.restores_itself:
-                self._reader.load(group, data)
+                self._reader.load(group, data, checks_keys=True)
         except Exception as error:
             order_may_help = data is not None or is_too_deep(error)
             if isinstance(error, MemoryError) or not order_may_help:
@@ -307,6 +312,19 @@ def _made_by(unpickler: Any) -> Iterable[Any]:
     return {identity(obj): obj for obj in unpickler.memo.copy().values()}.values()
 
 
+def _check_keys(loaded: Collection[Any]) -> None:
+    """Raise KeyError if a dict or set cannot find one of its keys, because that was hashed while it was half-loaded.
+
+    Such a hash mostly raises by itself. But it does not if the class has defaults, as a dataclass may.
+    """
+    kinds = list(map(type, loaded))
+    for base in _HASHING:
+        derived = {kind for kind in set(kinds) if issubclass(kind, base)}
+        for value in compress(loaded, map(derived.__contains__, kinds)):
+            if not all(map(base.__contains__.__get__(value), base.__iter__(value))):
+                raise KeyError("a key was hashed before it had its attributes")
+
+
 class Reader:
     """Loads the data of groups with the code that they were written with."""
 
@@ -347,7 +365,7 @@ class Reader:
         with loading(self._effects, object_id):
             self._library.load(code)
 
-    def load(self, group: Group, data: ChunkedBytes) -> Loaded:
+    def load(self, group: Group, data: ChunkedBytes, *, checks_keys: bool = False) -> Loaded:
         """Unpickle data of a group and return them, without changing the group. Raises whatever unpickling raises."""
         if not len(data):
             raise StorageError("its data are missing: they could not be written, or its constructor did not finish")
@@ -359,7 +377,7 @@ class Reader:
         mark(self._object_id, "__setstate__")
         with loading(self._effects, self._object_id):
             self._prepare(group)
-            (instances, guards, targets, *rest), deleted = self._unpickle(data)
+            (instances, guards, targets, *rest), deleted = self._unpickle(data, checks_keys=checks_keys)
         caches = rest[0] if rest else {}
         tasks = rest[1] if len(rest) > 1 else {}  # Release 0.4.0 has written none.
         return Loaded(
@@ -412,18 +430,28 @@ class Reader:
             if code.is_runnable:  # Code for another Python is an error only if the data refer to it.
                 self._library.load(code)
 
-    def _unpickle(self, data: ChunkedBytes) -> tuple[Any, dict[int, Any]]:
+    def _unpickle(self, data: ChunkedBytes, *, checks_keys: bool = False) -> tuple[Any, dict[int, Any]]:
         """Read a series of pickles. Return its first value, and the instances of deleted objects by their ids."""
-        file = _Input(data, 0)
-        file.object_id = self._object_id
-        unpickler = self._unpickler(file, self._makers)
+        unpickler = self._unpickler(self._input(data), self._makers)
         value = unpickler.load()
         while type(following := unpickler.load()) is tuple:
             fill(*following)
+        if type(following) is list:
+            correct(following)
+            following = unpickler.load()
+        else:
+            correct(recover_corrections(self._input(data), unpickler.memo.copy()))
+        if checks_keys:
+            _check_keys(unpickler.memo.copy().values())
         load_layouts(unpickler)
         if self._new_ids:
             self._renumber(_made_by(unpickler))
         return value, following
+
+    def _input(self, data: ChunkedBytes) -> _Input:
+        file = _Input(data, 0)
+        file.object_id = self._object_id
+        return file
 
     def _unpickle_value(self, data: bytes) -> Any:
         """Read the copy of a function, a variable or cached results."""
@@ -481,6 +509,8 @@ class Reader:
             return code.classes[name]
         if kind == "globals":
             return self.parts(code).namespaces[name]
+        if kind == "cell":
+            return self.parts(code).cells.get(name) or CellType(self._resolve(code_id, ("part", name)))
         if name in self.parts(code).values:
             return self.parts(code).values[name]
         if (code_id, name) not in self._former:  # Other objects have changed the variable while this group was frozen.

@@ -20,6 +20,7 @@ from typing_extensions import override
 
 from concoord_ray.pickling.cloudpickle_private import copies_function, with_globals
 from concoord_ray.pickling.code_versions import PYTHON
+from concoord_ray.pickling.corrections import Corrections
 from concoord_ray.pickling.set_layouts import SetRecorder
 from concoord_ray.pickling.state import DroppingPickler, StatePickler, runs_to_restore
 from concoord_ray.protocol.chunks import ChunkedBytes
@@ -39,6 +40,8 @@ Reference = tuple[Any, ...]
 #: Maps the identity of each exported class, function or variable to (id of its ``Code``, reference).
 _Exports = dict[int, tuple[bytes, Reference]]
 _NEW: Any = vars(copyreg)["__newobj__"]
+#: The kinds of references whose values are among the ``StoredCode.copies``.
+_COPIED = "part", "cell"
 
 
 class CodeReferences:
@@ -70,7 +73,7 @@ class CodeReferences:
         references = {}
         for address, (code_id, reference) in self.of(codes).items():
             kind, *_ = reference
-            if kind != "part":
+            if kind not in _COPIED:
                 references[address] = code_id, reference
         return references
 
@@ -132,6 +135,8 @@ class DataPickler(StatePickler):
         self._sets = SetRecorder()
         self.persistent_id = self._hook_for_every_value()
         super().__init__(self._output)
+        self._corrections = Corrections()
+        self.dispatch_table.update(self._corrections.reducers())
         self._effects = effects
         self._references = references
         self._runs_to_restore: dict[type, bool] = {}
@@ -174,11 +179,13 @@ class DataPickler(StatePickler):
         self.through_primitives = set()
         try:
             self.dump(value)
+            self.dump(self._corrections.of(self._sets.met, self.exports))
             self.dump({object_id: self.reached[object_id] for object_id in alive if object_id in self.reached})
-            self.n_values = self._sets.n_noted
+            self.n_values = len(self._sets.met)
             self._sets.dump_layouts(self)
         finally:
             self._sets.clear()
+            self._corrections.clear()
             self.memo: Any = {}  # ``clear_memo`` would take as long as for the largest group so far.
             self._memories.clear()
         return self._output.data
@@ -207,6 +214,7 @@ class DataPickler(StatePickler):
         elif issubclass(kind, Primitive):
             self.through_primitives.add(obj.object_id)
 
+        self._corrections.note(obj, kind)
         if kind not in self._runs_to_restore:
             self._runs_to_restore[kind] = runs_to_restore(obj)
         self.restores_itself |= self._runs_to_restore[kind]
@@ -222,7 +230,7 @@ class DataPickler(StatePickler):
     def _reference(self, address: int) -> tuple[bytes, Reference]:
         """Return the reference to an export, and record that the data refer to it."""
         code_id, (kind, name, *_) = self.exports[address]
-        if kind == "part":
+        if kind in _COPIED:
             self._references.referred[code_id][name] = None
         return self.exports[address]
 
@@ -337,6 +345,8 @@ def fill(obj: Any, state: Any) -> None:
     """Set an object's state as pickle does."""
     attributes, slots = _halves(state)
     if attributes:
+        for name in vars(obj).keys() & attributes.keys():  # The ``_hashable_part`` would otherwise stay in front.
+            del vars(obj)[name]
         vars(obj).update(attributes)
     for name, value in (slots or {}).items():
         setattr(obj, name, value)

@@ -1,0 +1,235 @@
+"""Correct what pickle gets wrong about iterators and about a ``__dict__``, once all of a state is loaded.
+
+- **An iterator may be rebuilt from a half-loaded sequence.** In ``for queue in self.queues: await queue.put(item)``, an
+  item of the list leads through the waiting task to the list's iterator. So pickle makes that iterator while the list
+  is still empty, and Python cuts its index down to 0. It does the same if the list has really shrunk, and may grow.
+- **A ``__dict__`` is two dicts after loading** if anything else refers to it, as ``vars(self).update(x=await f())``
+  does while it waits: pickle copies the attributes into a new one.
+
+So the pickle of a state is followed by **corrections**: calls that the reader makes when every value is complete.
+
+Python cannot move an iterator to every place at which it can be. So this module writes their fields, as
+``listobject.c``, ``enumobject.c`` and ``_collectionsmodule.c`` declare them. No reference count changes by that.
+"""
+
+from __future__ import annotations
+
+import array
+import ctypes
+import pickletools
+import sys
+from collections import Counter, deque
+from collections.abc import Callable, Container, Iterable, Iterator
+from types import GetSetDescriptorType, MemberDescriptorType, ModuleType
+from typing import Any
+
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.class_members import find_definition
+from concoord_ray.runtime.safe_repr import identity
+
+#: A function, and then its arguments.
+Correction = tuple[Any, ...]
+
+#: The iterators whose first field is an index, which they check at each step. Each has the method that makes it: plain
+#: ``iter`` would run the ``__iter__`` of a subclass again.
+_INDEXED: dict[type, Any] = {
+    type(iter([])): list.__iter__,
+    type(reversed([])): list.__reversed__,
+    type(iter(bytearray())): bytearray.__iter__,
+    type(iter(array.array("b"))): array.array.__iter__,
+}
+_OF_DEQUES = type(iter(deque())), type(reversed(deque()))
+#: The references to a ``__dict__`` that only its object has: that one, and the argument of ``sys.getrefcount``.
+_UNSHARED = 2
+
+_set_dict = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.py_object, ctypes.py_object, ctypes.c_void_p)(
+    ("PyObject_GenericSetDict", ctypes.pythonapi)
+)
+
+
+class Corrections:
+    """Collects the corrections for the values that a pickler meets."""
+
+    def __init__(self) -> None:
+        self._of_iterators: list[Correction] = []
+        #: Each object whose ``__dict__`` has further references, with that dict.
+        self._with_held_dicts: list[tuple[Any, Any]] = []
+        self._dict_getters: dict[type, Callable[[Any], Any] | None] = {}
+
+    def reducers(self) -> dict[type, Callable[[Any], Any]]:
+        """Return the reducers of the iterators that need a correction, for the pickler's ``dispatch_table``."""
+        return {
+            **dict.fromkeys(_INDEXED, self._reduce_indexed),
+            **dict.fromkeys(_OF_DEQUES, self._reduce_of_deque),
+            reversed: self._reduce_reversed,
+        }
+
+    def note(self, obj: Any, kind: type) -> None:
+        """Look at an object that is about to be pickled. Afterwards the pickler itself refers to its ``__dict__``."""
+        if kind not in self._dict_getters:
+            self._dict_getters[kind] = _dict_getter(kind)
+        dict_of = self._dict_getters[kind]
+        if dict_of is not None and sys.getrefcount(dict_of(obj)) > _UNSHARED:
+            self._with_held_dicts.append((obj, dict_of(obj)))
+
+    def of(self, met: Iterable[Any], elsewhere: Container[int]) -> list[Correction]:
+        """Return the corrections of a finished pickle. They refer only to values that it has.
+
+        ``met`` has each of its values, once for each reference. ``elsewhere`` has the identities of those that it
+        refers to by name.
+        """
+        corrections = list(self._of_iterators)
+        if self._with_held_dicts:
+            held = {id(attributes) for _, attributes in self._with_held_dicts}
+            n_references = Counter(filter(held.__contains__, map(id, met)))
+            for obj, attributes in self._with_held_dicts:
+                if n_references[id(attributes)] > 1 or identity(attributes) in elsewhere:
+                    corrections.append((_join_attributes, obj, attributes))
+                elif n_references[id(attributes)]:
+                    corrections.append((_move_attributes, obj, attributes))
+        return corrections
+
+    def clear(self) -> None:
+        """Forget all that was noted, to begin another pickle."""
+        self._of_iterators.clear()
+        self._with_held_dicts.clear()
+
+    def _reduce_indexed(self, iterator: Any) -> Any:
+        make, arguments, *index = iterator.__reduce__()
+        if not index:  # It is exhausted.
+            return make, arguments
+        self._of_iterators.append((_set_index, iterator, *index))
+        return _INDEXED[type(iterator)], arguments, *index
+
+    def _reduce_reversed(self, iterator: Any) -> Any:
+        """Reduce ``reversed`` of any other sequence, whose ``__len__`` may fail while it is half-loaded."""
+        make, arguments, *index = iterator.__reduce__()
+        if not index:
+            return make, arguments
+        self._of_iterators.append((_aim_reversed, iterator, *arguments, *index))
+        return _empty_reversed, arguments
+
+    def _reduce_of_deque(self, iterator: Any) -> Any:
+        kind, (items, _) = iterator.__reduce__()
+        fresh = kind(items)
+        fields = _DequeIterator.of(iterator)
+        n_missed = _DequeIterator.of(fresh).n_changes - fields.n_changes
+        self._of_iterators.append((_aim_at_deque, iterator, items, fields.n_left, n_missed))
+        return kind, (items,)
+
+
+def correct(corrections: Iterable[Correction]) -> None:
+    """Make the corrections, once the state is loaded."""
+    for function, *arguments in corrections:
+        function(*arguments)
+
+
+# Attributes.
+
+
+def _dict_getter(kind: type) -> Callable[[Any], Any] | None:
+    """Return a function that gives the ``__dict__`` of an instance and runs no user code; None if there is none."""
+    _, descriptor = find_definition(kind.__mro__, "__dict__")
+    has_dict = kind.__dictoffset__ and type(descriptor) in (GetSetDescriptorType, MemberDescriptorType)
+    return descriptor.__get__ if has_dict and not issubclass(kind, (type, ModuleType)) else None
+
+
+@stored("join_attributes")
+def _join_attributes(obj: Any, shared: dict[str, Any]) -> None:
+    """Make a dict the object's ``__dict__``. The object lacks attributes if it has copied the dict half-loaded."""
+    dict_of = _dict_getter(type(obj))
+    if dict_of is not None:  # It may be pickled as something else, or an upgrade has given it slots.
+        dict.update(shared, dict_of(obj))
+        _set_dict(ctypes.py_object(obj), ctypes.py_object(shared), None)  # ``SimpleNamespace`` refuses an assignment.
+
+
+@stored("move_attributes")
+def _move_attributes(obj: Any, shared: dict[str, Any]) -> None:
+    """Do the same for an object that is complete. What its ``__setstate__`` has left out must not come back."""
+    dict_of = _dict_getter(type(obj))
+    if dict_of is not None and dict_of(obj) is not shared:
+        dict.clear(shared)
+        _join_attributes(obj, shared)
+
+
+# Iterators.
+
+
+class _DequeIterator(ctypes.Structure):
+    """A ``dequeiterobject`` after its header. It raises if its ``n_changes`` is no longer that of the deque."""
+
+    _fields_ = (
+        ("block", ctypes.c_void_p),
+        ("index", ctypes.c_ssize_t),
+        ("deque", ctypes.c_void_p),
+        ("n_changes", ctypes.c_ssize_t),
+        ("n_left", ctypes.c_ssize_t),
+    )
+
+    @classmethod
+    def of(cls, iterator: Any) -> _DequeIterator:
+        """Return the fields of an iterator, for as long as that exists."""
+        if len(_fields_of(iterator)) != ctypes.sizeof(cls):
+            raise TypeError("a snapshot cannot hold the iterator of a deque in this Python. Iterate over list(...)")
+        return cls.from_buffer(_fields_of(iterator))
+
+
+def _fields_of(iterator: Any) -> Any:
+    size = type(iterator).__basicsize__ - object.__basicsize__
+    return (ctypes.c_char * size).from_address(id(iterator) + object.__basicsize__)
+
+
+def _exchange(first: Any, second: Any) -> None:
+    """Exchange all fields of two iterators of one type."""
+    ours = _fields_of(first)
+    theirs = _fields_of(second)
+    ours.raw, theirs.raw = theirs.raw, ours.raw  # This calls no function, so the collector never sees half of it.
+
+
+@stored("set_index")
+def _set_index(iterator: Any, index: int) -> None:
+    ctypes.c_ssize_t.from_buffer(_fields_of(iterator)).value = index
+
+
+@stored("empty_reversed")
+def _empty_reversed(_sequence: Any) -> Any:
+    return reversed(())
+
+
+@stored("aim_reversed")
+def _aim_reversed(iterator: Any, sequence: Any, index: int) -> None:
+    aimed = reversed(sequence)
+    if type(aimed) is not reversed:
+        raise TypeError(f"a loop over reversed(...) cannot go on, since {type(sequence).__name__} now has __reversed__")
+    _exchange(iterator, aimed)
+    _set_index(iterator, index)
+
+
+@stored("aim_at_deque")
+def _aim_at_deque(iterator: Any, items: deque[Any], n_left: int, n_missed: int) -> None:
+    """Move an iterator to its place. If it has missed changes of its deque, its next step raises, as it would have."""
+    _exchange(iterator, type(iterator)(items, deque.__len__(items) - n_left))
+    if n_missed:
+        fields = _DequeIterator.of(iterator)
+        fields.n_changes -= n_missed
+        fields.n_left = n_left
+
+
+# Release 0.5.0 wrote no corrections.
+
+
+def recover_corrections(file: Any, memo: dict[int, Any]) -> Iterator[Correction]:
+    """Yield the corrections of the indexes for pickles that have none. ``memo`` is that of their unpickler.
+
+    The pickles in ``file`` still have each true index: it follows the opcode that puts its iterator into the memo.
+    """
+    wanted = {key for key, value in memo.items() if type(value) in _INDEXED and len(value.__reduce__()) > 2}
+    key = -1
+    while wanted:
+        for opcode, argument, _ in pickletools.genops(file):
+            if key in wanted and opcode.name != "FRAME":
+                wanted.remove(key)
+                if opcode.name.startswith("BININT"):
+                    yield _set_index, memo[key], argument
+            if opcode.name == "MEMOIZE":
+                key += 1

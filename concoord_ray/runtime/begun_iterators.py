@@ -1,0 +1,44 @@
+"""Rebuild an iterator around others, such as ``enumerate(pages)``, without starting those again."""
+
+from __future__ import annotations
+
+import itertools
+import pickle
+from collections.abc import Iterable
+from types import FunctionType
+from typing import Any
+
+from concoord_ray.protocol.tags import stored
+
+_OF_ITERTOOLS = "accumulate compress cycle dropwhile filterfalse groupby islice starmap takewhile zip_longest"
+#: The iterators whose pickles call ``iter`` on the iterators in them.
+REWINDING: tuple[type, ...] = enumerate, zip, map, filter, *(getattr(itertools, name) for name in _OF_ITERTOOLS.split())
+
+
+def reduce_wrapper(wrapper: Any) -> Any:
+    """Reduce an iterator around others, so that it does not start them again when it is loaded."""
+    make, parts, *state = wrapper.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    return make, as_they_are(parts), *state
+
+
+def as_they_are(parts: Iterable[Any]) -> tuple[Any, ...]:
+    """Return the arguments for a wrapper, which calls ``iter`` on them. The ``__iter__`` of a user's may rewind it."""
+    return tuple(_Begun(part) if _is_users_iterator(part) else part for part in parts)
+
+
+def _is_users_iterator(value: Any) -> bool:
+    return type(getattr(type(value), "__next__", None)) is FunctionType and not callable(value)
+
+
+@stored("Begun")
+class _Begun:
+    """An iterable that gives an iterator as it is."""
+
+    def __init__(self, iterator: Any) -> None:
+        self._iterator = iterator
+
+    def __iter__(self) -> Any:
+        return self._iterator
+
+    def __reduce__(self) -> Any:
+        return _Begun, (self._iterator,)

@@ -1,0 +1,112 @@
+"""Search the inside of a class attribute or a global: its containers, closures, and instances of the user's classes.
+
+The search has a limit, and begins with the newest item of each container.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections import OrderedDict, deque
+from collections.abc import Iterable, Iterator
+from enum import Enum
+from functools import partial
+from itertools import count, islice
+from types import BuiltinMethodType, CellType, FunctionType, MethodType, SimpleNamespace
+from typing import Any, NamedTuple
+from weakref import WeakSet
+
+from concoord_ray.pickling.code_versions import sent_version
+from concoord_ray.pickling.paths import attributes_of
+from concoord_ray.pickling.value_parts import PLAIN
+from concoord_ray.runtime.safe_repr import identity
+
+_DEEPEST = 16
+#: The members of a larger set count as unordered, since to find out would take too long.
+_LARGEST_SET = 2000
+#: To skip this many numbers or strings takes about as long as to look into one value.
+_PLAIN_PER_VALUE = 8
+#: The step to a member of a set whose order a snapshot may not keep.
+UNORDERED = "{?}"
+#: The modules whose classes are searched like the user's.
+_SEARCHED_MODULES = "asyncio.locks", "asyncio.queues", "asyncio.taskgroups", "collections"
+
+
+class Place(NamedTuple):
+    """A value inside a variable."""
+
+    value: Any
+    #: The place of the value that holds it. None for the variable's own value.
+    parent: Place | None = None
+    #: The steps from the variable, such as (".jobs", "[3]").
+    steps: tuple[str, ...] = ()
+
+
+def places_in(root: Any, limit: int) -> Iterator[Place]:
+    """Yield the place of a value, and then of about ``limit`` values in it that are not plain, each once."""
+    todo = [Place(root)]
+    seen = {identity(root)}
+    while todo and limit > 0:
+        place = todo.pop()
+        yield place
+        held = list(islice(_held_by(place.value), limit)) if len(place.steps) < _DEEPEST else []
+        limit -= 1 + len(held) // _PLAIN_PER_VALUE
+        for form, key, value in reversed(held):
+            if identity(type(value)) not in PLAIN and identity(value) not in seen:
+                seen.add(identity(value))
+                todo.append(Place(value, place, (*place.steps, form.format(key))))
+
+
+def _held_by(holder: Any) -> Iterator[tuple[str, Any, Any]]:
+    """Yield each value in a holder, after the format of its step and the argument for that format."""
+    kind = type(holder)
+    if issubclass(kind, (type, Enum)):
+        return
+    if issubclass(kind, SimpleNamespace) or sent_version(kind) is not None or kind.__module__ in _SEARCHED_MODULES:
+        for step, value in attributes_of(holder):
+            yield "{}", step, value
+    if issubclass(kind, dict):
+        yield from _entries_of(holder)
+    elif issubclass(kind, (list, deque)):
+        base: Any = list if issubclass(kind, list) else deque
+        for index, item in zip(count(base.__len__(holder) - 1, -1), base.__reversed__(holder)):
+            yield "[{}]", index, item
+    elif kind in (set, frozenset, WeakSet):
+        yield from _members_of(holder)
+    else:
+        for index, item in enumerate(_fixed_parts_of(holder)):
+            yield "[{}]", index, item
+
+
+def _entries_of(table: Any) -> Iterator[tuple[str, Any, Any]]:
+    # A snapshot keeps the order that an OrderedDict shows, which may not be that of the dict under it.
+    base: Any = OrderedDict if issubclass(type(table), OrderedDict) else dict
+    for index, (key, value) in zip(count(dict.__len__(table) - 1, -1), reversed(base.items(table))):
+        if identity(type(key)) in PLAIN:
+            yield "[{!r}]", key, value
+        else:
+            yield ".keys()[{}]", index, key
+            yield ".values()[{}]", index, value
+
+
+def _members_of(members: Any) -> Iterator[tuple[str, Any, Any]]:
+    kinds: set[Any] = (
+        set(map(type, members)) if type(members) is not WeakSet and len(members) <= _LARGEST_SET else set()
+    )
+    hash_by_number = all(kind.__eq__ is object.__eq__ and kind.__hash__ is not object.__hash__ for kind in kinds)
+    # Mere ``object()``s change their order, but nothing tells one from another.
+    is_ordered = bool(kinds) and (hash_by_number or kinds == {object})
+    for index, member in enumerate(members):
+        yield ("{{{}}}", index, member) if is_ordered else ("{}", UNORDERED, member)
+
+
+def _fixed_parts_of(holder: Any) -> Iterable[Any]:
+    kind = type(holder)
+    if issubclass(kind, tuple):
+        return tuple.__iter__(holder)
+    if kind is FunctionType:
+        return holder.__closure__ or ()
+    if kind is CellType:
+        return gc.get_referents(holder)  # An empty cell has none.
+    if kind is partial:
+        return holder.func, holder.args, holder.keywords
+    return (holder.__self__,) if kind in (MethodType, BuiltinMethodType) else ()

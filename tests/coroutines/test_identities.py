@@ -1,0 +1,289 @@
+"""A snapshot rebuilds nothing from a half-loaded value, and what was one thing is still one after it is loaded."""
+
+from __future__ import annotations
+
+import array
+import asyncio
+import builtins
+import functools
+import sys
+from collections import OrderedDict, defaultdict, deque
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from tests.coroutines.restored import RebornLog
+from tests.coroutines.test_differential import VirtualLoop
+from tests.state_machine.log import calling, result
+
+
+def check(cls: type, method: str, *arguments: Any) -> None:
+    """Check that a method returns what it does on asyncio's loop, though a snapshot is loaded at each of its sleeps."""
+    log = RebornLog()
+    client = log.open()
+    client.park(client.create(cls), method, *arguments)
+    reply = next(reply for _ in range(20) for reply in log.pass_time(1))
+    loop = VirtualLoop()
+    try:
+        assert result(reply) == loop.run_until_complete(getattr(cls(), method)(*arguments))
+    finally:
+        loop.close()
+
+
+async def nap(value: Any = None) -> Any:
+    return await asyncio.sleep(0.9, value)
+
+
+class Sublist(list[Any]):
+    def __iter__(self) -> Any:
+        self.n_loops = vars(self).get("n_loops", 0) + 1
+        return super().__iter__()
+
+
+class Indexed:
+    def __init__(self, items: list[Any]) -> None:
+        self.items = items
+
+    def __len__(self) -> int:
+        return len(self.items)
+
+    def __getitem__(self, index: int) -> Any:
+        return self.items[index]
+
+
+class Rewinding:
+    def __iter__(self) -> Rewinding:
+        self.left = 3
+        return self
+
+    def __next__(self) -> int:
+        self.left -= 1
+        if self.left < 0:
+            raise StopIteration
+        return self.left
+
+
+@dataclass(frozen=True)
+class Key:
+    task: Any = field(compare=False)
+    seen: list[int] = field(compare=False)
+    name: str = ""
+
+
+class Plain:
+    pass
+
+
+class AttributeDict(dict[str, Any]):
+    def __init__(self) -> None:
+        self.__dict__ = self
+
+
+class Slotted:
+    __slots__ = ("__dict__", "slot")
+
+    def __init__(self) -> None:
+        self.slot = self.other = 1
+
+
+class Frames:
+    async def loops(self, kind: Any, direction: Any) -> list[int]:
+        self.items = kind([(number, asyncio.current_task()) for number in range(3)])
+        return [await nap(number) for number, _ in direction(self.items)]
+
+    async def shrinks(self, kind: Any, direction: Any) -> list[int]:
+        items = kind([1, 2, 3])
+        seen = []
+        for item in direction(items):
+            del items[:]
+            seen.append(await nap(item))
+            items.extend([4, 5, 6])
+        return seen
+
+    async def changes(self, direction: Any, method: str, *arguments: Any) -> list[Any]:
+        items = deque([1, 2, 3], maxlen=3)
+        seen = []
+        try:
+            for item in direction(items):
+                seen.append(await nap(item))
+                getattr(items, method)(*arguments)
+                await nap()
+        except RuntimeError as error:
+            seen.append(str(error))
+        return seen
+
+    async def wraps(self) -> list[Any]:
+        return [await nap(item) for item in enumerate(zip(Rewinding(), dict.fromkeys("abc"), strict=True))]
+
+    async def hashes(self) -> Any:
+        self.keys = [Key(asyncio.current_task(), [], name) for name in "ab"]
+        table, members = dict.fromkeys(self.keys), set(self.keys)
+        await nap()
+        return [(key in table, key in members, list(vars(key))) for key in self.keys]
+
+    async def groups(self) -> int:
+        self.errors = [ValueError(asyncio.current_task())]
+        group = vars(builtins)["ExceptionGroup"]("failed", self.errors)
+        await nap()
+        return len(group.exceptions)
+
+    async def updates(self, kind: Any) -> Any:
+        target: Any = self if kind is None else kind()
+        vars(target).update(x=await nap(1))
+        attributes = vars(target)
+        target.y = await nap(2)
+        return target.x, attributes["y"]
+
+    async def meets_attributes_first(self) -> Any:
+        target = SimpleNamespace(task=asyncio.current_task(), x=1)
+        self.attributes = vars(target)
+        await nap()
+        return target.x
+
+
+@pytest.mark.parametrize("direction", [iter, reversed])
+@pytest.mark.parametrize("kind", [list, Sublist, tuple, deque, Indexed])
+def test_a_loop_goes_on_though_its_items_lead_back_to_it(kind: type, direction: Any) -> None:
+    check(Frames, "loops", kind, direction)
+
+
+@pytest.mark.parametrize("direction", [iter, reversed])
+@pytest.mark.parametrize("kind", [list, bytearray, functools.partial(array.array, "i")])
+def test_a_loop_keeps_its_index_while_its_sequence_is_short(kind: type, direction: Any) -> None:
+    check(Frames, "shrinks", kind, direction)
+
+
+@pytest.mark.parametrize("direction", [iter, reversed])
+@pytest.mark.parametrize("change", [("__setitem__", 1, 9), ("append", 9), ("rotate",), ("clear",)])
+def test_a_loop_notices_the_changes_of_a_deque(change: tuple[Any, ...], direction: Any) -> None:
+    check(Frames, "changes", direction, *change)
+
+
+def test_a_wrapped_iterator_is_not_started_again() -> None:
+    check(Frames, "wraps")
+
+
+def test_a_key_is_not_hashed_by_the_defaults_of_its_class() -> None:
+    check(Frames, "hashes")
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="It has no exception groups.")
+def test_a_group_has_all_its_exceptions() -> None:
+    check(Frames, "groups")
+
+
+@pytest.mark.parametrize("kind", [None, Plain, SimpleNamespace, AttributeDict, Slotted, ValueError, asyncio.Queue])
+def test_an_object_has_one_dict(kind: Any) -> None:
+    check(Frames, "updates", kind)
+
+
+def test_an_object_that_is_reached_through_its_dict_is_whole() -> None:
+    check(Frames, "meets_attributes_first")
+
+
+# Variables of the code.
+
+
+def one_at_a_time(method: Any) -> Any:
+    running = 0
+
+    @functools.wraps(method)
+    async def wrapper(self: Any) -> Any:
+        nonlocal running
+        if running:
+            return "busy"
+        running += 1
+        try:
+            return await method(self)
+        finally:
+            running -= 1
+
+    return wrapper
+
+
+def holders() -> dict[str, Any]:
+    """Return values for a variable, each with a function that finds a list inside."""
+    instance = Plain()
+    vars(instance)["items"] = []
+    return {
+        "instance": (instance, lambda holder: holder.items),
+        "defaultdict": (defaultdict(list), lambda holder: holder["new"]),
+        "OrderedDict": (OrderedDict({(1, 2): []}), lambda holder: holder[1, 2]),
+        "deque": (deque([[], []]), lambda holder: holder[1]),
+        "deep": ([[[[[[]]]]]], lambda holder: holder[0][0][0][0][0]),
+    }
+
+
+@pytest.mark.parametrize("name", holders())
+def test_a_frame_shares_what_is_inside_a_variable(name: str) -> None:
+    holder, find = holders()[name]
+
+    class Appender:
+        async def append(self) -> Any:
+            find(holder).append(await nap(1))
+            return find(holder)
+
+    check(Appender, "append")
+
+
+@pytest.mark.parametrize("kind", [object])
+def test_a_frame_finds_its_member_of_a_shared_set(kind: type) -> None:
+    active = set()
+
+    class Tickets:
+        async def hold(self) -> int:
+            tickets = [kind() for _ in range(3)]
+            active.update(tickets)
+            for ticket in tickets:
+                active.discard(await nap(ticket))
+            return len(active)
+
+    check(Tickets, "hold")
+
+
+def gate(version: int) -> type:
+    class Gate:
+        VERSION = version
+
+        @one_at_a_time
+        async def enter(self) -> Any:
+            return await nap("entered")
+
+    return Gate
+
+
+@pytest.mark.parametrize("upgrade", [(), (gate(2),), (gate(2), lambda _: None)], ids=["none", "upgrade", "migrate"])
+def test_a_frame_shares_the_variables_of_its_decorator(upgrade: tuple[Any, ...]) -> None:
+    log = RebornLog()
+    client = log.open()
+    object_id = client.create(gate(1))
+    client.park(object_id, "enter")
+    if upgrade:
+        client.upgrade(object_id, *upgrade)
+    assert client.call(object_id, "enter") == "busy"
+    assert list(map(result, log.pass_time(1))) == ["entered"]
+    assert client.send(calling(object_id, "enter")) == []
+
+
+def test_attributes_are_kept_as_the_variables_of_a_frame_are() -> None:
+    n_bumps = 0
+
+    class Cursor:
+        def __init__(self) -> None:
+            def bump() -> None:
+                nonlocal n_bumps
+                n_bumps += 1
+
+            self.bump = bump
+            self.rows = [SimpleNamespace(number=number) for number in range(3)]
+            self.rows[0].cursor = iter(self.rows)
+
+        def step(self) -> tuple[int, int]:
+            self.bump()
+            return next(self.rows[0].cursor).number, n_bumps
+
+    client = RebornLog().open()
+    object_id = client.create(Cursor)
+    assert [client.call(object_id, "step") for _ in range(3)] == [(0, 1), (1, 2), (2, 3)]
