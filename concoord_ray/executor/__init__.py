@@ -43,5 +43,6 @@ object differs again, such copies follow all its calls (``replication.uncommitte
 **A library that writes files, connects or starts programs** does so on every replica, and ``side_effects`` warns of it.
 
 **Sets** have the same order on every replica. All executors start with one hash seed (``protocol.lineage``), ``None``
-has a constant hash (``hash_of_none``), and snapshots keep the table of each set (``pickling.set_layouts``).
+has a constant hash (``hash_of_none``), and snapshots keep the table of each set (``pickling.set_layouts``). Plain
+objects hash by a number from the log (``runtime.hash_numbers``, ``asyncio_hashes``).
 """

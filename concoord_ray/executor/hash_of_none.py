@@ -16,14 +16,15 @@ _HASH = 0xFCA86420
 _TP_HASH = 15
 
 
-class _HashedInPython:
+class HashedInPython:
     """The ``tp_hash`` of such a class is the C function that calls an object's ``__hash__``."""
 
     def __hash__(self) -> int:
         return _HASH
 
 
-def _tp_hash(cls: type) -> ctypes.c_void_p:
+def tp_hash(cls: type) -> ctypes.c_void_p:
+    """Return the word of a class that has the address of its hash function."""
     return ctypes.c_void_p.from_address(id(cls) + _TP_HASH * ctypes.sizeof(ctypes.c_void_p))
 
 
@@ -31,7 +32,7 @@ def make_constant() -> None:
     """Change the hash for the life of this process. Does nothing in a Python that needs no change, or is unusual."""
     none_type = type(None)
     # A debug build has a longer header, and a slot there that all classes share.
-    is_as_expected = _tp_hash(none_type).value == _tp_hash(object).value != _tp_hash(_HashedInPython).value
+    is_as_expected = tp_hash(none_type).value == tp_hash(object).value != tp_hash(HashedInPython).value
     if sys.version_info >= (3, 12) or not is_as_expected:
         return
     pointer_types = vars(ctypes)["_pointer_type_cache"]  # The one dict so far with the key None.
@@ -39,5 +40,5 @@ def make_constant() -> None:
     (members,) = gc.get_referents(vars(none_type))
     members["__hash__"] = _HASH.__index__  # A builtin method without arguments that returns the number.
     ctypes.pythonapi.PyType_Modified(ctypes.py_object(none_type))
-    _tp_hash(none_type).value = _tp_hash(_HashedInPython).value
+    tp_hash(none_type).value = tp_hash(HashedInPython).value
     pointer_types[None] = void_pointer

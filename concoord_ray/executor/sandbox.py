@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable
 from types import BuiltinFunctionType
 from typing import Any
 
+from concoord_ray.executor.asyncio_hashes import asyncio_hash_patches
 from concoord_ray.executor.clocks import CLOCK_FUNCTIONS, bound_clock_patch, bound_clocks, clock_patches
 from concoord_ray.executor.empty_arrays import numpy_empty_patches, torch_empty_patches
 from concoord_ray.executor.library_generators import LibraryGenerators
@@ -32,6 +33,7 @@ from concoord_ray.runtime.context import CallContext
 _IMPORTER: Any = importlib._bootstrap
 #: By the name of a library: the functions that make its patches, once it is imported.
 _LIBRARY_PATCHES: dict[str, tuple[Callable[[Any], Iterable[Patch]], ...]] = {
+    "asyncio": (asyncio_hash_patches,),
     "numpy": (numpy_empty_patches,),
     "torch": (torch_empty_patches, torch_save_patches),
 }
@@ -127,7 +129,8 @@ class Sandbox:
         patches: list[Patch] = []
         for name in list(self._unpatched_libraries):
             library = sys.modules.get(name)
-            if hasattr(library, "empty_like"):  # Otherwise it is not imported, or another thread is just importing it.
+            # Without this name it is not imported, or another thread is just importing it.
+            if hasattr(library, "to_thread" if name == "asyncio" else "empty_like"):
                 for patches_of in self._unpatched_libraries.pop(name):
                     patches += patches_of(library)
         return patches

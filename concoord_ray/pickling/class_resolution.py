@@ -30,6 +30,7 @@ from concoord_ray.pickling.cloudpickle_private import (
     CLASS_ID_POSITION,
     ConvertingUnpickler,
     fill_class,
+    make_empty_class,
     make_empty_enum,
     make_function,
     pickled_name,
@@ -42,10 +43,16 @@ from concoord_ray.pickling.set_layouts import order_constants
 from concoord_ray.pickling.unpickling import IMPORTED, KNOWN, Finder, Makers, Unpickler, import_name, version_from
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import unpickling_user_code
+from concoord_ray.runtime.hash_numbers import make_numbered_class
 
 #: Classes by ``Version.full_name``.
 Names = Mapping[str, Any]
 Resolve = Callable[[Any, Any], Any]
+#: The functions that a replica calls in place of cloudpickle's.
+_OWN_MAKERS: dict[Any, Callable[..., Any]] = {
+    make_empty_enum: make_enum,
+    make_empty_class: partial(make_numbered_class, make_empty_class),
+}
 
 
 class _ViewReader(io.RawIOBase):
@@ -210,7 +217,7 @@ class ClassTable:
         version = version_from(args[position])
         known = self._known(version)
         if known is None:
-            maker: Any = make_enum if make is make_empty_enum else make
+            maker = _OWN_MAKERS.get(make, make)
             version = self._in_group(version)
             # Without an id, cloudpickle does not add the class to its table, which the whole process shares.
             known = self.received[version.id] = maker(*args[:position], None, *args[position + 1 :])

@@ -29,6 +29,8 @@ from concoord_ray.pickling.paths import came_by_value
 from concoord_ray.pickling.tracebacks import with_source
 from concoord_ray.pickling.values import CodePickler
 from concoord_ray.protocol.commands import ObjectInfo
+from concoord_ray.runtime.class_members import is_added_method
+from concoord_ray.runtime.hash_numbers import are_numbers_in_use, number_of, with_number
 from concoord_ray.runtime.safe_repr import summary_of
 
 #: The methods that unpickling may call on any object.
@@ -72,6 +74,32 @@ class StatePickler(CodePickler):
         self.dispatch_table = {**copyreg.dispatch_table, **REDUCERS, **reducers(), **thread_locks.STATE_REDUCERS}
         self._memories = Memories()
         super().__init__(file)
+
+    def dump(self, obj: Any) -> None:
+        """Pickle a value, with the numbers by which its objects hash."""
+        if are_numbers_in_use():
+            # Pickle prefers an attribute to the method. So the number is added to whatever a subclass returns.
+            vars(self)["reducer_override"] = self._reduce_with_number
+        try:
+            super().dump(obj)
+        finally:
+            vars(self).pop("reducer_override", None)
+
+    def _reduce_with_number(self, obj: Any) -> Any:
+        reduced = type(self).reducer_override(self, obj)
+        number = number_of(obj)
+        if number is None:
+            return reduced
+        if reduced is NotImplemented:
+            reduced = self._reduce_as_pickle_does(obj)
+        if isinstance(reduced, str):  # The name of a global.
+            return reduced
+        make, args, *contents = reduced
+        return with_number, (number, make, *args), *contents
+
+    def _reduce_as_pickle_does(self, obj: Any) -> Any:
+        reducer = self.dispatch_table.get(type(obj))
+        return obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL) if reducer is None else reducer(obj)
 
     @override
     def reducer_override(self, obj: Any) -> Any:
@@ -123,8 +151,7 @@ class DroppingPickler(StatePickler):
             reduced = super().reducer_override(obj)
             if reduced is not NotImplemented or issubclass(kind, (type, FunctionType)):
                 return reduced
-            reducer = self.dispatch_table.get(kind)
-            return obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL) if reducer is None else reducer(obj)
+            return self._reduce_as_pickle_does(obj)
         except TypeError as error:
             # If the error names another type, only a part of the value is at fault, and the rest is data to keep.
             text = summary_of(error)
@@ -184,7 +211,7 @@ def raised_in(error: BaseException) -> str:
 def _defines_user_method(base: type, name: str) -> bool:
     """Return whether a class defines a method itself, rather than inheriting it, and the method is user code."""
     method = vars(base).get(name)
-    if method is None:
+    if method is None or is_added_method(method):
         return False
     return came_by_value(base) or (
         isinstance(method, PYTHON_METHODS) and not is_trusted_module(vars(base).get("__module__"))

@@ -6,10 +6,13 @@ import inspect
 from collections.abc import Iterator, Mapping
 from functools import cached_property, partial, partialmethod
 from types import CodeType, FunctionType, MethodType
-from typing import Any
+from typing import Any, TypeVar
 
 #: Unwrapping stops after so many steps, since an object with a ``__getattr__`` may have an endless ``__wrapped__``.
 _MOST_WRAPPERS = 8
+
+_Function = TypeVar("_Function")
+_added_methods: set[Any] = set()
 
 
 class OnClass:
@@ -43,10 +46,23 @@ class OnClass:
         return member if bind is None else bind(member, instance, owner)
 
 
+def added_method(function: _Function) -> _Function:
+    """Mark a function that replicas add to classes, so that it does not count as their authors'."""
+    _added_methods.add(function)
+    return function
+
+
+def is_added_method(member: Any) -> bool:
+    """Return whether the member of a class is an ``added_method``."""
+    return type(member) is FunctionType and member in _added_methods
+
+
 def without_additions(members: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the attributes of a class as its author wrote them, without those that ``@replicated`` has added."""
+    """Return the attributes of a class as its author wrote them, without those that this package has added."""
     written = {}
     for name, member in members.items():
+        if is_added_method(member):
+            continue
         if not isinstance(member, OnClass):
             written[name] = member
         elif member.covered:
@@ -65,6 +81,11 @@ def find_definition(mro: tuple[type, ...], name: str) -> tuple[type | None, Any]
             if written:
                 return base, written[name]
     return None, None
+
+
+def written_hash(cls: type) -> Any:
+    """Return the ``__hash__`` that a class has in its author's process."""
+    return find_definition(cls.__mro__, "__hash__")[1] if is_added_method(cls.__hash__) else cls.__hash__
 
 
 def functions_in(obj: Any) -> Iterator[FunctionType]:

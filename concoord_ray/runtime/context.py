@@ -23,6 +23,7 @@ from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import Call, CallKey
 from concoord_ray.protocol.family_keys import key_of
 from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.class_members import written_hash
 
 #: The ``CallContext.stage`` in which values are unpickled.
 UNPICKLING = "unpickling"
@@ -281,7 +282,7 @@ class Primitive:
 
     def __new__(cls: type[_P], *_: object, **__: object) -> _P:
         """Record which object the primitive belongs to. Raises TypeError if the class does not compare by identity."""
-        if cls.__eq__ is not object.__eq__ or cls.__hash__ is not object.__hash__:  # Sessions use it as a key.
+        if cls.__eq__ is not object.__eq__ or written_hash(cls) is not object.__hash__:  # Sessions use it as a key.
             raise TypeError(
                 f"{cls.__name__} cannot have its own __eq__ or __hash__: the ensemble tells locks, queues and the like "
                 f"apart by identity. Remove them, or write @dataclass(eq=False)."
@@ -500,6 +501,9 @@ class Effects(Protocol):
 
         The result is empty for a read outside the log, which may draw anything.
         """
+
+    def hash_number(self, call: CallContext, class_name: str) -> int | None:
+        """Return the number for an object that is hashed for the first time; None if other replicas do not hash it."""
 
     def changing(self) -> None:
         """Announce that a primitive is about to change. Raises TypeError during a read."""

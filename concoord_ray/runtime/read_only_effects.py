@@ -71,6 +71,10 @@ class ReadOnlyEffects(Effects):
         return self._effects.seed(call) if self.is_in_log else b""
 
     @override
+    def hash_number(self, call: CallContext, class_name: str) -> int | None:
+        return self._effects.hash_number(call, class_name) if self.is_in_log else None
+
+    @override
     def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool) -> bool:
         return self._effects.take_output(call, data, is_stderr=is_stderr)
 

@@ -75,6 +75,7 @@ class LogEffects:
         self.new_ids = self.tokens.new_ids
         self.random = self.seeds.new_generator
         self.seed = self.seeds.seed_for
+        self.hash_number = self.seeds.hash_number
         self.lead_ns = state.lead_ns_of
 
     def own_context(self) -> CallContext:

@@ -11,6 +11,7 @@ from random import Random
 
 from concoord_ray.protocol.execution_marker import Marker
 from concoord_ray.runtime.context import CallContext, current
+from concoord_ray.runtime.hash_numbers import derive_number
 from concoord_ray.state_machine.state import ReplicatedState
 
 
@@ -21,8 +22,9 @@ class RandomSeeds:
         self._state = state
         self._marker = marker
         #: How many generators each object has asked for in this slot, by its id; and how many seeds were taken
-        #: without a session, by entry and object id. The state machine empties this before each slot.
-        self.counts: dict[int | tuple[int, int], int] = {}
+        #: without a session, by entry and object id; and how many hash numbers, by the name of their series. The state
+        #: machine empties this before each slot.
+        self.counts: dict[int | tuple[int, int] | str, int] = {}
 
     def new_generator(self) -> Random:
         """Return a generator for ``concoord.random()``. Its name is the slot, the object, and a count."""
@@ -47,3 +49,10 @@ class RandomSeeds:
             self.counts[entry, call.object_id] = count
             name = f"0/{entry}/{count}"
         return self._state.entropy + f"{self._state.next_slot}/{call.object_id}/{name}".encode()
+
+    def hash_number(self, call: CallContext, class_name: str) -> int | None:
+        """Return the next number for ``runtime.hash_numbers``. Each class has a series in each stage of a call."""
+        name = f"{self._state.next_slot}/{self._marker.entry}/{call.object_id}/{call.session}/{call.stage}/{class_name}"
+        count = self.counts.get(name, 0) + 1
+        self.counts[name] = count
+        return derive_number(name, count)

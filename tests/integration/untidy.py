@@ -98,13 +98,12 @@ class Seat:
 
 
 class Theatre(Untidy):
-    """Has a set of objects, whose order depends on their addresses."""
+    """Has a set of plain objects, whose order is the same on all replicas."""
 
-    differs = True
     shape = staticmethod(len)
 
     def __init__(self):
-        self.rows, self.sold = [{Seat(number) for number, _ in SEATS}], []
+        self.rows, self.sold = [{Seat(number) for number in range(300)}], []
 
     def step(self, n):
         self.sold.append(self.rows[0].pop())
@@ -113,6 +112,20 @@ class Theatre(Untidy):
     @concoord.readonly
     def holds(self, told):
         return told == [[seat.number] for seat in self.sold]
+
+
+class SeatByAddress(Seat):
+    def __hash__(self):
+        return id(self) // 16
+
+
+class Cinema(Theatre, Untidy):
+    """Has a set of objects, whose order depends on their addresses."""
+
+    differs = True
+
+    def __init__(self):
+        self.rows, self.sold = [{SeatByAddress(number) for number, _ in SEATS}], []
 
 
 class Tickets(Untidy):

@@ -23,6 +23,7 @@ from concoord_ray.pickling.state import StatePickler
 from concoord_ray.pickling.unpickling import IMPORTED, Finder, Makers
 from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
+from concoord_ray.runtime.class_members import written_hash
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.state_machine.tables.code_parts import whole_digest
 from concoord_ray.state_machine.tables.family_records import Blueprint
@@ -394,7 +395,7 @@ def _check_fields(name: str, old: tuple[str, ...], cls: Any) -> None:
     if not old or new == old:
         return
     is_positional = issubclass(cls, tuple) or (has_fixed_layout(cls) and hasattr(cls, "__setstate__"))
-    is_key = cls.__hash__ not in (None, object.__hash__)
+    is_key = written_hash(cls) not in (None, object.__hash__)
     has_moved_field = new[: len(old)] != old
     has_lost_field = not set(old) <= set(new)
     if (is_positional and has_moved_field) or (is_key and has_lost_field):

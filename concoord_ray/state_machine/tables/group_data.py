@@ -47,6 +47,7 @@ from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import Alarm, Effects, KeepsTimes, Primitive, Waiter
 from concoord_ray.runtime.guards import GuardQueue
+from concoord_ray.runtime.hash_numbers import numbering
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import deep_stack, or_nothing
 from concoord_ray.state_machine.tables.cache_sweep import CacheSweeper
@@ -375,7 +376,7 @@ class Reader:
         self._new_ids = {} if frozen is None else frozen.new_ids
         self._shift = None if frozen is None else frozen.shift
         mark(self._object_id, "__setstate__")
-        with loading(self._effects, self._object_id):
+        with loading(self._effects, self._object_id), numbering(f"{self._object_id}/{self._effects.wall_ns}"):
             self._prepare(group)
             (instances, guards, targets, *rest), deleted = self._unpickle(data, checks_keys=checks_keys)
         caches = rest[0] if rest else {}
@@ -412,7 +413,7 @@ class Reader:
         if results:
             object_id = group.first_id
             mark(object_id, "__setstate__")
-            with loading(self._effects, object_id):
+            with loading(self._effects, object_id), numbering(f"{object_id}/results"):
                 for (code_id, name, key), result in self._unpickle_value(results).items():
                     entries = self.parts(self._library.codes[code_id]).values[name]
                     if key not in entries or whole_digest(entries[key]) != whole_digest(result):

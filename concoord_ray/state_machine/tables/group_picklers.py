@@ -27,7 +27,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.tags import stored
 from concoord_ray.protocol.user_code_faults import FaultKind
-from concoord_ray.runtime.class_members import find_definition
+from concoord_ray.runtime.class_members import find_definition, written_hash
 from concoord_ray.runtime.context import CallContext, Effects, Primitive, entered
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.runtime.safe_repr import identity
@@ -317,7 +317,7 @@ class OutOfOrderPickler(CollectionPickler):
         if state is None:
             return reduced
         self._later.append((obj, state))
-        has_own_hash = kind.__hash__ not in (object.__hash__, None)
+        has_own_hash = written_hash(kind) not in (object.__hash__, None)
         return make, args, _hashable_part(state) if has_own_hash else None, *contents
 
     def _can_wait(self, kind: Any) -> bool:

@@ -32,7 +32,7 @@ class Mode(IntEnum):
 BY_STATE = frozenset({Mode.SWITCHED, Mode.DECLARED})
 
 _REMEDIES = (
-    "Either remove the cause, such as a set of objects that hash by address, id(), or a @readonly method that changes "
+    "Either remove the cause, such as id(), a set of a library's objects, or a @readonly method that changes "
     f'the object; or give its class replicate="state", which works up to {MAX_COPY_BYTES >> 20} MB.'
 )
 #: The text that ``inspect`` and the status show after an object's name. The first is said only until the repair.

@@ -29,7 +29,9 @@ from concoord_ray.pickling.value_parts import is_iterator
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About
 from concoord_ray.protocol.tags import PACKAGE
+from concoord_ray.runtime.class_members import is_added_method
 from concoord_ray.runtime.context import Primitive
+from concoord_ray.runtime.hash_numbers import derive_number, give_number, numbering
 from concoord_ray.runtime.signatures import with_shipped_methods
 from concoord_ray.state_machine.tables.code_parts import Exports, Parts, whole_digest
 from concoord_ray.state_machine.tables.shared_values import SharedValues
@@ -101,6 +103,9 @@ class Code:
         """Return a new ``Code`` for a class that has just arrived."""
         collector = ClassCollector()
         collector.dump(received)
+        # Groups share these objects. A number must not depend on which of them is the first to hash one.
+        for position, obj in enumerate(collector.plain_objects):
+            give_number(obj, derive_number(f"{code_id.hex()}/unhashed", position))
         parts = Parts(collector.classes)
         stored = StoredCode(
             id=code_id,
@@ -186,6 +191,14 @@ class ClassCollector(StatePickler):
         super().__init__(ChunkedBytes())
         self.classes: list[Any] = []
         self.installed: dict[str, None] = {}
+        #: The objects in the value that hash by a number.
+        self.plain_objects: list[Any] = []
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        if is_added_method(type(obj).__hash__):
+            self.plain_objects.append(obj)
+        return super().reducer_override(obj)
 
     @override
     def _reduce_code(self, obj: Any) -> Any:
@@ -223,7 +236,9 @@ class Library:
             has_own_state = bool(known.stored.changed) and known.is_runnable
             if known.cls is not None or has_own_state:
                 return self.load(known)
-        return Code.of(code_id, ClassTable(self.by_id).load(pickled))
+        with numbering(code_id.hex()):
+            cls = ClassTable(self.by_id).load(pickled)
+        return Code.of(code_id, cls)
 
     def code_of(self, cls: type) -> Code:
         """Return the ``Code`` for an unpickled class: the library's own if it is loaded, or else a new ``Code``."""
@@ -273,8 +288,9 @@ class Library:
             if not code.is_runnable:
                 raise OtherPython(code.origin, stored.python or (), stored.full_name)
             unpickler = Unpickler(io.BytesIO(stored.pickled), ClassTable(self.by_id).makers)
-            cls, classes = unpickler.load()
-            load_layouts(unpickler)
+            with numbering(code.id.hex()):
+                cls, classes = unpickler.load()
+                load_layouts(unpickler)
             code.set(cls, classes)
             self._add_classes(code)
         return code

@@ -1,0 +1,205 @@
+"""Let plain objects hash alike on every replica, so that a set of them has one order.
+
+Python hashes an object whose class has no ``__hash__`` by its address. On a replica, a user's class gets
+``hash_by_number`` instead. As in Java, an object draws a **number** at its first hash, and keeps it for life:
+
+- The number comes from the log (``Effects.hash_number``). It need not be unique.
+- It is in a table beside the objects, so neither ``vars``, nor ``copy``, nor a result has it.
+- A pickle of replicated state gives it back before the object has its attributes, or is in any set.
+- Code that runs on one replica only, such as a read or a comparison, draws none. There an object without a number
+  hashes by its address. That finds it in none of the state's sets, which is right: it has never been put into one.
+"""
+
+from __future__ import annotations
+
+import dis
+import sys
+import threading
+import weakref
+import zlib
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import count
+from types import FrameType, MethodType, resolve_bases
+from typing import Any
+
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.class_members import added_method, is_added_method
+from concoord_ray.runtime.context import Primitive, executing
+from concoord_ray.runtime.safe_repr import identity, type_name
+
+#: These keep their addresses. They are keys in tables of our own, which are also used outside of the log.
+_NEVER_NUMBERED = (type, Primitive)
+#: The two instructions of ``table[key] = table[key]`` that hash, as this Python encodes them.
+_SUBSCRIPTS = frozenset(
+    bytes((step.opcode, step.arg or 0))
+    for step in dis.get_instructions("table[key] = table[key]")
+    if step.opname.startswith(("BINARY_", "STORE_"))
+)
+
+
+class _Entry(weakref.ref[Any]):
+    """An object's number. The entry leaves the table when the object dies, before another can get its address."""
+
+    __slots__ = ("number",)
+    number: int
+
+
+#: By the identity of the object.
+_entries: dict[int, _Entry] = {}
+_remove_entry = _entries.pop
+
+
+def number_of(obj: Any) -> int | None:
+    """Return an object's number, or None if it has none."""
+    entry = _entries.get(identity(obj))
+    return None if entry is None else entry.number
+
+
+def are_numbers_in_use() -> bool:
+    """Return whether any object of this process has a number."""
+    return bool(_entries)
+
+
+def give_number(obj: Any, number: int) -> None:
+    """Give an object a number, unless it has one, or its class inherits a hash, as it may after an upgrade."""
+    if identity(obj) not in _entries and _hashes_by_number(type(obj)):
+        _add_entry(obj, number)
+
+
+def _add_entry(obj: Any, number: int) -> None:
+    key = identity(obj)
+    entry = _Entry(obj, MethodType(_remove_entry, key))  # A ``partial`` would take three times the memory.
+    entry.number = number
+    _entries[key] = entry
+
+
+def derive_number(name: str, position: int) -> int:
+    """Return the number at a position of a named series. It has 30 bits, which keeps it small in a pickle."""
+    return hash((zlib.crc32(name.encode(errors="replace")), position)) & 0x3FFFFFFF
+
+
+class numbering:  # noqa: N801  # Used as a function, like ``entered``.
+    """Take the numbers from a named series for a ``with`` block, and not from the log.
+
+    This is for loading, which replicas do at different times. A class that arrives has no numbers for the objects in
+    its globals, and a snapshot of release 0.5.0 has none at all. All replicas that load the same bytes draw the same.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._numbers = map(partial(derive_number, name), count())
+
+    def __enter__(self) -> None:
+        """Begin the series."""
+        _loading.series.append(self._numbers)
+
+    def __exit__(self, *_: object) -> None:
+        """Go back to the former source of numbers."""
+        _loading.series.pop()
+
+
+class _Loading(threading.local):
+    def __init__(self) -> None:
+        #: The numbers of each ``numbering`` that this thread is in, the innermost last.
+        self.series: list[Iterator[int]] = []
+
+
+_loading = _Loading()
+
+
+@stored("with_hash_number")
+def with_number(number: int, make: Callable[..., Any], *args: Any) -> Any:
+    """Create an object while it is unpickled, and give it its number."""
+    obj = make(*args)
+    give_number(obj, number)
+    return obj
+
+
+# Hashing.
+
+
+@added_method
+def hash_by_number(obj: Any) -> int:
+    """Serve as the ``__hash__`` of a class that has none."""
+    entry = _entries.get(identity(obj))
+    return first_hash(obj, sys._getframe().f_back) if entry is None else entry.number
+
+
+def first_hash(obj: Any, asking: FrameType | None, *, may_draw: bool = True) -> int:
+    """Return the hash of an object that has no number. ``asking`` is the frame whose code hashes it."""
+    kind = type(obj)
+    hidden = _hidden_hash(kind)
+    if hidden is None:
+        raise TypeError(f"unhashable type: {kind.__name__!r}")
+    if not may_draw or hidden is not object.__hash__ or not _can_have_numbers(kind):
+        return int(hidden(obj))
+    call = executing()
+    number: int | None
+    if _loading.series:
+        number = next(_loading.series[-1])
+    else:
+        number = None if call is None else call.effects.hash_number(call, type_name(kind))
+    if number is not None:
+        _add_entry(obj, number)
+        return number
+    if call is not None and _is_at_subscript(asking):
+        # A read may be about to add a key to a ``defaultdict`` or a memo. Under its address that key would be lost
+        # once it has a number, so this sends the read through the log.
+        call.effects.may_store()
+    return identity(obj)
+
+
+def _is_at_subscript(frame: FrameType | None) -> bool:
+    return frame is not None and frame.f_code.co_code[frame.f_lasti : frame.f_lasti + 2] in _SUBSCRIPTS
+
+
+def _hashes_by_number(kind: type) -> bool:
+    return _hidden_hash(kind) is object.__hash__ and _can_have_numbers(kind)
+
+
+def _can_have_numbers(kind: type) -> bool:
+    return bool(kind.__weakrefoffset__) and not issubclass(kind, _NEVER_NUMBERED)
+
+
+def _hidden_hash(kind: type) -> Any:
+    """Return the ``__hash__`` that Python would have found in place of ours: ``str``'s for ``class A(Mixin, str)``."""
+    is_past_ours = False
+    for base in kind.__mro__[:-1]:
+        member = vars(base).get("__hash__", NotImplemented)
+        if is_added_method(member):
+            is_past_ours = True
+        elif is_past_ours and member is not NotImplemented:
+            return member
+    return object.__hash__
+
+
+# Classes.
+
+
+def make_numbered_class(
+    make: Callable[..., Any], metaclass: Any, name: str, bases: tuple[type, ...], namespace: dict[str, Any], *more: Any
+) -> Any:
+    """Create a user's class with cloudpickle's ``make``, and give it ``hash_by_number`` unless it inherits a hash.
+
+    The class has no attributes yet, since those may include sets of its instances. If it has a ``__hash__`` of its
+    own, that arrives with them, and replaces ours.
+    """
+    if namespace.get("__slots__"):
+        namespace = namespace | {"__slots__": _with_weakref(namespace["__slots__"], resolve_bases(bases))}
+    cls = make(metaclass, name, bases, namespace, *more)
+    is_protocol = vars(cls).get("_is_protocol")  # It would demand a hash of all that it is matched with.
+    if cls.__hash__ is object.__hash__ and _can_have_numbers(cls) and not is_protocol:
+        cls.__hash__ = hash_by_number
+    elif cls.__hash__ is hash_by_number and _hidden_hash(cls) is None:  # As in ``class Settings(Mixin, dict)``.
+        cls.__hash__ = None
+    return cls
+
+
+def _with_weakref(slots: Any, bases: tuple[type, ...]) -> tuple[str, ...]:
+    """Return ``__slots__`` with which the instances of a plain class can have an ``_Entry``."""
+    names = (slots,) if isinstance(slots, str) else tuple(slots)
+    others = tuple(name for name in names if name != "__weakref__")
+    if any(base.__weakrefoffset__ for base in bases):  # Python refuses a second one.
+        return others
+    is_plain = all(base.__hash__ is object.__hash__ for base in bases)
+    return (*others, "__weakref__") if is_plain else names

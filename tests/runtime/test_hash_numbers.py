@@ -1,0 +1,259 @@
+"""Sets of plain objects have one order on all replicas, and their numbers show nowhere."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import random
+import threading
+from collections import defaultdict
+from collections.abc import Hashable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, ClassVar, Protocol, runtime_checkable
+
+import pytest
+from msgspec.structs import replace
+
+from concoord_ray.executor.sandbox import SANDBOX
+from concoord_ray.objects import Lock
+from concoord_ray.pickling import state
+from concoord_ray.runtime import hash_numbers
+from concoord_ray.runtime.methods import readonly
+from concoord_ray.state_machine.state_machine import StateMachine
+from tests.state_machine.log import Client, Log, calling, refused, result
+from tests.state_machine.restored import RestoredLog, comparable
+from tests.state_machine.test_quarantine import JudgedLog
+from tests.state_machine.test_snapshot import run_in_new_process
+
+
+class Seat:
+    pass
+
+
+class Slotted:
+    __slots__ = ("near",)
+
+
+class WeaklySlotted(Slotted):
+    __slots__ = ("__weakref__",)
+
+
+@dataclass(eq=False, frozen=True, slots=True)
+class Record:
+    row: int = 0
+
+
+class Reducing:
+    def __reduce__(self) -> Any:
+        return Reducing, ()
+
+
+class Failure(Exception):
+    pass
+
+
+class Inbox(asyncio.Queue[int]):
+    pass
+
+
+class Room:
+    def __init__(self) -> None:
+        self.seats: list[Any] = []
+        self.free: set[Any] = set()
+        self.visits: dict[Any, int] = defaultdict(int)
+
+    async def add(self, make: Any) -> None:
+        self.seats += [make() for _ in range(20)]
+
+    def open(self) -> list[int]:
+        self.free.update(self.seats)
+        return list(map(self.seats.index, self.free))
+
+    def take(self) -> int:
+        return self.seats.index(self.free.pop())
+
+    def run(self, function: Any) -> Any:
+        return function(self)
+
+    @readonly
+    def look(self, function: Any) -> Any:
+        return function(self)
+
+
+@pytest.fixture
+def log() -> Iterator[JudgedLog]:
+    """Return a log that compares each answer with that of a replica which has just loaded a snapshot."""
+    with SANDBOX:
+        yield JudgedLog()
+
+
+@pytest.fixture
+def client(log: Log) -> Client:
+    return log.open()
+
+
+@pytest.fixture
+def room(client: Client) -> int:
+    client.call(object_id := client.create(Room), "add", Seat)
+    return object_id
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        *(Seat, Slotted, WeaklySlotted, Record, Reducing, Failure, Inbox),
+        *(asyncio.Queue, asyncio.PriorityQueue, asyncio.Lock, asyncio.Event, asyncio.Condition),
+        *(asyncio.BoundedSemaphore, asyncio.Future),
+        lambda: asyncio.gather(asyncio.Future()),
+        lambda: asyncio.create_task(asyncio.sleep(0)),
+        lambda: (1, frozenset({Seat()})),
+    ],
+)
+def test_a_set_pops_alike_on_a_restored_replica(client: Client, make: Any) -> None:
+    client.call(room := client.create(Room), "add", make)
+    order = client.call(room, "open")
+    assert [client.call(room, "take") for _ in range(2)] == order[:2]
+    assert sorted(client.call(room, "open")) == list(range(20))
+
+
+class Tangle:
+    def __init__(self) -> None:
+        self.nodes: list[Any] = []
+        self.pairs: dict[Any, int] = {}
+
+    def step(self, seed: int) -> Any:
+        choice = random.Random(seed).choice
+        for _ in range(5):
+            node: Any = choice((Seat, Slotted))()
+            node.near = set()
+            self.nodes.append(node)
+        for _ in range(30):
+            choice(self.nodes).near ^= {choice(self.nodes)}
+            self.pairs[choice(self.nodes), self] = seed
+        popped = [self.nodes.index(node.near.pop()) for node in self.nodes[::3] if node.near]
+        return popped, [self.pairs[pair] for pair in set(self.pairs)]
+
+
+def test_random_histories_with_cycles_go_on_alike_in_another_process(tmp_path: Path) -> None:
+    log = RestoredLog()
+    client = log.open()
+    tangles = [client.create(Tangle) for _ in range(10)]
+    for seed, tangle in enumerate(tangles * 4):
+        client.call(tangle, "step", seed)
+    snapshot = bytes(log.machines[0].snapshot())
+    replies = [client.ask(calling(tangle, "step", seed)) for seed, tangle in enumerate(tangles * 3, 100)]
+    _, elsewhere = run_in_new_process(tmp_path, 1, snapshot, log.batches[-len(replies) :])
+    assert comparable(elsewhere) == comparable(replies)
+
+
+def test_a_first_hash_in_a_read_or_a_snapshot_leaves_no_trace() -> None:
+    class Counting(Room):
+        def __getstate__(self) -> dict[str, Any]:
+            return vars(self) | {"n_seats": len(set(self.seats))}
+
+    log = RestoredLog()
+    client = log.open()
+    client.call(room := client.create(Counting), "add", Seat)
+    assert result(log.look(calling(room, "look", lambda room: len({*room.seats[::-1], *room.seats})))) == 20
+    log.machines[0].snapshot()
+    assert len(client.call(room, "open")) == 20
+
+
+def test_a_read_that_may_store_a_new_key_goes_through_the_log(log: Log, client: Client, room: int) -> None:
+    read = calling(room, "look", lambda room: room.visits[room.seats[0]])
+    assert refused(log.look(read)) == "ProtocolViolation"
+    assert result(client.ask(replace(read, was_read=True))) == result(log.look(read)) == 0
+    assert client.call(room, "run", lambda room: (room.seats[0] in room.visits, len(room.visits))) == (True, 1)
+
+
+def test_neither_attributes_nor_copies_nor_callers_have_the_number(client: Client, room: int) -> None:
+    def hashes(room: Room) -> int:
+        seat = room.seats[0]
+        return len({hash(seat), hash(copy.copy(seat)), hash(copy.deepcopy(seat))})
+
+    assert client.call(room, "run", hashes) == 3
+    assert client.call(room, "run", lambda room: vars(room.seats[0])) == {}
+    reply = client.log.look(calling(room, "look", lambda room: room.seats[0]))
+    assert (type(result(reply)), b"hash" in reply.payload.replace(b"test_hash", b"")) == (Seat, False)
+
+
+def test_an_upgrade_keeps_the_order(client: Client, room: int) -> None:
+    class Larger(Room): ...
+
+    order = client.call(room, "open")
+    client.upgrade(room, Larger, lambda room: vars(room).update(spare={Seat()}))
+    assert client.call(room, "open") == order
+    assert client.call(room, "run", lambda room: hash(*room.spare)) < 1 << 30
+
+
+def test_numbers_do_not_depend_on_the_quarantine_of_another_group(log: JudgedLog, client: Client) -> None:
+    class Sharing:
+        LISTED: ClassVar[list[Seat]] = [Seat(), Seat()]
+        IN_SET: ClassVar[set[Seat]] = {Seat(), Seat()}
+
+        def draw(self) -> list[int]:
+            return list(map(hash, [vars(self).setdefault("own", Seat()), *self.LISTED, *self.IN_SET]))
+
+    first, second = client.create(Sharing), client.create(Sharing)
+    _, reply = log.decide(client.entry(calling(first, "draw")), client.entry(calling(second, "draw")))
+    log.replay_with_fault(first, len(log.batches) - 1)
+    assert client.call(second, "draw") == result(reply)
+
+
+def test_a_snapshot_without_numbers_loads_alike_everywhere(monkeypatch: pytest.MonkeyPatch) -> None:
+    log = RestoredLog()
+    client = log.open()
+    client.call(room := client.create(Room), "add", Seat)
+    client.call(room, "open")
+    monkeypatch.setattr(state, "are_numbers_in_use", bool)
+    snapshot = log.machines[0].snapshot()
+    log.machines = [StateMachine("here"), StateMachine("here")]
+    for machine in log.machines:
+        machine.restore(snapshot)
+    assert len(client.call(room, "open")) == 20
+
+
+def test_a_plain_base_does_not_hide_the_hash_of_another(client: Client, room: int) -> None:
+    @runtime_checkable
+    class Sized(Protocol):
+        def __len__(self) -> int: ...
+
+    class Name(Seat, str):
+        __slots__ = ()
+
+    class Settings(Seat, dict[str, int]): ...
+
+    class Guarded(Seat, Lock): ...
+
+    class Delegating(Seat):
+        def __hash__(self) -> int:
+            return super().__hash__()
+
+    def check(room: Room) -> list[bool]:
+        room.seats = [Delegating() for _ in range(20)]
+        lock = Guarded()
+        return [Name("a") in {"a", "b"}, not isinstance(Settings(), Hashable), isinstance([], Sized), lock in {lock, 1}]
+
+    assert client.call(room, "run", check) == [True] * 4
+    assert client.call(room, "open") == client.call(room, "open")
+
+
+def test_a_number_ends_with_its_object(client: Client, room: int) -> None:
+    before = len(hash_numbers._entries)
+    client.call(room, "run", lambda _: len({make() for make in (Seat, Slotted) * 100}))
+    assert len(hash_numbers._entries) <= before
+
+
+def test_the_queues_of_other_threads_keep_their_hashes() -> None:
+    def in_thread(_: Room) -> bool:
+        queue: Any = asyncio.Queue()
+        thread = threading.Thread(target=hash, args=(queue,))
+        thread.start()
+        thread.join(60)
+        return hash_numbers.number_of(queue) is None
+
+    with SANDBOX:
+        client = RestoredLog().open()
+        assert client.call(client.create(Room), "run", in_thread)
+    assert asyncio.Queue.__hash__ is asyncio.Future.__hash__ is object.__hash__
