@@ -249,7 +249,7 @@ def _last_token(old: Plan | None, saved: SavedState) -> int:
     """
     reports = () if old is None else member_requests.describe(old, gcs.members_of(old)).reports.values()
     logged = (decode_outline(value).last_token for value in saved.values[-1:])
-    return max([open_snapshot(saved).state.last_token, *logged, *(report.last_token for report in reports)])
+    return max([open_snapshot(saved).state.tokens.last_token, *logged, *(report.last_token for report in reports)])
 
 
 def _describe_loss(old: Plan, saved: SavedState) -> str:

@@ -110,7 +110,7 @@ def _choose_replaying_replica(run: Run) -> int:
 def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinstate:
     """Return the command that copies the object ``name`` from ``saved`` into the running state, named ``to``."""
     machine = open_snapshot(saved)
-    then = f"In the state at slot {machine.next_slot} ({time_text(machine.state.wall_ns)})"
+    then = f"In the state at slot {machine.next_slot} ({time_text(machine.state.clock.wall_ns)})"
     if (info := machine.objects.find(name)) is None:
         similar = get_close_matches(name, [other.name or "" for other in machine.objects.named()])
         advice = f"Did you mean {' or '.join(map(repr, similar))}? If not, choose" if similar else "Choose"

@@ -40,7 +40,7 @@ class UpdateFromDisks:
             ensemble=old.ensemble,
             secret=old.secret,
             config=config,
-            generation=next_generation(time.time(), (old.generation,), state.last_token),
+            generation=next_generation(time.time(), (old.generation,), state.tokens.last_token),
             run_id=run_id,
             replaced=(*old.replaced, old.data_name or old.ensemble),
             data_name=f"{old.ensemble}.{run_id}",

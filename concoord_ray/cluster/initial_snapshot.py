@@ -66,7 +66,7 @@ def restore_state(plan: Plan, saved: SavedState, until_s: float, progress: OnPro
     for quarantine in machine.quarantined:
         logger.warning("in the restored state of %r, %s", plan.name, quarantine)
     seed = machine.moved_to(plan.ensemble, plan.generation)
-    return Restored(seed, machine.next_slot, machine.state.wall_ns, bool(machine.quarantined))
+    return Restored(seed, machine.next_slot, machine.state.clock.wall_ns, bool(machine.quarantined))
 
 
 def retry_missing_code(client: Client) -> None:

@@ -151,13 +151,10 @@ class RequestHandler:
         state = machine.state
         still_frozen = [fault for fault in request.earlier if state.is_frozen(fault.objects[0])]
         omitted = [*request.faults, *still_frozen]
-        own_last_copy = state.last_copy
-        if request.last_copy is not None:  # A snapshot must not name a copy that the log may still overrule.
-            state.last_copy = request.last_copy
-        with warnings.catch_warnings():
+        # A snapshot must not name a copy that the log may still overrule.
+        with state.copies.ending_at(request.last_copy), warnings.catch_warnings():
             warning_texts = self._collect_warnings()
             data, faults = machine.save(state.stop_sign, omitted)
-        state.last_copy = own_last_copy
         for begin in range(0, len(data), PIECE_BYTES):
             respond(Piece(data.cut(begin, PIECE_BYTES)))
         respond(Saved(slot=machine.next_slot, omitted=omitted, faults=faults, warnings=list(warning_texts.values())))

@@ -1,7 +1,8 @@
 """The replicated state machine. It executes decided slots in order, and runs only in executor processes.
 
 ``state_machine`` builds the parts below, gives each the others that it needs, and passes each command to its handler.
-All of them work on the one ``state``, whose parts are in ``tables``. ``snapshot`` turns it into bytes, and back.
+All of them work on the one ``state``, through the owners of its fields, most of which are in ``tables``. ``snapshot``
+turns the state into bytes, and back.
 
 While a method runs, it reaches the state machine through ``effects``, and these serve it:
 
@@ -37,5 +38,4 @@ Code that cannot be repeated:
   ``comparison_keys``. ``divergence_checks`` finds where this replica differs from the leader.
 - ``replication_by_state`` decides which slots need a copy, and holds back replies; ``group_copies`` makes and takes
   one.
-- ``mode_changes`` records which objects are replicated by state.
 """

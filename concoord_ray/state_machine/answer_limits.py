@@ -40,7 +40,7 @@ class AnswerLimits:
         config = self._config
         sessions = self._state.sessions
         limit = config.max_unacknowledged_bytes
-        if self._state.kept_bytes >= config.max_kept_bytes:  # Refuse sessions that use over half of an equal share.
+        if sessions.kept_bytes >= config.max_kept_bytes:  # Refuse sessions that use over half of an equal share.
             limit = min(limit, config.max_kept_bytes // (2 * len(sessions)))
         crowded = (session.id for session in sessions.values() if session.kept_bytes > limit)
         return tuple(islice(crowded, _MOST_CROWDED))
@@ -64,7 +64,7 @@ class AnswerLimits:
         """
         config = self._config
         size = len(answer.payload)
-        kept_bytes = self._state.kept_bytes
+        kept_bytes = self._state.sessions.kept_bytes
         if size > config.max_payload_bytes:
             text = (
                 f"Call {seq} was executed, and its changes stay, but its result is lost: it has {size} bytes, and at "

@@ -104,16 +104,16 @@ class CallbackRunner:
         task = coroutines.task_of(callback)
         name = getattr(callback.function, "__name__", "a callback") if task is None else task.method
         mark(object_id, f"{state.objects.class_name(object_id)}.{name}")
-        state.touched[object_id] = None
+        state.touched.note(object_id)
         self._notes.note_run(object_id, name)
         # The callback of a timer must not seem early to the code that has set it.
-        state.tick_until(object_id, callback.lead_ns)
+        state.clock.tick_until(object_id, callback.lead_ns)
         context = CallContext(self._effects, session=0, seq=0, caller="", object_id=object_id)
         context.begin_user_code()
         self.resumed = None if task is None else task.owner.waiter_of(task)
         error = run(context, _call_and_drop_result, (callback.function, callback.args))
         self.resumed = None
-        state.tick(object_id)
+        state.clock.tick(object_id)
         if error is not None:
             kind = "callback" if task is None else "task"
             self._notes.report_background_error(object_id, f"the {kind} {name}", error)
@@ -130,7 +130,7 @@ class CallbackRunner:
         for callback in callbacks:
             by_object.setdefault(callback.owner.object_id, []).append(callback)
         for object_id, of_object in by_object.items():
-            alarm = Alarm(_PostponedCallbacks(object_id, of_object), state.time_ns + pause_ns)
+            alarm = Alarm(_PostponedCallbacks(object_id, of_object), state.clock.time_ns + pause_ns)
             group = state.objects.group(object_id)
             if group is not None and group.frozen is not None:
                 group.frozen.alarms.append(alarm)

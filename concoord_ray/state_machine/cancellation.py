@@ -12,7 +12,7 @@ from concoord_ray.state_machine.effects import LogEffects, begin_hook
 from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.parked_calls import ParkedCalls
 from concoord_ray.state_machine.state import ReplicatedState
-from concoord_ray.state_machine.tables.answers import RevocableGrant, refuse
+from concoord_ray.state_machine.tables.answers import Answer, RevocableGrant, refuse
 from concoord_ray.state_machine.tables.sessions import Session, seqs_to_check
 
 _CANCELLED = CallCancelled(
@@ -48,7 +48,7 @@ class Cancellation:
         if waiter is not None:
             self.withdraw((waiter,))
             if not command.timed_out:
-                self.give_back(self._state.grants.pop((session.id, seq), ()))
+                self.give_back(self._state.grants.take(session.id, seq))
             self._outbox.reply_and_keep(session, seq, refusal)
             return CancelResult.WITHDRAWN
         answer = session.answers.get(seq)
@@ -80,7 +80,7 @@ class Cancellation:
             return False
         self.withdraw(given_up.values())
         for seq in given_up:
-            self.give_back(self._state.grants.pop((session.id, seq), ()))
+            self.give_back(self._state.grants.take(session.id, seq))
             self._outbox.reply_to_abandoned(session, seq, refuse(_CANCELLED))
         return True
 
@@ -98,6 +98,12 @@ class Cancellation:
                 if begin_hook(self._state, waiter.primitive, "gone"):
                     hook = waiter.primitive._abandoned if is_abandoned else waiter.primitive._gone
                     hook(waiter)
+
+    def fail(self, waiters: Collection[Waiter], refusal: Answer) -> None:
+        """Withdraw waiting calls, and answer them with a refusal."""
+        self.withdraw(waiters)
+        for waiter in waiters:
+            self._outbox.reply_and_keep(self._state.sessions[waiter.session], waiter.seq, refusal)
 
     def give_back(self, grants: Sequence[RevocableGrant]) -> None:
         """Undo the grants of a call, the last first."""

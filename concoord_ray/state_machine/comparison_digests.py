@@ -21,9 +21,7 @@ from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
-from concoord_ray.state_machine.comparison_keys import Counters, Due, HashedVariable, ObjectState, decode_due
-from concoord_ray.state_machine.comparison_schedule import pause_after_comparison
-from concoord_ray.state_machine.divergence_checks import get_own_digests
+from concoord_ray.state_machine.comparison_keys import Counters, Due, HashedVariable, ObjectState
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.code_parts import Parts
 from concoord_ray.state_machine.tables.groups import Record
@@ -53,12 +51,8 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
     """Digest what is due or to be examined after a slot; with ``samples_all``, a sample of all other objects too."""
     slot = state.next_slot - 1
     is_regular = samples_all or batch.compares  # Otherwise the slot only examines.
-    due: list[Due] = []
-    if is_regular:
-        due = list(map(decode_due, state.uncompared))
-        state.uncompared.clear()
-    for object_id in batch.examines:
-        state.uncompared.pop(ObjectState(object_id).key, None)
+    due = state.comparisons.take_due() if is_regular else []
+    state.comparisons.exempt(batch.examines)
     sampled_ids = []
     if samples_all:
         sampled_ids = [info.object_id for info, _ in state.objects.instances(slot, _SAMPLED_OBJECTS)]
@@ -80,13 +74,11 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
             digester.sample_variables(record)
 
     if is_regular:
-        pause_after_comparison(state, digester.n_values)
+        state.comparisons.pause(digester.n_values)
         if not state.quarantines.pending:  # Else calls are being skipped that the leader may have executed.
             digester.add_counters(state)
     if digester.states:
-        own = get_own_digests(state, slot, applied)
-        own.digests.states.update(digester.states)
-        own.names = digester.names
+        state.checks.digests_of(slot, applied).add_states(digester.states, digester.names)
 
 
 def _share_budgets(due: Sequence[Due], sampled_ids: Iterable[int]) -> dict[int, int]:
@@ -141,11 +133,11 @@ class _Digester:
     def add_counters(self, state: ReplicatedState) -> None:
         """Digest the ``Counters``. They are never sampled, so their budget is logged as 0."""
         counters = (
-            state.time_ns,
-            state.wall_ns,
-            state.last_token,
-            state.next_session,
-            state.n_parked,
+            state.clock.time_ns,
+            state.clock.wall_ns,
+            state.tokens.last_token,
+            state.sessions.next_id,
+            state.sessions.n_parked,
             len(state.sessions),
             len(state.keys),
             len(state.objects),

@@ -1,6 +1,6 @@
 """The kinds of things that replicas compare. The log and snapshots store each as one integer, its ``key``.
 
-``ReplicatedState.uncompared`` has the keys of what is ``Due``, and ``SlotDigests.states`` those of what is
+``ComparisonSchedule.uncompared`` has the keys of what is ``Due``, and ``SlotDigests.states`` those of what is
 ``Digested``. In both, the key of an object's state is the object's id.
 """
 
@@ -61,7 +61,7 @@ Digested = ObjectState | HashedVariable | Counters
 
 
 def decode_due(key: int) -> Due:
-    """Return what a key in ``ReplicatedState.uncompared`` stands for."""
+    """Return what a key in ``ComparisonSchedule.uncompared`` stands for."""
     return ObjectState(key) if key > 0 else VariablesOf(-key)
 
 

@@ -13,7 +13,7 @@ from concoord_ray import coroutines
 from concoord_ray.config import Config
 from concoord_ray.pickling.state import named
 from concoord_ray.pickling.trial_pickling import by_identity, is_too_deep, size_of
-from concoord_ray.protocol.applied import Audited
+from concoord_ray.protocol.applied import Audited, NotesChanged
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import CallKey
 from concoord_ray.protocol.execution_marker import Marker, mark
@@ -35,7 +35,6 @@ from concoord_ray.state_machine.tables.answers import RevocableGrant, raised
 from concoord_ray.state_machine.tables.groups import Group
 from concoord_ray.state_machine.tables.inbound_references import InboundReferences
 from concoord_ray.state_machine.tables.object_table import ObjectTable
-from concoord_ray.state_machine.token_counter import TokenCounter
 
 #: How much of a cached result is pickled, to find out whether a snapshot can hold it.
 _TRIED_BYTES = 1 << 16
@@ -63,7 +62,6 @@ class LogEffects:
         self.parked_calls = ParkedCalls(state, self.outbox, config)
         self.idempotent_answers = IdempotentAnswers(state, self.outbox, self.parked_calls, config)
         self.callbacks = CallbackRunner(state, self, self.notes)
-        self.tokens = TokenCounter(state)
         self.seeds = RandomSeeds(state, marker)
 
         # One part implements each of these methods alone.
@@ -71,12 +69,9 @@ class LogEffects:
         self.waits = self.parked_calls.is_parked
         self.schedule = self.callbacks.schedule
         self.run_callbacks = self.callbacks.run_ready
-        self.next_token = self.tokens.next_token
-        self.new_ids = self.tokens.new_ids
         self.random = self.seeds.new_generator
         self.seed = self.seeds.seed_for
         self.hash_number = self.seeds.hash_number
-        self.lead_ns = state.lead_ns_of
 
     def own_context(self) -> CallContext:
         """Return a context for code that the ensemble runs on its own behalf, such as a timer."""
@@ -87,21 +82,25 @@ class LogEffects:
     @property
     def time_ns(self) -> int:
         """Ensemble time."""
-        return self.state.time_ns
+        return self.state.clock.time_ns
 
     @property
     def wall_ns(self) -> int:
         """The Unix time."""
-        return self.state.wall_ns
+        return self.state.clock.wall_ns
 
     @property
     def expiry_time_ns(self) -> int:
         """The clock by which the items of a ``Map`` expire."""
-        return self.state.time_ns + self.state.expiry_offset_ns
+        return self.state.clock.time_ns + self.state.clock.expiry_offset_ns
+
+    def lead_ns(self, object_id: int) -> int:
+        """Return how far the clocks of an object's code are ahead."""
+        return self.state.clock.lead_ns_of(object_id)
 
     def alarm(self, primitive: Primitive, seconds: float) -> Alarm:
         """Set an alarm. It rings in a later slot, however short the delay."""
-        alarm = Alarm(primitive, self.state.time_ns + max(1, int(seconds * 1e9)))
+        alarm = Alarm(primitive, self.state.clock.time_ns + max(1, int(seconds * 1e9)))
         self.state.set_alarm(alarm)
         return alarm
 
@@ -133,33 +132,36 @@ class LogEffects:
         else:
             self.idempotent_answers.answer_woken(waiting_key, answer)
 
+    def next_token(self) -> int:
+        """Draw a fencing token."""
+        return self.state.tokens.next_token()
+
+    def new_ids(self, count: int) -> range:
+        """Draw ids that no call has got before."""
+        return self.state.tokens.new_ids(self.state.ensemble, count)
+
     def granted(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:
         """Record a grant to a call, so that cancelling the call can undo it."""
         if session:  # Else it is a timer's callback, which nobody can cancel.
-            self.state.grants.setdefault((session, seq), []).append(RevocableGrant(primitive, grant))
+            self.state.grants.add(session, seq, RevocableGrant(primitive, grant))
             self.state.objects.note_target(primitive.object_id)
 
     def holds(self, scope: Scope, primitive: Primitive) -> None:
         """Record that a scope holds a grant, so that the end of the scope releases it."""
         session = self.state.sessions.get(scope.session)
         if session is not None:
-            session.holdings.setdefault(scope, {})[primitive] = None
+            session.hold(scope, primitive)
             self.state.objects.note_target(primitive.object_id)
 
     def holds_no_more(self, scope: Scope, primitive: Primitive) -> None:
         """Undo ``holds``."""
         session = self.state.sessions.get(scope.session)
-        if session is None:
-            return
-        held = session.holdings.get(scope)
-        if held is not None:
-            held.pop(primitive, None)
-            if not held:
-                del session.holdings[scope]
+        if session is not None:
+            session.let_go(scope, primitive)
 
     def released(self, since_ns: int) -> None:
         """Record for the metrics how long a grant was held."""
-        self.outbox.applied.held_s.append((self.state.time_ns - since_ns) / 1e9)
+        self.outbox.applied.held_s.append((self.state.clock.time_ns - since_ns) / 1e9)
 
     @property
     def inbound(self) -> InboundReferences:
@@ -216,6 +218,10 @@ class LogEffects:
         if call.session:  # Else it is a timer's callback.
             text = f"{action}, by {call.describe_caller()}"
             self.outbox.applied.events.append(Audited(call.session, call.seq, text))
+
+    def report_modes(self) -> None:
+        """Tell the status how objects are replicated now."""
+        self.outbox.applied.replace_event(NotesChanged(self.state.modes.describe(self.state.next_slot)))
 
     def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool) -> bool:
         """Buffer what a call prints, for its caller or else for the leader. Return False to print it here instead."""
@@ -299,5 +305,5 @@ def begin_hook(state: ReplicatedState, primitive: Primitive, hook: str) -> bool:
     A hook may run user code, so the executor's marker is set to blame the primitive's object for any fault.
     """
     mark(primitive.object_id, f"{type(primitive).__name__}.{hook}", FaultKind.HOOK)
-    state.touched[primitive.object_id] = None
+    state.touched.note(primitive.object_id)
     return state.objects.group(primitive.object_id) is not None

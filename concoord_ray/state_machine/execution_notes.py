@@ -5,21 +5,22 @@ The notes let a replica check its execution against the leader's (``divergence_c
 
 from __future__ import annotations
 
-import zlib
 from typing import Any
 
 from concoord_ray.pickling.exceptions import error_summary, error_text
 from concoord_ray.pickling.state import named
 from concoord_ray.protocol.applied import CallRaised, TimerRaised
-from concoord_ray.protocol.commands import PLAIN, REFUSED, Outcome
+from concoord_ray.protocol.commands import REFUSED, Outcome
 from concoord_ray.protocol.execution_marker import Marker
 from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.protocol.user_code_faults import RAISES_IN_REPLAY, FaultKind, FaultRecord
-from concoord_ray.state_machine.comparison_schedule import may_differ, note_run
-from concoord_ray.state_machine.divergence_checks import get_own_digests
+from concoord_ray.state_machine.comparison_keys import VariablesOf
+from concoord_ray.state_machine.comparison_schedule import CALLING_BACK, may_differ
 from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer
+from concoord_ray.state_machine.tables.groups import Record
+from concoord_ray.state_machine.tables.replication_modes import BY_STATE
 
 _ERROR_CHARACTERS = 300
 #: A longer traceback of a timer's callback is cut to its last characters, this many of them.
@@ -36,9 +37,18 @@ class ExecutionNotes:
         self._outbox = outbox
         self._marker = marker
 
-    def note_run(self, object_id: int, method: str) -> None:
-        """Record that code of an object has run, so that the object is soon compared or copied."""
-        note_run(self._state, object_id, method, self._marker.entry)
+    def note_run(self, object_id: int, method: str) -> bool:
+        """Record that code of an object has run. If that may differ, have it compared or copied, and return True."""
+        state = self._state
+        record = state.objects.by_id.get(object_id)
+        if record is None or not may_differ(record, method):
+            return False
+        if state.modes and _needs_copy(state, record, method):
+            state.copies.note_run(object_id, method, self._marker.entry)
+            state.comparisons.make_due(VariablesOf(object_id).key, state.next_slot)  # The copy does not have those.
+        elif object_id not in state.comparisons.uncompared:
+            state.comparisons.make_due(object_id, state.next_slot)
+        return True
 
     def note_reply(self, object_id: int, method: str, answer: Answer | None, result: Any = None) -> None:
         """Add the answer that a method has made from ``result`` to the slot's digest of its object's replies.
@@ -47,22 +57,15 @@ class ExecutionNotes:
         told a caller something else (Rule R25).
         """
         state = self._state
-        own = state.unchecked.get(state.next_slot)
+        own = state.checks.unchecked.get(state.next_slot)
         if answer is not None and answer.outcome is REFUSED:  # The ensemble has answered, and not the method.
             return
         if own is None or (object_id, method) not in own.entries:  # This is the method's first reply in the slot.
-            record = state.objects.record(object_id)
-            if record is None or not may_differ(record, method):
+            if not self.note_run(object_id, method):
                 return
-            note_run(state, object_id, method, self._marker.entry)
-            own = get_own_digests(state, state.next_slot, self._outbox.applied)
-            own.entries[object_id, method] = self._marker.entry
-        if answer is not None and answer.outcome is PLAIN:
-            summary = answer.payload
-        else:
-            summary = own.summary(state.objects, object_id, answer, result)
-        digests = own.digests.by_object
-        digests[object_id] = zlib.crc32(summary, digests.get(object_id, 0))
+            own = state.checks.digests_of(state.next_slot, self._outbox.applied)
+            own.add_method(object_id, method, self._marker.entry)
+        own.add_reply(state.objects, object_id, answer, result)
 
     def note_if_raised(self, object_id: int, method: str, answer: Answer, kind: FaultKind = FaultKind.OTHER) -> None:
         """If an answer is an exception, report it as ``CallRaised``.
@@ -70,7 +73,7 @@ class ExecutionNotes:
         The log says which calls have raised on the leader. A call that raises only in a replay, as after a library has
         changed, would silently lose what its caller was told had happened. So it becomes a fault (Rule R24).
         """
-        if answer.outcome is not Outcome.RAISED or self._state.is_known_to_differ(object_id):
+        if answer.outcome is not Outcome.RAISED or self._state.modes.is_known_to_differ(object_id):
             return
         error = error_summary(answer.payload)[:_ERROR_CHARACTERS]
         fault = FaultRecord(
@@ -89,7 +92,7 @@ class ExecutionNotes:
         self.note_if_raised(object_id, name, error)
         events = self._outbox.applied.events
         traceback = error_text(error.payload)[-_TRACEBACK_CHARACTERS:]
-        now_s = self._state.wall_ns / 1e9
+        now_s = self._state.clock.wall_ns / 1e9
         record = self._state.objects.record(object_id)
         if record is None:
             events.append(TimerRaised(f"{name} of the deleted object {object_id}", traceback))
@@ -98,3 +101,14 @@ class ExecutionNotes:
         is_repeat = last is not None and last.traceback == traceback and abs(now_s - last.at_s) < _LOG_AGAIN_S
         events.append(TimerRaised(f"{name} of {named(record.info)}", "" if is_repeat else traceback))
         record.timer_failure = TimerFailure(1 if last is None else last.count + 1, now_s, traceback)
+
+
+def _needs_copy(state: ReplicatedState, record: Record, method: str) -> bool:
+    """Return whether a method may have run code of an object that is replicated by state."""
+    object_id = record.info.object_id
+    if state.modes.get(object_id) in BY_STATE:
+        return True
+    # A Counter does not reach the object that once had it as an argument, except through that object's guards.
+    if record.code.is_shipped and method not in CALLING_BACK and not state.guards.may_be_ready(object_id):
+        return False
+    return not BY_STATE.isdisjoint(state.modes.in_group(record.group))

@@ -29,7 +29,6 @@ from concoord_ray.state_machine.object_creation import Creation, refuse_if_too_l
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, refuse
 from concoord_ray.state_machine.tables.groups import Record
-from concoord_ray.state_machine.tables.replication_modes import Mode
 from concoord_ray.state_machine.tables.sessions import Session
 
 
@@ -52,18 +51,17 @@ class Families:
         cannot be created, also return the error.
         """
         objects = self._state.objects
-        first_id = objects.next_id
-        objects.next_id += len(command.family_keys)
+        first_id = objects.take_ids(len(command.family_keys))
         for new_id, key in enumerate(command.family_keys, first_id):
             record = self._state.keyed_objects.find(key)
             if record is None:
                 error = self._create(session, CallContext(self._effects, session.id, seq, command.owner, new_id), key)
                 if error is not None:
                     if type(command) is Create:  # A failed creation uses up its own id too.
-                        objects.next_id += 1
+                        objects.take_ids()
                     return command, error
                 record = objects[new_id]
-            self._state.touched[record.info.object_id] = None
+            self._state.touched.note(record.info.object_id)
         if type(command) is Call:
             command = replace(command, object_id=self._state.keyed_objects.target_of(command))
         return command, None
@@ -98,10 +96,10 @@ class Families:
         mark(object_id, method, FaultKind.CONSTRUCTOR)
         error = state.constructors.create_keyed(context, family, key_text)
         error = self._creation.finish_constructor(session, context, error)
-        if error is None and state.modes.get(family.info.object_id) is Mode.DECLARED:
-            state.modes[object_id] = Mode.DECLARED
+        if error is None:
+            state.modes.inherit(object_id, state.modes.get(family.info.object_id))
         self._notes.note_run(object_id, "__init__")
-        state.tick(object_id)  # The method that follows in the same entry gets a later time.
+        state.clock.tick(object_id)  # The method that follows in the same entry gets a later time.
         if error is not None:
             self._notes.note_if_raised(object_id, method, error, FaultKind.CONSTRUCTOR)
         return error

@@ -29,12 +29,11 @@ from concoord_ray.state_machine import snapshot
 from concoord_ray.state_machine.quarantine import Quarantines, cannot_execute_unreadable
 from concoord_ray.state_machine.quarantine_errors import CALL_IS_KEPT, refuse_command
 from concoord_ray.state_machine.quarantine_modes import keep_release
-from concoord_ray.state_machine.state import Incident, ReplicatedState
+from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, refuse
 from concoord_ray.state_machine.tables.group_data import Writer
 from concoord_ray.state_machine.tables.groups import Group, Record, object_id_of
 from concoord_ray.state_machine.tables.object_table import TableEffects
-from concoord_ray.state_machine.timers import Timers
 
 #: The commands that run code of an existing object, or change its quarantine.
 _ON_OBJECT = (Call, Construct, Upgrade, Resume, DiscardCalls)
@@ -47,11 +46,10 @@ _never_finalized: list[Any] = []
 class FaultRecords:
     """Applies fault records, and intercepts the commands that they keep from executing."""
 
-    def __init__(self, state: ReplicatedState, effects: TableEffects, quarantines: Quarantines, timers: Timers) -> None:
+    def __init__(self, state: ReplicatedState, effects: TableEffects, quarantines: Quarantines) -> None:
         self._state = state
         self._effects = effects
         self._quarantines = quarantines
-        self._timers = timers
         #: The answer to the present entry, if a fault record refuses it.
         self._refusal: Answer | None = None
         #: The fault record that blames an object which the present entry is about to create.
@@ -60,22 +58,12 @@ class FaultRecords:
     # Slots.
 
     def begin_slot(self, batch: Batch, fault_records: Sequence[FaultRecord]) -> None:
-        """Append a slot's batch, and the records of faults in that slot, to each ``Incident`` that covers the slot.
-
-        A fault record with ``keeps_calls`` opens an incident. An incident that ends at this slot is closed.
-        """
+        """Add a slot, with the records of faults in it, to the incidents. One that ends at this slot is closed."""
         state = self._state
-        incidents = state.quarantines.incidents
-        for fault in fault_records:
-            if fault.keeps_calls and fault.answered_below not in incidents:
-                incidents[fault.answered_below] = Incident(self._take_snapshot(fault_records))
-        for key, incident in incidents.items():
-            if self._quarantines.is_recording(key):
-                incident.batches.append(replace(batch, fault_records=()))
-                incident.fault_records += fault_records
-        if state.next_slot in incidents:
-            self._quarantines.close_incident(state.next_slot)
-        state.quarantines.pending += fault_records
+        state.quarantines.record_slot(state.next_slot, batch, fault_records, lambda: self._take_snapshot(fault_records))
+        if state.next_slot in state.quarantines.incidents:
+            state.quarantines.close_incident(state.next_slot)
+            self._quarantines.forget_ended()
 
     def end_slot(self, logged: Iterable[FaultRecord]) -> bool:
         """Handle ``logged``, the fault records in this slot's batch. Returns whether one of them came too late.
@@ -84,12 +72,9 @@ class FaultRecords:
         ``QuarantineState.pending``. A fault record is too late if this replica executed the slot of the fault without
         knowing the fault record. Such a fault record is applied now, to the present state.
         """
-        pending = self._state.quarantines.pending
         is_late = False
         for fault in logged:
-            if fault in pending:
-                pending.remove(fault)
-            else:
+            if not self._state.quarantines.confirm(fault):
                 is_late = True
                 cause = f"{fault.cause} on other replicas; this state has the calls that they refused"
                 self.enforce([replace(fault, cause=cause, answered_below=0, keeps_calls=False)], None)
@@ -98,7 +83,9 @@ class FaultRecords:
     def _take_snapshot(self, fault_records: Sequence[FaultRecord]) -> bytes:
         """Take the snapshot of an incident, without the objects whose pickling may crash or hang."""
         faults = list(fault_records)
-        faults += [replace(case.fault, objects=(object_id,)) for object_id, case in self._quarantines.cases.items()]
+        faults += [
+            replace(case.fault, objects=(object_id,)) for object_id, case in self._state.quarantines.cases.items()
+        ]
         omit = [
             fault for fault in faults if fault.kind is FaultKind.PICKLING and fault.method != snapshot.REFUSED_BY_PICKLE
         ]
@@ -165,7 +152,7 @@ class FaultRecords:
         elif state.unreadable:
             raise cannot_execute_unreadable(state)
         elif record is None:
-            self._timers.cancel_timers_of(object_id)
+            state.cancel_timers_of(object_id)
         else:
             self._quarantines.suspend(record, fault, command)
 
@@ -196,7 +183,7 @@ class FaultRecords:
         state = self._state
         fault = self._creation_at_fault
         if fault is not None and not fault.keeps_calls:
-            state.objects.next_id += 1  # A failed creation uses up its id too.
+            state.objects.take_ids()  # A failed creation uses up its id too.
             return refuse_command(fault, command)
         if self._refusal is not None:
             return self._refusal
@@ -227,7 +214,7 @@ class FaultRecords:
     def _find_recording_fault(self, object_ids: Iterable[int]) -> FaultRecord | None:
         """Return the fault of the first of these objects whose calls are being kept; None if there is none."""
         for object_id in object_ids:
-            case = self._quarantines.cases.get(object_id)
+            case = self._state.quarantines.cases.get(object_id)
             if case is not None and self._quarantines.is_recording(case.incident):
                 return case.fault
         return None
@@ -240,10 +227,12 @@ class FaultRecords:
             new_id = self._state.constructors.reserve(command)
             involved_ids = [*involved_ids, new_id]
             if command.ends_with is not None:
-                state.non_detached[new_id] = entry.session, command.ends_with
+                state.non_detached.begin(entry.session, new_id, command.ends_with)
         elif isinstance(command, Construct):
-            objects.next_id += 1  # It used up an id when it first ran, and later objects must get the same ids again.
-        self._quarantines.keep_call(list(filter(objects.info, involved_ids)), fault)
+            objects.take_ids()  # It used up an id when it first ran, and later objects must get the same ids again.
+        existing_ids = list(filter(objects.info, involved_ids))
+        self._quarantines.freeze_together(existing_ids, fault)
+        state.quarantines.count_call(existing_ids[-1])
         if type(command) is Call and not self._quarantines.is_blamed(command, fault):
             # If the kept calls are discarded, a release among them must still take effect.
             keep_release(state, entry.session, entry.seq, command, is_in_incident=True)

@@ -37,18 +37,14 @@ from concoord_ray.runtime.safe_repr import summary_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.runtime.timer import Timer
 from concoord_ray.state_machine import snapshot
-from concoord_ray.state_machine.comparison_keys import ObjectState
-from concoord_ray.state_machine.divergence_checks import drop_digests
-from concoord_ray.state_machine.mode_changes import ModeChanges
 from concoord_ray.state_machine.quarantine import CannotExecute
-from concoord_ray.state_machine.state import ReplicatedState, TargetKey
+from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer
 from concoord_ray.state_machine.tables.group_data import Loaded, Reader, Writer
-from concoord_ray.state_machine.tables.groups import Frozen, Group, object_id_of
+from concoord_ray.state_machine.tables.groups import Frozen, Group, TargetKey, object_id_of
 from concoord_ray.state_machine.tables.idempotency_keys import UsedKey, WaitingKey
 from concoord_ray.state_machine.tables.object_table import TableEffects
 from concoord_ray.state_machine.tables.replication_modes import Mode, after_copy, after_difference
-from concoord_ray.state_machine.token_counter import TokenCounter
 
 #: A copy that repairs a difference has the idempotency keys of so long a time, and the answers up to this size.
 _REPAIRED_KEYS_NS = 5_000_000_000
@@ -103,14 +99,10 @@ _decode = msgspec.msgpack.Decoder(_CopiedState).decode
 class GroupCopier:
     """Makes and takes copies. ``replication_by_state`` decides when, and of which objects."""
 
-    def __init__(
-        self, state: ReplicatedState, effects: TableEffects, marker: Marker, tokens: TokenCounter, modes: ModeChanges
-    ) -> None:
+    def __init__(self, state: ReplicatedState, effects: TableEffects, marker: Marker) -> None:
         self._state = state
         self._effects = effects
         self._marker = marker
-        self._tokens = tokens
-        self._modes = modes
 
     # Making.
 
@@ -131,7 +123,7 @@ class GroupCopier:
                 self._limit_large_copy(batch, group, part, writer.n_values)
             parts.append(part)
             modes |= _modes_after_copy(state, part)
-        keys_since_ns = state.time_ns
+        keys_since_ns = state.clock.time_ns
         if batch.repairs:  # The replicas may have answered differently in earlier slots too.
             keys_since_ns -= _REPAIRED_KEYS_NS
             replies = _list_unacknowledged(state) + replies
@@ -143,14 +135,14 @@ class GroupCopier:
             ended_sessions=state.ended_sessions.calls_of(reply.session for reply in replies),
             keys_since_ns=keys_since_ns,
             keys=state.keys.since(keys_since_ns),
-            last_token=state.last_token,
-            group_leads_ns=state.group_leads_ns,
+            last_token=state.tokens.last_token,
+            group_leads_ns=state.clock.group_leads_ns,
             modes=modes,
-            timers_paused_until_ns=state.timers_paused_until_ns,
+            timers_paused_until_ns=state.copies.timers_paused_until_ns,
         )
         data = encode_message(contents)
         # A contradiction stays: only another replica's state repairs that.
-        contradicting_ids = state.other_replies.keys() - state.unrepaired.keys()
+        contradicting_ids = state.checks.other_replies.keys() - state.modes.unrepaired.keys()
         _end_comparisons(state, set(object_ids) - contradicting_ids)
         self._finish(contents, object_ids, groups, references)
         return self._append_to_chain(object_ids, data)
@@ -168,19 +160,17 @@ class GroupCopier:
         """Postpone the timers if one has caused a large copy. Raises CannotExecute if it is too large for its mode."""
         state = self._state
         # A call is noted after the objects among its arguments, and it is the call that has to be undone.
-        called_ids = [object_id for object_id in reversed(state.copied) if object_id in group.objects]
+        called_ids = [object_id for object_id in reversed(state.copies.copied) if object_id in group.objects]
         if not called_ids:  # The copy is a repair.
             return
-        first_id = min(called_ids, key=lambda object_id: state.copied[object_id].entry)
-        if part.size_bytes > MAX_COPY_BYTES and Mode.DECLARED in state.modes_in(group):
+        first_id = min(called_ids, key=lambda object_id: state.copies.copied[object_id].entry)
+        if part.size_bytes > MAX_COPY_BYTES and Mode.DECLARED in state.modes.in_group(group):
             raise CannotExecute(_too_large_fault(state, batch, first_id, part.size_bytes))
-        if state.copied[first_id].entry == BEFORE_ENTRIES:
+        if state.copies.copied[first_id].entry == BEFORE_ENTRIES:
             # Callers wait for their copies, but timers do not. A few of them could take all of the executor's time
             # (Rule R31).
             pause_s = max(part.size_bytes / _TIMERS_BYTES_PER_S, n_values / _TIMERS_VALUES_PER_S)
-            pause_ns = int(pause_s * 1e9)
-            state.timers_paused_until_ns = max(state.timers_paused_until_ns, state.time_ns) + pause_ns
-            part.timers_from_ns = state.timers_paused_until_ns
+            part.timers_from_ns = state.copies.pause_timers(state.clock.time_ns, int(pause_s * 1e9))
 
     def _append_to_chain(self, object_ids: tuple[int, ...], data: bytes) -> StateCopy:
         """Return a copy that names the last one, and becomes the last one itself.
@@ -189,13 +179,14 @@ class GroupCopier:
         """
         state = self._state
         slot = state.next_slot - 1
-        tokens = {object_id: draws for object_id, draws in self._tokens.draws.items() if object_id not in object_ids}
-        previous = state.last_copy
-        state.last_copy = hashlib.sha256(encode_message((slot, previous, object_ids, tokens)) + data).digest()[:16]
+        tokens = {object_id: draws for object_id, draws in state.tokens.draws.items() if object_id not in object_ids}
+        previous = state.copies.last_copy
+        checksum = hashlib.sha256(encode_message((slot, previous, object_ids, tokens)) + data).digest()[:16]
+        state.copies.append(checksum)
         return StateCopy(
             slot=slot,
             previous=previous,
-            checksum=state.last_copy,
+            checksum=checksum,
             objects=object_ids,
             tokens=tokens,
             size_bytes=len(data),
@@ -231,9 +222,9 @@ class GroupCopier:
         self._replace_answers(contents.replies)
         state.ended_sessions.restore(contents.ended_sessions)
         state.keys.replace_since(contents.keys_since_ns, contents.keys)
-        state.last_token = contents.last_token
-        state.group_leads_ns = contents.group_leads_ns
-        state.timers_paused_until_ns = contents.timers_paused_until_ns
+        state.tokens.adopt(contents.last_token)
+        state.clock.adopt_leads(contents.group_leads_ns)
+        state.copies.adopt_pause(contents.timers_paused_until_ns)
         _end_comparisons(state, set(copy.objects))
         references = _drop_unloaded(contents.references.replaced(find_target))
         self._finish(contents, copy.objects, list(loaded_groups), references)
@@ -248,7 +239,7 @@ class GroupCopier:
             if session is None or seq <= 0 or seq in session.acknowledged or seq in session.parked:
                 continue
             grants = session.answers[seq].grants if seq in session.answers else ()
-            state.kept_bytes += session.keep(seq, Answer(reply.outcome, reply.payload, grants, reply.output))
+            state.sessions.keep(session, seq, Answer(reply.outcome, reply.payload, grants, reply.output))
 
     # Both.
 
@@ -261,15 +252,7 @@ class GroupCopier:
             if part.timers_from_ns:
                 _postpone_timers(references, part)
         _attach(state, groups, references, contents.waiting_keys)
-        if references.alarms:
-            state.may_have_timers = True
-        repaired_ids = state.unrepaired.keys() & object_ids
-        for object_id in repaired_ids:
-            del state.unrepaired[object_id]
-        has_new_modes = any(state.modes.get(object_id) != mode for object_id, mode in contents.modes.items())
-        if repaired_ids or has_new_modes:
-            state.modes.update(contents.modes)
-            self._modes.report()
+        state.modes.note_copied(object_ids, contents.modes)
         mark(0, "")
 
 
@@ -294,7 +277,7 @@ def _modes_after_copy(state: ReplicatedState, part: _CopiedGroup) -> dict[int, M
     modes = {}
     for object_id in state.modes.keys() & part.object_ids:
         mode = state.modes[object_id]
-        if object_id in state.unrepaired and object_id in state.other_replies:
+        if object_id in state.modes.unrepaired and object_id in state.checks.other_replies:
             # The leader has changed before the repair, so callers may have been told other values. Keep the warning.
             mode = after_difference(mode)
         modes[object_id] = after_copy(mode, part.size_bytes)
@@ -303,11 +286,8 @@ def _modes_after_copy(state: ReplicatedState, part: _CopiedGroup) -> dict[int, M
 
 def _end_comparisons(state: ReplicatedState, object_ids: set[int]) -> None:
     """End all comparisons of these objects, whose state is now that of a copy."""
-    for object_id in object_ids:
-        state.forget_differences(object_id)
-        state.uncompared.pop(ObjectState(object_id).key, None)
-    for own in state.unchecked.values():
-        drop_digests(own, object_ids)
+    state.comparisons.exempt(object_ids)
+    state.checks.note_copied(object_ids)
 
 
 def _postpone_timers(references: Frozen, part: _CopiedGroup) -> None:
@@ -320,7 +300,7 @@ def _postpone_timers(references: Frozen, part: _CopiedGroup) -> None:
 
 def _too_large_fault(state: ReplicatedState, batch: Batch, object_id: int, size_bytes: int) -> FaultRecord:
     """Return the fault that undoes an object's first call in the slot. No caller has been told of that call yet."""
-    first_run = state.copied[object_id]
+    first_run = state.copies.copied[object_id]
     blamed_id = object_id
     entry = BEFORE_ENTRIES
     if 0 <= first_run.entry < len(batch.entries):
@@ -383,11 +363,11 @@ def _detach(state: ReplicatedState, groups: Sequence[Group]) -> tuple[Frozen, li
     if not object_ids:
         return references, waiting_keys
     state.inbound.set_aside(lambda target: object_id_of(target) in object_ids, references)
-    for waiter in state.parked_in(object_ids):
+    for waiter in state.sessions.parked_in(object_ids):
         call = waiter.session, waiter.seq
-        state.remove_parked(state.sessions[waiter.session], waiter.seq)
+        state.sessions.remove_parked(state.sessions[waiter.session], waiter.seq)
         references.waiters.append(waiter)
-        references.grants += [(*call, grant) for grant in state.grants.pop(call, ())]
+        references.grants += [(*call, grant) for grant in state.grants.take(*call)]
         if (waiting_key := state.waiting_keys.pop(*call)) is not None:
             waiting_keys.append(waiting_key)
     return references, waiting_keys
@@ -402,13 +382,14 @@ def _attach(state: ReplicatedState, groups: Sequence[Group], references: Frozen,
         group.has_targets = group in groups_with_targets
         state.guards.watch(group)
     for waiter in references.waiters:
+        session = state.sessions[waiter.session]
         # This replica may have answered a call that waits on the leader.
-        state.kept_bytes -= state.sessions[waiter.session].forget(waiter.seq)
-        state.add_parked(waiter)
+        state.sessions.drop_answer(session, waiter.seq)
+        state.sessions.add_parked(session, waiter.seq, waiter)
     parked = {(waiter.session, waiter.seq) for waiter in references.waiters}
     for session_id, seq, grant in references.grants:
         if (session_id, seq) in parked:
-            state.grants.setdefault((session_id, seq), []).append(grant)
+            state.grants.add(session_id, seq, grant)
     for key in keys:
         if (key.session, key.seq) in parked:
             state.waiting_keys.add(key)

@@ -46,7 +46,7 @@ class GuardedCalls:
                 del candidates[object_id]
                 continue
             waiter, method, result = executed
-            state.tick(waiter.object_id)
+            state.clock.tick(waiter.object_id)
             session = state.sessions[waiter.session]
             answer = self._results.answer_for(session, waiter.seq, waiter.object_id, method, result)
             if answer is not None:
@@ -59,5 +59,5 @@ class GuardedCalls:
     def _wake(self, waiter: Waiter) -> CallContext:
         """Unpark a call whose guard holds, and return the context in which its method runs."""
         self._parked_calls.unpark(self._state.sessions[waiter.session], waiter.seq)
-        self._state.tick(waiter.object_id)
+        self._state.clock.tick(waiter.object_id)
         return CallContext(self._effects, waiter.session, waiter.seq, waiter.owner.name, waiter.object_id, waiter.owner)

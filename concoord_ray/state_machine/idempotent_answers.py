@@ -28,7 +28,7 @@ class IdempotentAnswers:
         """Answer a call that has waited with a key, and use up the key unless the call has raised."""
         state = self._state
         # The stored answer must stay true, so cancelling the call must undo nothing.
-        state.grants.pop((call.session, call.seq), None)
+        state.grants.make_final(call.session, call.seq)
         self._outbox.reply_and_keep(state.sessions[call.session], call.seq, answer)
         if answer.outcome is not Outcome.RAISED:
             self.store(call.object_id, call.method, call.key, answer)
@@ -60,7 +60,7 @@ class IdempotentAnswers:
             key=key.text,
             method=method,
             fingerprint=key.fingerprint,
-            used_at_ns=state.time_ns,
+            used_at_ns=state.clock.time_ns,
             outcome=outcome,
             payload=payload,
         )

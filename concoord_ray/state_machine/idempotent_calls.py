@@ -58,7 +58,7 @@ class IdempotentCalls:
         """
         state = self._state
         object_id = command.object_id
-        state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)
+        state.keys.expire(state.clock.time_ns, self._config.idempotency_ttl_s)
         used = state.keys.find(object_id, key.text)
         info = state.objects.info(object_id)
         flags = None if info is None else info.methods.get(command.method, FAMILY_METHODS.get(command.method))
@@ -142,7 +142,7 @@ class IdempotentCalls:
                 result = _misuse_error(command.method, "began to wait", "blocking")
 
         newly_held = session.holdings.get(context.owner.scope, {}).keys() - held_before
-        taken = [grant for grant in state.grants.pop((session.id, seq), ()) if grant.primitive in newly_held]
+        taken = [grant for grant in state.grants.take(session.id, seq) if grant.primitive in newly_held]
         if taken and not context.may_wait:  # With ``may_wait``, a grant is only the means to undo a put.
             self._cancellation.give_back(taken)
             result = _misuse_error(command.method, "took something for its caller, which was given back", "takes")

@@ -50,7 +50,7 @@ class IdleKeys:
         rounds = self._state.rounds.get(family_id)
         return rounds is None or rounds.called.get(record.info.object_id) == rounds.number
 
-    def end_slot(self, touched: dict[int, None], applied_below: int) -> None:
+    def end_slot(self, touched: list[int], applied_below: int) -> None:
         """Note a call of each key in ``touched``. Then advance the families among them, whose alarms have rung.
 
         The leader had executed every slot below ``applied_below`` when it proposed this one.
@@ -60,7 +60,7 @@ class IdleKeys:
             if info.key_text:
                 rounds = state.rounds.get(info.family) or self._begin_rounds(info.family)
                 if rounds is not None:
-                    rounds.called[info.object_id] = rounds.number
+                    rounds.note_call(info.object_id)
         for family_id in touched:
             # A frozen family has no blueprint. Its thaw touches it again.
             if family_id in state.rounds and state.keyed_objects.blueprint(family_id) is not None:
@@ -74,30 +74,23 @@ class IdleKeys:
             return None
         length_s = max(blueprint.idle_ttl_s / _ROUNDS_PER_TTL, _SHORTEST_ROUND_S)
         length_ns = int(length_s * 1e9) + 1  # Rounded up, so that no object goes early.
-        rounds = Rounds(length_ns=length_ns, end_ns=state.time_ns + length_ns, first_slot=state.next_slot)
-        state.rounds[family_id] = rounds
+        rounds = state.rounds.begin(family_id, length_ns, state.clock.time_ns, state.next_slot)
         state.touch_later(family_id, length_ns)
         return rounds
 
     def _advance(self, family_id: int, rounds: Rounds, applied_below: int) -> None:
         """Begin a family's next round if it is time, delete some of its idle objects, and set its next alarm."""
         state = self._state
-        if state.time_ns >= rounds.end_ns:
-            rounds.end_ns = state.time_ns + rounds.length_ns
-            # A leader that had not executed the beginning of this round may still have served reads of the last one.
-            if applied_below > rounds.first_slot:
-                rounds.number += 1
-                rounds.first_slot = state.next_slot
-                self._find_idle(rounds)
-        due_ids = rounds.overdue[:_DELETIONS_PER_SLOT]
-        rounds.overdue = rounds.overdue[_DELETIONS_PER_SLOT:]
+        if rounds.advance(state.clock.time_ns, state.next_slot, applied_below):
+            self._find_idle(rounds)
+        due_ids = rounds.take_overdue(_DELETIONS_PER_SLOT)
         self._deletion.delete_idle(list(filter(self._is_idle, due_ids)))  # Some may have been called since.
         if not rounds.called:
-            del state.rounds[family_id]
+            state.rounds.end(family_id)
         elif rounds.overdue:
             state.touch_later(family_id, delay_ns=1)
         else:
-            state.touch_later(family_id, rounds.end_ns - state.time_ns)
+            state.touch_later(family_id, rounds.end_ns - state.clock.time_ns)
 
     def _find_idle(self, rounds: Rounds) -> None:
         """Look at the objects that have just become idle, and once in every ``idle_ttl`` at those that had to stay.
@@ -106,7 +99,6 @@ class IdleKeys:
         refers to it. Only a search of the group can tell, and what that does not reach is deleted at once.
         """
         objects = self._state.objects
-        rounds.called = dict(rounds.called)  # Only a copy gives spare memory back.
         due_ids = []
         for object_id, called_in in rounds.called.items():
             rounds_overdue = rounds.number - called_in - _IDLE_ROUNDS
@@ -121,7 +113,7 @@ class IdleKeys:
                 continue
             group = objects[object_id].group
             if len(group.objects) == 1:
-                rounds.overdue.append(object_id)
+                rounds.add_overdue(object_id)
             elif self._is_idle(object_id):
                 shared_groups[group] = None
 
@@ -135,7 +127,7 @@ class IdleKeys:
         """Return the objects with a holder, a waiting call or a timer, and the keys that a guarded call will need."""
         state = self._state
         in_use = set()
-        state.keys.expire(state.time_ns, self._idempotency_ttl_s)  # For ``_is_idle``.
+        state.keys.expire(state.clock.time_ns, self._idempotency_ttl_s)  # For ``_is_idle``.
         for target in state.inbound.all():
             in_use.add(object_id_of(target))
             if type(target) is not Waiter:

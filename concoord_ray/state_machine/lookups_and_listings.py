@@ -88,7 +88,7 @@ def _list_uses(state: ReplicatedState, command: ListUses) -> Answer:
     page = Uses(
         n_objects=len(state.objects),
         n_sessions=len(state.sessions),
-        n_waiting=state.n_parked,
+        n_waiting=state.sessions.n_parked,
         n_used=n_used,
         used=listed,
     )
@@ -97,7 +97,7 @@ def _list_uses(state: ReplicatedState, command: ListUses) -> Answer:
 
 def _describe(state: ReplicatedState, command: DescribeObject) -> bytes | Answer:
     def explain_copies(group: Group) -> str:
-        by_state = state.modes_in(group) & BY_STATE
+        by_state = state.modes.in_group(group) & BY_STATE
         return f"It {EXPLANATIONS[max(by_state)]}" if by_state else ""  # A declared mode outranks a switched one.
 
     return describe_object(state.objects, command, state.sessions.values(), explain_copies)

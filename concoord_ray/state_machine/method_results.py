@@ -33,7 +33,7 @@ class MethodResults:
         """
         state = self._state
         if seq in session.answers:  # The call parked, and its own method then woke it, which stored the answer.
-            state.grants.pop((session.id, seq), None)
+            state.grants.make_final(session.id, seq)
             return None
         if result is PARKED:
             self._notes.note_reply(object_id, method, None)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from concoord_ray.config import Config
-from concoord_ray.errors import ConfigurationError, ObjectExists, Overloaded
+from concoord_ray.errors import ConfigurationError, NoSuchObject, ObjectExists, Overloaded
 from concoord_ray.protocol.callers import Creator, cluster_of
 from concoord_ray.protocol.commands import Construct, Create, Delete, LinkShards, ObjectInfo, Outcome
 from concoord_ray.protocol.execution_marker import mark
@@ -14,12 +14,10 @@ from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import CallContext, Effects
 from concoord_ray.state_machine.cancellation import Cancellation
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
-from concoord_ray.state_machine.mode_changes import ModeChanges
 from concoord_ray.state_machine.object_deletion import Deletion
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, raised, refuse, value
 from concoord_ray.state_machine.tables.sessions import Session
-from concoord_ray.state_machine.timers import Timers
 
 
 class Creation:
@@ -31,18 +29,14 @@ class Creation:
         effects: Effects,
         notes: ExecutionNotes,
         cancellation: Cancellation,
-        timers: Timers,
         deletion: Deletion,
-        modes: ModeChanges,
         config: Config,
     ) -> None:
         self._state = state
         self._effects = effects
         self._notes = notes
         self._cancellation = cancellation
-        self._timers = timers
         self._deletion = deletion
-        self._modes = modes
         self._max_objects = config.max_objects
 
     def create(self, session: Session, seq: int, command: Create) -> Answer:
@@ -55,10 +49,10 @@ class Creation:
         mark(new_id, method, FaultKind.CONSTRUCTOR)
         answer = self._create_or_get(session, seq, command)
         # A failed creation uses up its id too. So if a replay has another outcome, later objects still get their ids.
-        objects.next_id = new_id + 1
+        objects.skip_ids_below(new_id + 1)
         if command.by_state and answer.outcome is Outcome.VALUE:
             info = objects.find(command.name or "")  # With ``get_if_exists`` this may be an older object.
-            self._modes.declare(
+            self._state.modes.declare(
                 self._state.keyed_objects.with_members(new_id if info is None else info.object_id), command
             )
         self._notes.note_run(new_id, "__init__")
@@ -84,7 +78,8 @@ class Creation:
         unused_id = state.constructors.replace_by_last(object_id)
         self._notes.note_run(object_id, "__init__")
         state.keepers.forget((unused_id,))
-        self._deletion.fail_waiters(waiters, "The object was constructed again while this call waited in it.")
+        gone = NoSuchObject("The object was constructed again while this call waited in it.")
+        self._cancellation.fail(waiters, refuse(gone))
         self._deletion.collect_garbage((unused_id,))
         return value(None)
 
@@ -102,10 +97,10 @@ class Creation:
         if waiter is not None:
             self._cancellation.withdraw((waiter,))
             self._state.delete_object(context.object_id)
-            self._timers.cancel_timers_of(context.object_id)
+            self._state.cancel_timers_of(context.object_id)
             return raised(RuntimeError("a constructor cannot wait: the object that it waits in does not exist yet"))
         if error is not None:
-            self._timers.cancel_timers_of(context.object_id)
+            self._state.cancel_timers_of(context.object_id)
             self._deletion.collect_garbage((context.object_id,))
         return error
 
@@ -154,7 +149,7 @@ class Creation:
         if command.name is None:
             state.keepers.begin(session.id, context.object_id, (command.creator or Creator()).job)
         elif command.ends_with is not None:
-            state.non_detached[context.object_id] = session.id, command.ends_with
+            state.non_detached.begin(session.id, context.object_id, command.ends_with)
         return answer
 
     def _answer_for_existing(self, existing: ObjectInfo, command: Create) -> Answer:

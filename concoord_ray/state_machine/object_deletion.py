@@ -16,21 +16,18 @@ from msgspec.structs import replace
 from concoord_ray.config import Config
 from concoord_ray.errors import NoSuchObject, ObjectHeld
 from concoord_ray.pickling.state import named
-from concoord_ray.protocol.commands import Delete, Ended, Keep, Keeping, ObjectInfo
+from concoord_ray.protocol.commands import Delete, Ended, Keep, Keeping
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import Primitive, Waiter, entered
 from concoord_ray.runtime.waiting import WaitQueue
 from concoord_ray.state_machine.cancellation import Cancellation
 from concoord_ray.state_machine.effects import LogEffects
-from concoord_ray.state_machine.mode_changes import ModeChanges
-from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.quarantine import Quarantines
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, refuse, value
 from concoord_ray.state_machine.tables.garbage_collection import find_garbage
 from concoord_ray.state_machine.tables.groups import Frozen, Record, object_id_of
-from concoord_ray.state_machine.timers import Timers
 
 #: The time after which a reply is probably acknowledged, so that its call can no longer be cancelled.
 _ACKNOWLEDGED_NS = 1_000_000_000
@@ -43,20 +40,14 @@ class Deletion:
         self,
         state: ReplicatedState,
         effects: LogEffects,
-        outbox: SlotOutbox,
         cancellation: Cancellation,
-        timers: Timers,
         quarantines: Quarantines,
-        modes: ModeChanges,
         config: Config,
     ) -> None:
         self._state = state
         self._effects = effects
-        self._outbox = outbox
         self._cancellation = cancellation
-        self._timers = timers
         self._quarantines = quarantines
-        self._modes = modes
         self._idempotency_ttl_s = config.idempotency_ttl_s
         #: Whether a ``Delete`` has run since the executor has last collected Python's garbage.
         self.has_deleted = False
@@ -148,9 +139,7 @@ class Deletion:
             keepers.keep_for(command.job, [handle.object_id for handle in handles])
         elif command.what is Keeping.GOES_ON:  # The process has a new session.
             keepers.move(command.last_session, session_id)
-            for object_id, (creator_session, ends_with) in state.non_detached.items():
-                if creator_session == command.last_session:
-                    state.non_detached[object_id] = session_id, ends_with
+            state.non_detached.move(command.last_session, session_id)
         else:
             keepers.add(session_id, handles, command.job, is_giving=command.what is Keeping.GIVES)
 
@@ -181,7 +170,7 @@ class Deletion:
             group = objects.group(object_id)
             if group is None or object_id in garbage:
                 continue
-            if self._quarantines.has_kept_calls(object_id):  # Those calls may store it in another object.
+            if self._state.quarantines.has_kept_calls(object_id):  # Those calls may store it in another object.
                 continue
             unreachable = find_garbage(objects, self._effects.own_context(), group, self._is_kept, n_lost)
             garbage.update(dict.fromkeys(unreachable))
@@ -202,9 +191,8 @@ class Deletion:
             if len(record.group.objects) > 1:
                 self.collect_garbage((object_id,), n_lost=0)
             elif self._is_as_new(object_id):  # It has no waiters, holders or idempotency keys to clean up.
-                self._forget_last_call(record.info)
                 self._state.delete_object(object_id)
-                self._modes.forget((object_id,))
+                self._state.modes.forget((object_id,))
 
     def delete_idle(self, object_ids: Collection[int]) -> None:
         """Delete idle objects of keys, and the nameless objects that only they referred to."""
@@ -217,10 +205,10 @@ class Deletion:
         state = self._state
         new = state.keyed_objects.unused_instance(object_id)
         # A call that waits for a guard in the same group may have the key among its arguments.
-        if new is None or object_id in state.n_parked_in or state.guards.may_be_ready(object_id):
+        if new is None or object_id in state.sessions.n_parked_in or state.guards.may_be_ready(object_id):
             return False
         if state.keys.has_any(object_id):
-            state.keys.expire(state.time_ns, self._idempotency_ttl_s)
+            state.keys.expire(state.clock.time_ns, self._idempotency_ttl_s)
         mark(object_id, f"{type(new).__name__}._is_as_new", FaultKind.HOOK)
         with entered(self._effects.own_context()):
             if state.keys.has_any(object_id) or not state.objects[object_id].instance._is_as_new(new):
@@ -230,11 +218,6 @@ class Deletion:
             state.touch_later(object_id, _ACKNOWLEDGED_NS)
             return False
         return True
-
-    def _forget_last_call(self, info: ObjectInfo) -> None:
-        """Take the object of a key out of its family's ``Rounds``."""
-        if info.family in self._state.rounds:
-            self._state.rounds[info.family].called.pop(info.object_id, None)
 
     # The removal itself.
 
@@ -246,28 +229,25 @@ class Deletion:
         for object_id in object_ids:
             mark(object_id, "__del__", FaultKind.FINALIZER)
             if state.is_suspended(object_id):
-                self._timers.cancel_timers_of(object_id)
-            info = state.objects.info(object_id)
-            if info is not None and info.key_text:
-                self._forget_last_call(info)
-            state.rounds.pop(object_id, None)
-            state.non_detached.pop(object_id, None)
+                state.cancel_timers_of(object_id)
             if state.delete_object(object_id):
                 deleted_ids.add(object_id)
         if deleted_ids:
             self._quarantines.forget_ended()
             state.keepers.forget(deleted_ids)
             state.keys.forget(deleted_ids)
-            self._modes.forget(deleted_ids)
-            self.fail_waiters(waiters, "The object was deleted while this call waited in it.")
-            self._timers.note_deletions(len(deleted_ids))
+            state.modes.forget(deleted_ids)
+            self._cancellation.fail(
+                waiters, refuse(NoSuchObject("The object was deleted while this call waited in it."))
+            )
+            state.timers.note_deletions(len(deleted_ids), state.objects.group)
 
     def find_waiters(self, object_ids: Collection[int]) -> list[Waiter]:
         """Return the waiting calls of these objects, and other calls that wait in their queues.
 
         A ``MultiLock`` calls only its first lock, but waits in all. It must not be granted a lock that is gone.
         """
-        waiters = self._state.parked_in(object_ids)
+        waiters = self._state.sessions.parked_in(object_ids)
         for record in filter(None, map(self._state.objects.find_usable, sorted(object_ids))):
             if issubclass(type(record.instance), Primitive):
                 waiters += filter(self._effects.waits, chain.from_iterable(record.instance._wait_queues()))
@@ -275,10 +255,3 @@ class Deletion:
                 if type(watchers) is WaitQueue:
                     waiters += filter(self._effects.waits, watchers)
         return list(dict.fromkeys(waiters))
-
-    def fail_waiters(self, waiters: list[Waiter], reason: str) -> None:
-        """Withdraw waiting calls, and answer them with ``NoSuchObject``."""
-        refusal = refuse(NoSuchObject(reason))
-        self._cancellation.withdraw(waiters)
-        for waiter in waiters:
-            self._outbox.reply_and_keep(self._state.sessions[waiter.session], waiter.seq, refusal)

@@ -16,7 +16,6 @@ from concoord_ray.protocol.commands import ObjectInfo, Reinstate
 from concoord_ray.protocol.family_keys import split_name
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.state_machine import snapshot
-from concoord_ray.state_machine.mode_changes import ModeChanges
 from concoord_ray.state_machine.object_creation import Creation
 from concoord_ray.state_machine.quarantine import Quarantines
 from concoord_ray.state_machine.quarantine_modes import QuarantineModes
@@ -41,14 +40,12 @@ class ObjectRestore:
         creation: Creation,
         quarantines: Quarantines,
         quarantine_modes: QuarantineModes,
-        modes: ModeChanges,
     ) -> None:
         self._state = state
         self._effects = effects
         self._creation = creation
         self._quarantines = quarantines
         self._quarantine_modes = quarantine_modes
-        self._modes = modes
 
     def export(self, info: ObjectInfo, name: str, ensemble: str) -> Reinstate:
         """Return the command that adds a copy of an object, and of its group, to the state of ``ensemble``.
@@ -62,7 +59,7 @@ class ObjectRestore:
         }
         for object_id in one_per_group.values():  # Freezing moves the alarms and grants into the group.
             self._quarantine_modes.freeze(object_id, value(None))
-        clocks = None if ensemble == state.ensemble else Clocks(state.time_ns, self._effects.expiry_time_ns)
+        clocks = None if ensemble == state.ensemble else Clocks(state.clock.time_ns, self._effects.expiry_time_ns)
         exported = snapshot.export_groups(list(one_per_group), state.objects, self._effects)
         member_ids = {object_id for group in one_per_group for object_id in group.objects}
         modes = {object_id: int(mode) for object_id, mode in state.modes.items() if object_id in member_ids}
@@ -101,11 +98,11 @@ class ObjectRestore:
         for group in groups:
             if their_clocks is not None and group.frozen is not None:
                 group.frozen.shift = Clocks(
-                    time_ns=state.time_ns - their_clocks.time_ns,
+                    time_ns=state.clock.time_ns - their_clocks.time_ns,
                     expiry_time_ns=self._effects.expiry_time_ns - their_clocks.expiry_time_ns,
                 )
             state.objects.add_group(group)
-        state.note_holders(groups)
+        state.frozen_holders.review(groups)
 
     def _restore_modes(self, groups: Sequence[Group], former_modes: dict[int, int]) -> None:
         """Give the copied objects the modes that they had under their former ids. Unknown modes are ignored."""
@@ -113,10 +110,12 @@ class ObjectRestore:
         for group in groups:
             if group.frozen is not None:
                 new_ids |= group.frozen.new_ids
-        for former_id in former_modes.keys() & new_ids.keys():
-            if former_modes[former_id] in tuple(Mode):
-                self._state.modes[new_ids[former_id]] = Mode(former_modes[former_id])
-        self._modes.report()
+        modes = {
+            new_ids[former_id]: Mode(former_modes[former_id])
+            for former_id in former_modes.keys() & new_ids.keys()
+            if former_modes[former_id] in tuple(Mode)
+        }
+        self._state.modes.note_copied(new_ids.values(), modes)
 
     def _join_family(self, copy: Record, name: str) -> None:
         """Make the copy the object of a key, if its new name is that of a key in an existing family."""

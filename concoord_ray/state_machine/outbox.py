@@ -44,11 +44,11 @@ class SlotOutbox:
         state = self._state
         if len(answer.payload) >= self.limits.small_bytes:
             answer = self.limits.refuse_if_too_large(session, seq, answer)
-        if state.grants and (grants := state.grants.pop((session.id, seq), ())):
+        if state.grants and (grants := state.grants.take(session.id, seq)):
             answer = new_answer((answer.outcome, answer.payload, tuple(grants), answer.output))
         if self.output.is_used:
             answer = answer._replace(output=answer.output or self.output.take(session.id, seq))
-        state.kept_bytes += session.keep(seq, answer)
+        state.sessions.keep(session, seq, answer)
         self.applied.replies.append(Reply(session.id, seq, answer.outcome, answer.payload, answer.output))
 
     def reply_again(self, session: Session, seq: int) -> None:

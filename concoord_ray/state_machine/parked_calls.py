@@ -22,9 +22,6 @@ class ParkedCalls:
         self._state = state
         self._outbox = outbox
         self._max_parked_calls = config.max_parked_calls
-        #: By session and seq: the object of each call that has stopped waiting in this slot. Recorded only if any
-        #: object has a mode, for ``StateCopies`` to tell which replies depend on a copy.
-        self.unparked: dict[tuple[int, int], int] = {}
 
     def park(self, waiter: Waiter) -> None:
         """Record that the current call waits, and set its timeout. An exception here goes to the user's method."""
@@ -34,16 +31,15 @@ class ParkedCalls:
         session = state.sessions[waiter.session]
         if waiter.seq in session.parked:
             raise RuntimeError("this call is already waiting: a replicated method can block once, as its last act")
-        if state.n_parked >= self._max_parked_calls:
+        if state.sessions.n_parked >= self._max_parked_calls:
             # Only calls that have to wait are refused: any other call may be the release that the waiters need.
             raise Overloaded(
-                f"{state.n_parked} calls wait in the ensemble already, and max_parked_calls is "
+                f"{state.sessions.n_parked} calls wait in the ensemble already, and max_parked_calls is "
                 f"{self._max_parked_calls}. This one cannot wait too; try again when some have ended."
             )
-        state.add_parked(waiter)
+        state.sessions.add_parked(session, waiter.seq, waiter)
         state.objects.note_target(waiter.object_id)
         state.timers.set(waiter)
-        state.may_have_timers = True
 
     def is_parked(self, waiter: Waiter) -> bool:
         """Return whether a call still waits as this very waiter, and not as one of which ``waiter`` is a copy."""
@@ -56,12 +52,12 @@ class ParkedCalls:
         This does not take its waiter out of its queue.
         """
         state = self._state
-        waiter = state.remove_parked(session, seq)
+        waiter = state.sessions.remove_parked(session, seq)
         waiter.deadline_ns = None
         if type(waiter) is Waiter:  # Else it is a stub of a group that is not loaded.
-            self._outbox.applied.waited_s.append((state.time_ns - waiter.parked_at_ns) / 1e9)
+            self._outbox.applied.waited_s.append((state.clock.time_ns - waiter.parked_at_ns) / 1e9)
         if state.rounds:  # For ``idle_ttl``, the object has been in use until now.
-            state.touched[waiter.object_id] = None
+            state.touched.note(waiter.object_id)
         if state.modes:
-            self.unparked[session.id, seq] = waiter.object_id
+            state.copies.note_unparked(session.id, seq, waiter.object_id)
         return state.waiting_keys.pop(session.id, seq)

@@ -23,8 +23,9 @@ from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.quarantine_errors import describe_quarantine, refuse_quarantined
 from concoord_ray.state_machine.quarantine_modes import QuarantineModes
-from concoord_ray.state_machine.state import NO_INCIDENT, QuarantineCase, ReplicatedState
+from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.groups import Record
+from concoord_ray.state_machine.tables.quarantine_cases import NO_INCIDENT
 
 
 class CannotExecute(Exception):
@@ -39,37 +40,31 @@ class CannotExecute(Exception):
 
 
 class Quarantines:
-    """The ``QuarantineCase`` of each quarantined object."""
+    """Quarantines objects, so that each has its ``QuarantineCase``, and reports them."""
 
     def __init__(self, state: ReplicatedState, outbox: SlotOutbox, modes: QuarantineModes) -> None:
         self._state = state
         self._outbox = outbox
         self._modes = modes
 
-    @property
-    def cases(self) -> dict[int, QuarantineCase]:
-        """The cases, by object id."""
-        return self._state.quarantines.cases
-
     def describe_all(self) -> tuple[Quarantine, ...]:
         """Return a report on each quarantined object."""
         reports = []
-        for object_id, case in self.cases.items():
+        for object_id, case in self._state.quarantines.cases.items():
             info = self._state.objects.info(object_id)
             if info is not None:
                 reports.append(describe_quarantine(info, case.fault))
         return tuple(reports)
+
+    def report(self) -> None:
+        """Tell the replica which objects are quarantined now."""
+        self._outbox.applied.replace_event(QuarantinesChanged(self.describe_all()))
 
     def is_quarantined(self, object_id: int) -> bool:
         """Return whether an object exists, and is frozen or suspended."""
         state = self._state
         exists = state.objects.record(object_id) is not None
         return exists and (state.is_frozen(object_id) or state.is_suspended(object_id))
-
-    def has_kept_calls(self, object_id: int) -> bool:
-        """Return whether a quarantined object has answered calls that it has yet to replay."""
-        case = self.cases.get(object_id)
-        return case is not None and case.incident != NO_INCIDENT
 
     def is_recording(self, incident: int) -> bool:
         """Return whether the present slot belongs to an incident, whose key is the slot at which it ends."""
@@ -78,13 +73,6 @@ class Quarantines:
     def is_blamed(self, call: Call, fault: FaultRecord) -> bool:
         """Return whether a fault record names the method of a call."""
         return fault.method == f"{self._state.objects.class_name(call.object_id)}.{call.method}"
-
-    def component_of(self, object_id: int) -> dict[int, QuarantineCase]:
-        """Return the cases of all objects that are resumed together with this one, by id. Empty if it has no case."""
-        if object_id not in self.cases:
-            return {}
-        component = self.cases[object_id].component
-        return {member_id: case for member_id, case in self.cases.items() if case.component == component}
 
     # Beginning.
 
@@ -98,7 +86,7 @@ class Quarantines:
             runs_releases = earlier is None and not self.is_blamed(command, fault)
         else:
             runs_releases = earlier is None or earlier.runs_releases
-        self.cases[object_id] = QuarantineCase(replace(fault, objects=()), component=object_id)
+        self._state.quarantines.open_cases((object_id,), fault, component=object_id)
         self._modes.suspend(record, refuse_quarantined(record.info, fault, n_others=0), runs_releases=runs_releases)
 
     def freeze(self, object_id: int, fault: FaultRecord) -> None:
@@ -108,12 +96,11 @@ class Quarantines:
         """
         objects = self._state.objects
         member_ids = objects.ids_in_group(object_id)
-        earlier = self.cases.get(member_ids[0]) if self._state.is_frozen(object_id) else None
+        earlier = self._state.quarantines.cases.get(member_ids[0]) if self._state.is_frozen(object_id) else None
         if earlier is not None and (self.is_recording(earlier.incident) or not fault.keeps_calls):
             return
         incident = fault.answered_below if fault.keeps_calls else NO_INCIDENT
-        for member_id in member_ids:
-            self.cases[member_id] = QuarantineCase(replace(fault, objects=()), incident, component=object_id)
+        self._state.quarantines.open_cases(member_ids, fault, component=object_id, incident=incident)
         info = objects.info(object_id) or objects.info(member_ids[0])
         assert info is not None
         self._modes.freeze(object_id, refuse_quarantined(info, fault, n_others=len(member_ids) - 1))
@@ -122,55 +109,17 @@ class Quarantines:
         """Freeze the groups of these objects, and put them into one component."""
         for object_id in object_ids:
             self.freeze(object_id, fault)
-        components = {self.cases[object_id].component for object_id in object_ids}
-        if len(components) > 1:
-            for case in self.cases.values():
-                if case.component in components:
-                    case.component = min(components)
-
-    def keep_call(self, involved_ids: Sequence[int], fault: FaultRecord) -> None:
-        """Count a call that is kept for a later replay. It may have changed any object that it involves."""
-        self.freeze_together(involved_ids, fault)
-        self.cases[involved_ids[-1]].calls += 1
+        self._state.quarantines.join(object_ids)
 
     # Ending.
 
-    def close_incident(self, incident: int) -> None:
-        """Detach an incident that has ended from the objects that have nothing to replay or to check."""
-        cases = [case for case in self.cases.values() if case.incident == incident]
-        to_replay = {case.component for case in cases if case.calls or case.fault.kind is FaultKind.REPLY}
-        for case in cases:
-            if case.component not in to_replay:
-                case.incident = NO_INCIDENT
-        self.forget_ended()
-
-    def discard_calls(self, object_id: int) -> int:
-        """Drop the calls that an object's component has yet to replay, and return their number."""
-        count = 0
-        for case in self.component_of(object_id).values():
-            count += case.calls
-            case.calls = 0
-            case.incident = NO_INCIDENT
-        return count
-
     def forget_ended(self) -> None:
         """Drop the case of each deleted or thawed object, and each ``Incident`` that no object needs."""
-        cases = self.cases
-        ended_ids = {object_id for object_id in cases if not self.is_quarantined(object_id)}
-        to_replay = {
-            case.component for object_id, case in cases.items() if case.incident and object_id not in ended_ids
-        }
-        for object_id in ended_ids:
-            # The case stays while another object of the same component has kept calls to replay.
-            if cases[object_id].component not in to_replay:
-                del cases[object_id]
-        needed = {case.incident for case in cases.values()}
-        incidents = self._state.quarantines.incidents
-        for key in list(incidents):
-            if key not in needed and not self.is_recording(key):
-                del incidents[key]
+        state = self._state
+        ended_ids = {object_id for object_id in state.quarantines.cases if not self.is_quarantined(object_id)}
+        state.quarantines.forget(ended_ids, state.next_slot)
         if ended_ids:
-            self._outbox.applied.replace_event(QuarantinesChanged(self.describe_all()))
+            self.report()
 
 
 def cannot_execute(object_id: int, kind: FaultKind, method: str, cause: str) -> CannotExecute:

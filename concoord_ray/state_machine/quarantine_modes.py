@@ -27,10 +27,8 @@ from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.parked_calls import ParkedCalls
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, value
-from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
 from concoord_ray.state_machine.tables.group_data import Reader
-from concoord_ray.state_machine.tables.groups import Frozen, Group, KeptRelease, Record, Suspension, object_id_of
-from concoord_ray.state_machine.tables.replication_modes import Mode
+from concoord_ray.state_machine.tables.groups import Frozen, Group, KeptRelease, Record, Suspension
 
 #: The maximum length of ``Frozen.releases``. Further releases are refused, like any other call of a frozen group.
 _MOST_RELEASES = 100_000
@@ -63,10 +61,10 @@ class QuarantineModes:
         """
         state = self._state
         record.suspension = Suspension(answer.outcome, answer.payload, runs_releases)
-        waiters = state.parked_in((record.info.object_id,))
+        waiters = state.sessions.parked_in((record.info.object_id,))
         self._cancellation.withdraw(waiters)
         for waiter in waiters:
-            self._cancellation.give_back(state.grants.pop((waiter.session, waiter.seq), ()))
+            self._cancellation.give_back(state.grants.take(waiter.session, waiter.seq))
             self._outbox.reply_and_keep(state.sessions[waiter.session], waiter.seq, answer)
 
     def freeze(self, object_id: int, answer: Answer) -> None:
@@ -78,9 +76,9 @@ class QuarantineModes:
         group = state.objects.group(object_id)
         if group is None:
             return
+        state.unreadable.forget(group)
         for member_id in group.objects:
-            state.unreadable.pop(member_id, None)
-            state.forget_differences(member_id)
+            state.checks.forget(member_id)
         if group.frozen is not None:
             group.frozen.outcome = answer.outcome
             group.frozen.payload = answer.payload
@@ -91,12 +89,12 @@ class QuarantineModes:
                 if group.has(waiter):
                     # The waiter stays in its queue until the thaw, since the group's data may not be loaded.
                     frozen.waiters.append(waiter)
-                    frozen.void_grants += state.grants.pop((session.id, seq), ())
+                    frozen.void_grants += state.grants.take(session.id, seq)
                     self._parked_calls.unpark(session, seq)
                     self._outbox.reply_and_keep(session, seq, answer)
         state.inbound.set_aside(group.has, frozen)
         state.guards.stop_watching(group)
-        state.note_holders([group])
+        state.frozen_holders.review([group])
 
     def thaw(self, object_id: int) -> None:
         """Load and thaw an object's group if the group is frozen. Otherwise end the object's suspension.
@@ -106,9 +104,9 @@ class QuarantineModes:
         state = self._state
         objects = state.objects
         group = objects.group(object_id)
-        state.touched[object_id] = None
+        state.touched.note(object_id)
         for keyed in self._state.keyed_objects.with_members(object_id):
-            state.touched[keyed.info.object_id] = None
+            state.touched.note(keyed.info.object_id)
         if group is not None and group.frozen is not None:
             mark(object_id, "__setstate__")
             Reader(objects.library, objects.effects).load_in_place(group)
@@ -120,9 +118,8 @@ class QuarantineModes:
         """Thaw a loaded group, and run its primitives' hooks for the calls and scopes that have ended meanwhile."""
         state = self._state
         group.frozen = None
-        state.note_holders(())
+        state.frozen_holders.review(())
         ended_holdings = state.inbound.put_back(frozen)
-        state.may_have_timers = True
         self._end_suspensions(group.objects.values())
         # All waiters leave before any hook runs, or a hook could grant something to one of them.
         for waiter in frozen.waiters:
@@ -145,13 +142,7 @@ class QuarantineModes:
             return
         for record in suspended.values():
             record.suspension = None
-        alarms = state.timers.live()
-        for alarm in alarms:
-            if alarm.deadline_ns == ON_HOLD_NS and object_id_of(alarm) in suspended:
-                alarm.deadline_ns = state.time_ns + 1
-        # Rebuild the heap. Its old ``ON_HOLD_NS`` entries would become live again in another suspension.
-        state.timers.reset(alarms)
-        state.may_have_timers = True
+        state.timers.end_hold(suspended, state.clock.time_ns + 1)
 
     def _execute_release(self, group: Group, release: KeptRelease) -> None:
         """Execute a release that ``keep_release`` has stored. The call is answered already, so its outcome is dropped.
@@ -174,7 +165,7 @@ class QuarantineModes:
         state.methods.call(context, call)
         if session is not None and release.seq in session.parked:
             self._cancellation.withdraw((session.parked[release.seq],))
-        state.grants.pop((release.session, release.seq), None)
+        state.grants.make_final(release.session, release.seq)
 
     def adopt(self, source: LogEffects, object_id: int) -> None:
         """Replace an object's frozen group, and the group's idempotency keys, by copies from another state machine.
@@ -199,10 +190,9 @@ class QuarantineModes:
         group = snapshot.copy_group(original, source.state.objects, source)
         state.objects.replace_group(group)
         for member_id in group.objects:  # A kept call may have created it, or changed its class.
-            if source.state.modes.get(member_id) is Mode.DECLARED:
-                state.modes[member_id] = Mode.DECLARED
-        state.keys = state.keys.with_keys_of(group.objects, source.state.keys)
-        state.note_holders([group])
+            state.modes.inherit(member_id, source.state.modes.get(member_id))
+        state.keys.adopt(group.objects, source.state.keys)
+        state.frozen_holders.review([group])
 
 
 def keep_release(

@@ -13,7 +13,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from concoord_ray.protocol.applied import Applied, CallRaised, QuarantinesChanged
+from concoord_ray.protocol.applied import Applied, CallRaised
 from concoord_ray.protocol.batches import Batch, has_raised, is_repaired
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Command, Create, Upgrade, encode_message
@@ -22,18 +22,17 @@ from concoord_ray.protocol.decoding import command_of
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.runtime.safe_repr import summary_of
-from concoord_ray.state_machine.divergence_checks import list_differences
 from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
-from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.quarantine import CannotExecute, Quarantines, cannot_execute
 from concoord_ray.state_machine.quarantine_errors import ADVICE_ON_OTHER_REPLIES, CALL_IS_KEPT, refuse_quarantined
 from concoord_ray.state_machine.quarantine_modes import QuarantineModes
 from concoord_ray.state_machine.snapshot import REFUSED_BY_PICKLE
-from concoord_ray.state_machine.state import QuarantineCase, ReplicatedState
+from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, refuse, value
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.object_table import ObjectTable
+from concoord_ray.state_machine.tables.quarantine_cases import QuarantineCase
 from concoord_ray.state_machine.tables.upgrade import upgrade_objects
 
 #: The cases of the objects that are resumed together, by object id.
@@ -61,7 +60,6 @@ class Resumption:
         self,
         state: ReplicatedState,
         effects: LogEffects,
-        outbox: SlotOutbox,
         notes: ExecutionNotes,
         quarantines: Quarantines,
         modes: QuarantineModes,
@@ -70,7 +68,6 @@ class Resumption:
         """``new_temporary`` restores a snapshot in a new state machine, without loading the given objects."""
         self._state = state
         self._effects = effects
-        self._outbox = outbox
         self._notes = notes
         self._quarantines = quarantines
         self._modes = modes
@@ -81,7 +78,7 @@ class Resumption:
         if self._state.objects.info(object_id) is None:
             return no_such_id(object_id)
         self._replay_kept_calls(object_id, None)
-        component = self._quarantines.component_of(object_id)
+        component = self._state.quarantines.component_of(object_id)
         self._thaw(component, blamed_id=object_id)
         for member_id in component:  # Each replica has replayed the kept calls by itself, and may differ now.
             self._notes.note_run(member_id, "resume")
@@ -94,9 +91,9 @@ class Resumption:
         replayed their kept calls. Raises CannotExecute.
         """
         objects = self._state.objects
-        quarantines = self._quarantines
+        quarantines = self._state.quarantines
         by_id = {record.info.object_id: record for record in records}
-        quarantined_ids = list(filter(quarantines.is_quarantined, by_id))
+        quarantined_ids = list(filter(self._quarantines.is_quarantined, by_id))
         frozen_ids = filter(self._state.is_frozen, quarantined_ids)
         frozen_cases = [quarantines.cases[object_id] for object_id in frozen_ids if object_id in quarantines.cases]
 
@@ -137,7 +134,7 @@ class Resumption:
             at_fault = self._state.objects.record(case.component)
             if at_fault is not None and case.fault.method == REFUSED_BY_PICKLE:
                 self._quarantines.suspend(at_fault, case.fault, None)
-                self._outbox.applied.replace_event(QuarantinesChanged(self._quarantines.describe_all()))
+                self._quarantines.report()
 
     def _thaw(self, object_ids: Iterable[int], blamed_id: int) -> None:
         """Thaw objects. A fault is blamed on the command's own object, so that it only refuses the command."""
@@ -155,9 +152,9 @@ class Resumption:
 
         Returns the error if ``upgrade`` raises. Raises CannotExecute.
         """
-        if not self._quarantines.has_kept_calls(object_id):
+        if not self._state.quarantines.has_kept_calls(object_id):
             return None
-        component = self._quarantines.component_of(object_id)
+        component = self._state.quarantines.component_of(object_id)
         try:
             with MARKER.blaming(object_id):
                 if (failure := self._replay_incident(object_id, component, upgrade)) is not None:
@@ -166,7 +163,7 @@ class Resumption:
             count = sum(case.calls for case in component.values())
             cause = error.fault.cause if isinstance(error, CannotExecute) else f"failed: {summary_of(error)}"
             raise cannot_execute(object_id, FaultKind.REPLAY, f"replaying {count} answered calls", cause) from error
-        self._quarantines.discard_calls(object_id)
+        self._state.quarantines.discard_calls(object_id)
         return None
 
     def _replay_incident(self, object_id: int, component: _Component, upgrade: Upgrade | None) -> Answer | None:
@@ -176,7 +173,7 @@ class Resumption:
         """
         key = component[object_id].incident
         incident = self._state.quarantines.incidents[key]
-        cases = self._quarantines.cases
+        cases = self._state.quarantines.cases
         unreadable_ids = {other_id for other_id, case in cases.items() if case.fault.kind is FaultKind.UNPICKLING}
         temporary = self._new_temporary(incident.snapshot, unreadable_ids - component.keys())
         in_force = list(self._faults_still_in_force(key, component))
@@ -214,16 +211,12 @@ class Resumption:
                 continue
             self._state.delete_object(info.object_id)
             state.keys.forget([info.object_id])
-            if info.family in state.rounds:
-                state.rounds[info.family].called.pop(info.object_id, None)
             successor = replayed.find(info.name or "")
             if successor is not None:
                 # ``adopt`` needs a frozen object to replace.
                 record = self._state.keyed_objects.add(successor.object_id, objects[info.family], info.key_text)
                 record.group.data = ChunkedBytes()
-                case = replace(component[info.object_id])
-                component[successor.object_id] = case
-                self._quarantines.cases[successor.object_id] = case
+                component[successor.object_id] = state.quarantines.copy_case(info.object_id, successor.object_id)
                 self._modes.freeze(successor.object_id, refuse(CALL_IS_KEPT))
 
     def _adopt_component(self, component: _Component, temporary: TemporaryMachine) -> None:
@@ -273,12 +266,12 @@ class _IncidentReplay:
         self._component = component
         self._key_names = key_names
         self._checks_replies = True
-        state.keyed_objects.pinned = component
+        state.keyed_objects.pin(component)
         chain = CopyChain()
         for slot, batch in enumerate(self._remaining, state.next_slot):
             chain.add(slot, batch)
         end_slot = state.next_slot + len(self._remaining)
-        self._plan = CopyPlan(list(chain.after(state.last_copy, end_slot)), end_slot)
+        self._plan = CopyPlan(list(chain.after(state.copies.last_copy, end_slot)), end_slot)
         for object_id in state.unreadable.keys() - component.keys():  # No entry executes while these are not frozen.
             temporary.quarantine_modes.freeze(object_id, refuse(CALL_IS_KEPT))
 
@@ -288,7 +281,7 @@ class _IncidentReplay:
             self._replay_slot()
         if not self._checks_replies:
             return
-        for fault in list_differences(self._state):
+        for fault in self._state.checks.list_differences():
             if fault.kind is FaultKind.REPLY and self._is_replayed(fault.objects[0]):
                 cause = f"failed: {fault.method} {fault.cause}. {ADVICE_ON_OTHER_REPLIES}"
                 raise CannotExecute(replace(fault, cause=cause))
@@ -342,8 +335,7 @@ class _IncidentReplay:
         if (error := upgrade_objects(objects, self._temporary.effects.own_context(), needed, upgrade)) is not None:
             return error
         for group in dict.fromkeys(member.group for member in needed):  # The upgrade has loaded them.
-            for object_id in group.objects:
-                self._state.unreadable.pop(object_id, None)
+            self._state.unreadable.forget(group)
         return None
 
     def _is_replayed(self, object_id: int) -> bool:

@@ -18,32 +18,17 @@ from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Call, Command
 from concoord_ray.protocol.copy_chain import CopyPlan
 from concoord_ray.protocol.decoding import command_of
-from concoord_ray.state_machine.divergence_checks import drop_digests, get_own_digests, note_difference
 from concoord_ray.state_machine.group_copies import GroupCopier, find_running_groups
-from concoord_ray.state_machine.mode_changes import ModeChanges
 from concoord_ray.state_machine.outbox import SlotOutbox
-from concoord_ray.state_machine.parked_calls import ParkedCalls
 from concoord_ray.state_machine.state import ReplicatedState
-from concoord_ray.state_machine.token_counter import TokenCounter
 
 
 class StateCopies:
     """Has the copies of one state machine made or taken, slot by slot."""
 
-    def __init__(
-        self,
-        state: ReplicatedState,
-        outbox: SlotOutbox,
-        tokens: TokenCounter,
-        parked_calls: ParkedCalls,
-        modes: ModeChanges,
-        copier: GroupCopier,
-    ) -> None:
+    def __init__(self, state: ReplicatedState, outbox: SlotOutbox, copier: GroupCopier) -> None:
         self._state = state
         self._outbox = outbox
-        self._tokens = tokens
-        self._parked_calls = parked_calls
-        self._modes = modes
         self._copier = copier
 
     def catch_up(self, plan: CopyPlan) -> None:
@@ -54,21 +39,22 @@ class StateCopies:
         state = self._state
         while plan.copies and plan.copies[0].slot < state.next_slot:
             copy = plan.copies.pop(0)
-            state.last_copy = copy.checksum
+            state.copies.append(copy.checksum)
             if copy.slot == state.next_slot - 1:
                 self._outbox.applied.replies += self._copier.take(copy)
             else:
                 for object_id in copy.objects:
-                    note_difference(state, object_id, copy.slot)
+                    state.checks.note_difference(object_id, copy.slot)
 
     def begin_slot(self, batch: Batch, plan: CopyPlan | None) -> None:
         """Forget the notes for the last slot's copy, look up the tokens in this one's, and count differences."""
-        self._state.copied = {}
-        self._parked_calls.unparked = {}
-        logged = _find_copy(plan, self._state.next_slot)
-        self._tokens.begin_slot({} if logged is None else logged.tokens)
+        state = self._state
+        state.copies.begin_slot()
+        logged = _find_copy(plan, state.next_slot)
+        state.tokens.begin_slot({} if logged is None else logged.tokens)
         if batch.differences:
-            self._modes.count_differences(batch)
+            queued_ids = state.modes.count_differences(batch)
+            state.checks.note_queued(queued_ids)
 
     def end_slot(self, batch: Batch, plan: CopyPlan, first_reply: int) -> None:
         """Take or make the copy of the slot that was just executed, and hold back the replies that depend on one.
@@ -80,12 +66,12 @@ class StateCopies:
         slot = state.next_slot - 1
         logged = _find_copy(plan, slot)
         if logged is None and slot >= plan.complete_below:  # The log has no word on this slot yet.
-            copied_ids = self._add_group_members([*state.copied, *batch.repairs])
+            copied_ids = self._add_group_members([*state.copies.copied, *batch.repairs])
             plan.uncommitted |= copied_ids
         else:
             copied_ids = self._check_copied_objects(slot, () if logged is None else logged.objects)
         if plan.uncommitted:  # Fencing tokens depend on how many an uncommitted object has drawn.
-            plan.uncommitted = self._add_group_members([*plan.uncommitted, *self._tokens.draws])
+            plan.uncommitted = self._add_group_members([*plan.uncommitted, *state.tokens.draws])
             applied.replace_event(Uncommitted(tuple(plan.uncommitted)))
         dependent_ids = plan.uncommitted | copied_ids
         if not dependent_ids:
@@ -96,7 +82,7 @@ class StateCopies:
         if logged is not None:
             plan.copies.pop(0)
             replies = self._copier.take(logged)
-            state.last_copy = logged.checksum
+            state.copies.append(logged.checksum)
         elif copied_ids:
             applied.events.append(CopyMade(self._copier.make(batch, tuple(sorted(copied_ids)), replies)))
             self._outbox.has_copy = True
@@ -125,8 +111,8 @@ class StateCopies:
 
     def _check_copied_objects(self, slot: int, leaders_ids: tuple[int, ...]) -> set[int]:
         """Return the objects that the leader has copied. Any other that needs a copy here has run other code."""
-        for object_id in self._state.copied.keys() - leaders_ids:
-            note_difference(self._state, object_id, slot)
+        for object_id in self._state.copies.copied.keys() - leaders_ids:
+            self._state.checks.note_difference(object_id, slot)
         return set(leaders_ids)
 
     def _exempt_from_checks(self, slot: int, copied_ids: set[int], dependent_ids: set[int]) -> None:
@@ -138,12 +124,12 @@ class StateCopies:
 
         if copied_ids:
             applied.events[:] = [event for event in applied.events if not is_exempt(event)]
-        if copied_ids or slot in self._state.unchecked:
-            drop_digests(get_own_digests(self._state, slot, applied), dependent_ids)
+        if copied_ids or slot in self._state.checks.unchecked:
+            self._state.checks.digests_of(slot, applied).drop(dependent_ids)
 
     def _remove_dependent_replies(self, batch: Batch, dependent_ids: set[int], first_reply: int) -> list[Reply]:
         """Remove and return those of the slot's replies that may depend on these objects."""
-        unparked = self._parked_calls.unparked
+        unparked = self._state.copies.unparked
         independent_calls = {call for call, object_id in unparked.items() if object_id not in dependent_ids}
         for entry in batch.entries:
             if self.is_independent(command_of(entry), dependent_ids):

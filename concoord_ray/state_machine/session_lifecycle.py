@@ -17,16 +17,12 @@ from concoord_ray.protocol.applied import Expiry, LeaseGranted, SessionEnded
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import NO_SLOT_AFTER, Entry, ExpireSession, OpenSession, SetLease
 from concoord_ray.runtime.context import Waiter, entered
-from concoord_ray.runtime.guards import has_run
 from concoord_ray.state_machine.cancellation import Cancellation
 from concoord_ray.state_machine.effects import LogEffects, begin_hook
 from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, refuse, value
 from concoord_ray.state_machine.tables.sessions import Session
-
-#: A session remembers this many of its Ray tasks that have ended.
-_ENDED_TASKS = 1000
 
 _TASK_ENDED = CallCancelled(
     "The call was cancelled, because the Ray task that made it has ended, and a task that has ended can hold no lock, "
@@ -57,26 +53,21 @@ class SessionLifecycle:
         """Open a session, and answer with its id. The entry's seq is a nonce: a retry gets the same session."""
         state = self._state
         nonce = entry.seq
-        if nonce in state.session_of_nonce:
-            return value(state.session_of_nonce[nonce])
+        if nonce in state.sessions.id_of_nonce:
+            return value(state.sessions.id_of_nonce[nonce])
         if len(state.sessions) >= self._max_sessions:
             text = (
                 f"{len(state.sessions)} processes have a session in the ensemble, and max_sessions is "
                 f"{self._max_sessions}. Wait until one exits, or start another ensemble."
             )
             return refuse(Overloaded(text))
-        session = Session(state.next_session, nonce, command.ttl_ns, command.description)
-        session.last_slot = state.next_slot
-        session.shows_output = command.shows_output
-        state.next_session += 1
-        state.sessions[session.id] = session
-        state.session_of_nonce[nonce] = session.id
+        session = state.sessions.open(nonce, command, state.next_slot)
         self._outbox.applied.events.append(LeaseGranted(session.id, session.ttl_ns))
         return value(session.id)
 
     def set_lease(self, session: Session, command: SetLease) -> Answer:
         """Change the length of a session's lease. The replica learns of that as it does of a new session."""
-        session.ttl_ns = command.ttl_ns
+        session.set_lease(command.ttl_ns)
         self._outbox.applied.events.append(LeaseGranted(session.id, session.ttl_ns))
         return value(None)
 
@@ -90,8 +81,6 @@ class SessionLifecycle:
         session = state.sessions.get(command.session)
         if session is None or session.last_slot > command.seen_slot:
             return
-        if not session.parked and not state.has_grants(session):
-            state.ended_sessions.idle[session.id] = None
         expiry = Expiry(
             session=session.id,
             process=session.description,
@@ -100,24 +89,22 @@ class SessionLifecycle:
             waiters=len(session.parked),
         )
         self._outbox.applied.events.append(expiry)
-        self.end_session(session)
+        self.end_session(session, was_idle=not session.parked and not state.has_grants(session))
 
-    def end_session(self, session: Session) -> None:
+    def end_session(self, session: Session, *, was_idle: bool = False) -> None:
         """End a session: withdraw its parked calls, and then release its locks and other grants."""
         state = self._state
         scopes = list(session.holdings)
         self._announce_loss(session, scopes)
-        state.ended_sessions.add(session)
+        state.ended_sessions.add(session, was_idle=was_idle)
         waiters = list(session.parked.values())
         self._cancellation.withdraw(waiters, is_abandoned=True)
         for waiter in waiters:
             expired = refuse(state.ended_sessions.error(session.id, waiter.seq))
             self._outbox.reply_to_abandoned(session, waiter.seq, expired)
-            state.grants.pop((session.id, waiter.seq), None)
+            state.grants.make_final(session.id, waiter.seq)
         self._release_holdings(session, scopes)
-        state.kept_bytes -= session.kept_bytes
-        del state.sessions[session.id]
-        del state.session_of_nonce[session.nonce]
+        state.sessions.remove(session)
         self._outbox.applied.events.append(SessionEnded(session.id))
 
     # Ray tasks.
@@ -128,9 +115,7 @@ class SessionLifecycle:
         Ray reuses processes, and the next task must not inherit this one's locks. The task's other calls go on waiting,
         just as calls of a Ray actor outlive the task that made them (Rule R5).
         """
-        session.ended_tasks[task] = None
-        if len(session.ended_tasks) > _ENDED_TASKS:
-            self._forget_oldest_task(session)
+        session.note_ended_task(task, self._state.frozen_holders)
         self._end_scope(session, Scope(session.id, task), session.parked.values())
 
     def release_if_task_ended(self, session: Session, seq: int, scope: Scope) -> None:
@@ -142,17 +127,6 @@ class SessionLifecycle:
             waiters = [session.parked[seq]] if seq in session.parked else []
             self._end_scope(session, scope, waiters)
 
-    def _forget_oldest_task(self, session: Session) -> None:
-        """Forget the oldest of a session's ended tasks that is not needed any more."""
-        # A thaw releases what ended tasks held in the group, so those tasks must be remembered until then.
-        needed = self._state.frozen_holders()
-        # A call that waits for a ``@when`` guard has yet to run, and may acquire something for its task then.
-        needed.update(waiter.owner.scope for waiter in session.parked.values() if not has_run(waiter))
-        for task in session.ended_tasks:
-            if Scope(session.id, task) not in needed:
-                del session.ended_tasks[task]
-                return
-
     def _end_scope(self, session: Session, scope: Scope, parked: Iterable[Waiter]) -> None:
         """Release what an ended task holds, and cancel its calls in ``parked`` that wait to acquire, say, a lock."""
         of_scope = [waiter for waiter in parked if waiter.owner.scope == scope]
@@ -160,9 +134,7 @@ class SessionLifecycle:
         # That may have answered some of the waiters.
         still_parked = filter(self._effects.waits, of_scope)
         acquiring = [waiter for waiter in still_parked if waiter.primitive._would_hold(waiter)]
-        self._cancellation.withdraw(acquiring)
-        for waiter in acquiring:
-            self._outbox.reply_and_keep(session, waiter.seq, refuse(_TASK_ENDED))
+        self._cancellation.fail(acquiring, refuse(_TASK_ENDED))
         self._release_holdings(session, [scope])
 
     # The first and the last step of both.
@@ -178,6 +150,6 @@ class SessionLifecycle:
     def _release_holdings(self, session: Session, scopes: list[Scope]) -> None:
         with entered(self._effects.own_context()):
             for scope in scopes:
-                for primitive in session.holdings.pop(scope, ()):
+                for primitive in session.take_holdings(scope):
                     if begin_hook(self._state, primitive, "release_scope"):
                         primitive._release_scope(scope)

@@ -43,9 +43,18 @@ from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.safe_repr import identity, summary_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
-from concoord_ray.state_machine.state import ReplicatedState, StoredState, TargetKey
+from concoord_ray.state_machine.state import ReplicatedState, StoredState
 from concoord_ray.state_machine.tables.group_data import Reader, Writer
-from concoord_ray.state_machine.tables.groups import Deleted, Frozen, Group, Record, Stub, Suspension, object_id_of
+from concoord_ray.state_machine.tables.groups import (
+    Deleted,
+    Frozen,
+    Group,
+    Record,
+    Stub,
+    Suspension,
+    TargetKey,
+    object_id_of,
+)
 from concoord_ray.state_machine.tables.holders_and_waiters import names_of
 from concoord_ray.state_machine.tables.object_table import ObjectTable, TableEffects
 from concoord_ray.state_machine.tables.user_code import Code, Library, StoredCode
@@ -184,7 +193,7 @@ def write(
         next_slot=state.next_slot,
         extra=extra,
         gaps=tuple(islice(gaps, _GAPS_IN_HEADER)),
-        sizes=Sizes(state.wall_ns / 1e9, _find_largest(table, draft.data, len(encoded_core))),
+        sizes=Sizes(state.clock.wall_ns / 1e9, _find_largest(table, draft.data, len(encoded_core))),
     )
     pieces = [encode_header(header) + _CORE_LENGTH.pack(len(encoded_core)), encoded_core]
     for data in draft.data.values():
@@ -482,8 +491,7 @@ def load(state: ReplicatedState, effects: TableEffects, skip: Collection[int]) -
         return targets[group][stub.index] if group in targets else stub
 
     state.inbound.replace(find_target)
-    reasons = {object_id: reason for group, reason in loader.failures.items() for object_id in group.objects}
-    state.unreadable = dict(sorted(reasons.items()))
+    state.unreadable.note_failures(loader.failures)
 
 
 class _Loader:

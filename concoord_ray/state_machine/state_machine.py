@@ -12,7 +12,6 @@ are left to the next slots (``Batch.horizon_ns``).
 from __future__ import annotations
 
 import sys
-import zlib
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from itertools import islice
@@ -39,7 +38,6 @@ from concoord_ray.protocol.applied import (
     Flushed,
     LeaseGranted,
     OutputLeft,
-    QuarantinesChanged,
     Resized,
     SessionEnded,
     StatesDiffer,
@@ -49,7 +47,6 @@ from concoord_ray.protocol.batches import RULES_VERSION, Batch
 from concoord_ray.protocol.callers import Owner
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.clocks import TICK_NS
 from concoord_ray.protocol.commands import (
     DEFERRED,
     LARGE_BYTES,
@@ -90,13 +87,12 @@ from concoord_ray.protocol.copy_chain import REPAIR_SLOT_BYTES, SMALL_COPY_BYTES
 from concoord_ray.protocol.decoding import decode_batch, decode_command, decode_large_command
 from concoord_ray.protocol.execution_marker import MARKER, Marker
 from concoord_ray.protocol.executor_results import Usage
-from concoord_ray.protocol.fencing_tokens import LOST_TOKENS, token_floor
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.protocol.user_code_faults import AFTER_ENTRIES, BEFORE_ENTRIES, FaultKind, FaultRecord
 from concoord_ray.runtime.context import CallContext
 from concoord_ray.runtime.read_only_effects import ReadEffects, ReadOnlyEffects
 from concoord_ray.runtime.stack_and_memory_limits import even_stack
-from concoord_ray.state_machine import divergence_checks, snapshot
+from concoord_ray.state_machine import snapshot
 from concoord_ray.state_machine.audit import AUDITED_COMMANDS, execute_audited
 from concoord_ray.state_machine.cancellation import Cancellation
 from concoord_ray.state_machine.comparison_digests import digest_states
@@ -109,7 +105,6 @@ from concoord_ray.state_machine.idempotent_calls import IdempotentCalls
 from concoord_ray.state_machine.idle_keys import IdleKeys
 from concoord_ray.state_machine.lookups_and_listings import answer_read, uses_of_session
 from concoord_ray.state_machine.method_results import MethodResults
-from concoord_ray.state_machine.mode_changes import ModeChanges
 from concoord_ray.state_machine.object_creation import Creation
 from concoord_ray.state_machine.object_deletion import Deletion
 from concoord_ray.state_machine.object_restore import ObjectRestore
@@ -129,8 +124,6 @@ from concoord_ray.state_machine.upgrade_command import Upgrades
 
 #: More fencing tokens than the calls in a full log can have drawn.
 _TOKENS_IN_LOG = 1 << 24
-#: How many recoveries the state remembers.
-_RECOVERIES_KEPT = 100
 #: How many of the large objects that wait for a repair are reported to the replica. No more fit into one slot.
 _NEXT_REPAIRS = REPAIR_SLOT_BYTES // SMALL_COPY_BYTES
 
@@ -173,7 +166,7 @@ class StateMachine:
         parked = effects.parked_calls
         answers = effects.idempotent_answers
 
-        self._timers = timers = Timers(state, effects, notes)
+        self._timers = Timers(state, effects, notes)
         self._cancellation = cancellation = Cancellation(state, effects, outbox, parked)
         self._sessions = SessionLifecycle(state, effects, outbox, cancellation, config)
         self._results = MethodResults(state, effects, notes, cancellation)
@@ -182,16 +175,14 @@ class StateMachine:
 
         self.quarantine_modes = QuarantineModes(state, effects, outbox, parked, cancellation, answers)
         self._quarantines = quarantines = Quarantines(state, outbox, self.quarantine_modes)
-        self._faults = FaultRecords(state, effects, quarantines, timers)
-        resumption = Resumption(state, effects, outbox, notes, quarantines, self.quarantine_modes, self._new_temporary)
+        self._faults = FaultRecords(state, effects, quarantines)
+        resumption = Resumption(state, effects, notes, quarantines, self.quarantine_modes, self._new_temporary)
 
-        self._modes = modes = ModeChanges(state, outbox)
-        copier = GroupCopier(state, effects, marker, effects.tokens, modes)
-        self.copies = StateCopies(state, outbox, effects.tokens, parked, modes, copier)
-        self.deletion = deletion = Deletion(state, effects, outbox, cancellation, timers, quarantines, modes, config)
-        creation = Creation(state, effects, notes, cancellation, timers, deletion, modes, config)
-        upgrades = Upgrades(state, effects, notes, resumption, deletion, modes)
-        self._object_restore = ObjectRestore(state, effects, creation, quarantines, self.quarantine_modes, modes)
+        self.copies = StateCopies(state, outbox, GroupCopier(state, effects, marker))
+        self.deletion = deletion = Deletion(state, effects, cancellation, quarantines, config)
+        creation = Creation(state, effects, notes, cancellation, deletion, config)
+        upgrades = Upgrades(state, effects, notes, resumption, deletion)
+        self._object_restore = ObjectRestore(state, effects, creation, quarantines, self.quarantine_modes)
         self._families = Families(state, effects, notes, creation, self._faults)
         self._idle_keys = IdleKeys(state, effects, deletion, config)
 
@@ -214,7 +205,9 @@ class StateMachine:
             Ended: lambda _session, _seq, command: self.deletion.end_jobs(command),
             Reinstate: lambda _session, _seq, command: self._object_restore.reinstate(command),
             Resume: lambda _session, _seq, command: resumption.resume(command.object_id),
-            DiscardCalls: lambda _session, _seq, command: value(self._quarantines.discard_calls(command.object_id)),
+            DiscardCalls: lambda _session, _seq, command: value(
+                self.state.quarantines.discard_calls(command.object_id)
+            ),
             SetLease: lambda session, _seq, command: self._sessions.set_lease(session, command),
             EndTask: self._end_task,
             CloseSession: self._close_session,
@@ -246,12 +239,12 @@ class StateMachine:
         state = self.state
         config = self._config
         # The answers of all sessions together have a limit of their own, and are scaled to that of one session.
-        kept_bytes = [state.kept_bytes * config.max_unacknowledged_bytes / config.max_kept_bytes]
+        kept_bytes = [state.sessions.kept_bytes * config.max_unacknowledged_bytes / config.max_kept_bytes]
         kept_bytes += [session.kept_bytes for session in state.sessions.values()]
         used = {
             "max_objects": len(state.objects),
             "max_idempotency_keys": len(state.keys) + len(state.waiting_keys),
-            "max_parked_calls": state.n_parked,
+            "max_parked_calls": state.sessions.n_parked,
             "max_guard_conditions": state.guards.most_conditions(),
             "max_unacknowledged_bytes": max(kept_bytes),
             "max_sessions": len(state.sessions),
@@ -285,26 +278,24 @@ class StateMachine:
             if fault_records or batch.fault_records or state.quarantines.pending or state.unreadable:
                 self._apply_with_fault_records(batch, fault_records)
             else:
-                if state.may_have_timers and self._timers.fire_due():
+                if state.timers.may_be_due and self._timers.fire_due():
                     self._run_ready(None)
                 for marker.entry, entry in enumerate(batch.entries):
                     self._apply_entry(entry)
-                    state.lead_ns += TICK_NS
+                    state.clock.tick_all()
             if state.touched:
-                self._drop_unused_keys(batch)
+                state.touched.drain(partial(self._drop_unused_keys, batch))
         except MissingCode as error:
             raise CannotExecute(MARKER.position().fault(f"failed: {error}", is_missing_code=True)) from error
         finally:
             sys.setrecursionlimit(recursion_limit)
-        if batch.stop_sign:
-            state.stop_sign = batch.stop_sign
-        state.next_slot = slot + 1
+        state.end_slot(batch)
         for logged in batch.digests:
-            divergence_checks.check_digests(state, logged, self.outbox.applied)
+            state.checks.check(logged, self.outbox.applied)
         samples_all = state.next_slot % self._config.digest_interval_slots == 0
         if samples_all or batch.compares or batch.examines:
             self._digest_states(batch, samples_all=samples_all)
-        if plan is not None and (state.copied or plan.copies or plan.uncommitted or batch.repairs):
+        if plan is not None and (state.copies.copied or plan.copies or plan.uncommitted or batch.repairs):
             marker.entry = AFTER_ENTRIES
             self.copies.end_slot(batch, plan, first_reply)
 
@@ -321,16 +312,10 @@ class StateMachine:
         marker.session = 0
         self.effects.seeds.counts = {}
         self._crowded = batch.crowded
-        if state.modes or state.copied or batch.differences or (plan is not None and plan.copies):
+        if state.modes or state.copies.copied or batch.differences or (plan is not None and plan.copies):
             self.copies.begin_slot(batch, plan)
-        if batch.last_token > state.last_token:
-            # A new generation, or a fault record has skipped calls that drew tokens.
-            state.last_token = batch.last_token
-        if batch.entropy:
-            state.entropy = batch.entropy
-        if batch.wall_ns:  # No-ops and stop-signs have no stamp.
+        if state.begin_slot(batch):
             self._stamped_slot = slot
-            state.set_clocks(batch)
 
     def _apply_with_fault_records(self, batch: Batch, known_records: Sequence[FaultRecord]) -> None:
         """Execute the slot of a fault, the slot that carries its fault record, or a slot between the two."""
@@ -345,7 +330,7 @@ class StateMachine:
         if any(fault.answered_below == state.next_slot > 0 for fault in state.quarantines.pending):
             # The calls that were skipped up to here may have been answered with fencing tokens, which must not be
             # issued again (Rule R19).
-            state.last_token += _TOKENS_IN_LOG
+            state.tokens.skip(_TOKENS_IN_LOG)
         faults.enforce(by_entry.get(BEFORE_ENTRIES, ()), None)
         if state.unreadable:
             raise cannot_execute_unreadable(state)
@@ -358,7 +343,7 @@ class StateMachine:
                 faults.enforce(by_entry[index], entry)
                 self._run_ready(None)
             self._apply_entry(entry)
-            state.lead_ns += TICK_NS
+            state.clock.tick_all()
             faults.end_entry()
 
         self._marker.entry = AFTER_ENTRIES
@@ -369,31 +354,25 @@ class StateMachine:
             applied.events.append(FaultRecordsExecuted(batch.fault_records, is_late=is_late))
         if in_slot or batch.fault_records:
             self._run_ready(None)
-            applied.replace_event(QuarantinesChanged(self.quarantined))
+            self._quarantines.report()
 
-    def _drop_unused_keys(self, batch: Batch) -> None:
+    def _drop_unused_keys(self, batch: Batch, touched: list[int]) -> None:
         """After a slot's entries, delete the objects of keys that are as new or idle."""
-        state = self.state
         self._marker.entry = AFTER_ENTRIES
-        touched = state.touched
-        state.touched = {}  # The deletions run hooks, which add to it.
         self.deletion.drop_as_new(touched)
         self._idle_keys.end_slot(touched, batch.applied_below)
         if self._callbacks.ready:  # The tasks of a deleted object clean up.
             self._run_ready(None)
-        state.touched.clear()  # No snapshot has it, so it must be empty between slots.
 
     def _digest_states(self, batch: Batch, *, samples_all: bool) -> None:
         """Digest states after a slot. Now and then, also forget what was noted of objects that are gone."""
         state = self.state
         self._marker.entry = AFTER_ENTRIES
-        state.keys.expire(state.time_ns, self._config.idempotency_ttl_s)  # Even if no more calls with keys come.
+        state.keys.expire(state.clock.time_ns, self._config.idempotency_ttl_s)  # Even if no more calls with keys come.
         with saving(self.effects):
             digest_states(state, batch, self.outbox.applied, samples_all=samples_all)
         if samples_all:
-            state.other_replies = {
-                object_id: fault for object_id, fault in state.other_replies.items() if state.objects.info(object_id)
-            }
+            state.checks.forget_deleted()
 
     def take_applied(self) -> Applied:
         """Return the results of the slots applied since the last call, and what the replica must know of the state."""
@@ -403,27 +382,26 @@ class StateMachine:
         outbox.applied = Applied()
         outbox.has_copy = False
         applied.next_slot = state.next_slot
-        applied.time_ns = state.time_ns
-        applied.waiters = state.n_parked
-        applied.last_token = state.last_token
-        applied.wall_ns = state.wall_ns
-        applied.compare_at_ns = state.compare_at_ns
-        applied.uncompared_slot = state.uncompared_slot
-        applied.last_copy = state.last_copy
-        applied.unchecked_slot = next(iter(state.unchecked)) if state.unchecked else state.next_slot
+        applied.time_ns = state.clock.time_ns
+        applied.waiters = state.sessions.n_parked
+        applied.last_token = state.tokens.last_token
+        applied.wall_ns = state.clock.wall_ns
+        applied.compare_at_ns = state.comparisons.compare_at_ns
+        applied.uncompared_slot = state.comparisons.uncompared_slot
+        applied.last_copy = state.copies.last_copy
+        applied.unchecked_slot = next(iter(state.checks.unchecked)) if state.checks.unchecked else state.next_slot
         if outbox.output.is_used and (outputs := outbox.output.end_job()):
             applied.events.append(OutputLeft(outputs))
-        if state.may_have_timers:
+        if state.timers.may_be_due:
             applied.next_deadline_ns = state.timers.next_deadline_ns()
             applied.is_alarm_next = state.timers.is_alarm_next()
-            state.may_have_timers = applied.next_deadline_ns is not None
             if (horizon_ns := state.timers.horizon_ns()) is not None:
                 applied.events.append(DeadlineBurst(horizon_ns))
-        if state.other_states and (faults := divergence_checks.list_differences(state)):
+        if state.checks.other_states and (faults := state.checks.list_differences()):
             applied.events.append(StatesDiffer(faults))
-        if state.unrepaired:
-            applied.events.append(Unrepaired(tuple(islice(state.unrepaired.items(), _NEXT_REPAIRS))))
-        if state.kept_bytes >= outbox.limits.uncrowded_bytes and (sessions := outbox.limits.find_crowded()):
+        if state.modes.unrepaired:
+            applied.events.append(Unrepaired(tuple(islice(state.modes.unrepaired.items(), _NEXT_REPAIRS))))
+        if state.sessions.kept_bytes >= outbox.limits.uncrowded_bytes and (sessions := outbox.limits.find_crowded()):
             applied.events.append(Crowded(sessions))
         return applied
 
@@ -438,11 +416,9 @@ class StateMachine:
         session = state.sessions.get(entry.session)
         self._marker.session = entry.session
         if session is not None:
-            session.last_slot = state.next_slot
-            if entry.acks:
-                state.kept_bytes -= session.acknowledge(entry.acks)
-                if session.parked and self._cancellation.withdraw_given_up(session, entry.acks):
-                    self._run_ready(None)
+            state.sessions.note_entry(session, state.next_slot, entry.acks)
+            if session.parked and entry.acks and self._cancellation.withdraw_given_up(session, entry.acks):
+                self._run_ready(None)
             if entry.seq in session.answers or entry.seq in session.parked:
                 self.outbox.reply_again(session, entry.seq)
                 return
@@ -478,7 +454,7 @@ class StateMachine:
             return refuse(ProtocolViolation(text))
         if type(command) is Acknowledge:
             # Nothing depends on the reply to an ``Acknowledge``, so that reply counts as acknowledged at once.
-            self.state.kept_bytes -= session.acknowledge(((entry.seq, entry.seq),))
+            self.state.sessions.note_entry(session, self.next_slot, acks=((entry.seq, entry.seq),))
             return value(None)
         return refuse(OutcomeUnknown(f"Call {entry.seq} was sent again after its reply had been acknowledged."))
 
@@ -598,8 +574,7 @@ class StateMachine:
         if min(size) < 1:
             text = f"{size.acceptors} acceptors and {size.replicas} replicas: an ensemble needs one of each."
             return refuse(ConfigurationError(text))
-        state.size = size
-        state.resized_slot = state.next_slot
+        state.resize(size)
         self.outbox.applied.events.append(Resized(size, state.resized_slot))
         return value((state.resized_slot, *size))
 
@@ -680,36 +655,17 @@ class StateMachine:
         if load:  # Only now, so that a user's ``__setstate__`` sees the snapshot's time.
             snapshot.load(state, self.effects, skip)
         applied = self.outbox.applied
-        applied.replace_event(QuarantinesChanged(self.quarantined))
-        applied.digests = [own.digests for own in state.unchecked.values()]
-        self._modes.report()
+        self._quarantines.report()
+        applied.digests = [own.digests for own in state.checks.unchecked.values()]
+        self.effects.report_modes()
         if state.size is not None:
             applied.events.append(Resized(state.size, state.resized_slot))
         applied.events += (LeaseGranted(session.id, session.ttl_ns) for session in state.sessions.values())
         applied.events += (SessionEnded(former) for former in former_sessions if former not in state.sessions)
 
     def moved_to(self, ensemble: str, generation: int = 0) -> bytes:
-        """Rewrite this state for a start of ``ensemble``, without stop-sign and size, and return a snapshot of it.
-
-        If ``ensemble`` is a different ensemble, no process can renew the sessions there, so their leases are set to 0.
-        Handles of objects that were created after this state may still exist. So new objects get ids that begin at the
-        new ``generation``, as fencing tokens do. A random gap sets them apart even if a wrong clock repeats it.
-        """
-        state = self.state
-        if ensemble != state.ensemble:
-            for session in state.sessions.values():
-                session.ttl_ns = 0
-            state.keepers.keep_all()
-            gap = zlib.crc32(ensemble.encode()) % (LOST_TOKENS // 2)
-            state.objects.next_id = max(state.objects.next_id, token_floor(generation)) + gap
-            state.last_token += LOST_TOKENS
-            recoveries = [*state.kept_until_ns.items(), (state.ensemble, state.wall_ns)]
-            state.kept_until_ns = dict(recoveries[-_RECOVERIES_KEPT:])
-        state.keys.move(state.ensemble, ensemble)
-        state.ensemble = ensemble
-        state.stop_sign = b""
-        state.size = None
-        state.resized_slot = -1
+        """Rewrite this state for a start of ``ensemble``, and return a snapshot of it."""
+        self.state.move_to(ensemble, generation)
         return bytes(self.snapshot())
 
     def reinstatement(self, info: ObjectInfo, name: str, ensemble: str) -> Reinstate:

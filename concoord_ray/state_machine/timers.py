@@ -22,20 +22,15 @@ from concoord_ray.state_machine.tables.sessions import Session
 #: The maximum increase in the number of one object's timers within one slot. Timers that each set two more would
 #: otherwise stop the ensemble, although no single callback exceeds ``method_timeout_s``.
 _MAX_TIMER_GROWTH = 50_000
-#: The timers of deleted objects are removed in bulk, when the number of all timers is at most this multiple of the
-#: number of deletions since the last removal.
-_TIMERS_PER_DELETION = 32
 
 
 class Timers:
-    """Fires the deadlines that are due, and removes those of objects that are gone."""
+    """Fires the deadlines that are due."""
 
     def __init__(self, state: ReplicatedState, effects: LogEffects, notes: ExecutionNotes) -> None:
         self._state = state
         self._effects = effects
         self._notes = notes
-        #: The number of objects deleted since their timers were last removed.
-        self._n_deletions = 0
 
     def fire_due(self) -> bool:
         """Handle every alarm and call timeout that is due, up to the horizon. Returns whether there was one.
@@ -45,7 +40,8 @@ class Timers:
         state = self._state
         has_fired = False
         growth_by_object: dict[int, int] = {}
-        until_ns = state.time_ns if state.horizon_ns is None else min(state.time_ns, state.horizon_ns)
+        clock = state.clock
+        until_ns = clock.time_ns if clock.horizon_ns is None else min(clock.time_ns, clock.horizon_ns)
         while (due := state.timers.pop_due(until_ns)) is not None:
             object_id = object_id_of(due)
             # Skip the timer of a deleted object whose group is gone. After a restore such a timer is only a ``Stub``.
@@ -76,7 +72,7 @@ class Timers:
     def _time_out(self, waiter: Waiter) -> None:
         """Take a waiter out of its queue, and answer it with what its primitive gives for a timeout."""
         mark(waiter.object_id, f"the timeout of {waiter.method}")
-        self._state.touched[waiter.object_id] = None
+        self._state.touched.note(waiter.object_id)
         waiter.queue.remove(waiter)
         self._state.waiting_keys.pop(waiter.session, waiter.seq)  # The hook may wake another call with the same key.
         result = waiter.primitive._timed_out(waiter)
@@ -98,35 +94,12 @@ class Timers:
             alarm.deadline_ns = ON_HOLD_NS
             state.timers.set(alarm)
             return
-        state.touched[object_id] = None
+        state.touched.note(object_id)
         self._notes.note_run(object_id, timer._name.rpartition(".")[2])
         # The callback must not seem early to the call that has set the timer.
-        state.tick_until(object_id, timer._lead_ns)
+        state.clock.tick_until(object_id, timer._lead_ns)
         with loop_for(state.objects.record(object_id)):
             error = run(self._effects.own_context(), timer._rings, (alarm,))
         if error is not None:
             self._notes.report_background_error(object_id, timer._name, error)
-        state.tick(object_id)
-
-    def cancel_timers_of(self, object_id: int) -> None:
-        """Cancel the timers of an object that is gone, such as those that a failed constructor has set.
-
-        The timers would otherwise fire if the object's group survives.
-        """
-        if self._state.objects.group(object_id) is None:
-            return
-        for alarm in self._state.timers.live():
-            if type(alarm.primitive) is Timer and object_id_of(alarm) == object_id:
-                alarm.deadline_ns = None
-
-    def note_deletions(self, count: int) -> None:
-        """Record that ``count`` objects were deleted, and from time to time drop the alarms of deleted objects.
-
-        Those alarms would keep the deleted objects in memory. Finding them scans all timers, so with many timers the
-        scan runs only after many deletions.
-        """
-        state = self._state
-        self._n_deletions += count
-        if 0 < len(state.timers) <= _TIMERS_PER_DELETION * self._n_deletions:
-            self._n_deletions = 0
-            state.timers.reset([timer for timer in state.timers.live() if state.objects.group(object_id_of(timer))])
+        state.clock.tick(object_id)

@@ -13,7 +13,6 @@ from concoord_ray.protocol.user_code_faults import THE_UPGRADE
 from concoord_ray.runtime.context import Effects
 from concoord_ray.state_machine.async_calls import carry_over_tasks
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
-from concoord_ray.state_machine.mode_changes import ModeChanges
 from concoord_ray.state_machine.object_deletion import Deletion
 from concoord_ray.state_machine.quarantine_resume import Resumption
 from concoord_ray.state_machine.state import ReplicatedState
@@ -34,14 +33,12 @@ class Upgrades:
         notes: ExecutionNotes,
         resumption: Resumption,
         deletion: Deletion,
-        modes: ModeChanges,
     ) -> None:
         self._state = state
         self._effects = effects
         self._notes = notes
         self._resumption = resumption
         self._deletion = deletion
-        self._modes = modes
 
     def upgrade(self, command: Upgrade) -> Answer:
         """Give an object another class, and end its quarantine if it has one. A family is upgraded with its keys."""
@@ -60,8 +57,8 @@ class Upgrades:
 
         # A replay of kept calls replaces records and groups, so they are looked up again by id.
         upgraded_ids = [record.info.object_id for record in outdated]
-        self._modes.forget(upgraded_ids)
-        self._modes.declare(self._state.keyed_objects.with_members(command.object_id), command)
+        self._state.modes.forget(upgraded_ids)
+        self._state.modes.declare(self._state.keyed_objects.with_members(command.object_id), command)
         # An object that is replicated by state gets its copy only if it is noted, so none of those is left out.
         noted = records if command.by_state else records[:_COMPARED_KEYS]
         for record in noted:

@@ -49,7 +49,7 @@ class InProcessReplica:
         self.time_ns = 0
         #: The Unix time at ensemble time 0.
         self.began_ns = time.time_ns()
-        self.machine.state.last_token = next_generation(self.began_ns / 1e9)
+        self.machine.state.tokens.skip_to(next_generation(self.began_ns / 1e9))
         #: How many callbacks of timers have raised, and the last traceback that a real replica would have logged.
         self.timer_errors = 0
         self.last_traceback = ""
@@ -126,7 +126,7 @@ class InProcessReplica:
             )
             try:
                 self.machine.apply_batch(slot, batch)
-                self.machine.state.unchecked.clear()  # No slot is ever executed again.
+                self.machine.state.checks.drop_below(slot + 1)  # No slot is ever executed again.
             except Exception as error:  # Such as a missing module, or timers that multiply.
                 self.client.on_loop(self.client.tracker.gone)
                 text = f"The local ensemble has stopped, where a real one would refuse or quarantine: {error}"
@@ -168,7 +168,7 @@ class InProcessReplica:
         """Set the time, and handle the deadlines that are due."""
         with self._executing():
             # Keep the lead, so that at least this much time passes between the calls before and after.
-            self.machine.state.lead_ns += max(0, time_ns - self.time_ns)
+            self.machine.state.clock.tick_all(max(0, time_ns - self.time_ns))
             self.time_ns = time_ns
             self.decide()
 
@@ -187,7 +187,7 @@ class InProcessReplica:
     def n_parked(self) -> int:
         """How many calls wait in objects."""
         with self._lock:
-            return self.machine.state.n_parked
+            return self.machine.state.sessions.n_parked
 
     def _new_machine(self) -> StateMachine:
         return StateMachine(self.client.boot.ensemble, self.client.boot.config, on_user_code=SANDBOX.seed_generators)

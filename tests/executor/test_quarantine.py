@@ -29,7 +29,7 @@ from concoord_ray.roles import executor_process
 from concoord_ray.roles.memory_monitor import MemoryUse
 from concoord_ray.roles.memory_monitor import memory_use as real_memory_use
 from concoord_ray.runtime.methods import readonly, when
-from concoord_ray.state_machine.state import QuarantineState
+from concoord_ray.state_machine.tables.quarantine_cases import QuarantineState
 from tests.integration.waiting import until
 from tests.state_machine.log import Handle, calling, creation, upgrading
 from tests.support.members import PATIENCE_S, Members, members

@@ -291,7 +291,7 @@ def outcome(executor: StateMachine, slot: int, batch: bytes) -> tuple[Any, ...]:
     applied = executor.take_applied()
     replies = [(reply.session, reply.seq, describe(reply)) for reply in applied.replies]
     sessions = applied.events_of(LeaseGranted), applied.events_of(SessionEnded)
-    return replies, sessions, applied.time_ns, applied.next_deadline_ns, executor.state.last_token
+    return replies, sessions, applied.time_ns, applied.next_deadline_ns, executor.state.tokens.last_token
 
 
 def decoded(value: Any) -> list[Any] | None:
@@ -305,7 +305,7 @@ def state(executor: StateMachine) -> list[bytes]:
         session.kept_bytes = 0  # The size of these pickles.
     return [
         digest(part, budget=10_000, seed=1, instead=decoded)
-        for part in (*objects, executor.state.sessions, executor.state.ended_sessions)
+        for part in (*objects, dict(executor.state.sessions), executor.state.ended_sessions)
     ]
 
 
@@ -324,7 +324,7 @@ def test_a_restored_object_answers_as_the_original_does(name: str, seed: int) ->
     log = RandomLog(FAMILIES[name], f"{name}/{seed}")
     executor, expected, waited = StateMachine("here"), [], []
     for slot, batch in enumerate(log.batches):
-        if executor.state.n_parked or name == "counter":
+        if executor.state.sessions.n_parked or name == "counter":
             waited.append(slot)
         expected.append(outcome(executor, slot, batch))
     cut = log.rng.choice(waited)

@@ -98,7 +98,8 @@ def test_digests_go_with_the_next_call_or_follow_within_two_ticks() -> None:
     assert [[each.slot - first for each in batch.digests] for batch in batches[:4]] == [[], [0], [1], [2]]
     cluster.run(0.2)
     assert not any(
-        node.executor.state.unchecked or node.core.anti_entropy.digests.unchecked for node in cluster.nodes.values()
+        node.executor.state.checks.unchecked or node.core.anti_entropy.digests.unchecked
+        for node in cluster.nodes.values()
     )
 
 
@@ -152,7 +153,7 @@ def test_another_reply_with_the_same_state_gets_an_examination_and_nothing_else(
     batches = batches_since(cluster, first)
     assert {(batch.examines, batch.repairs) for batch in batches} == {((), ()), ((careless,), ())}
     assert not any(
-        node.executor.state.other_replies or node.core.anti_entropy.has_work for node in cluster.nodes.values()
+        node.executor.state.checks.other_replies or node.core.anti_entropy.has_work for node in cluster.nodes.values()
     )
 
 
@@ -184,11 +185,11 @@ def test_a_leader_that_is_elected_a_second_time_proposes_its_copies_again() -> N
 
 def test_a_follower_whose_tokens_differ_takes_the_leaders_snapshot() -> None:
     cluster, client, careless = at_rest()
-    cluster.nodes[(cluster.leader.me.index + 1) % 3].executor.state.last_token += 7
+    cluster.nodes[(cluster.leader.me.index + 1) % 3].executor.state.tokens.last_token += 7
     for _ in range(2):
         client.call(careless, "add")
     cluster.run(1.0)
-    assert len({node.executor.state.last_token for node in cluster.nodes.values()}) == 1
+    assert len({node.executor.state.tokens.last_token for node in cluster.nodes.values()}) == 1
 
 
 def test_calls_share_one_comparison_and_shipped_objects_need_none() -> None:

@@ -108,9 +108,9 @@ def _keeps_the_whole_log(self: ChainWriter, _: Any) -> int:
 @mutant(StateMachine, "apply_batch", Kind.CLOCKS, "TimeFollowsTheClocks", seeds=20)
 def _keeps_the_highest_wall_time(original: Any, self: StateMachine, *arguments: Any) -> None:
     """now() is the highest wall time so far."""
-    highest_ns = self.state.wall_ns
+    highest_ns = self.state.clock.wall_ns
     original(self, *arguments)
-    self.state.wall_ns = max(self.state.wall_ns, highest_ns)
+    self.state.clock.wall_ns = max(self.state.clock.wall_ns, highest_ns)
 
 
 @mutant(LogEffects, "expiry_time_ns", Kind.CLOCKS, "ItemsExpireOnTime", seeds=20)

@@ -361,7 +361,7 @@ class WatchedMachine(StateMachine):
         if not self.is_watched:
             return
         now = self.state
-        state = (now.time_ns, now.wall_ns, now.last_token, now.next_session, len(now.sessions))
+        state = (now.clock.time_ns, now.clock.wall_ns, now.tokens.last_token, now.sessions.next_id, len(now.sessions))
         for ended in self.outbox.applied.events_of(SessionEnded):
             self._watch.ended_sessions_ns.setdefault(ended.session, self._scheduler.now_ns)
         self._watch.fault_records.update(dict.fromkeys(batch.fault_records))
@@ -369,8 +369,9 @@ class WatchedMachine(StateMachine):
             self._watch.compared.checked(self._me, logged, self._scheduler.now_s)
         self._watch.counts["copies made"] += self.outbox.has_copy
         self._watch.counts["repairs"] += len(batch.repairs)
-        if (now.other_states or self.outbox.applied.events_of(RestDiffered)) and not self._watch.is_flaky:
-            raise Broken(CheckpointsAgree(), f"{self._me} differs in slot {slot}: {now.other_states or 'the rest'}")
+        differences = now.checks.other_states
+        if (differences or self.outbox.applied.events_of(RestDiffered)) and not self._watch.is_flaky:
+            raise Broken(CheckpointsAgree(), f"{self._me} differs in slot {slot}: {differences or 'the rest'}")
         self._watch.modes.check(slot, batch, now)
         NoLostWakeups().check(self._me, self)
         self._watch.executed(self._me, slot, encode_message(batch), self.outbox.applied.replies[before:], state)

@@ -27,12 +27,12 @@ from concoord_ray.runtime.guards import GuardInputs, GuardQueue
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
 from concoord_ray.state_machine import (
     comparison_schedule,
-    divergence_checks,
-    execution_notes,
     fault_records,
     group_copies,
 )
 from concoord_ray.state_machine.cancellation import Cancellation
+from concoord_ray.state_machine.comparison_schedule import ComparisonSchedule
+from concoord_ray.state_machine.divergence_checks import DivergenceChecks
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.guarded_calls import GuardedCalls
 from concoord_ray.state_machine.idle_keys import IdleKeys
@@ -92,7 +92,7 @@ def _runs_again(original: Any, self: Any, entry: Any) -> None:
 )
 def _leaves_timed_out_in_queue(self: Any) -> bool:
     """A waiter that timed out stays in the queue, and is granted later."""
-    while (waiter := self._state.timers.pop_due(self._state.time_ns)) is not None:
+    while (waiter := self._state.timers.pop_due(self._state.clock.time_ns)) is not None:
         with entered(self._effects.own_context()):
             result = waiter.primitive._timed_out(waiter)
             if result is not PARKED:
@@ -111,10 +111,10 @@ def _keeps_its_lock(self: DLock, grant: Any) -> None:
 
 
 @mutant(SessionLifecycle, "end_session", Kind.THREADING, "GrantsOnlyToWaiters ExactlyOnce KeyError", seeds=20)
-def _ends_without_withdrawing(original: Any, self: Any, session: Any) -> None:
+def _ends_without_withdrawing(original: Any, self: Any, session: Any, **options: Any) -> None:
     """The waiters of an ended session stay in their queues."""
     session.parked.clear()
-    original(self, session)
+    original(self, session, **options)
 
 
 @mutant(DLock, "_release_scope", Kind.FULL, "NothingIsLeftHeld Liveness", seeds=100)
@@ -145,14 +145,14 @@ def _keeps_routes(original: Any, self: Any, now_s: float) -> None:
 @mutant(TokenCounter, "next_token", Kind.FULL, "SameExecution ExactlyOnce", seeds=5)
 def _own_token(self: Any) -> int:
     """Replicas give different fencing tokens."""
-    self._state.last_token += 1 + Process.current.member.index
-    return int(self._state.last_token)
+    self.last_token += 1 + Process.current.member.index
+    return int(self.last_token)
 
 
 @mutant(TokenCounter, "next_token", Kind.FULL, "MutualExclusion Linearizable", seeds=10)
 def _same_token(self: Any) -> int:
     """A fencing token is given twice."""
-    self._state.last_token = 7
+    self.last_token = 7
     return 7
 
 
@@ -425,7 +425,7 @@ def _skips_answered_calls(original: Any, self: QuarantineProposer, fault: Any) -
 # Comparisons of replicas.
 
 
-@mutant(execution_notes, "note_run", Kind.FULL, "ComparedInTime", seeds=8)
+@mutant(ComparisonSchedule, "make_due", Kind.FULL, "ComparedInTime", seeds=8)
 def _overlooks_calls(*_: Any) -> None:
     """Replicas compare an object only after many slots."""
 
@@ -436,12 +436,12 @@ def _compares_late() -> int:
     return 500_000_000
 
 
-@mutant(divergence_checks, "list_differences", Kind.FICKLE, "OnlyTheBugIsQuarantined AnswersStayTrue", seeds=20)
-def _blames_replies_alone(original: Any, state: Any) -> Any:
+@mutant(DivergenceChecks, "list_differences", Kind.FICKLE, "OnlyTheBugIsQuarantined AnswersStayTrue", seeds=20)
+def _blames_replies_alone(original: Any, self: DivergenceChecks) -> Any:
     """Another reply with the same state counts as a difference."""
-    for object_id, fault in state.other_replies.items():
-        divergence_checks.note_difference(state, object_id, fault.slot)
-    return original(state)
+    for object_id, fault in self.other_replies.items():
+        self.note_difference(object_id, fault.slot)
+    return original(self)
 
 
 @mutant(Repairs, "add", Kind.FICKLE, "ModesFollowTheRules", seeds=20)

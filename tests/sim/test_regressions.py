@@ -76,7 +76,7 @@ def test_a_call_of_a_forgotten_session_fails_with_outcome_unknown() -> None:
     assert type(ended.error(1, 1)).__name__ == "SessionExpired"  # No session has been forgotten: 1 never was one.
     for number in (1, 2):
         session = Session(number, number, 1, "")
-        session.acknowledge(((1, 1),))
+        session.acknowledged.add(1, 1)
         ended.add(session)
     assert type(ended.error(2, 1)).__name__ == "OutcomeUnknown"
     assert type(ended.error(2, 2)).__name__ == "SessionExpired"

@@ -16,7 +16,7 @@ def find_crowded(*kept_bytes: int) -> tuple[int, ...]:
     for session_id, size in enumerate(kept_bytes, 1):
         state.sessions[session_id] = Session(session_id, session_id, 1, "a test")
         state.sessions[session_id].kept_bytes = size
-    state.kept_bytes = sum(kept_bytes)
+    state.sessions.kept_bytes = sum(kept_bytes)
     return AnswerLimits(state, CONFIG).find_crowded()
 
 

@@ -147,14 +147,14 @@ def test_small_results_count_with_their_overhead() -> None:
             log.machines[1].restore(log.machines[0].snapshot())
             log.machines[1].take_applied()
     assert 40 < len(kept) < 60
-    assert len({machine.state.kept_bytes for machine in log.machines}) == 1
+    assert len({machine.state.sessions.kept_bytes for machine in log.machines}) == 1
     client.send(Acknowledge(), (1, client.seq))
     assert client.call(register, "echo", 2) == 2
     client.send(Acknowledge(), (1, client.seq))
     assert [machine.state.sessions[client.session].kept_bytes for machine in log.machines] == [
-        machine.state.kept_bytes for machine in log.machines
+        machine.state.sessions.kept_bytes for machine in log.machines
     ]
-    assert log.machines[0].state.kept_bytes < 500
+    assert log.machines[0].state.sessions.kept_bytes < 500
 
 
 def refused_or_not(reply: Reply) -> str | None:
@@ -227,7 +227,7 @@ def test_large_results_beyond_the_limit_are_dropped_within_one_batch() -> None:
     replies = log.decide(*calls, counted)
     assert [refused_or_not(reply) for reply in replies[:5]] == [None] * 3 + ["OutcomeUnknown"] * 2
     assert result(replies[5]) == 1  # Small results are still kept.
-    assert all(machine.state.kept_bytes < 21_000 for machine in log.machines)
+    assert all(machine.state.sessions.kept_bytes < 21_000 for machine in log.machines)
 
 
 def test_results_larger_than_a_frame_are_refused_and_not_kept() -> None:
@@ -235,7 +235,7 @@ def test_results_larger_than_a_frame_are_refused_and_not_kept() -> None:
     client = log.open()
     register = client.create(Register)
     assert refused(client.ask(calling(register, "echo", "y" * (64 << 10)))) == "ResultTooLarge"
-    assert all(machine.state.kept_bytes < 2000 for machine in log.machines)  # Only the error is kept.
+    assert all(machine.state.sessions.kept_bytes < 2000 for machine in log.machines)  # Only the error is kept.
 
 
 # Sessions and objects.

@@ -16,7 +16,6 @@ from concoord_ray.protocol.applied import RestDiffered
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.runtime.methods import readonly
-from concoord_ray.state_machine.divergence_checks import check_digests
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.threadingobject import DQueue
 from tests.pickling.releases import Load
@@ -63,8 +62,8 @@ def faults(answered: Any, replayed: Any, method: str = "ask", between: Any = lam
     restored.restore(log.machines[1].snapshot())
     assert restored.take_applied().digests[-1:] == log.machines[1].take_applied().digests, "it may have to log them"
     restored.apply_batch(restored.next_slot, Batch(0, 0, (), digests=tuple(log.machines[0].take_applied().digests)))
-    assert restored.state.unchecked == {}
-    return list(restored.state.other_replies.values())
+    assert restored.state.checks.unchecked == {}
+    return list(restored.state.checks.other_replies.values())
 
 
 class Model:
@@ -104,7 +103,7 @@ def test_digests_are_kept_only_of_a_users_code(cls: type, call: Any, is_digested
     client = log.open()
     entry, machine = client.entry(calling(client.create(cls), *call)), log.machines[0]
     machine.apply_batch(machine.next_slot, Batch(0, 0, (entry,)))
-    assert any(each.digests.by_object for each in machine.state.unchecked.values()) is is_digested
+    assert any(each.digests.by_object for each in machine.state.checks.unchecked.values()) is is_digested
 
 
 def test_digests_are_kept_until_the_leader_has_logged_theirs_or_later_ones() -> None:
@@ -117,7 +116,7 @@ def test_digests_are_kept_until_the_leader_has_logged_theirs_or_later_ones() -> 
     applied = machine.take_applied()
     digests = [each.by_object for each in applied.digests[:2]]
     assert digests == [{oracle: 0x49662D3D}, {oracle: 0xCB13377F}], "later releases check logs with such digests"
-    check_digests(machine.state, applied.digests[1], applied)
+    machine.state.checks.check(applied.digests[1], applied)
     assert (applied.unchecked_slot, machine.take_applied().unchecked_slot) == (slots[0], slots[2])
 
 
@@ -162,7 +161,7 @@ def test_a_large_array_earns_a_pause_as_a_large_list_does(log: Log, client: Clie
     worker = client.create(Worker, np.zeros(100_000))
     compared(log)
     client.call(worker, "add")
-    assert cast("int", log.machines[0].state.compare_at_ns) - log.time_ns > 0.1 * SECOND_NS
+    assert cast("int", log.machines[0].state.comparisons.compare_at_ns) - log.time_ns > 0.1 * SECOND_NS
 
 
 def test_called_objects_are_compared_after_a_pause(log: Log, client: Client) -> None:
@@ -174,10 +173,10 @@ def test_called_objects_are_compared_after_a_pause(log: Log, client: Client) -> 
     for _ in range(2):
         client.call(small, "add")
         assert not log.applied.digests[0].states
-        pauses_s.append((cast("int", log.machines[0].state.compare_at_ns) - log.time_ns) / SECOND_NS)
+        pauses_s.append((cast("int", log.machines[0].state.comparisons.compare_at_ns) - log.time_ns) / SECOND_NS)
         assert compared(log) == [[small]] * 2
     assert (pauses_s[0] > 0.1, pauses_s[1]) == (True, 0.03), "a large state earns a longer pause"
-    assert (log.machines[0].state.compare_at_ns, compared(log)) == (None, [[], []])
+    assert (log.machines[0].state.comparisons.compare_at_ns, compared(log)) == (None, [[], []])
 
 
 def test_many_objects_are_compared_at_once(log: Log, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -229,9 +228,9 @@ def test_an_examination_finds_what_a_sample_misses(log: Log, client: Client, mak
     for odd, examines, is_found in ((-1, (worker,), False), (-2, (), False), (-2, (worker,), True)):
         log.machines[1].objects[worker].instance.lock = make(odd)
         for machine in log.machines:
-            machine.state.uncompared[worker] = None
+            machine.state.comparisons.uncompared[worker] = None
         assert compared(log, examines=examines) == [[worker]] * 2
-        assert bool(log.machines[1].state.other_states) is is_found
+        assert bool(log.machines[1].state.checks.other_states) is is_found
 
 
 VARIABLES = """

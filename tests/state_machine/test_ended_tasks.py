@@ -19,7 +19,7 @@ from concoord_ray.objects import (
     WorkQueue,
 )
 from concoord_ray.runtime.methods import blocking, when
-from concoord_ray.state_machine import session_lifecycle
+from concoord_ray.state_machine.tables import sessions
 from concoord_ray.threadingobject import DEvent, DLock
 from tests.objects.calls import RestoredStory, Story
 
@@ -149,7 +149,7 @@ def test_a_call_goes_on_waiting_without_the_lock_that_it_took_for_its_task() -> 
 def test_a_guarded_call_takes_no_lock_for_a_task_that_ended_long_ago(
     kind: type[Story], is_free: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session_lifecycle, "_ENDED_TASKS", 2)
+    monkeypatch.setattr(sessions, "_ENDED_TASKS", 2)
     story = kind(Gate)
     if not is_free:
         story.does("other", "lock_now")

@@ -341,7 +341,7 @@ def test_idle_keys_leave_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None
     client.ask(Acknowledge(), (1, client.seq))
     assert [len(idle(log, seconds)) for seconds in (9, 1)] == [300, 100]
     log.pass_time(1e-9)
-    log.machines[0].state.uncompared.clear()  # As the next comparison of the replicas does.
+    log.machines[0].state.comparisons.uncompared.clear()  # As the next comparison of the replicas does.
     assert (names(log), log.applied.next_deadline_ns) == (["all"], None)
     assert len(log.machines[0].snapshot()) < before + 20
 

@@ -170,7 +170,7 @@ def test_an_unmarked_method_that_begins_to_wait_leaves_its_queue() -> None:
     holder.call(till, "enter")
     for _ in range(2):
         assert type(error(client.ask(keyed("a", till, "enter")))) is IdempotencyError
-    assert log.machines[0].state.n_parked == 0
+    assert log.machines[0].state.sessions.n_parked == 0
 
 
 def test_an_unmarked_method_cannot_take_a_lock_for_its_caller() -> None:
@@ -263,7 +263,7 @@ def test_of_the_puts_that_wait_with_one_key_the_first_counts_and_answers_for_all
         assert result(client.only(replies)) == ids
         client.ask(Cancel(client.seq))
     assert result(other.ask(keyed("a", jobs, "put_many", "ab"))) == ids
-    assert (consumer.call(jobs, "qsize"), log.machines[0].state.n_parked) == (2, 0)
+    assert (consumer.call(jobs, "qsize"), log.machines[0].state.sessions.n_parked) == (2, 0)
 
 
 def test_a_put_that_times_out_makes_way_for_a_smaller_one_with_its_key(client: Client) -> None:
@@ -330,7 +330,7 @@ def test_replicas_do_not_compare_the_result_of_a_readonly_method(log: Log, clien
         machine.apply_batch(machine.next_slot, batch)
         first, second = map(result, machine.take_applied().replies)
         assert first == second
-    assert not any(each.digests.by_object for each in log.machines[0].state.unchecked.values())
+    assert not any(each.digests.by_object for each in log.machines[0].state.checks.unchecked.values())
 
 
 def test_a_handle_in_a_result_belongs_to_the_ensemble_that_the_state_has_moved_to(log: Log, client: Client) -> None:

@@ -41,9 +41,9 @@ def test_two_recoveries_of_one_state_have_no_new_id_in_common(log: Log, generati
 
 
 def test_a_recovered_state_skips_the_tokens_of_lost_calls_even_if_its_generation_is_too_low(log: Log) -> None:
-    log.machines[0].state.last_token = last = 1_800_000_000_000_000
+    log.machines[0].state.tokens.last_token = last = 1_800_000_000_000_000
     recovered = moved(bytes(log.machines[0].snapshot()), FIRST, recovered_id(FIRST, "2" * 32), last - 5)
-    assert recovered.state.last_token >= last + 10**6
+    assert recovered.state.tokens.last_token >= last + 10**6
     assert token_floor(last - 5) <= recovered.objects.next_id < min(token_floor(last - 5) + LOST_TOKENS // 2, 2**53)
 
 

@@ -16,11 +16,8 @@ from concoord_ray.protocol.commands import encode_message as encode
 from concoord_ray.protocol.copy_chain import MAX_COPY_BYTES, SMALL_COPY_BYTES, CopyPlan
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.runtime.timer import call_later
-from concoord_ray.state_machine import divergence_checks
 from concoord_ray.state_machine.quarantine import CannotExecute
-from concoord_ray.state_machine.state import ReplicatedState, _FormerByState
 from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.state_machine.tables.replication_modes import Mode
 from tests.state_machine.log import SECOND_NS, Handle, calling, creation, describe, result, upgrading
 from tests.state_machine.test_families import of_key
 
@@ -135,7 +132,7 @@ def test_a_large_object_has_a_warning_while_it_waits_and_for_good_after_its_seco
             assert (leader.differ(box, repairs=False), leader.notes) == ((), warning)
         assert leader.applied.events_of(Unrepaired) == [Unrepaired(((box, LARGE),))]
         assert leader.decide(repairs=(box,)) == (box,)
-        assert leader.machine.state.unrepaired == {}
+        assert leader.machine.state.modes.unrepaired == {}
         assert (leader.copies_calls_of(box), leader.notes) == (False, notes_after_repair)
     leader.send(calling(box, "fail"))
     assert leader.applied.events_of(CallRaised) == [], "it may raise on one replica only"
@@ -146,7 +143,7 @@ def test_a_large_object_has_a_warning_while_it_waits_and_for_good_after_its_seco
 def test_a_leader_whose_answers_have_differed_keeps_the_warning_when_it_repairs(leader: Leader) -> None:
     box = leader.create(Box, LARGE)
     leader.differ(box, repairs=False)
-    leader.machine.state.other_replies[box] = FaultRecord((box,), "", "", kind=FaultKind.REPLY)
+    leader.machine.state.checks.other_replies[box] = FaultRecord((box,), "", "", kind=FaultKind.REPLY)
     leader.decide(repairs=(box,))
     assert leader.notes == [(BOX, True)]
 
@@ -158,9 +155,9 @@ def test_a_large_object_that_differs_again_contradicts_nobody(
     box, state = leader.create(Box, size_bytes), leader.machine.state
     if has_differed:
         leader.differ(box)
-    state.other_replies[box] = FaultRecord((box,), "", "", kind=FaultKind.REPLY)
-    divergence_checks.note_difference(state, box, state.next_slot)
-    is_contradiction = FaultKind.REPLY in [fault.kind for fault in divergence_checks.list_differences(state)]
+    state.checks.other_replies[box] = FaultRecord((box,), "", "", kind=FaultKind.REPLY)
+    state.checks.note_difference(box, state.next_slot)
+    is_contradiction = FaultKind.REPLY in [fault.kind for fault in state.checks.list_differences()]
     assert is_contradiction is not (size_bytes == LARGE and has_differed)
 
 
@@ -236,12 +233,3 @@ def test_a_restore_into_another_ensemble_keeps_the_option(leader: Leader, is_fam
     copy = result(other.applied.replies[0]).object_id
     other.send(Resume(copy))
     assert other.send(of_key(copy, 1, "meet") if is_family else calling(copy, "meet"))
-
-
-def test_of_what_release_0_4_0_has_replicated_by_state_only_the_declared_stays_so(leader: Leader) -> None:
-    declared, guessed = leader.create(Box), leader.create(OtherBox, name="guessed")
-    objects = leader.machine.objects
-    stored = leader.machine.state.to_stored(lambda _: (0, 0))
-    for object_id, method in ((declared, "*"), (guessed, "meet")):
-        stored.by_state[objects[object_id].code.id] = _FormerByState("Box", 0, "", {method: None})
-    assert ReplicatedState.from_stored(stored, objects).modes == {declared: Mode.DECLARED}

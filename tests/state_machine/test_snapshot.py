@@ -265,7 +265,7 @@ def test_waiting_calls_keep_their_order_after_a_restore(log: RestoredLog) -> Non
     waiting = [other.entry(calling(lock, "acquire", owner=str(n), timeout=5 + n % 7)) for n in range(20_000)]
     log.decide(*waiting)
     log.restore()
-    assert log.machines[1].state.n_parked == 20_000
+    assert log.machines[1].state.sessions.n_parked == 20_000
     replies = [reply for _ in range(50) for reply in holder.send(calling(lock, "release")) if reply.session == 2]
     assert [reply.seq for reply in replies] == [entry.seq for entry in waiting[:50]]
     assert len(log.pass_time(30)) == 20_000 - 50

@@ -19,8 +19,8 @@ def draw(counter: TokenCounter, object_id: int) -> int:
 
 
 def test_ids_do_not_repeat_and_differ_between_ensembles() -> None:
-    here = TokenCounter(StateMachine("here").state)
-    there = TokenCounter(StateMachine("there").state)
+    here = StateMachine("here").effects
+    there = StateMachine("there").effects
     ids = [*here.new_ids(1), *here.new_ids(2500), *here.new_ids(1000), *here.new_ids(1), *there.new_ids(2500)]
     assert len(set(ids)) == len(ids)
     assert max(ids) < 2**53
@@ -30,7 +30,7 @@ def test_a_lock_gets_the_leaders_token_however_many_a_copied_object_has_drawn() 
     states = [StateMachine("here").state, StateMachine("here").state]
     for state in states:
         state.modes[COPIED] = Mode.DECLARED
-    leader, follower = map(TokenCounter, states)
+    leader, follower = (state.tokens for state in states)
     draw(leader, COPIED)
     token = draw(leader, LOCK)
 

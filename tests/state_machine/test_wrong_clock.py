@@ -185,10 +185,15 @@ def test_the_time_that_both_clocks_have_moved_uses_up_the_common_lead_and_then_t
     passed_ns: int, wall_passed_ns: int, after: Any
 ) -> None:
     state = StateMachine("here").state
-    state.lead_ns, state.group_leads_ns = 5, {1: 1, 2: 3}
-    state.time_ns = state.wall_ns = 100
-    state.set_clocks(Batch(100 + passed_ns, 100 + wall_passed_ns, ()))
-    assert (state.time_ns - 100, state.wall_ns - 100, state.lead_ns, state.group_leads_ns) == after
+    state.clock.lead_ns, state.clock.group_leads_ns = 5, {1: 1, 2: 3}
+    state.clock.time_ns = state.clock.wall_ns = 100
+    state.clock.advance(Batch(100 + passed_ns, 100 + wall_passed_ns, ()))
+    assert (
+        state.clock.time_ns - 100,
+        state.clock.wall_ns - 100,
+        state.clock.lead_ns,
+        state.clock.group_leads_ns,
+    ) == after
 
 
 def test_the_first_call_of_a_key_is_later_than_its_constructor(client: Client) -> None:

@@ -5,6 +5,9 @@
 ``guard_evaluation`` parks a ``@when`` call until its guard holds, ``method_calls`` runs the method, and
 ``constructors`` creates objects. ``answers`` encodes each result or error, and ``sessions`` keeps it for a retry.
 
+``log_clock``, ``deadlines``, ``pending_grants``, ``idempotency_keys``, ``handle_references``, ``quarantine_cases``,
+``replication_modes`` and ``copy_ledger`` own the other parts. ``state_machine.state`` lists all owners.
+
 Objects that were passed to one another form a **group** (``groups``), the unit of storage and of class identity: within
 it a class is its module and name (``pickling.class_resolution``). A snapshot (``state_machine.snapshot``) keeps three
 things apart:

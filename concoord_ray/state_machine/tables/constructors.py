@@ -32,8 +32,7 @@ class Constructors:
 
     def create(self, context: CallContext, command: Create) -> Answer:
         """Run a constructor, and return an answer with the new ``ObjectInfo``. If it raises, no object is created."""
-        object_id = context.object_id = self._objects.next_id
-        self._objects.next_id += 1
+        object_id = context.object_id = self._objects.take_ids()
         info_or_error = run(context, self._construct, (object_id, context, command))
         if type(info_or_error) is Answer:
             self._objects.remove(object_id)
@@ -64,8 +63,7 @@ class Constructors:
 
         The caller must then freeze the object's group.
         """
-        object_id = self._objects.next_id
-        self._objects.next_id += 1
+        object_id = self._objects.take_ids()
         full_name = ":".join((command.origin or command.class_name).rsplit(".", 1))
         record = self._add(object_id, command, Code(StoredCode(command.class_id, full_name)))
         record.group.data = ChunkedBytes()

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import copy
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
 
-from concoord_ray.protocol.commands import PLAIN_TYPES
+from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
 from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.safe_repr import memo_keeping, read_signature
@@ -33,6 +34,68 @@ class Rounds(msgspec.Struct, array_like=True):
     called: dict[int, int] = {}
     #: The idle objects that the next slots will delete.
     overdue: list[int] = []
+
+    def note_call(self, object_id: int) -> None:
+        """Record that an object was called in the present round."""
+        self.called[object_id] = self.number
+
+    def advance(self, now_ns: int, slot: int, applied_below: int) -> bool:
+        """Begin the next round if it is time, and return whether it was. ``applied_below`` is the batch's."""
+        if now_ns < self.end_ns:
+            return False
+        self.end_ns = now_ns + self.length_ns
+        # A leader that had not executed the beginning of this round may still have served reads of the last one.
+        if applied_below <= self.first_slot:
+            return False
+        self.number += 1
+        self.first_slot = slot
+        self.called = dict(self.called)  # Only a copy gives spare memory back.
+        return True
+
+    def add_overdue(self, object_id: int) -> None:
+        """Queue an idle object for its deletion."""
+        self.overdue.append(object_id)
+
+    def take_overdue(self, limit: int) -> list[int]:
+        """Remove and return the first objects of that queue."""
+        due_ids = self.overdue[:limit]
+        self.overdue = self.overdue[limit:]
+        return due_ids
+
+
+class FamilyRounds(dict[int, Rounds]):
+    """The rounds of each family with ``idle_ttl`` that has objects, by its id. No deleted object counts as called."""
+
+    def begin(self, family_id: int, length_ns: int, now_ns: int, slot: int) -> Rounds:
+        """Begin the first round of a family."""
+        self[family_id] = Rounds(length_ns=length_ns, end_ns=now_ns + length_ns, first_slot=slot)
+        return self[family_id]
+
+    def end(self, family_id: int) -> None:
+        """End the rounds of a family that has no objects any more."""
+        self.pop(family_id, None)
+
+    def forget(self, info: ObjectInfo) -> None:
+        """Forget a family, or the object of a key, that is being deleted."""
+        self.end(info.object_id)
+        if info.family in self:
+            self[info.family].called.pop(info.object_id, None)
+
+
+class TouchedObjects(dict[int, None]):
+    """The ids of the objects to look at after the slot, since they may have become as new or idle.
+
+    No snapshot has them, so there are none between two slots.
+    """
+
+    def note(self, object_id: int) -> None:
+        """Record that an object was called by its key, or that one of its hooks, timers or tasks has run."""
+        self[object_id] = None
+
+    def drain(self, look_at: Callable[[list[int]], None]) -> None:
+        """Pass the ids to ``look_at``, and forget them, with those that it has touched itself."""
+        look_at(list(self))
+        self.clear()
 
 
 @stored("Blueprint", version=3)

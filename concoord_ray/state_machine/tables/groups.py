@@ -29,6 +29,9 @@ from concoord_ray.runtime.guards import GuardQueue
 from concoord_ray.state_machine.tables.answers import Answer, RevocableGrant
 from concoord_ray.state_machine.tables.user_code import Code, Library
 
+#: The id of an object, and the index of a target in the data of that object's group.
+TargetKey = tuple[int, int]
+
 #: A group is first searched for unreachable objects after this many of its objects were deleted or lost their last
 #: handle.
 FIRST_SEARCH = 32

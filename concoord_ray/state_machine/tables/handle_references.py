@@ -1,4 +1,4 @@
-"""Count the handles that processes have of unnamed objects, which are deleted when their last handle is gone."""
+"""What keeps an object alive: the handles of an unnamed one, and the creator of a named one that is not detached."""
 
 from __future__ import annotations
 
@@ -137,3 +137,21 @@ class Keepers:
         if not self._of_keeper[session]:
             del self._of_keeper[session]
             self.jobs.pop(session, None)
+
+
+class NonDetached(dict[int, tuple[int, str]]):
+    """By the id of each object that ends with its creator: that process's latest session, and ``Create.ends_with``."""
+
+    def begin(self, session: int, object_id: int, ends_with: str) -> None:
+        """Record that a new object ends with the process of this session."""
+        self[object_id] = session, ends_with
+
+    def move(self, last_session: int, session: int) -> None:
+        """Record that a process goes on with a new session."""
+        for object_id, (creator_session, ends_with) in self.items():
+            if creator_session == last_session:
+                self[object_id] = session, ends_with
+
+    def forget(self, object_id: int) -> None:
+        """Forget an object that is being deleted."""
+        self.pop(object_id, None)

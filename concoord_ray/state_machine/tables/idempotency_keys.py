@@ -117,12 +117,14 @@ class KeyTable:
             for used in list(self._by_object.get(object_id, {}).values()):
                 self._remove(used)
 
-    def with_keys_of(self, object_ids: Iterable[int], source: KeyTable) -> KeyTable:
-        """Return a new table in which the keys of ``object_ids`` come from ``source``, and all others from this one."""
+    def adopt(self, object_ids: Iterable[int], source: KeyTable) -> None:
+        """Replace the keys of these objects by those that they have in ``source``."""
         replaced = set(object_ids)
         keys = [used for used in self if used.object_id not in replaced]
         keys += (used for used in source if used.object_id in replaced)
-        return KeyTable(sorted(keys, key=attrgetter("used_at_ns")))
+        self.forget(list(self._by_object))
+        for used in sorted(keys, key=attrgetter("used_at_ns")):
+            self.add(used)
 
     def move(self, old_ensemble: str, new_ensemble: str) -> None:
         """Rewrite the handles in all stored results, so that they name ``new_ensemble`` instead of ``old_ensemble``.

@@ -14,10 +14,10 @@ from typing import Any, NamedTuple
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.safe_repr import identity
-from concoord_ray.state_machine.tables.answers import RevocableGrant
 from concoord_ray.state_machine.tables.deadlines import Deadlines
 from concoord_ray.state_machine.tables.groups import Frozen, Group
-from concoord_ray.state_machine.tables.sessions import Session
+from concoord_ray.state_machine.tables.pending_grants import PendingGrants
+from concoord_ray.state_machine.tables.sessions import SessionTable
 
 
 class InboundReferences(NamedTuple):
@@ -26,10 +26,9 @@ class InboundReferences(NamedTuple):
     The waiters, alarms, primitives and grants that they refer to are called *targets*.
     """
 
-    sessions: dict[int, Session]
+    sessions: SessionTable
     timers: Deadlines
-    #: Grants of calls that have no answer yet.
-    grants: dict[tuple[int, int], list[RevocableGrant]]
+    grants: PendingGrants
 
     def all(self) -> Iterator[Any]:
         """Yield every waiter, alarm, primitive and grant that is referred to. Some may be yielded more than once."""
@@ -54,14 +53,8 @@ class InboundReferences(NamedTuple):
 
     def replace(self, replace: Callable[[Any], Any]) -> None:
         """Make each inbound reference refer to ``replace(target)`` instead of its target."""
-        for session in self.sessions.values():
-            session.parked = {seq: replace(waiter) for seq, waiter in session.parked.items()}
-            session.holdings = {scope: dict.fromkeys(map(replace, held)) for scope, held in session.holdings.items()}
-            for seq, answer in session.answers.items():
-                if answer.grants:
-                    session.answers[seq] = answer._replace(grants=tuple(map(replace, answer.grants)))
-        for grants in self.grants.values():
-            grants[:] = map(replace, grants)
+        self.sessions.replace_targets(replace)
+        self.grants.replace_targets(replace)
         self.timers.reset(map(replace, self.timers.live()))
 
     def set_aside(self, belongs: Callable[[Any], bool], frozen: Frozen) -> None:
@@ -70,32 +63,10 @@ class InboundReferences(NamedTuple):
         ``belongs`` selects the group's targets. The group's parked calls must have been answered already.
         """
         frozen.alarms += self.timers.remove(belongs)
-        for session in self.sessions.values():
-            for scope, held in list(session.holdings.items()):
-                for primitive in list(filter(belongs, held)):
-                    frozen.holdings.append((scope, primitive))
-                    del held[primitive]
-                if not held:
-                    del session.holdings[scope]
-            for seq, answer in session.answers.items():
-                if answer.grants and belongs(answer.grants[0]):  # A call reaches only one group.
-                    frozen.grants += ((session.id, seq, grant) for grant in answer.grants)
-                    session.answers[seq] = answer._replace(grants=())
+        self.sessions.set_aside(belongs, frozen)
 
     def put_back(self, frozen: Frozen) -> list[tuple[Scope, Primitive]]:
         """Undo ``set_aside``. Return (scope, primitive) for each holder that has ended in the meantime."""
         for alarm in frozen.alarms:
             self.timers.set(alarm)
-        for session_id, seq, grant in frozen.grants:
-            answers = self.sessions[session_id].answers if session_id in self.sessions else {}
-            if seq in answers:
-                answers[seq] = answers[seq]._replace(grants=(*answers[seq].grants, grant))
-        ended = []
-        for scope, primitive in frozen.holdings:
-            session = self.sessions.get(scope.session)
-            # With ``new_ids`` the group is a copy from another state, whose holders are not this one's sessions.
-            if session is None or scope.task in session.ended_tasks or frozen.new_ids:
-                ended.append((scope, primitive))
-            else:
-                session.holdings.setdefault(scope, {})[primitive] = None
-        return ended
+        return self.sessions.put_back(frozen)

@@ -30,7 +30,11 @@ class KeyedObjects:
     def __init__(self, objects: ObjectTable) -> None:
         self._objects = objects
         #: Objects for keys that stay even if they are as new. Only the replay of kept calls has any.
-        self.pinned: Collection[int] = ()
+        self._pinned: Collection[int] = ()
+
+    def pin(self, object_ids: Collection[int]) -> None:
+        """Keep these objects even if they are as new."""
+        self._pinned = object_ids
 
     def find(self, key: FamilyKey) -> Record | None:
         """Return the object for a key, None if it has none."""
@@ -139,7 +143,7 @@ class KeyedObjects:
         Return None if the object must stay, whatever its state.
         """
         record = self._objects.by_id.get(object_id)
-        if record is None or not record.info.key_text or not record.is_usable or object_id in self.pinned:
+        if record is None or not record.info.key_text or not record.is_usable or object_id in self._pinned:
             return None
         present = self.blueprint(record.info.family)
         if present is None:

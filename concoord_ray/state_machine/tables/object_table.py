@@ -44,6 +44,9 @@ class TableEffects(Effects, Protocol):
     def note_given(self, object_ids: Iterable[int], method: str) -> None:
         """Record that a user's method gets these objects as arguments, and so may change them."""
 
+    def report_modes(self) -> None:
+        """Tell the status how objects are replicated now."""
+
 
 class ObjectTable:
     """Objects by id and by name, and their groups."""
@@ -133,6 +136,16 @@ class ObjectTable:
         return record is not None and bool(record.info.methods.get(command.method, 0) & _GIVES_BACK)
 
     # Adding and removing objects.
+
+    def take_ids(self, count: int = 1) -> int:
+        """Use up the next ids, and return the first of them."""
+        first_id = self.next_id
+        self.next_id += count
+        return first_id
+
+    def skip_ids_below(self, object_id: int) -> None:
+        """Use up all ids below this one."""
+        self.next_id = max(self.next_id, object_id)
 
     def add(self, record: Record) -> None:
         """Add a new object to the table, and to the group that its record names."""

@@ -11,9 +11,16 @@ Sizes are those of the object's whole group. An upgrade to another class starts 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import IntEnum
 
+from concoord_ray.pickling.state import named
+from concoord_ray.protocol.batches import Batch
+from concoord_ray.protocol.commands import Create, Upgrade
 from concoord_ray.protocol.copy_chain import MAX_COPY_BYTES, SMALL_COPY_BYTES
+from concoord_ray.protocol.executor_results import Divergence
+from concoord_ray.state_machine.tables.groups import Group, Record
+from concoord_ray.state_machine.tables.object_table import ObjectTable
 
 
 class Mode(IntEnum):
@@ -31,6 +38,8 @@ class Mode(IntEnum):
 
 BY_STATE = frozenset({Mode.SWITCHED, Mode.DECLARED})
 
+#: The status names at most this many objects in its warnings, and as many in its notes.
+_MOST_NOTES = 10
 _REMEDIES = (
     "Either remove the cause, such as id(), a set of a library's objects, or a @readonly method that changes "
     f'the object; or give its class replicate="state", which works up to {MAX_COPY_BYTES >> 20} MB.'
@@ -69,3 +78,84 @@ def after_copy(mode: Mode, size_bytes: int) -> Mode:
     if mode in (Mode.DRIFTING, Mode.SWITCHED):
         return Mode.SWITCHED if size_bytes <= SMALL_COPY_BYTES else Mode.DRIFTING
     return mode
+
+
+class ReplicationModes(dict[int, Mode]):
+    """The mode of each object that has one, by id. The status is told of every change that it shows."""
+
+    __slots__ = ("_objects", "unrepaired")
+
+    def __init__(self, objects: ObjectTable, modes: dict[int, Mode], unrepaired: dict[int, int]) -> None:
+        super().__init__(modes)
+        self._objects = objects
+        #: The objects that the log knows to differ, and that wait for a repair; the oldest first, each with its size.
+        self.unrepaired = unrepaired
+
+    def in_group(self, group: Group) -> set[Mode]:
+        """Return the modes of a group's objects. Any method in the group may call any of them."""
+        return {self[object_id] for object_id in self.keys() & group.objects.keys()}
+
+    def is_known_to_differ(self, object_id: int) -> bool:
+        """Return whether the status warns of an object, so that its differences are no faults."""
+        return object_id in self.unrepaired or self.get(object_id) is Mode.DRIFTING
+
+    def declare(self, records: Iterable[Record], command: Create | Upgrade) -> None:
+        """Let those objects that have the command's class follow its ``replicate=``, even if only that has changed."""
+        class_id = command.about.class_id
+        object_ids = [record.info.object_id for record in records if record.info.about.class_id == class_id]
+        if command.by_state:
+            self.forget([object_id for object_id in object_ids if self.get(object_id) is not Mode.DECLARED])
+            self.update(dict.fromkeys(object_ids, Mode.DECLARED))
+        else:
+            self.forget([object_id for object_id in object_ids if self.get(object_id) is Mode.DECLARED])
+
+    def forget(self, object_ids: Iterable[int]) -> None:
+        """Forget how these objects are replicated, and update the status if it has named one of them."""
+        former_modes = {self.pop(object_id, None) for object_id in object_ids}
+        if former_modes - {None, Mode.DECLARED}:
+            self._objects.effects.report_modes()
+
+    def inherit(self, object_id: int, mode: Mode | None) -> None:
+        """Give an object the mode of its family, or the one that it has had in a replay, if that mode is declared."""
+        if mode is Mode.DECLARED:
+            self[object_id] = mode
+
+    def count_differences(self, batch: Batch) -> list[int]:
+        """Change the modes of the objects that have differed. Queue and return those that this slot does not repair."""
+        queued_ids = []
+        for fault in batch.differences:
+            (object_id,) = fault.objects
+            if object_id in self.unrepaired or self._objects.record(object_id) is None:
+                continue
+            self[object_id] = after_difference(self.get(object_id))
+            if object_id not in batch.repairs:
+                self.unrepaired[object_id] = fault.size_bytes
+                queued_ids.append(object_id)
+        self._objects.effects.report_modes()
+        return queued_ids
+
+    def note_copied(self, object_ids: Iterable[int], modes: dict[int, Mode]) -> None:
+        """Record that these objects have the state of a copy, which repairs them, and the modes that came with it."""
+        repaired_ids = self.unrepaired.keys() & object_ids
+        for object_id in repaired_ids:
+            del self.unrepaired[object_id]
+        if repaired_ids or any(self.get(object_id) != mode for object_id, mode in modes.items()):
+            self.update(modes)
+            self._objects.effects.report_modes()
+
+    def describe(self, slot: int) -> tuple[Divergence, ...]:
+        """Return the status's warnings of objects that are known to differ, and its notes on the switched ones."""
+        differing_ids = list(filter(self.is_known_to_differ, self))
+        switched_ids = [object_id for object_id, mode in self.items() if mode is Mode.SWITCHED]
+        return (*self._make_notes(differing_ids, slot), *self._make_notes(switched_ids, slot))
+
+    def _make_notes(self, object_ids: list[int], slot: int) -> list[Divergence]:
+        """Return a note on each of the first objects, and one on all the others."""
+        infos = filter(None, map(self._objects.info, object_ids[:_MOST_NOTES]))
+        subjects = [(named(info), self[info.object_id]) for info in infos]
+        if len(object_ids) > _MOST_NOTES:
+            subjects.append(("At least one more object", self[object_ids[-1]]))
+        return [
+            Divergence(slot, name, f"{name} {EXPLANATIONS[mode]}", is_warning=mode not in BY_STATE)
+            for name, mode in subjects
+        ]

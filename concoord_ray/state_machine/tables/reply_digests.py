@@ -9,7 +9,8 @@ installed.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import zlib
+from collections.abc import Collection, Iterator
 from typing import Any
 
 import msgspec
@@ -17,7 +18,7 @@ import msgspec
 from concoord_ray.pickling.exceptions import error_summary
 from concoord_ray.pickling.result_digests import ResultHasher
 from concoord_ray.protocol.batches import SlotDigests
-from concoord_ray.protocol.commands import Outcome
+from concoord_ray.protocol.commands import PLAIN, Outcome
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.state_machine.tables.answers import Answer
 from concoord_ray.state_machine.tables.groups import Group
@@ -35,7 +36,35 @@ class OwnDigests(msgspec.Struct, array_like=True, gc=False):
     #: The name of each variable among the digests, by its key.
     names: dict[int, tuple[str, ...]] = {}
 
-    def summary(self, objects: ObjectTable, object_id: int, answer: Answer | None, result: Any) -> bytes:
+    def add_method(self, object_id: int, method: str, entry: int) -> None:
+        """Record the entry of a method's first reply, which a fault would have to undo."""
+        self.entries[object_id, method] = entry
+
+    def add_reply(self, objects: ObjectTable, object_id: int, answer: Answer | None, result: Any) -> None:
+        """Add the answer that was made from ``result`` to its object's digest. None stands for a call that waits."""
+        if answer is not None and answer.outcome is PLAIN:
+            summary = answer.payload
+        else:
+            summary = self._summary(objects, object_id, answer, result)
+        digests = self.digests.by_object
+        digests[object_id] = zlib.crc32(summary, digests.get(object_id, 0))
+
+    def add_states(self, states: dict[int, tuple[int, bytes]], names: dict[int, tuple[str, ...]]) -> None:
+        """Add the digests of the states after the slot, and the names of the variables among them."""
+        self.digests.states.update(states)
+        self.names = names
+
+    def drop(self, object_ids: Collection[int]) -> None:
+        """Remove the digests of these objects, and that of the counters, which depend on them."""
+        digests = self.digests
+        for object_id in digests.by_object.keys() & object_ids:
+            del digests.by_object[object_id]
+        # The key of an object's state is its id, and that of the counters is 0 (``state_machine.comparison_keys``).
+        for key in list(digests.states):
+            if key == 0 or key in object_ids:
+                del digests.states[key]
+
+    def _summary(self, objects: ObjectTable, object_id: int, answer: Answer | None, result: Any) -> bytes:
         """Return the bytes to digest for an answer that is not ``PLAIN``, or for None, which is a call that waits.
 
         No digest depends on the bytes of a pickle, which differ between equal values. An exception counts by the name

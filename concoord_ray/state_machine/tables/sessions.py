@@ -11,16 +11,21 @@ back for hours.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from typing import NamedTuple
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable
+from typing import Any, NamedTuple
+
+import msgspec
 
 from concoord_ray.errors import ConcoordError, OutcomeUnknown, SessionExpired
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.client_messages import Reply
+from concoord_ray.protocol.commands import OpenSession, Outcome
 from concoord_ray.protocol.intervals import Intervals, Ranges
 from concoord_ray.runtime.context import Primitive, Waiter
 from concoord_ray.runtime.guards import has_run
 from concoord_ray.state_machine.tables.answers import Answer
+from concoord_ray.state_machine.tables.groups import Frozen, TargetKey
 
 
 def seqs_to_check(seqs: Collection[int], first: int, last: int) -> Iterable[int]:
@@ -37,6 +42,8 @@ def seqs_to_check(seqs: Collection[int], first: int, last: int) -> Iterable[int]
 #: The overhead that is counted for each kept answer, in addition to its payload. It is a constant, so that every
 #: replica counts the same.
 _ANSWER_BYTES = 200
+#: A session remembers this many of its Ray tasks that have ended.
+_ENDED_TASKS = 1000
 
 
 class _EndedCalls(NamedTuple):
@@ -53,14 +60,14 @@ class EndedSessions:
     Without this record, a late retry of a call that was executed would be told that the call had no effect.
     """
 
-    def __init__(self, limit: int = 10_000) -> None:
+    def __init__(self, limit: int = 10_000, idle: Iterable[int] = ()) -> None:
         self._limit = limit
         self._calls: dict[int, _EndedCalls] = {}
         self._has_forgotten = False
         #: The sessions that expired while they held nothing and waited for nothing.
-        self.idle: dict[int, None] = {}
+        self.idle: dict[int, None] = dict.fromkeys(idle)
 
-    def add(self, session: Session) -> None:
+    def add(self, session: Session, *, was_idle: bool = False) -> None:
         """Record the calls of a session that is ending. Call this before its parked calls are withdrawn.
 
         If more than ``limit`` sessions are then recorded, forget the oldest.
@@ -73,6 +80,8 @@ class EndedSessions:
             if has_run(waiter):
                 waited.add(waiter.seq, waiter.seq)
         self._calls[session.id] = _EndedCalls(executed, waited)
+        if was_idle:
+            self.idle[session.id] = None
         if len(self._calls) > self._limit:
             oldest = next(iter(self._calls))
             del self._calls[oldest]
@@ -122,8 +131,26 @@ class EndedSessions:
         )
 
 
+class StoredSession(msgspec.Struct, array_like=True):
+    """A ``Session`` as a snapshot stores it."""
+
+    id: int
+    nonce: int
+    ttl_ns: int
+    description: str
+    last_slot: int
+    #: Outcome, payload and grants of each answer, by seq.
+    answers: dict[int, tuple[Outcome, bytes, list[TargetKey]]]
+    acknowledged: Ranges
+    parked: dict[int, TargetKey]
+    ended_tasks: list[str]
+    #: The held primitives, by Ray task.
+    holdings: dict[str, list[TargetKey]]
+    shows_output: bool = False
+
+
 class Session:
-    """The replicated state of one client process."""
+    """The replicated state of one client process. ``SessionTable`` changes its answers and its parked calls."""
 
     __slots__ = (
         "acknowledged",
@@ -159,36 +186,6 @@ class Session:
         #: stay listed: another object may still refer to them.
         self.holdings: dict[Scope, dict[Primitive, None]] = {}
 
-    def keep(self, seq: int, answer: Answer) -> int:
-        """Keep the answer to a call until it is acknowledged. Returns by how many bytes the kept answers grew."""
-        before = self.answers.get(seq)
-        self.answers[seq] = answer
-        added_bytes = _ANSWER_BYTES + len(answer.payload) + len(answer.output)
-        if before is not None:
-            added_bytes -= _ANSWER_BYTES + len(before.payload) + len(before.output)
-        self.kept_bytes += added_bytes
-        return added_bytes
-
-    def forget(self, seq: int) -> int:
-        """Drop the answer to a call, as if it had none yet. Returns by how many bytes the kept answers shrank."""
-        answer = self.answers.pop(seq, None)
-        size = 0 if answer is None else _ANSWER_BYTES + len(answer.payload) + len(answer.output)
-        self.kept_bytes -= size
-        return size
-
-    def acknowledge(self, acks: tuple[tuple[int, int], ...]) -> int:
-        """Drop the answers that the client has received. Returns by how many bytes the kept answers shrank."""
-        dropped_bytes = 0
-        answers = self.answers
-        for first, last in acks:
-            for seq in seqs_to_check(answers, first, last):
-                answer = answers.pop(seq, None)
-                if answer is not None:
-                    dropped_bytes += _ANSWER_BYTES + len(answer.payload) + len(answer.output)
-            self.acknowledged.add(first, last)
-        self.kept_bytes -= dropped_bytes
-        return dropped_bytes
-
     def has_executed(self, seqs: Iterable[int]) -> bool:
         """Return whether all these commands have had their turn: each is answered, parked or acknowledged."""
         return all(seq in self.answers or seq in self.parked or seq in self.acknowledged for seq in seqs)
@@ -197,3 +194,202 @@ class Session:
         """Return the kept reply to ``seq``, None if there is none."""
         answer = self.answers.get(seq)
         return None if answer is None else Reply(self.id, seq, answer.outcome, answer.payload, answer.output)
+
+    def set_lease(self, ttl_ns: int) -> None:
+        """Change for how long the session may be silent."""
+        self.ttl_ns = ttl_ns
+
+    def hold(self, scope: Scope, primitive: Primitive) -> None:
+        """Record that a scope holds a grant of a primitive."""
+        self.holdings.setdefault(scope, {})[primitive] = None
+
+    def let_go(self, scope: Scope, primitive: Primitive) -> None:
+        """Undo ``hold``. A scope that holds nothing is not listed."""
+        held = self.holdings.get(scope)
+        if held is not None:
+            held.pop(primitive, None)
+            if not held:
+                del self.holdings[scope]
+
+    def take_holdings(self, scope: Scope) -> Iterable[Primitive]:
+        """Remove and return all that a scope holds, to release it."""
+        return self.holdings.pop(scope, ())
+
+    def note_ended_task(self, task: str, frozen_holders: Iterable[Scope]) -> None:
+        """Remember that a Ray task has ended. If those are too many, forget the oldest that is not needed any more."""
+        self.ended_tasks[task] = None
+        if len(self.ended_tasks) <= _ENDED_TASKS:
+            return
+        # A thaw releases what ended tasks held in the group, so those tasks must be remembered until then.
+        needed = set(frozen_holders)
+        # A call that waits for a ``@when`` guard has yet to run, and may acquire something for its task then.
+        needed.update(waiter.owner.scope for waiter in self.parked.values() if not has_run(waiter))
+        for oldest in self.ended_tasks:
+            if Scope(self.id, oldest) not in needed:
+                del self.ended_tasks[oldest]
+                return
+
+    def to_stored(self, key_of: Callable[[Any], TargetKey]) -> StoredSession:
+        """Return the session with ``key_of(target)`` in place of each target."""
+        return StoredSession(
+            id=self.id,
+            nonce=self.nonce,
+            ttl_ns=self.ttl_ns,
+            description=self.description,
+            last_slot=self.last_slot,
+            answers={
+                seq: (answer.outcome, answer.payload, list(map(key_of, answer.grants)))
+                for seq, answer in self.answers.items()
+            },
+            acknowledged=self.acknowledged.ranges(),
+            parked={seq: key_of(waiter) for seq, waiter in self.parked.items()},
+            ended_tasks=list(self.ended_tasks),
+            holdings={scope.task: list(map(key_of, held)) for scope, held in self.holdings.items()},
+            shows_output=self.shows_output,
+        )
+
+
+class SessionTable(dict[int, Session]):
+    """The live sessions, by id. The totals and the index by nonce always agree with them, and no id is used twice."""
+
+    __slots__ = ("id_of_nonce", "kept_bytes", "n_parked", "n_parked_in", "next_id")
+
+    def __init__(self, next_id: int = 1) -> None:
+        self.next_id = next_id
+        #: The id of each session, by the nonce with which its client opened it.
+        self.id_of_nonce: dict[int, int] = {}
+        #: The number of parked calls: in all, and by object, so that a deletion seldom has to search all sessions.
+        self.n_parked = 0
+        self.n_parked_in = Counter[int]()
+        #: The size of the unacknowledged answers of all sessions.
+        self.kept_bytes = 0
+
+    def open(self, nonce: int, command: OpenSession, slot: int) -> Session:
+        """Add a new session, and return it."""
+        session = Session(self.next_id, nonce, command.ttl_ns, command.description)
+        session.last_slot = slot
+        session.shows_output = command.shows_output
+        self.next_id += 1
+        self._add(session)
+        return session
+
+    def restore(self, stored: StoredSession, stub_of: Callable[[TargetKey], Any]) -> None:
+        """Add a session from a snapshot, with ``stub_of(key)`` in place of each target."""
+        session = Session(stored.id, stored.nonce, stored.ttl_ns, stored.description)
+        session.last_slot = stored.last_slot
+        session.acknowledged = Intervals(stored.acknowledged)
+        for seq, (outcome, payload, grants) in stored.answers.items():
+            self.keep(session, seq, Answer(outcome, payload, tuple(map(stub_of, grants))))
+        for seq, key in stored.parked.items():
+            self.add_parked(session, seq, stub_of(key))
+        session.shows_output = stored.shows_output
+        session.ended_tasks = dict.fromkeys(stored.ended_tasks)
+        for task, held in stored.holdings.items():
+            session.holdings[Scope(stored.id, task)] = dict.fromkeys(map(stub_of, held))
+        self._add(session)
+
+    def _add(self, session: Session) -> None:
+        self[session.id] = session
+        self.id_of_nonce[session.nonce] = session.id
+
+    def remove(self, session: Session) -> None:
+        """Remove a session with its answers. Its parked calls must have been withdrawn."""
+        self.kept_bytes -= session.kept_bytes
+        del self[session.id]
+        del self.id_of_nonce[session.nonce]
+
+    # Answers.
+
+    def keep(self, session: Session, seq: int, answer: Answer) -> None:
+        """Keep the answer to a call until it is acknowledged. It replaces any earlier answer."""
+        added_bytes = _ANSWER_BYTES + len(answer.payload) + len(answer.output)
+        if seq in session.answers:
+            before = session.answers[seq]
+            added_bytes -= _ANSWER_BYTES + len(before.payload) + len(before.output)
+        session.answers[seq] = answer
+        session.kept_bytes += added_bytes
+        self.kept_bytes += added_bytes
+
+    def drop_answer(self, session: Session, seq: int) -> None:
+        """Drop the answer to a call, if it has one."""
+        answer = session.answers.pop(seq, None)
+        if answer is not None:
+            dropped_bytes = _ANSWER_BYTES + len(answer.payload) + len(answer.output)
+            session.kept_bytes -= dropped_bytes
+            self.kept_bytes -= dropped_bytes
+
+    def note_entry(self, session: Session, slot: int, acks: tuple[tuple[int, int], ...]) -> None:
+        """Record that a session has an entry in a slot, and drop the answers that the entry acknowledges."""
+        session.last_slot = slot
+        for first, last in acks:
+            if first == last:  # As for a caller that waits for each reply.
+                self.drop_answer(session, first)
+            else:
+                for seq in seqs_to_check(session.answers, first, last):
+                    self.drop_answer(session, seq)
+            session.acknowledged.add(first, last)
+
+    # Parked calls.
+
+    def add_parked(self, session: Session, seq: int, waiter: Waiter) -> None:
+        """List a waiter among the parked calls."""
+        session.parked[seq] = waiter
+        self.n_parked += 1
+        self.n_parked_in[waiter.object_id] += 1
+
+    def remove_parked(self, session: Session, seq: int) -> Waiter:
+        """Undo ``add_parked``, and return the waiter."""
+        waiter = session.parked.pop(seq)
+        self.n_parked -= 1
+        self.n_parked_in[waiter.object_id] -= 1
+        if not self.n_parked_in[waiter.object_id]:
+            self.n_parked_in.pop(waiter.object_id)
+        return waiter
+
+    def parked_in(self, object_ids: Collection[int]) -> list[Waiter]:
+        """Return the waiters of the parked calls of these objects, session by session."""
+        if not any(object_id in self.n_parked_in for object_id in object_ids):
+            return []
+        parked = (waiter for session in self.values() for waiter in session.parked.values())
+        return [waiter for waiter in parked if waiter.object_id in object_ids]
+
+    # The sessions' part of ``InboundReferences``.
+
+    def replace_targets(self, replace: Callable[[Any], Any]) -> None:
+        """Put ``replace(target)`` in place of each waiter, held primitive and grant."""
+        for session in self.values():
+            session.parked = {seq: replace(waiter) for seq, waiter in session.parked.items()}
+            session.holdings = {scope: dict.fromkeys(map(replace, held)) for scope, held in session.holdings.items()}
+            for seq, answer in session.answers.items():
+                if answer.grants:
+                    session.answers[seq] = answer._replace(grants=tuple(map(replace, answer.grants)))
+
+    def set_aside(self, belongs: Callable[[Any], bool], frozen: Frozen) -> None:
+        """Move the held primitives and the answers' grants that ``belongs`` selects into ``frozen``."""
+        for session in self.values():
+            for scope, held in list(session.holdings.items()):
+                for primitive in list(filter(belongs, held)):
+                    frozen.holdings.append((scope, primitive))
+                    del held[primitive]
+                if not held:
+                    del session.holdings[scope]
+            for seq, answer in session.answers.items():
+                if answer.grants and belongs(answer.grants[0]):  # A call reaches only one group.
+                    frozen.grants += ((session.id, seq, grant) for grant in answer.grants)
+                    session.answers[seq] = answer._replace(grants=())
+
+    def put_back(self, frozen: Frozen) -> list[tuple[Scope, Primitive]]:
+        """Undo ``set_aside``, except for the holders that have ended. Return those."""
+        for session_id, seq, grant in frozen.grants:
+            answers = self[session_id].answers if session_id in self else {}
+            if seq in answers:
+                answers[seq] = answers[seq]._replace(grants=(*answers[seq].grants, grant))
+        ended = []
+        for scope, primitive in frozen.holdings:
+            session = self.get(scope.session)
+            # With ``new_ids`` the group is a copy from another state, whose holders are not this one's sessions.
+            if session is None or scope.task in session.ended_tasks or frozen.new_ids:
+                ended.append((scope, primitive))
+            else:
+                session.hold(scope, primitive)
+        return ended

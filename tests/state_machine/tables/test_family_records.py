@@ -83,7 +83,7 @@ def test_an_object_goes_when_it_is_like_a_new_one_of_its_own_time_unless_it_was_
     assert [ask(client, semaphores, key, "value") for key in range(3)] == [3, 1, 3]
     assert names(client.log) == ["all", "all[1]"]
     keyed = client.log.machines[0].state.keyed_objects
-    keyed.pinned = {pinned := id_of(client.log, "all[1]")}
+    keyed.pin({pinned := id_of(client.log, "all[1]")})
     assert keyed.blueprint(99) is keyed.unused_instance(99) is keyed.unused_instance(pinned) is None
 
 
