@@ -9,10 +9,14 @@ from weakref import WeakKeyDictionary
 
 from concoord_ray.api.class_warnings import is_shipped, warn_of_settings
 from concoord_ray.api.timed_reads import timed_reads
+from concoord_ray.coroutines.checks import edits, with_its_file
+from concoord_ray.coroutines.source import has_async_code, has_source, needs_source
+from concoord_ray.errors import NotDeterministic
 from concoord_ray.pickling.class_names import found_at
-from concoord_ray.pickling.code_versions import PYTHON, read_again, required_packages, version_of
+from concoord_ray.pickling.code_versions import PYTHON, read_again, required_packages, sent_functions, version_of
 from concoord_ray.pickling.pinned_packages import pin
 from concoord_ray.pickling.sent_by_value import goes_by_value
+from concoord_ray.pickling.tracebacks import forget_sources, with_source
 from concoord_ray.pickling.values import encode_class
 from concoord_ray.protocol.commands import About, Help, MethodFlag, encode_message
 from concoord_ray.runtime.class_members import OnClass, functions_in
@@ -74,6 +78,7 @@ def _describe(cls: type, pickled: bytes) -> DescribedClass:
     if uses_asyncio:  # Even a plain method may start a task.
         methods = {name: flags | int(MethodFlag.ON_LOOP) for name, flags in methods.items()}
     if goes_by_value(cls):
+        attach_sources(cls)  # The decorator has not seen a helper below the class, or what ``%autoreload`` has made.
         read_again(cls)
         pickled = encode_class(cls)
         class_id = version_of(cls).id
@@ -93,6 +98,26 @@ def _describe(cls: type, pickled: bytes) -> DescribedClass:
             python=PYTHON[1],
         )
     return DescribedClass(pickled, methods, with_declarations(about, cls, methods), uses_asyncio)
+
+
+def attach_sources(cls: type) -> None:
+    """Attach their text to a class's async functions and generators. Raises NotDeterministic if a file has another.
+
+    From then on the files may be edited, and Ray may take the class to a node that lacks them.
+    """
+    functions = sent_functions(cls)
+    if not any(has_async_code(function.__code__) for function in functions):
+        return
+    codes = {
+        function: with_its_file(function)
+        for function in functions
+        if needs_source(function.__code__) and not has_source(function.__code__)
+    }
+    if reasons := [reason for code in codes.values() for reason in edits(code)]:
+        forget_sources()
+        raise NotDeterministic("\n".join(reasons))
+    for function, code in codes.items():
+        function.__code__ = with_source(code)
 
 
 def needs_asyncio(cls: type) -> bool:

@@ -25,23 +25,20 @@ from typing import (
 import ray
 
 from concoord_ray.api.actor_compatibility import check_methods
-from concoord_ray.api.class_encoding import keep_from_handles, needs_asyncio
+from concoord_ray.api.class_encoding import attach_sources, keep_from_handles, needs_asyncio
 from concoord_ray.api.creation import LocalClass, ReplicatedClass, _Copying
 from concoord_ray.api.determinism import Determinism, check_determinism
 from concoord_ray.api.determinism_scan import findings, unused_class_methods
 from concoord_ray.api.handle import Handle
 from concoord_ray.coroutines.checks import async_functions, refusals, shared_primitives
-from concoord_ray.coroutines.source import has_async_code
 from concoord_ray.errors import (
     ConfigurationError,
     NotDeterministic,
 )
 from concoord_ray.former_modules import find_moved
-from concoord_ray.pickling.code_versions import sent_functions
 from concoord_ray.pickling.function_caches import make_replicable
 from concoord_ray.pickling.pinned_packages import pin
 from concoord_ray.pickling.sent_by_value import goes_by_value
-from concoord_ray.pickling.tracebacks import with_source
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime.class_members import OnClass, find_definition, functions_in
 from concoord_ray.runtime.context import executing
@@ -252,10 +249,7 @@ def _check_async(cls: type, determinism: Determinism, skipped: list[FunctionType
     async_code = async_functions(cls, lambda function: goes_by_value(function) and function not in skipped)
     if not async_code:
         return
-    # The file may be edited before the class is sent, or Ray may take the class to another node first.
-    for function in sent_functions(cls):
-        if has_async_code(function.__code__):
-            function.__code__ = with_source(function.__code__)
+    attach_sources(cls)
     if determinism == "refuse":
         reasons = [*shared_primitives(cls, async_code), *refusals(async_code, uses_asyncio=needs_asyncio(cls))]
         if reasons:

@@ -6,10 +6,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ctypes
+import dis
+import functools
 import gc
 import sys
-from types import CellType, CodeType, FunctionType, GeneratorType
+from types import AsyncGeneratorType, CellType, CodeType, CoroutineType, FrameType, FunctionType, GeneratorType
 from typing import Any, NamedTuple
 
 _asyncio: Any = asyncio
@@ -83,12 +86,40 @@ def forget_await(yielded: Any) -> None:
         yielded._asyncio_future_blocking = False
 
 
-def closure_of(coroutine: Any) -> list[CellType]:
-    """Return the closure of a coroutine that has not begun. Python shows the cells only to the garbage collector."""
-    count = len(coroutine.cr_code.co_freevars)
+def unstarted_frame(native: Any) -> FrameType | None:
+    """Return Python's frame of a coroutine or of either kind of generator. None if that has begun, or was closed."""
+    frame: FrameType | None = getattr(native, _FRAMES[type(native)])
+    if frame is None:
+        return None
+    if sys.version_info >= (3, 12):
+        prefix = _FRAMES[type(native)][:2]
+        is_new = not getattr(native, f"{prefix}_suspended") and not getattr(native, f"{prefix}_running")
+    else:
+        is_new = frame.f_lasti < 0 or dis.opname[frame.f_code.co_code[frame.f_lasti]] == "RETURN_GENERATOR"
+    return frame if is_new else None
+
+
+_FRAMES = {CoroutineType: "cr_frame", GeneratorType: "gi_frame", AsyncGeneratorType: "ag_frame"}
+#: The classes of ``@contextmanager`` and ``@asynccontextmanager``. They have their generator in the attribute ``gen``.
+GENERATOR_MANAGERS = vars(contextlib)["_GeneratorContextManager"], vars(contextlib)["_AsyncGeneratorContextManager"]
+
+
+class _Exhausted:
+    def __anext__(self) -> Any:
+        return None
+
+
+#: The class of ``anext(iterator, default)``. It refers to the iterator's awaitable, and then to the default.
+ANEXT_WITH_DEFAULT: type = type(anext(_Exhausted(), None))
+
+
+def closure_of(native: Any) -> list[CellType]:
+    """Return the closure of a new coroutine or generator. Python shows the cells only to the garbage collector."""
+    frame = getattr(native, _FRAMES[type(native)])
+    count = len(frame.f_code.co_freevars)
     if not count:
         return []
-    holder = coroutine if sys.version_info >= (3, 11) else coroutine.cr_frame
+    holder = native if sys.version_info >= (3, 11) else frame
     return [part for part in gc.get_referents(holder) if type(part) is CellType][-count:]
 
 
@@ -112,6 +143,21 @@ def waits_for(future: Any) -> list[Any]:
             cells = dict(zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True))
             waits.append(cells["waiter"].cell_contents)
     return waits
+
+
+def woken_by(future: Any) -> list[Any]:
+    """Return what asyncio's callbacks on a future refer to, such as the future of a ``gather`` that waits for it."""
+    woken: list[Any] = []
+    for callback in state_of(future).callbacks:
+        if getattr(getattr(callback, "func", callback), "__module__", None) != asyncio.gather.__module__:
+            continue
+        if type(callback) is functools.partial:
+            woken += callback.args
+        elif type(callback) is FunctionType:
+            woken += gc.get_referents(*callback.__closure__ or ())
+        else:  # A method of the iterator of ``as_completed``, from Python 3.13 on.
+            woken += vars(callback.__self__).values()
+    return woken
 
 
 def is_unretrieved(future: Any) -> bool:

@@ -5,14 +5,21 @@ from __future__ import annotations
 import ast
 import asyncio
 import dis
-import inspect
 import linecache
 from collections.abc import Callable, Iterable, Iterator
 from types import CodeType, FunctionType
 
 from concoord_ray.coroutines.compiler import compile_program
 from concoord_ray.coroutines.frames import NO_SOURCE, NO_SOURCE_ADVICE
-from concoord_ray.coroutines.source import AsyncSource, attached_source, has_async_code, read_source
+from concoord_ray.coroutines.source import (
+    YIELDS,
+    AsyncSource,
+    attached_source,
+    has_async_code,
+    is_resumable,
+    lines_of_file,
+    read_source,
+)
 from concoord_ray.coroutines.syntax import Unsupported, own_nodes
 from concoord_ray.runtime.class_members import functions_in, nested_code, without_additions
 from concoord_ray.runtime.methods import can_suspend
@@ -74,6 +81,36 @@ def shared_primitives(cls: type, user_functions: Iterable[FunctionType]) -> Iter
             )
 
 
+def with_its_file(function: FunctionType) -> CodeType:
+    """Return a function's bytecode. If ``%autoreload`` has added it to its module, name the module's file in it."""
+    code = function.__code__
+    file = function.__globals__.get("__file__")
+    if code.co_filename != "<string>" or not isinstance(file, str):
+        return code
+    linecache.checkcache(file)
+    moved = _moved(code, file)
+    return moved if any(map(read_source, nested_code(moved))) else code
+
+
+def _moved(code: CodeType, file: str) -> CodeType:
+    constants = (_moved(part, file) if type(part) is CodeType else part for part in code.co_consts)
+    return code.replace(co_filename=file, co_consts=tuple(constants))
+
+
+def edits(code: CodeType) -> Iterator[str]:
+    """Yield a sentence for each function in this bytecode that needs its text, but whose file has another."""
+    linecache.checkcache(code.co_filename)
+    if code.co_filename == "<string>" or not lines_of_file(code):
+        return
+    for part in nested_code(code):
+        if is_resumable(part) and (can_suspend(part) or part.co_flags & YIELDS) and read_source(part) is None:
+            yield (
+                f"The source text of {part.co_name} does not match the code that this process has: {part.co_filename}:"
+                f"{part.co_firstlineno}. The file was edited after it was imported, or an import hook has changed the "
+                f"code. Replicas compile the text, so reload the module or restart the program."
+            )
+
+
 def refusals(user_functions: Iterable[FunctionType], *, uses_asyncio: bool) -> Iterator[str]:
     """Yield a sentence for each await in these functions that cannot work.
 
@@ -94,11 +131,8 @@ def _refusals_of(code: CodeType, *, uses_asyncio: bool) -> Iterator[str]:
     if not uses_asyncio:
         return
     where = f"{code.co_filename}:{code.co_firstlineno}"
-    if code.co_flags & inspect.CO_ASYNC_GENERATOR:
-        yield (
-            f"{code.co_name} is an async generator with an await, and cannot be suspended: {where}. Return a "
-            f"list, or write a class with __aenter__ and __aexit__, or with __aiter__ and __anext__."
-        )
+    if code.co_name == "<genexpr>":
+        yield f"A generator expression with an await cannot be suspended: {where}. Write a list comprehension."
     elif source is None:
         yield f"{code.co_name} cannot be suspended, because it {NO_SOURCE}: {where}. {NO_SOURCE_ADVICE}."
     else:

@@ -6,9 +6,10 @@ start, or the number of the await at which it was suspended. It skips all that c
     self.n += 1                  if not $at:
     await self.event.wait()          self.n += 1
     return self.n                if $at <= 1:
+                                     $frame.position = 1
                                      ($frame.resume() if $at else $frame.begin(self.event.wait())), and $at = 0
                                      if $frame.awaited is not None:
-                                         $frame.position = 1; $at = -1; return
+                                         $at = -1; return
                                  if not $at:
                                      return self.n
 
@@ -16,8 +17,10 @@ Nothing is left on Python's stack. The function's variables are cells that its f
 ``$saved``: the operands that were evaluated before an await, the iterator of a ``for``, the manager of a ``with``, the
 exception that is being handled. A statement without an await is left as it is.
 
-Snapshots have the numbers of awaits and of saved values. So a release that numbers them differently must cancel the
-tasks of the last one.
+A generator is compiled in the same way. Each ``yield`` counts as an await, here and in ``syntax``.
+
+Snapshots have the numbers of awaits and of saved values, and the names of the variables. So a release that gives them
+differently must cancel the tasks of the last one. ``tests/coroutines/test_last_release.py`` checks that.
 """
 
 from __future__ import annotations
@@ -25,25 +28,27 @@ from __future__ import annotations
 import ast
 import copy
 import functools
-import sys
-import warnings
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from types import CodeType
 from typing import Any, NamedTuple
 
-from concoord_ray.coroutines.source import SCOPES, AsyncSource, has_source
+from concoord_ray.coroutines.source import SCOPES, AsyncSource, FunctionNode, compile_inside, has_source
 from concoord_ray.coroutines.syntax import (
     COMPREHENSIONS,
     ForClosure,
+    FreshCells,
+    ResumableResults,
     Unsupported,
     awaits,
+    captured_variables,
     expression,
     local_variables,
+    mentions,
     rename_variables,
     statements,
 )
+from concoord_ray.runtime.class_members import nested_code
 
 #: The expressions that evaluate all their operands, in the order of their fields.
 _EAGER = (
@@ -60,6 +65,8 @@ class AwaitSite(NamedTuple):
     saved: frozenset[int]
     #: The variables that the text after it reads before it assigns to them.
     read_later: frozenset[str]
+    #: Whether it is in an ``except`` or a ``finally``, or ends an ``async with``.
+    is_cleanup: bool
 
 
 class Program(NamedTuple):
@@ -69,12 +76,18 @@ class Program(NamedTuple):
     step: CodeType
     #: The awaits, by their numbers.
     sites: dict[int, AwaitSite]
+    #: The variables over which a loop with an await may iterate.
+    looped: frozenset[str]
+    #: The variables that no other function shares.
+    unshared: tuple[str, ...] = ()
 
 
 def program_for(source: AsyncSource, original: CodeType) -> Program:
     """Return the program for an async function, whose own bytecode is ``original``. Raises Unsupported."""
-    step, sites = compile_program(source)
-    return Program(_with_constants_of(original, step, source), sites)
+    step, sites, looped, _ = compile_program(source)
+    shared = original.co_cellvars + original.co_freevars
+    unshared = tuple(name for name in original.co_varnames if name in step.co_freevars and name not in shared)
+    return Program(_with_constants_of(original, step, source), sites, looped, unshared)
 
 
 @functools.lru_cache(maxsize=256)
@@ -82,59 +95,32 @@ def compile_program(source: AsyncSource) -> Program:
     """Compile an async function. Raises Unsupported."""
     function = source.parse()
     variables = local_variables(function) | set(source.free_variables)
+    resumable_results = ResumableResults(function)
     rewriter = ForClosure(function)
     rewriter.generic_visit(function)
     compiler = _Statements(function)
     step = statements("def step(): pass", function)[0]
     step.args.args = [ast.arg(name) for name in ("$frame", "$saved", "$support", "$at")]
     step.body = compiler.block(function.body)
+    # These two come last, so that they have no part in the numbering.
+    resumable_results.generic_visit(step)
+    if compiler.captured_variables:
+        FreshCells(compiler.captured_variables, source.class_name).generic_visit(step)
     variables |= compiler.added_variables
     if variables:
         step.body.insert(0, ast.Nonlocal(sorted(variables)))
     if rewriter.globals:
         step.body.insert(0, ast.Global(rewriter.globals))
-    return Program(_compile_inside(step, variables, source), compiler.sites)
+    try:
+        return Program(compile_inside(step, variables, source), compiler.sites, frozenset(resumable_results.variables))
+    except SyntaxError as error:
+        raise Unsupported(f"code that cannot be compiled again ({error.msg})", error.lineno or source.line) from None
 
 
 def compile_original(source: AsyncSource) -> CodeType:
     """Return bytecode that is as good as the async function's own, with its source attached."""
-    code = _compile_inside(source.parse(), set(source.free_variables), source)
+    code = compile_inside(source.parse(), source.free_variables, source)
     return code.replace(co_consts=(*code.co_consts, source.as_constant()))
-
-
-def _compile_inside(function: Any, variables: set[str], source: AsyncSource) -> CodeType:
-    """Compile a function inside another that has these variables, and inside its class, which mangles names."""
-    function.name = "$inner"
-    outer = statements("def outer(): INNER", function, INNER=[function])[0]
-    outer.args.args = [ast.arg(name) for name in sorted(variables)]
-    prefix = "outer.<locals>.$inner"
-    if source.class_name:
-        outer = statements("class Outer: OUTER", function, OUTER=[outer])[0]
-        outer.name = source.class_name
-        prefix = f"{source.class_name}.{prefix}"
-    module = ast.fix_missing_locations(ast.Module([outer], []))
-    try:
-        with warnings.catch_warnings():  # Python 3.14 warns of a ``return`` in a ``finally``.
-            warnings.simplefilter("ignore")
-            todo = [compile(module, source.file, "exec", source.future_flags, dont_inherit=True)]
-    except SyntaxError as error:
-        raise Unsupported(f"code that cannot be compiled again ({error.msg})", error.lineno or source.line) from None
-    while (code := todo.pop()).co_name != "$inner":
-        todo += (constant for constant in code.co_consts if type(constant) is CodeType)
-    renamed: CodeType = _renamed(code, prefix, source.qualname)
-    return renamed.replace(co_name=source.name)
-
-
-def _renamed(constant: Any, old: str, new: str) -> Any:
-    """Replace the beginning of the qualified names in bytecode. Python 3.10 has them among the constants."""
-    if type(constant) is str and constant.startswith(old):
-        return new + constant.removeprefix(old)
-    if type(constant) is not CodeType:
-        return constant
-    code = constant.replace(co_consts=tuple(_renamed(part, old, new) for part in constant.co_consts))
-    if sys.version_info >= (3, 11):
-        code = code.replace(co_qualname=_renamed(code.co_qualname, old, new))
-    return code
 
 
 def _with_constants_of(original: CodeType, code: CodeType, source: AsyncSource) -> CodeType:
@@ -142,18 +128,40 @@ def _with_constants_of(original: CodeType, code: CodeType, source: AsyncSource) 
 
     Snapshots know that bytecode by name, so a stored lambda can be loaded by another version of Python.
     """
+    originals = _nested_functions(original)
+    twins: dict[CodeType, CodeType] = {}
+    for key, ours in _nested_functions(code).items():
+        theirs = originals.get(key, [])
+        if len(ours) == len(theirs):
+            pairs = zip(ours, theirs, strict=True)
+            twins |= {own: twin for own, twin in pairs if _has_own_line(own, ours) and _has_own_line(twin, theirs)}
 
-    def key_of(nested: CodeType) -> tuple[Any, ...]:
-        return nested.co_name, nested.co_firstlineno, nested.co_freevars, nested.co_varnames
+    def with_twins(outer: CodeType) -> CodeType:
+        constants = (
+            twins.get(part) or with_twins(part) if type(part) is CodeType else part for part in outer.co_consts
+        )
+        return outer.replace(co_consts=tuple(constants))
 
-    theirs = [constant for constant in original.co_consts if type(constant) is CodeType]
-    ours = [constant for constant in code.co_consts if type(constant) is CodeType]
-    counts = Counter(map(key_of, theirs + ours))  # Two lambdas on one line cannot be told apart.
-    twins = {key_of(nested): nested for nested in theirs if counts[key_of(nested)] == 2}
-    constants = [twins.get(key_of(part), part) if type(part) is CodeType else part for part in code.co_consts]
-    if has_source(original):
-        constants.append(source.as_constant())
-    return code.replace(co_consts=tuple(constants))
+    code = with_twins(code)
+    return code.replace(co_consts=(*code.co_consts, source.as_constant())) if has_source(original) else code
+
+
+def _nested_functions(code: CodeType) -> dict[tuple[Any, ...], list[CodeType]]:
+    """Sort the functions inside another into lists of those that look alike, each in the order of the text.
+
+    Line numbers cannot identify them: ``%autoreload`` has its own. Nor can all their variables: pytest adds some.
+    """
+    _, *inner = nested_code(code)
+    alike: dict[tuple[Any, ...], list[CodeType]] = {}
+    for nested in sorted(inner, key=lambda nested: nested.co_firstlineno):
+        names = (nested.co_varnames, nested.co_names) if nested.co_name.startswith("<") else ()
+        alike.setdefault((nested.co_name, nested.co_freevars, names), []).append(nested)
+    return alike
+
+
+def _has_own_line(code: CodeType, alike: list[CodeType]) -> bool:
+    """Return whether a function can be told from those that look like it. Two lambdas on one line cannot."""
+    return [other.co_firstlineno for other in alike].count(code.co_firstlineno) == 1
 
 
 class _SavedValue(ast.Subscript):
@@ -167,15 +175,14 @@ class _SuspendingReturn(ast.Return):
 class _Emitter:
     """Collects the compiled statements, and numbers the awaits and the saved values."""
 
-    def __init__(self, function: ast.AsyncFunctionDef) -> None:
+    def __init__(self, function: FunctionNode) -> None:
         self.sites: dict[int, AwaitSite] = {}
         self._block: list[Any] = []
         self._n_saved = 0
         #: The keys of the saved values that the statements around the present one need.
         self._needed: list[int] = []
-        names = (node for node in ast.walk(function) if isinstance(node, ast.Name))
-        #: Each use of a name, in the order of the text: its line, its column, the name, and whether it is read.
-        self._mentions = sorted((node.lineno, node.col_offset, node.id, type(node.ctx) is ast.Load) for node in names)
+        self._mentions = mentions(function)
+        self._is_cleanup = False
 
     @contextmanager
     def _collecting(self) -> Iterator[list[Any]]:
@@ -214,27 +221,28 @@ class _Emitter:
             """
         self._emit_waiting(template, test, TEST=test, LAST=last_in_body, BODY=body, ORELSE=orelse)
 
-    def _emit_await(self, awaitable: ast.expr, at: ast.expr) -> _SavedValue:
+    def _emit_await(self, begin: str, resume: str, operand: ast.expr | None, at: ast.expr) -> _SavedValue:
+        """Add a place at which the frame may stop. ``begin`` and ``resume`` are the calls of the frame's methods."""
         end = at.end_lineno or 0, at.end_col_offset or 0
         # The first mention of a name after the await decides whether its value is still needed.
         is_read = {name: reads for line, column, name, reads in reversed(self._mentions) if (line, column) >= end}
         read_later = frozenset(name for name in is_read if is_read[name])
         number = len(self.sites) + 1
-        self.sites[number] = AwaitSite(at.lineno, frozenset(self._needed), read_later)
+        self.sites[number] = AwaitSite(at.lineno, frozenset(self._needed), read_later, self._is_cleanup)
         result = self._new_saved(at)
-        template = """
+        template = f"""
             if our_at:
                 our_at = 0
-                RESULT = our_frame.resume()
+                RESULT = our_frame.{resume}
             else:
-                RESULT = our_frame.begin(AWAITABLE)
-            if our_frame.awaited is not None:
                 our_frame.position = NUMBER
+                RESULT = our_frame.{begin}
+            if our_frame.awaited is not None:
                 our_at = -1
                 SUSPEND
             """
         self._emit_waiting(
-            template, at, RESULT=result, AWAITABLE=awaitable, NUMBER=number, SUSPEND=[_SuspendingReturn(None)]
+            template, at, RESULT=result, OPERAND=operand, NUMBER=number, SUSPEND=[_SuspendingReturn(None)]
         )
         return result
 
@@ -242,10 +250,12 @@ class _Emitter:
 class _Expressions(_Emitter):
     """Takes the awaits out of expressions, and keeps the order of evaluation."""
 
-    def __init__(self, function: ast.AsyncFunctionDef) -> None:
+    def __init__(self, function: FunctionNode) -> None:
         super().__init__(function)
         #: The variables of the comprehensions that have become loops.
         self.added_variables: set[str] = set()
+        #: Those of them that a lambda or a generator expression uses.
+        self.captured_variables: set[str] = set()
 
     def _statement(self, node: ast.stmt) -> None:
         raise NotImplementedError
@@ -259,10 +269,8 @@ class _Expressions(_Emitter):
         """Emit the awaits in an expression, and return an expression without any, for what is left to evaluate."""
         if not awaits(node):
             return node
-        if isinstance(node, ast.Await):
-            with self._own_values():
-                awaitable = self._value(node.value)
-            return self._emit_await(awaitable, node)
+        if isinstance(node, (ast.Await, ast.Yield, ast.YieldFrom)):
+            return self._stop(node)
         if isinstance(node, (ast.BoolOp, ast.IfExp)):
             return self._conditional(node)
         if isinstance(node, ast.Compare) and awaits(*node.comparators[1:]):
@@ -278,6 +286,16 @@ class _Expressions(_Emitter):
         else:
             raise Unsupported("an await in this kind of expression", node.lineno)
         return node
+
+    def _stop(self, node: ast.Await | ast.Yield | ast.YieldFrom) -> _SavedValue:
+        with self._own_values():
+            operand = self._value(node.value)
+        if isinstance(node, ast.Await):
+            return self._emit_await("begin(OPERAND)", "resume()", operand, node)
+        if isinstance(node, ast.Yield):
+            return self._emit_await("begin_yield(OPERAND)", "resume()", operand, node)
+        iterator = self._save(expression("our_support.resumable([our_support.iter(ITEMS)])", node, ITEMS=operand))
+        return self._emit_await("yield_from(OPERAND)", "yield_from(OPERAND)", iterator, node)
 
     def _save(self, node: Any) -> Any:
         """Evaluate an expression now, and return one that gives the same value later."""
@@ -341,7 +359,12 @@ class _Expressions(_Emitter):
     def _comprehension(self, node: Any) -> _SavedValue:
         """Compile a comprehension as nested loops that fill a saved list, set or dict."""
         result = self._new_saved(node)
-        self.added_variables |= rename_variables(node, f"${self._n_saved}")
+        variables = rename_variables(node, f"${self._n_saved}")
+        self.added_variables |= variables
+        for name in sorted(variables & captured_variables(node)):
+            self.captured_variables.add(name)
+            # ``FreshCells`` lets this statement give the variable a new cell.
+            self._emit("DELETE", node, DELETE=[ast.copy_location(ast.Delete([ast.Name(name, ast.Del())]), node)])
         if isinstance(node, ast.DictComp):
             self._emit("RESULT = {}", node, RESULT=result)
             body = statements("RESULT.__setitem__(KEY, VALUE)", node, RESULT=result, KEY=node.key, VALUE=node.value)
@@ -368,6 +391,13 @@ class _Statements(_Expressions):
         with self._collecting() as compiled:
             for statement in body:
                 self._statement(statement)
+        return compiled
+
+    def _cleanup_block(self, body: Sequence[ast.stmt]) -> list[Any]:
+        outer = self._is_cleanup
+        self._is_cleanup = True
+        compiled = self.block(body)
+        self._is_cleanup = outer
         return compiled
 
     def _statement(self, node: ast.stmt) -> None:
@@ -458,25 +488,29 @@ class _Statements(_Expressions):
             """
         self._emit_waiting(template, node, TEST=node.test, LAST=last_in_body, BODY=body, ORELSE=self.block(node.orelse))
 
-    def _iterator(self, node: ast.For | ast.AsyncFor, template: str) -> _SavedValue:
+    @contextmanager
+    def _iterating(self, node: ast.For | ast.AsyncFor, function: str) -> Iterator[_SavedValue]:
+        """Give the loop in the block its iterator. Drop that when the loop is left, which closes a generator."""
         with self._own_values():
             items = self._value(node.iter)
         iterator = self._new_saved(node)
+        template = f"ITERATOR = our_support.resumable([our_support.{function}(ITEMS)])"
         self._emit(template, node, ITERATOR=iterator, ITEMS=items)
-        return iterator
+        with self._collecting() as loop:
+            yield iterator
+        self._plain_finally(node, loop, statements("ITERATOR = None", node, ITERATOR=iterator))
 
     def _compile_for(self, node: ast.For) -> None:
-        iterator = self._iterator(node, "ITERATOR = our_support.iter(ITEMS)")
         template = """
             while (our_item := our_support.next(ITERATOR, our_support)) is not our_support:
                 TARGET = our_item
                 BODY
             else: ORELSE
             """
-        self._expand(template, node, ITERATOR=iterator, TARGET=node.target, BODY=node.body, ORELSE=node.orelse)
+        with self._iterating(node, "iter") as iterator:
+            self._expand(template, node, ITERATOR=iterator, TARGET=node.target, BODY=node.body, ORELSE=node.orelse)
 
     def _compile_asyncfor(self, node: ast.AsyncFor) -> None:
-        iterator = self._iterator(node, "ITERATOR = our_support.aiter(ITEMS)")
         template = """
             IS_OVER = False
             while True:
@@ -490,7 +524,8 @@ class _Statements(_Expressions):
             if IS_OVER: ORELSE
             """
         parts = {"TARGET": node.target, "BODY": node.body, "ORELSE": node.orelse}
-        self._expand(template, node, ITERATOR=iterator, IS_OVER=self._new_saved(node), **parts)
+        with self._iterating(node, "aiter") as iterator:
+            self._expand(template, node, ITERATOR=iterator, IS_OVER=self._new_saved(node), **parts)
 
     def _compile_with(self, node: ast.With | ast.AsyncWith) -> None:
         """Spell the statement out, as in PEP 343."""
@@ -500,6 +535,7 @@ class _Statements(_Expressions):
             body = [ast.copy_location(type(node)(node.items[1:], body), node)]
         template = """
             MANAGER = VALUE
+            our_support.resumable([MANAGER])
             our_support.special(MANAGER, "__aexit__")
             our_item = await our_support.special(MANAGER, "__aenter__")()
             HAS_FAILED = False
@@ -562,7 +598,7 @@ class _Statements(_Expressions):
                 name = ast.copy_location(ast.Name(handler.name, ast.Load()), handler)
                 body = statements(template, handler, NAME=name, ERROR=error, BODY=body)
             handler.body = statements(
-                "ERROR = our_support.caught(our_at); BODY", handler, ERROR=error, BODY=self.block(body)
+                "ERROR = our_support.caught(our_at); BODY", handler, ERROR=error, BODY=self._cleanup_block(body)
             )
             handler.name = None
             template = "(our_support.BaseException if our_at <= LAST else ()) if our_at else CLASS"
@@ -572,7 +608,7 @@ class _Statements(_Expressions):
         node.body[:0] = statements(template, node, FIRST=last_in_body, LAST=len(self.sites), ERROR=error)
         self._needed.pop()
 
-    def _plain_finally(self, node: ast.Try, protected: list[Any], final: list[Any]) -> None:
+    def _plain_finally(self, node: ast.stmt, protected: list[Any], final: list[Any]) -> None:
         """Compile a ``finally`` without an await. A suspension, which sets ``$at`` to -1, must not run it."""
         template = """
             try: PROTECTED
@@ -603,7 +639,9 @@ class _Statements(_Expressions):
                 if our_at >= 0: FINAL
             """
         parts = {"PROTECTED": protected, "JUMPS": statements("\n".join(jumps), node, ENDING=ending)}
-        self._emit_waiting(template, node, LAST=last_protected, ENDING=ending, FINAL=self.block(final), **parts)
+        self._emit_waiting(
+            template, node, LAST=last_protected, ENDING=ending, FINAL=self._cleanup_block(final), **parts
+        )
 
 
 class _EndingRecorder(ast.NodeTransformer):

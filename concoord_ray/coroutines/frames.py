@@ -1,6 +1,7 @@
 """Frames: running async functions, in a form that can be pickled whenever they are suspended.
 
-A frame refers to what it awaits. So the frames of a task form a chain, which ends in a future or in ``TURN``.
+A frame refers to what it awaits. So the frames of a task form a chain, which ends in a future or in ``TURN``. The
+frame of a generator is in that chain only while it waits. At a ``yield`` it is a value like any other.
 """
 
 from __future__ import annotations
@@ -8,18 +9,20 @@ from __future__ import annotations
 import asyncio
 import builtins
 import contextlib
+import gc
 import inspect
 import sys
 import weakref
 from collections import deque
 from collections.abc import Iterator
 from enum import Enum
-from types import CellType, CodeType, CoroutineType, FunctionType, GeneratorType
+from types import AsyncGeneratorType, CellType, CodeType, CoroutineType, FunctionType, GeneratorType
 from typing import Any, NoReturn
 
 from concoord_ray.coroutines import asyncio_private
 from concoord_ray.coroutines.compiler import AwaitSite, Program, program_for
-from concoord_ray.coroutines.source import AsyncSource, attached_source, is_imported, read_source
+from concoord_ray.coroutines.generators import AsyncGenerator, Generator, UntilYield, Yield, next_or_default
+from concoord_ray.coroutines.source import YIELDS, AsyncSource, attached_source, is_imported, read_source
 from concoord_ray.coroutines.syntax import Unsupported
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.methods import can_suspend
@@ -70,6 +73,11 @@ class Definition:
         return str(self.namespace.get("__name__"))
 
     @property
+    def is_machinery(self) -> bool:
+        """Whether the function only carries out a user's await, so that its lines would tell the user nothing."""
+        return self.module.startswith(("asyncio.", f"{__package__}.")) or self.module == contextlib.__name__
+
+    @property
     def is_installed(self) -> bool:
         """Whether this process has imported the function. Otherwise a caller has sent it."""
         return is_imported(self.namespace)
@@ -79,7 +87,7 @@ class Definition:
         code = self.code
         source = attached_source(code) or (read_source(code) if self.is_installed else None)
         program: Program | str | None = None
-        if can_suspend(code):
+        if can_suspend(code) or code.co_flags & YIELDS:
             try:
                 program = program_for(source, code) if source else f"it {NO_SOURCE}. {NO_SOURCE_ADVICE}"
             except Unsupported as error:
@@ -128,12 +136,13 @@ class Frame:
         #: The function's variables, which it shares with its nested functions.
         self.cells = cells
         self.saved = SavedValues()
-        #: The number of the await at which the frame was last suspended.
+        #: The number of the await that the frame has begun last.
         self.position = 0
-        #: A frame, a future or ``TURN``. None unless the frame is suspended.
+        #: A frame, a future, ``TURN`` or a ``Yield``. None unless the frame is suspended.
         self.awaited: Any = None
         #: The text of a TypeError that the present await will raise, however it ends.
         self.refusal = ""
+        #: Whether an await was refused while this frame was in its task's chain.
         self.was_refused = False
         #: Whether this is a frame of another version's asyncio, whose code may fail here while it cleans up.
         self.is_foreign = False
@@ -143,7 +152,10 @@ class Frame:
 
     @property
     def site(self) -> AwaitSite:
-        """The await at which the frame is suspended."""
+        """The await at which the frame is suspended. A frame that has not begun needs all its variables."""
+        if not self.position:
+            source: Any = self.definition.source
+            return AwaitSite(source.line, frozenset(), frozenset(self.cells), is_cleanup=False)
         program: Any = self.definition.program
         site: AwaitSite = program.sites[self.position]
         return site
@@ -152,7 +164,18 @@ class Frame:
     def place(self) -> str:
         """The await at which the frame is suspended, as "Class.method at file:line"."""
         source: Any = self.definition.source
-        return f"{source.qualname} at {source.file}:{self.site.line if self.position else source.line}"
+        return f"{source.qualname} at {source.file}:{self.site.line}"
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the frame is suspended at an await, and not at a ``yield``."""
+        return self.awaited is not None and type(self.awaited) is not Yield
+
+    @property
+    def missed_variable(self) -> str:
+        """The error for a variable that was unbound, and is needed after the present await; or else ""."""
+        missed = (name for name in self.losses if name in self.site.read_later and self.cells[name] == CellType())
+        return "" if self.site.is_cleanup else self.losses.get(next(missed, ""), "")
 
     def chain(self) -> Iterator[Frame]:
         """Yield this frame, the one that it awaits, and so on."""
@@ -170,7 +193,8 @@ class Frame:
         try:
             return step(self, self.saved, _Support, self.position)
         except StopIteration as stop:
-            raise RuntimeError("coroutine raised StopIteration") from stop
+            kind = "generator" if self.definition.code.co_flags & YIELDS else "coroutine"
+            raise RuntimeError(f"{kind} raised StopIteration") from stop
         except Exception as failure:
             if self.is_foreign:
                 raise asyncio.CancelledError from failure
@@ -178,11 +202,29 @@ class Frame:
                 if isinstance(failure, NameError) and repr(name) in str(failure):
                     raise TypeError(text).with_traceback(failure.__traceback__) from None
             raise
+        finally:
+            # A traceback may keep the frame, but not on a restored replica. All must drop a generator at one moment.
+            if self.awaited is None:
+                self.saved.clear()
+                for name in program.unshared:
+                    self.cells[name].cell_contents = None
 
-    # The compiled function calls these two. They return the value of an await, unless they set ``awaited``.
+    def with_present_cells(self, function: FunctionType) -> Any:
+        """Call a nested function with the cells that the frame's comprehensions have now (``syntax.FreshCells``)."""
+        cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+        closure = tuple(self.cells[name] if "$" in name[1:] else cell for name, cell in cells)
+        return FunctionType(function.__code__, function.__globals__, None, None, closure)()
+
+    # The compiled function calls these four. They return the value of an await, unless they set ``awaited``.
 
     def begin(self, awaitable: Any) -> Any:
         """Begin an await."""
+        if self.losses and self.missed_variable:
+            # Its result would be lost. So it is suspended before it can take anything, and then refused.
+            if type(awaitable) is CoroutineType:
+                awaitable.close()
+            self.awaited = awaitable if asyncio.isfuture(awaitable) else TURN
+            return None
         if type(awaitable) is CoroutineType:
             frame = frame_for(awaitable)
             return run_to_end(awaitable) if frame is None else self._run_inner(frame, None)
@@ -194,13 +236,42 @@ class Frame:
         if asyncio_private.is_bare_yield(awaitable):
             self.awaited = TURN
             return None
-        if type(awaitable) is GeneratorType and awaitable.gi_code.co_flags & inspect.CO_ITERABLE_COROUTINE:
+        if type(awaitable) is UntilYield:
+            return self._run_inner(awaitable.frame, awaitable.error)
+        return self._begin_other(awaitable)
+
+    def _begin_other(self, awaitable: Any) -> Any:
+        if type(awaitable) is asyncio_private.ANEXT_WITH_DEFAULT:
+            return self.begin(resumable([awaitable]))
+        if _is_old_style_coroutine(awaitable):
             return run_to_end(awaitable)
         if not hasattr(type(awaitable), "__await__"):
             raise TypeError(f"object {type(awaitable).__name__} can't be used in 'await' expression")
         iterator = awaitable.__await__()
         inner = asyncio_private.unwrapped(iterator)
         return run_to_end(iterator) if inner is iterator else self.begin(inner)
+
+    def begin_yield(self, value: Any) -> None:
+        """Stop at a ``yield``."""
+        self.awaited = Yield(value)
+
+    def yield_from(self, iterator: Any) -> Any:
+        """Begin a ``yield from`` or go on with it, as in PEP 380."""
+        sent = None if self.awaited is None else self.awaited.result()
+        error = self._error
+        self.awaited = self._error = None
+        if isinstance(error, GeneratorExit) and hasattr(iterator, "close"):
+            iterator.close()
+        if error is not None and (isinstance(error, GeneratorExit) or not hasattr(iterator, "throw")):
+            raise error
+        try:
+            if error is not None:
+                self.begin_yield(iterator.throw(error))
+            else:
+                self.begin_yield(next(iterator) if sent is None else iterator.send(sent))
+        except StopIteration as end:
+            return end.value
+        return None
 
     def resume(self) -> Any:
         """Go on with the await at which the frame was suspended."""
@@ -226,9 +297,14 @@ class Frame:
 
     def _run_inner(self, frame: Frame, error: BaseException | None) -> Any:
         result = frame.run(error)
-        if frame.awaited is not None:
+        if frame.is_waiting:
             self.awaited = frame
         return result
+
+
+def users_frame(chain: list[Frame]) -> Frame:
+    """Return the innermost frame that means something to the user, or else the innermost of all."""
+    return next((frame for frame in reversed(chain) if not frame.definition.is_machinery), chain[-1])
 
 
 def has_begun(coroutine: Any) -> bool:
@@ -238,21 +314,84 @@ def has_begun(coroutine: Any) -> bool:
 
 def frame_for(coroutine: Any) -> Frame | None:
     """Return a frame that takes the place of a new coroutine, and close that. None if it has to run as it is."""
-    if has_begun(coroutine):
+    frame = _copy_of(coroutine)
+    if frame is None:
         return None
-    native = coroutine.cr_frame
-    definition = Definition.of(native.f_code, native.f_globals)
+    if sys.version_info < (3, 11) and coroutine.cr_code is asyncio.wait.__code__:  # See ``_Support.started``.
+        frame.cells["fs"].cell_contents = _Support.started(frame.cells["fs"].cell_contents)
+    coroutine.close()
+    _make_arguments_resumable(frame)
+    return frame
+
+
+def _copy_of(native: Any) -> Frame | None:
+    """Return a frame that does what a new coroutine or generator would. None if its function is not compiled."""
+    theirs = asyncio_private.unstarted_frame(native)
+    if theirs is None:
+        return None
+    definition = Definition.of(theirs.f_code, theirs.f_globals)
     if type(definition.program) is not Program:
         return None
-    cells = dict(zip(native.f_code.co_freevars, asyncio_private.closure_of(coroutine), strict=True))
-    arguments = native.f_locals
+    cells = dict(zip(theirs.f_code.co_freevars, asyncio_private.closure_of(native), strict=True))
+    arguments = theirs.f_locals
     for name in definition.program.step.co_freevars:
         if name not in cells:
             cells[name] = CellType(arguments[name]) if name in arguments else CellType()
-    if sys.version_info < (3, 11) and native.f_code is asyncio.wait.__code__:  # See ``_Support.started``.
-        cells["fs"].cell_contents = _Support.started(arguments["fs"])
-    coroutine.close()
     return Frame(definition, cells)
+
+
+def _make_arguments_resumable(frame: Frame) -> None:
+    """Serve ``create_task(consume(produce()))`` in a plain method, where no compiled code has seen the generator."""
+    if _REPLACED.isdisjoint(map(type, gc.get_referents(*frame.cells.values()))):
+        return
+    program: Any = frame.definition.program
+    for name, cell in frame.cells.items():
+        if holder := gc.get_referents(cell):  # An empty cell has none.
+            cell.cell_contents = None
+            cell.cell_contents = resumable(holder) if name in program.looped else _resumable_unless_plain(holder)
+
+
+_MANAGERS = asyncio_private.GENERATOR_MANAGERS
+_REPLACED_ANYWHERE = frozenset({AsyncGeneratorType, asyncio_private.ANEXT_WITH_DEFAULT, *_MANAGERS})
+_REPLACED = _REPLACED_ANYWHERE | {GeneratorType}
+#: The references to an item that only its list has, while ``sys.getrefcount`` looks at it.
+_SOLE_REFERENCE = 2
+
+
+def resumable(holder: list[Any]) -> Any:
+    """Return the one value in a list, with a generator on a frame in the place of a new one of Python's.
+
+    A generator to which anything but the list refers stays as it is, since it must not become two.
+    """
+    kind = type(holder[0])
+    if kind not in _REPLACED:
+        return holder[0]
+    if kind is asyncio_private.ANEXT_WITH_DEFAULT:
+        return next_or_default(*gc.get_referents(holder[0]))
+    if kind in _MANAGERS:
+        manager = holder[0]
+        manager.gen = resumable([vars(manager).pop("gen")])
+        return manager
+    if sys.getrefcount(holder[0]) > _SOLE_REFERENCE or _has_own_treatment(holder[0]):
+        return holder[0]
+    frame = _copy_of(holder[0])
+    if frame is None:
+        return holder[0]
+    holder.clear()  # The original lets go of its arguments.
+    _make_arguments_resumable(frame)
+    return Generator(frame) if kind is GeneratorType else AsyncGenerator(frame)
+
+
+def _resumable_unless_plain(holder: list[Any]) -> Any:
+    return resumable(holder) if type(holder[0]) in _REPLACED_ANYWHERE else holder[0]
+
+
+def _has_own_treatment(generator: Any) -> bool:
+    return _is_old_style_coroutine(generator) or asyncio_private.is_as_completed(generator)
+
+
+def _is_old_style_coroutine(value: Any) -> bool:
+    return type(value) is GeneratorType and bool(value.gi_code.co_flags & inspect.CO_ITERABLE_COROUTINE)
 
 
 def run_to_end(coroutine: Any) -> Any:
@@ -273,8 +412,8 @@ def _why_without_frame(coroutine: Any) -> str:
         code = coroutine.cr_code
         reason = Definition.of(code, coroutine.cr_frame.f_globals).program
         return f"{code.co_name} ({code.co_filename}:{code.co_firstlineno}), because {reason}"
-    if type(coroutine).__name__.startswith(("async_generator", "anext")):
-        return "an async generator. Write a class with __aenter__ and __aexit__, or with __aiter__ and __anext__"
+    if type(coroutine).__name__.startswith("async_generator"):
+        return "this async generator. Define it by async def in a file, and call it in the async function that uses it"
     name = getattr(coroutine, "__qualname__", type(coroutine).__name__)
     return f"{name}. Await only asyncio's objects and async functions"
 
@@ -311,6 +450,9 @@ class _Support:
     iter = builtins.iter
     next = builtins.next
     exc_info = sys.exc_info
+    new_cell = CellType
+    resumable = staticmethod(resumable)
+    resumable_unless_plain = staticmethod(_resumable_unless_plain)
 
     @staticmethod
     def special(instance: Any, name: str) -> Any:
@@ -331,6 +473,6 @@ class _Support:
     @staticmethod
     def started(awaitables: Any) -> Any:
         """Turn coroutines into tasks, in their order. asyncio would start them in the order of their addresses."""
-        if type(awaitables) not in (list, tuple, set, GeneratorType):
+        if type(awaitables) not in (list, tuple, set, GeneratorType, Generator):
             return awaitables
         return [asyncio.ensure_future(item) if type(item) is CoroutineType else item for item in awaitables]

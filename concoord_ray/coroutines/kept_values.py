@@ -2,7 +2,7 @@
 
 A value that is known to be harmless is replaced: a traceback by None, and the iterator of a dict by one that can be
 pickled (``iterators``). Any other is unbound if the function does not seem to read it again, as a ``re.Match`` that was
-left over. Otherwise the await raises TypeError.
+left over. Otherwise the await is refused (``refused_awaits``). The same goes for the generators that a frame holds.
 
 This runs at every suspension, so it looks only at the first ``_BUDGET`` parts of a value. What it misses is found by
 the snapshot, and unbound by ``unbind_unpicklable`` on all replicas in one slot.
@@ -11,17 +11,20 @@ the snapshot, and unbound by ``unbind_unpicklable`` on all replicas in one slot.
 from __future__ import annotations
 
 import asyncio
+import decimal
 import gc
 import pickle
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator
+from contextvars import Context, ContextVar, Token
 from functools import partial
 from itertools import chain, islice
 from types import BuiltinMethodType, CellType, CoroutineType, FunctionType, MethodType, ModuleType, TracebackType
-from typing import Any
+from typing import Any, NamedTuple
 
-from concoord_ray.coroutines import asyncio_private
-from concoord_ray.coroutines.frames import Frame, arguments_of, has_begun
+from concoord_ray.coroutines import asyncio_private, contexts
+from concoord_ray.coroutines.frames import Frame, arguments_of, has_begun, users_frame
+from concoord_ray.coroutines.generators import FrameGenerator, Yield
 from concoord_ray.coroutines.iterators import WRAPPERS, Replacements, picklable
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime.context import Primitive, current
@@ -31,10 +34,11 @@ from concoord_ray.runtime.stack_and_memory_limits import or_nothing
 #: How many parts of one value a suspension looks at.
 _BUDGET = 100
 
-#: These are state in their own right, or code.
+#: These are state in their own right, or code, or have only plain parts.
 _TRUSTED = (
     *(type, ModuleType, Primitive, asyncio.Future, asyncio.AbstractEventLoop),
     *(asyncio.Event, asyncio.Lock, asyncio.Condition, asyncio.Semaphore, asyncio.Queue),
+    *(ContextVar, decimal.Context, decimal.Decimal, contexts.LOCAL_CONTEXT),
 )
 _CONTAINERS = frozenset({list, tuple, set, frozenset, deque})
 _MAPPINGS = frozenset({dict, OrderedDict, defaultdict, Counter})
@@ -43,15 +47,85 @@ _SEQUENCES: tuple[Any, ...] = [], (), range(0), reversed([]), deque(), reversed(
 _REDUCED = WRAPPERS | {range, slice, reversed, partial} | {type(iter(items)) for items in _SEQUENCES}
 
 
-def keep_values(frames: list[Frame]) -> bool:
-    """Leave only picklable values in the frames of a task that was just suspended.
+class RefusedAwait(NamedTuple):
+    """An await that has to raise TypeError, and the text for that."""
 
-    Return True if an await has to raise instead. Its frame then keeps its values for the moment, so that a ``with``
-    statement can close its file. That happens only once for each frame, or a loop that catches the error would never
-    end.
+    frame: Frame
+    text: str
+
+
+class _Loss(NamedTuple):
+    """A value of a frame that cannot be pickled."""
+
+    frame: Frame
+    #: The name of a variable, or the key of a saved value.
+    key: str | int
+    text: str
+    is_needed: bool = True
+
+    def unbind(self) -> None:
+        """Take the value from its frame."""
+        if isinstance(self.key, int):
+            self.frame.saved.pop(self.key, None)
+        else:
+            del self.frame.cells[self.key].cell_contents
+            self.frame.losses[self.key] = self.text
+
+
+def keep_values(frames: list[Frame]) -> RefusedAwait | None:
+    """Leave only picklable values in the frames of a task that was just suspended, or return why it cannot wait.
+
+    The frames of a refused await keep their values, so that a ``with`` statement can close its file.
     """
     _replace_iterators(frames)
-    return any(map(_unbind_or_refuse, frames))
+    losses: list[_Loss] = []
+    for frame in frames:
+        of_frame = _losses_of(frame, frames)
+        if (of_frame or frame.losses) and not _is_cleaning_up(frame):
+            text = next((loss.text for loss in of_frame if loss.is_needed), frame.missed_variable)
+            if text:
+                return RefusedAwait(frame, text)
+        losses += of_frame
+    for loss in losses:
+        loss.unbind()
+    return None
+
+
+def _is_cleaning_up(frame: Frame) -> bool:
+    """Return whether a frame deals with a refusal. It may then wait at the cost of its values, as to release a lock."""
+    return bool(frame.refusal) or (frame.was_refused and frame.site.is_cleanup)
+
+
+def keep_context(frames: list[Frame], context: Context) -> RefusedAwait | Context:
+    """Return the context with which a task that was just suspended will go on, or else why it cannot wait."""
+    kept = []
+    for variable, value in contexts.items_of(context):
+        text = _complaint_about_variable(users_frame(frames), variable, value)
+        if not text:
+            kept.append((variable, value))
+        elif not any(map(_is_cleaning_up, frames)):
+            return RefusedAwait(users_frame(frames), text)
+    return context if len(kept) == len(context) else contexts.context_with(kept)
+
+
+def _complaint_about_variable(frame: Frame, variable: ContextVar[Any], value: Any) -> str:
+    described = f"the context variable {variable.name!r}"
+    if not current().effects.keeps_variable(variable):
+        return (
+            f"The await in {frame.place} cannot keep {described}, since a snapshot would not find that again. Make it "
+            f"a global or an attribute of the object, or reset it before the await."
+        )
+    culprit = _unpicklable_type(_search(value).opaque)
+    return "" if culprit is None else _complaint(frame, described, culprit)
+
+
+def stopped_generators(frames: list[Frame]) -> list[Frame]:
+    """Return the frames of the generators that these frames hold at a ``yield``, perhaps through one another."""
+    found = list(frames)
+    for frame in found:  # The loop appends to it.
+        for _, value in (*_variables(frame), *frame.saved.items()):
+            found += [inner for inner in _search(value).generators if inner not in found]
+    return found[len(frames) :]
 
 
 def _replace_iterators(frames: list[Frame]) -> None:
@@ -72,44 +146,43 @@ def _replace_iterators(frames: list[Frame]) -> None:
                 frame.cells[name].cell_contents = picklable(value, replacements)
 
 
-def _unbind_or_refuse(frame: Frame) -> bool:
-    """Unbind the unpicklable values of a frame, unless it needs one. Then set its ``refusal``, and return True."""
-    refusal = ""
-    lost_keys = []
-    for key, value in frame.saved.items():
-        if type(value) not in PLAIN_TYPES and (culprit := _unpicklable_part(value)) is not None:
-            lost_keys.append(key)
-            refusal = _complaint(frame, "a value of this statement, or of a for or with around it,", culprit)
-    lost_variables = {}
+def _losses_of(frame: Frame, holders: list[Frame]) -> list[_Loss]:
+    """Return the unpicklable values of a frame, and of the generators that it holds. Those in ``holders`` are done."""
+    values: list[tuple[str | int, Any]] = []
     for name, value in _variables(frame):
         kept = _without_tracebacks(value)  # As in the arguments of ``__aexit__``.
         frame.cells[name].cell_contents = kept
-        if (culprit := _unpicklable_part(kept)) is not None:
-            lost_variables[name] = _complaint(frame, f"the variable {name!r}", culprit)
-            if name in frame.site.read_later:
-                refusal = lost_variables[name]
-    if refusal and not frame.was_refused:
-        frame.refusal = refusal
-        frame.was_refused = True
-        return True
-    _unbind(frame, lost_variables, lost_keys)
-    return False
+        values.append((name, kept))
+    values += frame.saved.items()
+    losses = []
+    for key, value in values:
+        if type(value) in PLAIN_TYPES or issubclass(type(value), _TRUSTED):
+            continue
+        found = _search(value)
+        is_needed = isinstance(key, int) or key in frame.site.read_later
+        if (culprit := _unpicklable_type(found.opaque)) is not None:
+            losses.append(_Loss(frame, key, _complaint(frame, _described(key), culprit), is_needed))
+        for inner in found.generators:
+            if inner not in holders:
+                _replace_iterators([*holders, inner])
+                inner_losses = _losses_of(inner, [*holders, inner])
+                losses += (loss._replace(is_needed=is_needed and loss.is_needed) for loss in inner_losses)
+    return losses
 
 
 def unbind_unpicklable(frame: Frame, is_unpicklable: Callable[[Any], bool]) -> bool:
     """Unbind the values of a suspended frame that a snapshot has failed at. Return whether there were any."""
-    names = [name for name, value in _variables(frame) if is_unpicklable(value)]
-    keys = [key for key, value in frame.saved.items() if is_unpicklable(value)]
-    _unbind(frame, {name: _complaint(frame, f"the variable {name!r}", None) for name in names}, keys)
-    return bool(names or keys)
-
-
-def _unbind(frame: Frame, variables: dict[str, str], keys: list[int]) -> None:
-    for name in variables:
-        del frame.cells[name].cell_contents
-    frame.losses |= variables
+    values: list[tuple[str | int, Any]] = [*_variables(frame), *frame.saved.items()]
+    keys = [key for key, value in values if is_unpicklable(value)]
     for key in keys:
-        del frame.saved[key]
+        _Loss(frame, key, _complaint(frame, _described(key), None)).unbind()
+    return bool(keys)
+
+
+def _described(key: str | int) -> str:
+    if isinstance(key, int):
+        return "a value of this statement, or of a for or with around it,"
+    return f"the variable {key!r}"
 
 
 def _variables(frame: Frame) -> Iterator[tuple[str, Any]]:
@@ -122,20 +195,26 @@ def _variables(frame: Frame) -> Iterator[tuple[str, Any]]:
 
 def _complaint(frame: Frame, value: str, culprit: type | None) -> str:
     part = "a value" if culprit is None else f"a {culprit.__name__}"
+    stop = "yield" if type(frame.awaited) is Yield else "await"
     return (
-        f"The await in {frame.place} cannot keep {value} since that has {part}, which cannot be pickled. A suspended "
+        f"The {stop} in {frame.place} cannot keep {value} since that has {part}, which cannot be pickled. A suspended "
         f"method is part of every snapshot. Keep a list or other plain data instead, or make the value after the await."
     )
 
 
-def _unpicklable_part(value: Any) -> type | None:
-    """Return the type of a part of a value that cannot be pickled, or None if the budget shows none."""
-    if issubclass(type(value), _TRUSTED):
-        return None
+class _Found(NamedTuple):
+    #: The parts of which only a pickler can tell whether they can be pickled.
+    opaque: list[Any]
+    #: The frames of the generators that are in no task's chain.
+    generators: list[Frame]
+
+
+def _search(value: Any) -> _Found:
+    """Go through the first parts of a value."""
     call = current()
     todo = [value]
     seen = set()
-    opaque = []
+    found = _Found([], [])
     for part in todo:  # The loop appends to it.
         kind = type(part)
         if kind in PLAIN_TYPES or identity(part) in seen or issubclass(kind, _TRUSTED):
@@ -143,14 +222,21 @@ def _unpicklable_part(value: Any) -> type | None:
         seen.add(identity(part))
         if call.effects.is_object(call.object_id, part):
             continue
-        inner = _parts_of(part)
-        if inner is not None:
+        if issubclass(kind, FrameGenerator):
+            if part.frame is not None and not part.frame.is_waiting:
+                found.generators.append(part.frame)
+        elif (inner := _parts_of(part)) is not None:
             todo += islice(inner, _BUDGET - len(todo))
         else:
-            opaque.append(part)
-    if not opaque or call.effects.can_snapshot(opaque):  # One pickler for all: to make one takes a while.
+            found.opaque.append(part)
+    return found
+
+
+def _unpicklable_type(parts: list[Any]) -> type | None:
+    """Return the type of a part that cannot be pickled, or None if all can."""
+    if not parts or current().effects.can_snapshot(parts):  # One pickler for all: to make one takes a while.
         return None
-    return next((type(part) for part in opaque if not call.effects.can_snapshot(part)), None)
+    return next((type(part) for part in parts if not current().effects.can_snapshot(part)), None)
 
 
 def _parts_of(value: Any) -> Any:
@@ -162,6 +248,8 @@ def _parts_of(value: Any) -> Any:
         return chain.from_iterable(value.items())
     if kind is CellType:
         return gc.get_referents(value)
+    if kind is Token:
+        return () if value.old_value is Token.MISSING else (value.old_value,)
     if kind is FunctionType:
         return value.__closure__, value.__defaults__, value.__kwdefaults__
     if kind in (MethodType, BuiltinMethodType):

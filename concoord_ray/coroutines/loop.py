@@ -3,7 +3,7 @@
 The loop has no state, and all objects share it. A callback that is ready goes to the state machine, which runs it
 before the next command. One for later is an alarm of the ensemble. Futures and tasks belong to an object's ``Tasks``.
 
-Context variables do not outlast a step, as they do not outlast a call. So every ``context=`` is ignored.
+A task keeps its context variables. A callback starts without any, as a call does, so its ``context=`` is ignored.
 """
 
 from __future__ import annotations
@@ -115,8 +115,8 @@ class _Loop(_AbstractLoop):  # type: ignore[misc]
     def create_future(self) -> Any:
         return _owner_of(None).create_future()
 
-    def create_task(self, coro: Any, *, name: object = None, **_: object) -> Any:
-        return _owner_of(None).create_task(coro, name)
+    def create_task(self, coro: Any, *, name: object = None, context: Any = None, **_: object) -> Any:
+        return _owner_of(None).create_task(coro, name, context)
 
     def is_running(self) -> bool:
         return True
@@ -151,8 +151,18 @@ def _owner_of(callback: Any) -> Any:
     receiver = getattr(callback, "__self__", None)
     if isinstance(receiver, Owned):
         return receiver.owner
+    refuse_foreign_task(receiver)
     call = current()
     return call.effects.tasks_of(call.object_id)
+
+
+def refuse_foreign_task(task: object) -> None:
+    """Raise TypeError for one of asyncio's own tasks. It has a coroutine that no snapshot could hold."""
+    if issubclass(type(task), asyncio.Task):
+        raise TypeError(
+            "A replicated method cannot use asyncio.Task(coroutine), since such a task cannot be in a snapshot. Write "
+            "asyncio.create_task(coroutine)."
+        )
 
 
 class Owned:

@@ -1,6 +1,6 @@
 """Drop what only the event loop holds, and no snapshot can hold. Whoever would have got it gets a TypeError instead.
 
-The loop holds values in four places: in a frame, in a future, in a callback, and in a task that has not begun. Most of
+The loop holds values in a frame, a future, a callback, a context variable, and a task that has not begun. Most of
 those values are used within one command, and may then be anything. So they are looked at only after a snapshot has
 failed, by the sweep that all replicas make in one slot (``state_machine.tables.cache_sweep``).
 """
@@ -13,8 +13,8 @@ from functools import partial
 from types import CoroutineType
 from typing import Any, NoReturn
 
-from concoord_ray.coroutines import asyncio_private, kept_values
-from concoord_ray.coroutines.frames import Frame, frame_for
+from concoord_ray.coroutines import asyncio_private, contexts, kept_values
+from concoord_ray.coroutines.frames import Frame, frame_for, users_frame
 from concoord_ray.coroutines.iterators import FollowingIterator
 from concoord_ray.coroutines.loop import LOOP, Callback
 from concoord_ray.coroutines.pickles import reset_future
@@ -44,6 +44,7 @@ def drop_unpicklable(holder: Any, is_unpicklable: _Predicate) -> str:
         _drop_done_callbacks(holder, is_unpicklable),
         _drop_gathered(holder, is_unpicklable),
         _drop_arguments(holder, is_unpicklable),
+        _drop_context(holder, is_unpicklable),
     ]
     return max(descriptions)  # Any that is not empty will do.
 
@@ -115,9 +116,32 @@ def _drop_arguments(task: Any, is_unpicklable: _Predicate) -> str:
     if not isinstance(task, Task) or type(task.coroutine) is not CoroutineType or not is_unpicklable(task.coroutine):
         return ""
     name = _name_of_future(task)
-    task.coroutine.close()
-    task.coroutine = frame_for(_fail_as_task(_complaint(f"an argument of {name}")))
+    _fail_at_start(task, _complaint(f"an argument of {name}"))
     return name
+
+
+def _drop_context(task: Any, is_unpicklable: _Predicate) -> str:
+    """Let a task raise that has lost a context variable. It would go on with the variable's default."""
+    if not isinstance(task, Task) or task.context is None:
+        return ""
+    items = contexts.items_of(task.context)
+    lost = [variable for variable, value in items if is_unpicklable(value)]
+    if not lost:
+        return ""
+    name = _name_of_future(task)
+    text = _complaint(f"the context variable {lost[0].name!r} of {name}")
+    task.context = contexts.context_with([(variable, value) for variable, value in items if variable not in lost])
+    if task.frames and task.frames[0].position:
+        users_frame(task.frames).refusal = text
+    else:
+        _fail_at_start(task, text)
+    return name
+
+
+def _fail_at_start(task: Task, text: str) -> None:
+    if type(task.coroutine) is CoroutineType:
+        task.coroutine.close()
+    task.coroutine = frame_for(_fail_as_task(text))
 
 
 def _holds_only_futures(function: Any) -> bool:

@@ -13,9 +13,10 @@ from collections.abc import Callable
 from types import CellType, CodeType, CoroutineType, FunctionType
 from typing import Any
 
-from concoord_ray.coroutines import asyncio_private
+from concoord_ray.coroutines import asyncio_private, contexts
 from concoord_ray.coroutines.compiler import compile_original
 from concoord_ray.coroutines.frames import Definition, arguments_of, has_begun
+from concoord_ray.coroutines.generators import FrameGenerator
 from concoord_ray.coroutines.loop import LOOP
 from concoord_ray.coroutines.source import AsyncSource
 from concoord_ray.protocol.tags import stored
@@ -28,10 +29,14 @@ def reducer_of(value: Any) -> Callable[[Any], Any] | None:
     if kind is FunctionType:
         is_nested = "<locals>" in value.__qualname__
         return _reduce_closure if is_nested and _installed_code(value.__module__, value.__qualname__) else None
+    if kind in contexts.REDUCERS:
+        return contexts.REDUCERS[kind]
     if kind is Definition:
         return _reduce_definition
     if kind is CoroutineType:
         return _reduce_coroutine
+    if issubclass(kind, FrameGenerator):
+        return _reduce_generator
     if issubclass(kind, asyncio.Future):
         return _reduce_future
     if kind in (asyncio.Queue, asyncio.LifoQueue, asyncio.PriorityQueue):
@@ -137,6 +142,10 @@ def _installed_code(module: str, qualname: str) -> CodeType | None:
         codes = [nested for code in codes for nested in nested_code(code)]
     codes = [code for code in codes if code.co_name == name]
     return codes[0] if len(codes) == 1 else None
+
+
+def _reduce_generator(generator: FrameGenerator) -> Any:
+    return type(generator), (None,), vars(generator)
 
 
 def _reduce_coroutine(coroutine: Any) -> Any:

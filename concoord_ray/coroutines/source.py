@@ -1,18 +1,23 @@
-"""The source text of async functions, from which replicas compile them again.
+"""The source text of async functions and generators, from which replicas compile them again.
 
 A replica cannot read the user's files, so the text travels inside the function's bytecode, with the lines that
 tracebacks show (``pickling.tracebacks``). Only an installed module, such as asyncio, is read on the replica.
+
+A file may have been edited since it was imported. So a text counts only if it compiles to the function's own bytecode.
 """
 
 from __future__ import annotations
 import __future__
 
 import ast
+import dis
 import functools
+import importlib
 import inspect
 import linecache
 import sys
 import warnings
+from collections.abc import Callable, Iterable, Iterator
 from types import CodeType
 from typing import Any, NamedTuple
 
@@ -25,14 +30,18 @@ MARK = "concoord source"
 WHOLE = 0
 
 SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
+FunctionNode = ast.FunctionDef | ast.AsyncFunctionDef
+#: The flags of bytecode that has a ``yield``, and of all whose source is needed.
+YIELDS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+_RESUMABLE = inspect.CO_COROUTINE | YIELDS
 
 
 @stored("AsyncSource")
 class AsyncSource(NamedTuple):
-    """All that is needed to compile an async function."""
+    """All that is needed to compile an async function or a generator."""
 
     file: str
-    #: The number of the line with ``async def``, and the lines from there to the function's end.
+    #: The number of the line with ``def``, and the lines from there to the function's end.
     line: int
     text: str
     qualname: str
@@ -48,12 +57,12 @@ class AsyncSource(NamedTuple):
         """The function's own name."""
         return self.qualname.rpartition(".")[2]
 
-    def parse(self) -> ast.AsyncFunctionDef:
+    def parse(self) -> FunctionNode:
         """Return a new syntax tree, with the line numbers of the file."""
         # A string may have lines that are not indented, so the text cannot be dedented.
         is_indented = self.text[0].isspace()
         module = _parse("if True:\n" + self.text if is_indented else self.text)
-        function = next(node for node in ast.walk(module) if isinstance(node, ast.AsyncFunctionDef))
+        function = next(node for node in ast.walk(module) if isinstance(node, FunctionNode))
         return ast.increment_lineno(function, self.line - function.lineno)
 
     def as_constant(self) -> tuple[str, tuple[tuple[int, Any], ...]]:
@@ -73,6 +82,16 @@ def has_async_code(code: CodeType) -> bool:
     return any(part.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR) for part in nested_code(code))
 
 
+def needs_source(code: CodeType) -> bool:
+    """Return whether a function is async or a generator, or defines such a function."""
+    return any(map(is_resumable, nested_code(code)))
+
+
+def is_resumable(code: CodeType) -> bool:
+    """Return whether bytecode is that of an ``async def``, or of a ``def`` with a ``yield``."""
+    return bool(code.co_flags & _RESUMABLE) and not code.co_name.startswith("<")
+
+
 def is_imported(namespace: dict[str, Any]) -> bool:
     """Return whether these are the globals of an imported module, and not those of code that was sent."""
     return getattr(sys.modules.get(str(namespace.get("__name__"))), "__dict__", None) is namespace
@@ -84,30 +103,46 @@ def attached_source(code: CodeType) -> AsyncSource | None:
     return None if fields is None else AsyncSource(*fields)
 
 
-def read_source(code: CodeType) -> AsyncSource | None:
-    """Read an async function from its file. Return None if there is no file, or if it has another function there."""
-    if not code.co_flags & inspect.CO_COROUTINE:
-        return None
+def lines_of_file(code: CodeType) -> list[str]:
+    """Return the lines of a function's file or cell; none if there is no such thing."""
     # From Python 3.13 on, the interpreter keeps what was typed into it, apart from the files.
-    lines = linecache.getlines(code.co_filename) or getattr(linecache, "_getlines_from_code", lambda _: [])(code)
-    function = _async_functions("".join(lines)).get((code.co_name, code.co_firstlineno))
-    if function is None or not _fits(function.node, code):
+    return linecache.getlines(code.co_filename) or getattr(linecache, "_getlines_from_code", lambda _: [])(code)
+
+
+def read_source(code: CodeType) -> AsyncSource | None:
+    """Read an async function or a generator from its file. Return None if no text there gives the same bytecode."""
+    if not is_resumable(code):
         return None
-    return AsyncSource(
-        file=code.co_filename,
-        line=function.node.lineno,
-        text="".join(lines[function.node.lineno - 1 : function.node.end_lineno]),
-        qualname=function.qualname,
-        class_name=function.class_name,
-        free_variables=code.co_freevars,
-        future_flags=code.co_flags & __future__.annotations.compiler_flag,
-    )
+    lines = lines_of_file(code)
+    text = "".join(lines)
+    # The function may have moved in its file, and ``%autoreload`` numbers its lines anew.
+    namesakes = _functions(text).get(code.co_name, [])
+    for function in sorted(namesakes, key=lambda function: abs(function.line - code.co_firstlineno)):
+        source = AsyncSource(
+            file=code.co_filename,
+            line=function.line,
+            text="".join(lines[function.line - 1 : function.last_line]),
+            qualname=function.qualname,
+            class_name=function.class_name,
+            free_variables=code.co_freevars,
+            future_flags=code.co_flags & __future__.annotations.compiler_flag,
+        )
+        try:
+            if _behaviour(code) in map(_behaviour, _compilations(source, function, _rewriter_of(code, text))):
+                return source
+        except SyntaxError:  # It has other nonlocal variables, for example.
+            continue
+    return None
 
 
 class _FoundFunction(NamedTuple):
-    node: ast.AsyncFunctionDef
+    line: int
+    last_line: int | None
     qualname: str
     class_name: str
+    #: The globals that the file imports, and those that the outermost statement around the function does.
+    file_imports: list[str]
+    statement_imports: list[str]
 
 
 def _parse(text: str) -> ast.Module:
@@ -117,35 +152,116 @@ def _parse(text: str) -> ast.Module:
 
 
 @functools.lru_cache(maxsize=8)
-def _async_functions(text: str) -> dict[tuple[str, int], _FoundFunction]:
-    """Return the async functions of a file, by their ``co_name`` and ``co_firstlineno``."""
+def _functions(text: str) -> dict[str, list[_FoundFunction]]:
+    """Return the functions of a file, by their names."""
     try:
-        todo: list[tuple[ast.AST, str, str]] = [(_parse(text), "", "")]
+        module = _parse(text)
     except (SyntaxError, ValueError):  # The file is being edited.
         return {}
-    by_place = {}
-    while todo:
-        node, prefix, class_name = todo.pop()
-        if isinstance(node, ast.AsyncFunctionDef):
-            first_line = node.decorator_list[0].lineno if node.decorator_list else node.lineno
-            by_place[node.name, first_line] = _FoundFunction(node, prefix + node.name, class_name)
+    file_imports = list(_imports(module))
+    todo: list[tuple[ast.AST, str, str, list[str]]] = [(node, "", "", list(_imports(node))) for node in module.body]
+    by_name: dict[str, list[_FoundFunction]] = {}
+    for node, outer_prefix, outer_class, imports in todo:  # The loop appends to it.
+        prefix = outer_prefix
+        class_name = outer_class
         if isinstance(node, ast.ClassDef):
             prefix += f"{node.name}."
             class_name = node.name
-        elif isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
+        elif isinstance(node, FunctionNode):
+            found = _FoundFunction(node.lineno, node.end_lineno, prefix + node.name, class_name, file_imports, imports)
+            by_name.setdefault(node.name, []).append(found)
             prefix += f"{node.name}.<locals>."
-        todo += ((child, prefix, class_name) for child in ast.iter_child_nodes(node))
-    return by_place
+        children = (child for child in ast.iter_child_nodes(node) if not isinstance(child, ast.expr))
+        todo += ((child, prefix, class_name, imports) for child in children)
+    return by_name
 
 
-def _fits(function: ast.AsyncFunctionDef, code: CodeType) -> bool:
-    """Return whether bytecode can have come from this text, or else the file was edited after it was imported.
+def _imports(node: ast.AST) -> Iterator[str]:
+    if isinstance(node, ast.alias):
+        yield node.asname or node.name.partition(".")[0]
+    elif not isinstance(node, (*SCOPES, ast.expr)):
+        for child in ast.iter_child_nodes(node):
+            yield from _imports(child)
 
-    Compiling the text would not tell, since pytest and notebooks compile differently.
+
+# Compiling a text, and comparing bytecode.
+
+_Rewriter = Callable[[ast.Module], None] | None
+
+
+def _compilations(source: AsyncSource, found: _FoundFunction, rewrite: _Rewriter) -> Iterator[CodeType]:
+    """Yield a text's bytecode as an import makes it, as a notebook does, and as ``%autoreload`` does.
+
+    They differ, since Python calls ``a.b()`` in another way if it has seen ``a`` imported, and marks some line breaks.
     """
-    last_line = max(line or 0 for _, _, line in code.co_lines())
-    awaited = [node for node in ast.walk(function) if isinstance(node, ast.Await)]
-    called = {node.value.func for node in awaited if isinstance(node.value, ast.Call)}
-    methods = {node.attr for node in called if isinstance(node, ast.Attribute) and not node.attr.startswith("__")}
-    names = {name for part in nested_code(code) for name in part.co_names}
-    return last_line <= (function.end_lineno or 0) and methods <= names
+    variables = source.free_variables
+    yield compile_inside(source.parse(), variables, source, found.file_imports, rewrite)
+    yield compile_inside(source.parse(), variables, source, found.statement_imports, rewrite)
+    yield compile_inside(_parse(ast.unparse(source.parse())).body[0], variables, source)
+
+
+def _rewriter_of(code: CodeType, text: str) -> _Rewriter:
+    """Return a function that rewrites ``assert`` as pytest does, if pytest has done that to this bytecode."""
+    if not any("@pytest_ar" in part.co_names for part in nested_code(code)):
+        return None
+    rewriting = importlib.import_module("_pytest.assertion.rewrite")
+    config = next((hook.config for hook in sys.meta_path if isinstance(hook, rewriting.AssertionRewritingHook)), None)
+    return functools.partial(rewriting.rewrite_asserts, source=text.encode(), config=config)
+
+
+def _behaviour(value: Any) -> Any:
+    """Return what is equal for two functions or constants that do the same, wherever they were defined."""
+    kind = type(value)
+    if kind is CodeType:
+        steps: list[tuple[int, Any]] = []
+        for step in dis.get_instructions(value):
+            is_constant = step.opcode in dis.hasconst
+            if step.opname == "STORE_NAME" and step.argval == "__firstlineno__":
+                steps.pop()  # The line of a nested class.
+            steps.append((step.opcode, _behaviour(value.co_consts[step.arg]) if is_constant else step.argval))
+        return steps, inspect.getargs(value), value.co_flags & _RESUMABLE, getattr(value, "co_exceptiontable", b"")
+    if kind in (tuple, frozenset):
+        return kind(map(_behaviour, value))
+    if kind is str:  # The qualified name of a nested class is a constant.
+        return value.rpartition(".<locals>.")[2]
+    return hex(value) if kind is int else repr(value), kind  # ``==`` would take 1 for 1.0, and 0.0 for -0.0.
+
+
+def compile_inside(
+    function: Any, variables: Iterable[str], source: AsyncSource, imports: Iterable[str] = (), rewrite: _Rewriter = None
+) -> CodeType:
+    """Compile a function inside another that has these variables, and inside its class, which mangles names."""
+    function.name = "$inner"
+    module: Any = ast.parse("class Outer:\n async def outer(): pass")
+    (cls,) = module.body
+    (outer,) = cls.body
+    outer.args.args = [ast.arg(name) for name in sorted(variables)]
+    outer.body = [function]
+    prefix = "outer.<locals>.$inner"
+    if source.class_name:
+        cls.name = source.class_name
+        prefix = f"{cls.name}.{prefix}"
+    else:
+        module.body = [outer]
+    module.body += (ast.Import([ast.alias(name)]) for name in imports)
+    ast.fix_missing_locations(module)
+    with warnings.catch_warnings():  # Python 3.14 warns of a ``return`` in a ``finally``.
+        warnings.simplefilter("ignore")
+        if rewrite is not None:
+            rewrite(module)
+        whole = compile(module, source.file, "exec", source.future_flags, dont_inherit=True)
+    code = next(part for part in nested_code(whole) if part.co_name == "$inner")
+    renamed: CodeType = _renamed(code, prefix, source.qualname)
+    return renamed.replace(co_name=source.name)
+
+
+def _renamed(constant: Any, old: str, new: str) -> Any:
+    """Replace the beginning of the qualified names in bytecode. Python 3.10 has them among the constants."""
+    if type(constant) is str and constant.startswith(old):
+        return new + constant.removeprefix(old)
+    if type(constant) is not CodeType:
+        return constant
+    code = constant.replace(co_consts=tuple(_renamed(part, old, new) for part in constant.co_consts))
+    if sys.version_info >= (3, 11):
+        code = code.replace(co_qualname=_renamed(code.co_qualname, old, new))
+    return code

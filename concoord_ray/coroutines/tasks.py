@@ -14,15 +14,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from contextvars import Context, copy_context
 from types import CoroutineType
 from typing import Any
 
 from typing_extensions import override
 
 from concoord_ray.coroutines import asyncio_private
-from concoord_ray.coroutines.frames import TURN, Frame, frame_for, run_to_end
-from concoord_ray.coroutines.kept_values import keep_values
-from concoord_ray.coroutines.loop import LOOP, Callback, Owned, running
+from concoord_ray.coroutines.frames import TURN, Frame, frame_for, run_to_end, users_frame
+from concoord_ray.coroutines.kept_values import RefusedAwait, keep_context, keep_values
+from concoord_ray.coroutines.loop import LOOP, Callback, Owned, refuse_foreign_task, running
+from concoord_ray.coroutines.refused_awaits import withdraw
 from concoord_ray.errors import CallCancelled, Overloaded
 from concoord_ray.protocol.commands import CallKey
 from concoord_ray.protocol.tags import stored
@@ -45,6 +47,12 @@ class Future(asyncio.Future[Any]):
         return self.number
 
     @override
+    def add_done_callback(self, fn: Any, /, *, context: Context | None = None) -> None:
+        # With ``eager_start=True``, such a task has taken its first step without the loop.
+        refuse_foreign_task(getattr(fn, "__self__", None))
+        super().add_done_callback(fn)
+
+    @override
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.number} {asyncio_private.state_of(self).state.lower()}>"
 
@@ -64,6 +72,12 @@ class Task(Future, Owned):
     n_spins = 0
     #: The ``asyncio_private.waits_for`` of the task at the moment at which it has failed.
     _waits: Sequence[Any] = ()
+    #: The values of the context variables. Most tasks have none, and then keep no context between two steps.
+    context: Context | None = None
+    #: How many awaits were refused since the task last waited in the ordinary way.
+    _n_refusals = 0
+    #: During a step: the futures and tasks that it has made.
+    new_futures: list[Future]
 
     def __init__(self, owner: Tasks, coroutine: Any, method: str) -> None:
         super().__init__(loop=LOOP)
@@ -75,6 +89,8 @@ class Task(Future, Owned):
         self.starter = 0
         #: The outermost frame, or a coroutine that cannot be suspended. None once the task has ended.
         self.coroutine: Any = frame_for(coroutine) or coroutine
+        if inherited := copy_context():
+            self.context = inherited
         owner.pending[self.number] = self
 
     @property  # type: ignore[misc]
@@ -89,10 +105,9 @@ class Task(Future, Owned):
 
     @property
     def place(self) -> str:
-        """The innermost await outside of asyncio, as "Class.method at file:line"."""
+        """The innermost await outside of asyncio and the like, as "Class.method at file:line"."""
         frames = self.frames
-        own = [frame for frame in frames if not frame.definition.module.startswith("asyncio.")]
-        return (own or frames)[-1].place if frames else self.method
+        return users_frame(frames).place if frames else self.method
 
     def get_name(self) -> str:
         """Return the task's name."""
@@ -116,6 +131,8 @@ class Task(Future, Owned):
             return False
         current().effects.changing()
         self._n_cancels += 1
+        for frame in self.frames:
+            frame.refusal = ""  # Or its await would raise TypeError in place of this cancellation.
         if self._waiting is None or not self._waiting.cancel(msg=msg):
             self._must_cancel = True
             self._message = msg
@@ -165,8 +182,10 @@ class Task(Future, Owned):
                 error = asyncio.CancelledError(*(() if self._message is None else (self._message,)))
         self._waiting = None
         outer = asyncio_private.swap_current_task(LOOP, self)
+        context = Context() if self.context is None else self.context
+        self.new_futures = []
         try:
-            self._advance(error)
+            context.run(self._advance, error, context)
         except asyncio.CancelledError as cancellation:
             asyncio.Future.cancel(self, next(iter(cancellation.args), None))
         except BaseException as failure:  # User code may raise anything.
@@ -175,12 +194,15 @@ class Task(Future, Owned):
             self._waits = asyncio_private.waits_for(self)
             asyncio.Future.set_exception(self, failure)
         finally:
+            del self.new_futures
             asyncio_private.swap_current_task(LOOP, outer)
         if self.done():
             self.coroutine = None
+            if self.context is not None:
+                del self.context
             self.owner.ended(self)
 
-    def _advance(self, error: BaseException | None) -> None:
+    def _advance(self, error: BaseException | None, context: Context) -> None:
         """Run the coroutine, whose last await raises ``error``. Then wait for its next await, or set the result."""
         if type(self.coroutine) is not Frame:
             if error is not None:  # It is cancelled before it has begun.
@@ -192,13 +214,27 @@ class Task(Future, Owned):
         if error is not None and not frame.position:  # The same.
             raise error
         result = frame.run(error)
-        # If a frame cannot be kept, a cancellation makes those within it clean up. Its await then raises TypeError.
-        while frame.awaited is not None and keep_values(self.frames):
+        while frame.awaited is not None and (refusal := self._keep(context)) is not None:
+            self._n_refusals += 1
+            withdraw(refusal, self.frames, self.new_futures, self._n_refusals)
             result = frame.run(asyncio.CancelledError())
         if frame.awaited is None:
             self._finish(result)
         else:
-            self._wait_for(self.frames[-1].awaited)
+            self._wait_for(self.frames[-1].awaited, context)
+
+    def _keep(self, context: Context) -> RefusedAwait | None:
+        """Make the task that was just suspended fit for a snapshot, or return why its await has to be refused."""
+        frames = self.frames
+        if context:
+            kept = keep_context(frames, context)
+            if isinstance(kept, RefusedAwait):
+                return kept
+            self.context = kept
+        refusal = keep_values(frames)
+        if self._n_refusals and refusal is None and not any(frame.refusal for frame in frames):
+            self._n_refusals = 0
+        return refusal
 
     def _finish(self, result: Any) -> None:
         if self._must_cancel:  # It was cancelled during its last step.
@@ -206,15 +242,16 @@ class Task(Future, Owned):
         else:
             asyncio.Future.set_result(self, result)
 
-    def _wait_for(self, awaited: Any) -> None:
+    def _wait_for(self, awaited: Any, context: Context) -> None:
         self.n_spins = self.n_spins + 1 if awaited is TURN else 0
         if awaited is TURN:
             LOOP.call_soon(self.step)
         elif awaited is self:
-            self._advance(RuntimeError(f"Task cannot await on itself: {self!r}"))
+            self._advance(RuntimeError(f"Task cannot await on itself: {self!r}"), context)
         elif awaited.get_loop() is not LOOP:
             self._advance(
-                TypeError(f"A replicated method cannot await {awaited!r}, which belongs to another event loop.")
+                TypeError(f"A replicated method cannot await {awaited!r}, which belongs to another event loop."),
+                context,
             )
         else:
             awaited.add_done_callback(self.step)
@@ -291,9 +328,14 @@ class Tasks(Primitive):
         """Return a new future."""
         future = Future(loop=LOOP)
         future.number = self.next_number()
+        maker: Any = asyncio.current_task(LOOP)
+        if isinstance(maker, Task):
+            maker.new_futures.append(future)
+        else:
+            refuse_foreign_task(maker)
         return future
 
-    def create_task(self, coroutine: Any, name: object) -> Task:
+    def create_task(self, coroutine: Any, name: object, context: Context | None) -> Task:
         """Start a task. That of another object's method belongs to that object."""
         if not isinstance(coroutine, CoroutineType):
             raise TypeError(f"a coroutine was expected, got {coroutine!r}")
@@ -307,6 +349,10 @@ class Tasks(Primitive):
         starter: Any = asyncio.current_task(LOOP)
         if isinstance(starter, Task) and starter.owner is owner:
             task.starter = starter.starter
+        if isinstance(starter, Task):
+            starter.new_futures.append(task)
+        if context is not None:
+            task.context = context
         if name is not None:
             task.set_name(name)
         if owner.has_ended:

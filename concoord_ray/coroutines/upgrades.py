@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from types import FunctionType
 
 from concoord_ray.coroutines.frames import Definition, Frame
+from concoord_ray.coroutines.kept_values import stopped_generators
 from concoord_ray.coroutines.source import AsyncSource, attached_source
 from concoord_ray.coroutines.tasks import Tasks
 from concoord_ray.runtime.class_members import nested_code
@@ -36,7 +37,8 @@ class NewCode:
         """Move an object's tasks to the new code, or cancel them. Return the await of each that is cancelled."""
         cancelled = []
         for task in list(tasks.pending.values()):
-            changed = [frame for frame in task.frames if not self._move(frame)]
+            frames = stopped_generators(task.frames) + task.frames
+            changed = [frame for frame in frames if not self._move(frame)]
             if is_other_python:
                 for frame in task.frames:
                     frame.is_foreign = frame.definition.module.startswith("asyncio.")

@@ -20,6 +20,7 @@ import functools
 import hashlib
 import sys
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from types import (
     CellType,
     CodeType,
@@ -36,6 +37,7 @@ from concoord_ray.former_modules import find_moved
 from concoord_ray.pickling.bytecode import changed_by, imported_by, variables_of
 from concoord_ray.pickling.class_names import full_name_of, name_of
 from concoord_ray.pickling.code_digests import digest
+from concoord_ray.pickling.context_variables import default_of
 from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.tracebacks import own_constants
 from concoord_ray.pickling.value_parts import PLAIN
@@ -416,6 +418,7 @@ def _cell_parts(cell: CellType) -> list[Any]:
 _PARTS_OF: dict[Any, Callable[[Any], list[Any]]] = {
     CodeType: _bytecode_parts,
     CellType: _cell_parts,
+    ContextVar: default_of,
     LruCache: lambda cached: [cached.__wrapped__, cached.cache_parameters()],
     MappingProxyType: lambda proxy: [dict(proxy)],
     property: lambda member: [member.fget, member.fset, member.fdel],

@@ -20,7 +20,7 @@ from typing import Any
 from typing_extensions import override
 
 from concoord_ray import coroutines
-from concoord_ray.coroutines.source import has_async_code, is_imported
+from concoord_ray.coroutines.source import is_imported, needs_source
 from concoord_ray.pickling import thread_locks
 from concoord_ray.pickling.aliasing import Memories, reducers
 from concoord_ray.pickling.cloudpickle_private import REDUCERS, copies_function, with_bytecode
@@ -120,7 +120,7 @@ class StatePickler(CodePickler):
     def _reduce_code(self, obj: Any) -> Any:
         reduced = super()._reduce_code(obj)
         # This process has imported the function, but stores it by value. So the one that restores it has no file.
-        if copies_function(reduced) and is_imported(obj.__globals__) and has_async_code(obj.__code__):
+        if copies_function(reduced) and is_imported(obj.__globals__) and needs_source(obj.__code__):
             return with_bytecode(reduced, with_source(obj.__code__))
         return reduced
 

@@ -28,6 +28,11 @@ def with_source(code: CodeType) -> CodeType:
     return code if has_source(code) else _with_source(code, code.co_filename)
 
 
+def forget_sources() -> None:
+    """Let ``with_source`` read the files again, since one of them did not match its code and may be put back."""
+    _with_source.cache_clear()
+
+
 @functools.lru_cache(maxsize=4096)
 def _with_source(code: CodeType, file: str) -> CodeType:
     """Implement ``with_source``. ``file`` is in the cache's key, since different files may have equal bytecode."""

@@ -25,7 +25,8 @@ import io
 import pickle
 import sys
 from collections.abc import Callable, Mapping
-from functools import cached_property
+from contextvars import ContextVar
+from functools import cached_property, partial
 from pkgutil import resolve_name
 from random import SystemRandom
 from types import CellType, CodeType, FunctionType, ModuleType
@@ -36,7 +37,7 @@ import cloudpickle
 from typing_extensions import override
 
 from concoord_ray.coroutines.source import has_source
-from concoord_ray.pickling import actor_handles, random_generators, thread_locks
+from concoord_ray.pickling import actor_handles, context_variables, random_generators, thread_locks
 from concoord_ray.pickling.aliasing import reduce_cell
 from concoord_ray.pickling.class_names import name_of
 from concoord_ray.pickling.cloudpickle_private import (
@@ -124,6 +125,8 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             return self._reduce_enum_member
         if kind is object:
             return self._reduce_sentinel
+        if kind is ContextVar:
+            return partial(context_variables.reduce_variable, is_state=self._is_state)
         if kind is CommandCache or kind is LruCache:
             return self._reduce_cache
         if kind.__name__ in random_generators.TYPE_NAMES:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextvars import Context
+from contextvars import Context, ContextVar
 from random import Random
 from types import FrameType
 from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
@@ -122,8 +122,8 @@ class CallContext:
     def run(self, code: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
         """Run user code as this call, and return its result.
 
-        The code starts with fresh context variables, such as the precision of ``decimal``. Context variables are not in
-        snapshots. If they lasted from call to call, a restored replica could compute with another precision.
+        The code starts with fresh context variables, such as the precision of ``decimal``. Snapshots have only those of
+        tasks. If others lasted from call to call, a restored replica could compute with another precision.
         """
         _current.append(self)
         try:
@@ -492,6 +492,9 @@ class Effects(Protocol):
 
     def caches(self, object_id: int) -> dict[Any, Any]:
         """Return the ``Record.caches`` of an object."""
+
+    def keeps_variable(self, variable: ContextVar[Any]) -> bool:
+        """Return whether the running object will have the same context variable after a snapshot."""
 
     def can_snapshot(self, value: Any) -> bool:
         """Return whether a value can be pickled as state. Only the beginning of a large value is tried."""

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterable
+from contextvars import ContextVar
 from typing import Any
 
 from concoord_ray import coroutines
 from concoord_ray.config import Config
+from concoord_ray.pickling.context_variables import belongs_to_code
 from concoord_ray.pickling.state import named
 from concoord_ray.pickling.trial_pickling import by_identity, is_too_deep, size_of
 from concoord_ray.protocol.applied import Audited, NotesChanged
@@ -199,6 +201,12 @@ class LogEffects:
             return {}
         record.caches = record.caches or {}
         return record.caches
+
+    def keeps_variable(self, variable: ContextVar[Any]) -> bool:
+        """Return whether the running object will have the same context variable after a snapshot."""
+        called = self.state.objects.record(current().object_id)
+        attributes = {} if called is None else getattr(called.instance, "__dict__", {})
+        return belongs_to_code(variable) or any(value is variable for value in attributes.values())
 
     def can_snapshot(self, value: Any) -> bool:
         """Return whether the beginning of a value can be pickled as state."""

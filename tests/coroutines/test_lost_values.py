@@ -18,7 +18,7 @@ from tests.state_machine.test_caches import SweptLog
 
 
 def numbers() -> Iterator[int]:
-    yield from range(3)
+    return (number for number in range(3))
 
 
 class Holder:
