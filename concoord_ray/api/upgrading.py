@@ -159,7 +159,7 @@ def _read_answer(answer: Any) -> ObjectInfo:
     if cancelled:
         places = "; ".join(f"{count} in {place}" for place, count in cancelled.items())
         text = f"The upgrade of {named(info)} has cancelled the calls and tasks that were suspended in changed code"
-        warn_caller(f"{text}: {places}. To start a task again, call a method that does so.", EditedClassWarning)
+        warn_caller(f"{text}: {places}. Start a task again in migrate, or in a method.", EditedClassWarning)
     return info
 
 

@@ -176,11 +176,11 @@ class CallTracker(LeaderConnection):
             call.lacks_arguments = False
             self._held_calls.completed(call)
 
-    def cancel(self, call: PendingCall, error: ConcoordError | None = None) -> None:
+    def cancel(self, call: PendingCall, error: ConcoordError | None = None, *, is_abandoned: bool = False) -> None:
         """Cancel a call whose result is no longer wanted. A parked call stops waiting, and a grant is given back.
 
         Its caller gets ``error``, or else CallCancelled. A release is never cancelled. It is executed, even if its
-        caller was interrupted before starting the release.
+        caller was interrupted before starting the release. ``is_abandoned`` is for the ``Cancel``.
         """
         entry = call.entry
         if call.flags & GIVES_BACK:
@@ -193,7 +193,7 @@ class CallTracker(LeaderConnection):
                 self._leave_state(call)
                 call.state = CANCELLING
                 self._cancelling[entry.session, entry.seq] = call
-                self._send_own(Cancel(entry.seq), entry.session)
+                self._send_own(Cancel(entry.seq, is_abandoned=is_abandoned), entry.session)
                 self._order.remove(call)  # After the ``Cancel``, for which later calls wait in its place.
             # Wake the caller last, or its next call could take effect before this one.
             call.fail(error or CallCancelled("The call was cancelled."))
@@ -446,7 +446,7 @@ class CallTracker(LeaderConnection):
             if was_not_sent:
                 self._end_unexecuted(call, failure.error)
             else:
-                self.cancel(call, failure.error)
+                self.cancel(call, failure.error, is_abandoned=not self.timeouts.has_timed_out(call))
         elif was_not_sent or self.requests.refusal_of(call.command) is not None:
             call.end(failure)
             self._finish(call)

@@ -51,7 +51,7 @@ class Callback(Primitive):
     def cancel(self) -> None:
         """Prevent the call."""
         effects = current().effects
-        effects.changing()
+        effects.changing_tasks()
         if self._alarm is not None:
             effects.turn_off(self._alarm)
         self.function = None

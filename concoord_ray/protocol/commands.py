@@ -390,6 +390,9 @@ class Cancel(_Command, frozen=True, array_like=True, tag=7):
     #: The caller's own ``timeout`` expired: the call ends with CallTimeout, not CallCancelled. The caller still waits
     #: for the outcome, and may have received a grant already. So an earlier grant is not given back.
     timed_out: bool = False
+    #: Nobody has asked for this: the client has given up for lack of a leader. The call leaves its queue as if its
+    #: caller had died, so an async method goes on.
+    is_abandoned: bool = False
 
 
 class EndWait(_Command, frozen=True, array_like=True, tag=37):

@@ -535,6 +535,9 @@ class Effects(Protocol):
     def answer(self, waiter: Waiter, result: Any) -> None:
         """Answer the call of a waiter that was taken out of its queue."""
 
+    def changing_tasks(self) -> None:
+        """Do ``changing`` for a task or a callback of the event loop, which ``migrate`` may change too."""
+
     def tasks_of(self, object_id: int) -> Any:
         """Return the ``coroutines.tasks.Tasks`` of an object. Those of a deleted object have ended."""
 

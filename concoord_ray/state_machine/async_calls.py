@@ -150,7 +150,11 @@ def carry_over_tasks(effects: Effects, groups: Iterable[Group], *, is_other_pyth
     new_codes: dict[tuple[Code, ...], coroutines.NewCode] = {}
     for group in groups:
         for object_id, record in group.objects.items():
-            if record.tasks is None or not record.tasks.pending:
+            if record.tasks is None:
+                continue
+            before_migrate = record.tasks.take_upgrade(record.code.id)
+            cancelled += before_migrate or ()
+            if before_migrate is not None or not record.tasks.pending:
                 continue
             if group.codes not in new_codes:
                 parts = Parts((cls for code in group.codes for cls in code.classes.values()), has_items=False)

@@ -46,7 +46,7 @@ class Cancellation:
         waiter = session.parked.get(seq)
         refusal = refuse(_timeout_error(waiter) if command.timed_out else _CANCELLED)
         if waiter is not None:
-            self.withdraw((waiter,))
+            self.withdraw((waiter,), is_abandoned=command.is_abandoned)
             if not command.timed_out:
                 self.give_back(self._state.grants.take(session.id, seq))
             self._outbox.reply_and_keep(session, seq, refusal)
@@ -88,7 +88,7 @@ class Cancellation:
         """Unpark waiters and remove them from their queues. This does not answer their calls.
 
         All waiters are removed before any primitive's ``_gone`` hook is called. Otherwise that primitive might grant
-        something to one of the waiters that are about to leave. ``is_abandoned`` means that their session has ended.
+        something to one of the waiters that are about to leave. ``is_abandoned`` means that their callers are gone.
         """
         for waiter in waiters:
             self._parked_calls.unpark(self._state.sessions[waiter.session], waiter.seq)

@@ -115,6 +115,8 @@ class LogEffects:
     def changing(self) -> None:
         """Do nothing: a command from the log may change the state, unlike a read."""
 
+    changing_tasks = changing
+
     def answer(self, waiter: Waiter, result: Any) -> None:
         """Unpark and answer the call of a waiter that its primitive has taken out of its queue."""
         session = self.state.sessions[waiter.session]

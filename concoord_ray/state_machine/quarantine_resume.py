@@ -336,6 +336,8 @@ class _IncidentReplay:
             return error
         for group in dict.fromkeys(member.group for member in needed):  # The upgrade has loaded them.
             self._state.unreadable.forget(group)
+        if self._temporary.effects.callbacks.ready:  # No slot may be left in which they would run.
+            self._temporary.effects.run_callbacks()
         return None
 
     def _is_replayed(self, object_id: int) -> bool:

@@ -282,7 +282,7 @@ def test_an_abandoned_call_is_withdrawn_once_there_is_a_leader(
         call.result()
     process.taken()
     process.receive(Leading())
-    assert process.commands() == [(2, Cancel(1))]
+    assert process.commands() == [(2, Cancel(1, is_abandoned=True))]
 
 
 def test_a_timed_out_call_without_a_reply_ends_and_is_not_sent_again(process: Process) -> None:

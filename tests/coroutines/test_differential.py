@@ -10,6 +10,7 @@ import random
 import selectors
 import sys
 import warnings
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Cancel, Outcome
 from concoord_ray.state_machine import async_calls
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
+from tests.coroutines.data_programs import data_program
 from tests.coroutines.programs import N_METHODS, program
 from tests.coroutines.restored import RebornLog
 from tests.state_machine.log import calling, error, result
@@ -131,13 +133,16 @@ def outcome_of(reply: Reply) -> Any:
 # A coroutine that a restored copy has, and that is dropped with that copy, was never awaited.
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("seed", SEEDS)
-def test_our_loop_does_what_asyncio_does(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("write", [program, data_program])
+def test_our_loop_does_what_asyncio_does(
+    write: Callable[[int], str], seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(async_calls, "_STEPS_PER_TURN", 1)  # Each round of the loop is a slot of its own.
     monkeypatch.setattr(async_calls, "_PAUSE_NS", 1)
     # The texts differ, since snapshots keep no tracebacks.
     monkeypatch.setattr(ExecutionNotes, "report_background_error", lambda *_: None)
-    path = tmp_path / f"generated{seed}.py"
-    path.write_text(program(seed))
+    path = tmp_path / f"generated_{write.__name__}{seed}.py"
+    path.write_text(write(seed))
     spec: Any = importlib.util.spec_from_file_location(path.stem, path)
     module = importlib.util.module_from_spec(spec)
     monkeypatch.setitem(sys.modules, path.stem, module)
@@ -145,8 +150,8 @@ def test_our_loop_does_what_asyncio_does(seed: int, tmp_path: Path, monkeypatch:
         warnings.simplefilter("ignore", SyntaxWarning)  # Python 3.14 warns of a ``return`` in a ``finally``.
         spec.loader.exec_module(module)
     steps = script(seed)
-    outcomes, seen = on_asyncio(module.Generated, steps)
-    assert seen[0]
     with without_collections():  # That warning must come while it is ignored, and not in the midst of other code.
-        assert on_replicas(module.Generated, steps) == (outcomes, seen)
+        outcomes, seen = on_replicas(module.Generated, steps)  # First, since it leaves the module's variables alone.
         gc.collect()
+    assert (outcomes, seen) == on_asyncio(module.Generated, steps)
+    assert seen[0]

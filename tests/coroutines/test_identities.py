@@ -228,7 +228,7 @@ def test_a_frame_shares_what_is_inside_a_variable(name: str) -> None:
     check(Appender, "append")
 
 
-@pytest.mark.parametrize("kind", [object])
+@pytest.mark.parametrize("kind", [object, Plain])
 def test_a_frame_finds_its_member_of_a_shared_set(kind: type) -> None:
     active = set()
 

@@ -143,6 +143,11 @@ class Rebuild(Reader):
                 object.__setattr__(instance, "__class__", code.cls)  # Its own ``__reduce__`` has named the old class.
         return loaded
 
+    @property
+    def functions(self) -> list[FunctionType]:
+        """The functions of all the code that the copy has."""
+        return [function for code in self._codes for function in self.parts(code).functions]
+
     def receive(self, pickled: bytes) -> Callable[[Any], Any]:
         """Unpickle the ``migrate`` function.
 

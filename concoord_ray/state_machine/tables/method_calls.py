@@ -221,10 +221,13 @@ def loop_for(record: Record | None) -> AbstractContextManager[None]:
 
     Other classes get none, since a library that they use may call ``asyncio.run``.
     """
-    if record is None:
-        return nullcontext()
-    # All methods of a class have this flag, or none has.
-    flags = next(iter(record.info.methods.values()), 0)
+    return nullcontext() if record is None else loop_for_methods(record.info.methods)
+
+
+def loop_for_methods(methods: dict[str, int]) -> AbstractContextManager[None]:
+    """Do ``loop_for``, given the flags of the class's methods."""
+    # All of them have this flag, or none has. A class without any can only work in the background.
+    flags = next(iter(methods.values()), _ON_LOOP)
     return coroutines.running() if flags & _ON_LOOP else nullcontext()
 
 

@@ -1,0 +1,163 @@
+"""Background tasks and suspended calls through upgrades and outages."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from concoord_ray.protocol.commands import Cancel
+from concoord_ray.runtime.methods import takes
+from tests.coroutines.restored import RebornLog
+from tests.state_machine.log import Client, Handle, calling, error, result, upgrading
+
+
+class Base:
+    _work: Any
+
+    def __init__(self, main: str = "_work") -> None:
+        self.jobs: asyncio.Queue[Any] = asyncio.Queue()
+        self.events: list[str] = []
+        self.main = main
+        self.start()
+
+    def start(self) -> None:
+        self.task = asyncio.create_task(getattr(self, self.main)())
+
+    async def _gathers(self) -> None:
+        await asyncio.gather(self._work())
+
+    async def _waits(self) -> None:
+        await asyncio.wait_for(self._work(), 1000)
+
+    def _stopped(self) -> None:
+        self.events.append("stopped")
+
+    async def submit(self) -> Any:
+        future = asyncio.get_running_loop().create_future()
+        self.jobs.put_nowait(future)
+        return await future, self.events
+
+
+class Old(Base):
+    async def _work(self) -> None:
+        try:
+            while True:
+                (await self.jobs.get()).set_result("old")
+        finally:
+            await asyncio.sleep(0)
+            self._stopped()
+
+
+class New(Base):
+    async def _work(self) -> None:
+        while True:
+            (await self.jobs.get()).set_result("new")
+
+
+def start_if_done(worker: Any) -> None:
+    worker.events.append("migrated")
+    if worker.task.done():
+        worker.start()
+
+
+def replace(worker: Any) -> None:
+    worker.word = "stopped later"
+    worker.task.cancel()
+    worker.start()
+
+
+@pytest.fixture
+def client() -> Client:
+    return RebornLog().open()
+
+
+@pytest.mark.parametrize("main", ["_work", "_gathers", "_waits"])
+def test_migrate_finds_a_changed_task_done_and_starts_it_again(client: Client, main: str) -> None:
+    worker = client.create(Old, main)
+    client.upgrade(worker, New, start_if_done)
+    assert client.call(worker, "submit") == ("new", ["stopped", "migrated"])
+
+
+def test_an_unchanged_task_goes_on(client: Client) -> None:
+    worker = client.create(Old)
+    client.upgrade(worker, Old, start_if_done, force=True)
+    assert client.call(worker, "submit") == ("old", ["migrated"])
+
+
+def test_a_task_that_needs_migrated_data_cleans_up_afterwards(client: Client) -> None:
+    class Wordy(New):
+        word: str
+
+        def _stopped(self) -> None:
+            self.events.append("stopping")
+            self.events.append(self.word)
+
+    worker = client.create(Old)
+    client.upgrade(worker, Wordy, replace)
+    assert client.call(worker, "submit") == ("new", ["stopping", "stopped later"])
+
+
+def test_a_failed_migration_neither_starts_nor_cancels_a_task(client: Client) -> None:
+    def fails(worker: Any) -> None:
+        replace(worker)
+        raise KeyError
+
+    worker = client.create(Old)
+    assert type(error(client.ask(upgrading(worker, New, fails)))) is KeyError
+    assert client.call(worker, "submit") == ("old", [])
+
+
+def test_migrate_may_start_the_first_task_from_a_function_of_its_own(client: Client) -> None:
+    class Idle:
+        pass
+
+    def begin(worker: Any) -> None:
+        async def main() -> None:
+            await worker._work()
+
+        vars(worker).update(jobs=asyncio.Queue(), events=[], task=asyncio.create_task(main()))
+
+    worker = client.create(Idle)
+    client.upgrade(worker, New, begin)
+    assert client.call(worker, "submit") == ("new", [])
+
+
+def test_a_class_without_public_methods_may_start_a_task(client: Client) -> None:
+    class Ticker:
+        def __init__(self, other: Base) -> None:
+            self._task = asyncio.create_task(self._tick(other))
+
+        async def _tick(self, other: Base) -> None:
+            other.events.append(await asyncio.sleep(1, "tick"))
+
+    worker = client.create(New)
+    client.create(Ticker, Handle(worker))
+    client.log.pass_time(2)
+    assert client.call(worker, "submit") == ("new", ["tick"])
+
+
+class Topic:
+    def __init__(self) -> None:
+        self.queues: list[asyncio.Queue[str]] = [asyncio.Queue(1) for _ in range(3)]
+        self.queues[1].put_nowait("earlier")
+
+    async def publish(self) -> None:
+        for queue in self.queues:
+            await queue.put("news")
+
+    @takes
+    async def publish_for_caller(self) -> None:
+        await self.publish()
+
+    def drain(self) -> list[str | None]:
+        return [None if queue.empty() else queue.get_nowait() for queue in self.queues]
+
+
+@pytest.mark.parametrize(("method", "rest"), [("publish", "news"), ("publish_for_caller", None)])
+def test_a_call_that_its_client_has_given_up_goes_on_unless_it_takes(client: Client, method: str, rest: Any) -> None:
+    topic = client.create(Topic)
+    client.send(Cancel(client.park(topic, method), is_abandoned=True))
+    assert client.call(topic, "drain") == ["news", "earlier", None]
+    assert list(map(result, client.send(calling(topic, "drain")))) == [[None, rest, rest]]
