@@ -231,5 +231,7 @@ def recover_corrections(file: Any, memo: dict[int, Any]) -> Iterator[Correction]
                 wanted.remove(key)
                 if opcode.name.startswith("BININT"):
                     yield _set_index, memo[key], argument
+                if not wanted:
+                    return
             if opcode.name == "MEMOIZE":
                 key += 1

@@ -102,6 +102,10 @@ class ChunkedReader(io.IOBase):
         self._offset += len(data)
         return data
 
+    def tell(self) -> int:
+        """Return the offset of the next byte, which ``pickletools`` asks for."""
+        return self._offset
+
     def readinto(self, buffer: memoryview, /) -> int:
         """Fill the buffer with the next bytes, as far as there are any; return how many."""
         filled = 0

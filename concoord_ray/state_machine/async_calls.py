@@ -8,7 +8,7 @@ A group's callbacks run in rounds, as in asyncio, until none is left. Tasks may 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from typing_extensions import override
@@ -60,6 +60,8 @@ class CallbackRunner:
         self.ready: list[coroutines.Callback] = []
         #: While an async method goes on after an ``await``: its parked call, which gets what it prints.
         self.resumed: Waiter | None = None
+        #: A local ensemble's function that is offered each round, and returns True if it has taken that for later.
+        self.put_off: Callable[[list[coroutines.Callback]], bool] | None = None
 
     def schedule(self, callback: coroutines.Callback) -> None:
         """Have a callback run before the next command."""
@@ -87,6 +89,8 @@ class CallbackRunner:
         n_callbacks = 0
         quarantined: list[coroutines.Callback] = []
         while callbacks and n_steps < _STEPS_PER_TURN:
+            if self.put_off is not None and self.put_off(callbacks):
+                callbacks = []
             for callback in callbacks:
                 if self._is_quarantined(callback.owner.object_id):
                     quarantined.append(callback)

@@ -36,6 +36,7 @@ from concoord_ray.testing.clock import Clock
 from concoord_ray.testing.mocks import sharing_mocks
 from concoord_ray.testing.object_refs import LocalRef, known_to_ray
 from concoord_ray.testing.replica import InProcessReplica
+from concoord_ray.testing.restarts import without_warnings_of_old_states
 
 #: Very long timeouts, so that a process that is paused at a breakpoint loses neither its session nor its leader.
 _PATIENT = {"session_ttl_s": 1e6, "election_timeout_s": 1e6}
@@ -282,10 +283,11 @@ def local(*, restart_every_call: bool = False, **settings: Any) -> Iterator[Loca
     Ray tasks and actors cannot reach this ensemble. ``settings`` are fields of ``concoord_ray.config.Config``, and take
     precedence over those of ``concoord.init``.
 
-    With ``restart_every_call``, the ensemble goes on from a snapshot of its state after every call and every timer.
+    With ``restart_every_call``, the ensemble goes on from a snapshot after every call, timer and round of tasks.
     If that fails, SnapshotFailed is raised by the next blocking call or ``advance`` to end, or else by the block.
     """
     with (
+        without_warnings_of_old_states() if restart_every_call else contextlib.nullcontext(),
         contextlib.closing(_Ensembles(settings, restarts=restart_every_call)) as ensembles,
         standing_in(ensembles),
         known_to_ray(),

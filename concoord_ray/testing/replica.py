@@ -22,6 +22,7 @@ from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE
 from concoord_ray.roles.wire import WireMessage
 from concoord_ray.state_machine.state_machine import StateMachine
+from concoord_ray.testing.restarts import Restarts
 
 logger = logging.getLogger(__name__)
 
@@ -39,10 +40,7 @@ class InProcessReplica:
 
     def __init__(self, client: Client, *, restarts: bool = False) -> None:
         """Start the ``client``, and connect it to this replica. With ``restarts``, that restarts after every slot."""
-        self._restarts = restarts
-        #: The failure of such a restart, until it is raised; and the texts of all so far, since each is raised once.
-        self._restart_failure: SnapshotFailed | None = None
-        self._known_failures: set[str] = set()
+        self.restarts = Restarts(self.restart) if restarts else None
         self.client = client
         self.machine = self._new_machine()
         #: Ensemble time. It moves only by ``move_to``.
@@ -112,6 +110,17 @@ class InProcessReplica:
         Raises ConcoordError for a fault that would lead to a fault record. The client is closed then: the slot is half
         executed, and there is no standby to go back to.
         """
+        if self.restarts is None:
+            return self._execute(entries, is_for_call=bool(entries))
+        with self._executing():
+            self.restarts.begin_slot(self.machine, has_entries=bool(entries))
+            replies = list(self._execute(entries, is_for_call=bool(entries)))
+            while self.restarts.end_slot():
+                self.restarts.begin_slot(self.machine, has_entries=False)
+                replies += self._execute((), is_for_call=bool(entries))
+        return replies
+
+    def _execute(self, entries: tuple[Entry, ...], *, is_for_call: bool) -> list[Reply]:
         with self._executing():
             wall_ns = self.began_ns + self.time_ns
             entropy = secrets.token_bytes(ENTROPY_BYTES)
@@ -137,27 +146,16 @@ class InProcessReplica:
             self.timer_errors += len(errors)
             self.last_traceback = "".join(raised.traceback for raised in errors) or self.last_traceback
             for raised in errors:
-                if entries and raised.traceback:  # Without entries the clock moves, and reports what fails itself.
+                if is_for_call and raised.traceback:  # Otherwise the clock moves, and reports what fails itself.
                     logger.error("%s has raised:\n%s", raised.timer, raised.traceback)
-            if self._restarts:
-                self._restart_or_note_failure()
             self.send(*applied.replies)
         return applied.replies
 
-    def _restart_or_note_failure(self) -> None:
-        """Restart. This may be the thread of the client or of the clock, where the test would not see an error."""
-        try:
-            self.restart()
-        except SnapshotFailed as failure:
-            if self._restart_failure is None and str(failure) not in self._known_failures:
-                self._known_failures.add(str(failure))
-                self._restart_failure = failure
-
     def check_restarts(self) -> None:
-        """Raise SnapshotFailed if the restart after a slot has failed, and that was not raised yet."""
-        failure, self._restart_failure = self._restart_failure, None
-        if failure is not None:
-            raise failure
+        """Do ``Restarts.check``, once the slot that is being executed has had its restart."""
+        if self.restarts is not None:
+            with self._lock:
+                self.restarts.check()
 
     def next_deadline_ns(self) -> int | None:
         """Return the ensemble time at which the next timer or timeout of a method is due; None if there is none."""

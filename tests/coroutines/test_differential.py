@@ -21,6 +21,7 @@ from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Cancel, Outcome
 from concoord_ray.state_machine import async_calls
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
+from concoord_ray.state_machine.tables.shared_values import SharedValues
 from tests.coroutines.data_programs import data_program
 from tests.coroutines.programs import N_METHODS, program
 from tests.coroutines.restored import RebornLog
@@ -141,6 +142,7 @@ def test_our_loop_does_what_asyncio_does(
     monkeypatch.setattr(async_calls, "_PAUSE_NS", 1)
     # The texts differ, since snapshots keep no tracebacks.
     monkeypatch.setattr(ExecutionNotes, "report_background_error", lambda *_: None)
+    monkeypatch.setattr(SharedValues, "check", lambda *_: None)  # Each process warns for itself.
     path = tmp_path / f"generated_{write.__name__}{seed}.py"
     path.write_text(write(seed))
     spec: Any = importlib.util.spec_from_file_location(path.stem, path)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from typing import Any
 
 import pytest
@@ -27,6 +28,16 @@ class _Forgetful:
     async def naps(self, seconds: float) -> list[bool]:
         return [await asyncio.sleep(seconds, self.was_restored()) for _ in range(3)]
 
+    async def _match(self) -> Any:
+        return re.match("a", "ab")
+
+    async def hands_on_a_match(self) -> Any:
+        return (await asyncio.create_task(self._match()))[0]
+
+    async def spins(self) -> None:
+        while True:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+
     def spoil(self) -> None:
         self.rows = (row for row in "ab")
 
@@ -45,6 +56,16 @@ def test_a_snapshot_is_loaded_after_each_call_and_each_timer(*, restarts: bool) 
         naps = forgetful.naps.remote(10)
         ensemble.advance(31)
         assert ray.get(naps, timeout=60) == [restarts] * 3
+
+
+def test_a_snapshot_is_loaded_between_the_rounds_of_one_call() -> None:
+    with local(restart_every_call=True) as ensemble:
+        before = ensemble.now
+        forgetful = Forgetful.remote()
+        assert forgetful.naps(0) == [True] * 3
+        assert forgetful.hands_on_a_match() == "a"
+        assert ray.wait([forgetful.spins.remote()], timeout=0)[0] == []
+        assert ensemble.now == before
 
 
 def test_the_call_that_spoils_the_state_raises_once() -> None:

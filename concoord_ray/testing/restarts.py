@@ -1,0 +1,107 @@
+"""``local(restart_every_call=True)``: go on from a snapshot after every slot, and between two rounds of the event loop.
+
+A real replica runs many rounds in one slot, and takes a snapshot between two only if its tasks have used up their turn.
+Here the next round is put off to another slot, which follows at once and at the same time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import sys
+import warnings
+from collections.abc import Callable, Iterator
+from functools import partial
+
+from typing_extensions import override
+
+from concoord_ray import coroutines
+from concoord_ray.pickling.trial_pickling import size_of
+from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.runtime.context import Alarm, Primitive, current
+from concoord_ray.runtime.stack_and_memory_limits import or_nothing
+from concoord_ray.state_machine.state_machine import StateMachine
+from concoord_ray.state_machine.tables.group_picklers import saving
+
+#: So many rounds of one command get a restart. Tasks may wake each other for ever.
+_MOST_ROUNDS = 100
+#: A task that has done ``sleep(0)`` more often than this in a row polls, and further restarts would show nothing new.
+_MOST_SPINS = 10
+
+
+class _NextRound(Primitive):
+    """The callbacks of a round that is put off."""
+
+    def __init__(self, callbacks: list[coroutines.Callback]) -> None:
+        self.object_id = callbacks[0].owner.object_id
+        self._callbacks = callbacks
+
+    @override
+    def _rings(self, alarm: Alarm) -> None:
+        for callback in self._callbacks:
+            current().effects.schedule(callback)
+
+
+class Restarts:
+    """The restarts of one replica."""
+
+    def __init__(self, restart: Callable[[], None]) -> None:
+        self._restart = restart
+        #: A failure that is still to be raised; and the texts of all so far, since each is raised once.
+        self._failure: SnapshotFailed | None = None
+        self._known_failures: set[str] = set()
+        #: Whether no call and no round has run since the last restart.
+        self._is_fresh = False
+        self._has_put_off = False
+        self._n_rounds = 0
+
+    def begin_slot(self, machine: StateMachine, *, has_entries: bool) -> None:
+        """Prepare for a slot."""
+        self._n_rounds = self._n_rounds + 1 if self._has_put_off else 0
+        self._has_put_off = False
+        self._is_fresh = not has_entries
+        machine.effects.callbacks.put_off = partial(self._put_off, machine)
+
+    def end_slot(self) -> bool:
+        """Restart. Return whether another slot has to follow, since a round was put off."""
+        try:
+            self._restart()
+        except SnapshotFailed as failure:
+            # This may be the thread of the client or of the clock, where the test would not see the error.
+            # A state that the next round may yet put right is no failure.
+            if self._failure is None and not self._has_put_off and str(failure) not in self._known_failures:
+                self._known_failures.add(str(failure))
+                self._failure = failure
+        return self._has_put_off
+
+    def check(self) -> None:
+        """Raise SnapshotFailed if a restart has failed, and that was not raised yet."""
+        failure, self._failure = self._failure, None
+        if failure is not None:
+            raise failure
+
+    def _put_off(self, machine: StateMachine, callbacks: list[coroutines.Callback]) -> bool:
+        """Put a round off until after a restart, if that is of use. Return whether it is."""
+        if self._is_fresh or self._n_rounds >= _MOST_ROUNDS or callbacks[0].owner.has_ended:
+            self._is_fresh = False
+            return False
+        if all(task is not None and task.n_spins > _MOST_SPINS for task in map(coroutines.task_of, callbacks)):
+            return False
+        with saving(machine.effects):
+            # A task may hand any value to the next round, such as a ``re.Match``. A snapshot would drop it.
+            if not or_nothing(size_of, callbacks, {}, sys.maxsize):
+                return False
+        machine.state.set_alarm(Alarm(_NextRound(callbacks), machine.effects.time_ns))
+        self._has_put_off = True
+        return True
+
+
+@contextlib.contextmanager
+def without_warnings_of_old_states() -> Iterator[None]:
+    """Keep Python from warning of the coroutines in the states that restarts drop. Their copies are awaited."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited")
+        try:
+            yield
+        finally:
+            gc.collect()

@@ -1,0 +1,55 @@
+"""A loop that the real last release has suspended goes on at the right item."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from concoord_ray.protocol.snapshots import header
+from concoord_ray.state_machine.state_machine import StateMachine
+from tests.state_machine.log import Log
+from tests.support.last_release import unpack_last_release
+
+_WRITER = """
+import asyncio, collections, pathlib
+import concoord_ray as concoord
+
+@concoord.replicated
+class Topic:
+    def __init__(self, kind, direction, size):
+        self.queues = kind(asyncio.Queue(1) for _ in range(size))
+        self.queues[-2].put_nowait("earlier")
+        self.task = asyncio.create_task(self._publish(direction))
+    async def _publish(self, direction):
+        for queue in direction(self.queues):
+            await queue.put("news")
+    def drain(self):
+        return [queue.get_nowait() for queue in self.queues if queue.full()].count("news")
+
+with concoord.testing.local() as ensemble:
+    for index, arguments in enumerate(
+        [(list, iter, 3), (list, reversed, 3), (collections.deque, iter, 3), (list, iter, 1200)]
+    ):
+        Topic.options(name=str(index)).remote(*arguments)
+    pathlib.Path("snapshot").write_bytes(bytes(ensemble._clock.replicas[0].machine.snapshot()))
+"""
+
+
+@pytest.mark.slow
+def test_each_subscriber_gets_the_message_once(tmp_path: Path) -> None:
+    (tmp_path / "writer.py").write_text(_WRITER)
+    environment = os.environ | {"PYTHONPATH": unpack_last_release(tmp_path)}
+    subprocess.run([sys.executable, "writer.py"], cwd=tmp_path, env=environment, check=True, timeout=100)
+    data = (tmp_path / "snapshot").read_bytes()
+    log = Log()
+    log.machines = [StateMachine(header(data).ensemble) for _ in log.machines]
+    log._slot = header(data).next_slot
+    for machine in log.machines:
+        machine.restore(data)
+    client = log.open()
+    received = [sum(client.call(topic, "drain") for _ in range(4)) for topic in log.machines[0].objects.by_id]
+    assert received == [3, 3, 3, 1200]
