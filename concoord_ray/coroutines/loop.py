@@ -66,6 +66,10 @@ class Callback(Primitive):
         return self._when_s
 
     @override
+    def _may_poll(self) -> bool:
+        return True
+
+    @override
     def _rings(self, alarm: Alarm) -> None:
         if not self.owner.has_ended:
             current().effects.schedule(self)

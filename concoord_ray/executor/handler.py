@@ -13,6 +13,8 @@ from concoord_ray.allocator import Trimmer
 from concoord_ray.config import Config
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.pickling.state import named
+from concoord_ray.protocol.applied import TurnTaken
+from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.decoding import command_of, decode_batch
@@ -94,7 +96,11 @@ class RequestHandler:
             if job.plan.copies:
                 machine.copies.catch_up(job.plan)
             for value in job.values:
-                machine.apply_batch(state.next_slot, decode_batch(value), job.fault_records, job.plan)
+                batch = decode_batch(value)
+                if batch.turn:
+                    self._take_turn(batch, len(batch.turn), job)
+                else:
+                    machine.apply_batch(state.next_slot, batch, job.fault_records, job.plan)
                 if machine.outbox.has_copy:  # The replica decides whether the next slot may build on it.
                     break
                 if state.next_slot < end_slot and time.monotonic() > until_s:
@@ -110,6 +116,13 @@ class RequestHandler:
             gc.enable()
         mark(0, "")
         return Executed(applied=applied, replies=replies, names=names, held_reads=held_reads)
+
+    def _take_turn(self, batch: Batch, n_timers: int, job: Execute) -> None:
+        """Execute a slot with repeated timers, and report how long calls have had to wait for it."""
+        machine = self.machine
+        began_s = time.monotonic()
+        machine.apply_batch(machine.next_slot, batch, job.fault_records, job.plan)
+        machine.outbox.applied.events.append(TurnTaken(n_timers, int((time.monotonic() - began_s) * 1e9)))
 
     def _read(self, job: Execute, replies: list[Reply | None]) -> tuple[int, ...]:
         """Run a job's reads, and append their replies. Return ``Executed.held_reads``."""

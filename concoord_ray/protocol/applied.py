@@ -73,6 +73,29 @@ class DeadlineBurst(_SlotEvent, frozen=True):
     horizon_ns: int
 
 
+class TurnWanted(_SlotEvent, frozen=True):
+    """Standing: there are repeated timers, which fire only when a ``Batch.turn`` names their objects."""
+
+    #: The deadline and the object id of those that should fire next, the most urgent first.
+    offers: tuple[tuple[int, int], ...]
+    #: The next deadline that needs no turn.
+    next_prompt_ns: int | None
+
+
+class TurnTaken(_SlotEvent, frozen=True):
+    """A slot with a turn of so many timers has taken the executor so long."""
+
+    n_timers: int
+    took_ns: int
+
+
+class PollersSeen(_SlotEvent, frozen=True):
+    """Objects poll. The status has this note on them until the ensemble time ``until_ns``."""
+
+    text: str
+    until_ns: int
+
+
 class TimerRaised(_SlotEvent, frozen=True):
     """The callback of a timer, or a task, has raised."""
 
@@ -192,6 +215,9 @@ SlotEvent = Union[
     Crowded,
     OutputLeft,
     DeadlineBurst,
+    TurnWanted,
+    TurnTaken,
+    PollersSeen,
     TimerRaised,
     Resized,
     Flushed,

@@ -92,6 +92,9 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     copied_below: int = 0
     #: The objects that a copy of this slot is to repair.
     repairs: tuple[int, ...] = ()
+    #: The repeated timers that fire in this slot: each id stands for its object's earliest (Rule R31). With None all
+    #: fire that are due, as in a local ensemble, whose time stands still meanwhile. A batch without a stamp has none.
+    turn: tuple[int, ...] | None = None
 
 
 #: The value that fills a gap in the log.

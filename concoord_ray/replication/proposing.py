@@ -3,6 +3,7 @@
 Most batches carry the commands that wait in the ``Backlog``. The leader also proposes:
 
 - an empty batch to move time on, when a timeout or timer is due, or a read has asked for the time;
+- a turn for repeated timers (``timer_turns``);
 - an empty batch when its executor is stuck, so that followers can show that they are ahead (``leadership_transfer``);
 - fault records (``quarantine_proposals``), and the comparisons, repairs, copies and digests of ``anti_entropy``.
 
@@ -16,7 +17,7 @@ from typing import Any
 
 from concoord_ray.config import Config
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.applied import Applied, CallRaised, Crowded, DeadlineBurst, RepliesHeld
+from concoord_ray.protocol.applied import Applied, CallRaised, Crowded, DeadlineBurst, RepliesHeld, TurnWanted
 from concoord_ray.protocol.batches import ENTROPY_BYTES, Batch
 from concoord_ray.protocol.commands import Entry, encode_message
 from concoord_ray.protocol.fencing_tokens import token_floor
@@ -27,6 +28,7 @@ from concoord_ray.replication.ensemble_clock import EnsembleClock
 from concoord_ray.replication.leadership_transfer import Stall
 from concoord_ray.replication.quarantine_proposals import QuarantineProposer
 from concoord_ray.replication.reads import Reads
+from concoord_ray.replication.timer_turns import TimerTurns
 
 #: The most calls that a batch lists as having raised.
 _MAX_RAISED = 32
@@ -59,6 +61,7 @@ class Batcher:
     ) -> None:
         #: Whether the run is being stopped, so that comparisons make no pauses. The role sets it.
         self.is_stopping = False
+        self.turns = TimerTurns()
         self._replica = replica
         self._config = config
         self._backlog = backlog
@@ -79,7 +82,7 @@ class Batcher:
         self._raised: dict[tuple[int, int], None] = {}
         self._raised_from_slot = 0
 
-        #: The ensemble time of the next timeout or timer, or None.
+        #: The ensemble time of the next timeout or timer that needs no turn, or None.
         self._next_deadline_ns: int | None = None
         #: The last slot that this leadership has stamped, and the time up to which that slot fires deadlines.
         self._stamped_slot = _UNSTAMPED
@@ -91,7 +94,10 @@ class Batcher:
     def pending_deadline_ns(self) -> int | None:
         """The ensemble time of the next timeout or timer. None if there is none, or a slot for it is proposed."""
         deadline_ns = self._next_deadline_ns
-        return deadline_ns if deadline_ns is not None and deadline_ns > self._fired_until_ns else None
+        turn_ns = self.turns.due_ns
+        if deadline_ns is None or deadline_ns <= self._fired_until_ns:
+            return turn_ns
+        return deadline_ns if turn_ns is None else min(deadline_ns, turn_ns)
 
     def wants_flush(self) -> bool:
         """Return whether ``flush`` has work: commands or copies to propose, or reads that can move on."""
@@ -165,6 +171,7 @@ class Batcher:
     def begin_leading(self) -> None:
         """Forget the proposals of an earlier leadership of this replica, which may have been lost."""
         self._stamped_slot = self._fired_until_ns = _UNSTAMPED
+        self.turns.begin_leading()
         self._raised_from_slot = self._replica.progress.applied_slot
 
     def executed(self, applied: Applied) -> None:
@@ -173,6 +180,8 @@ class Batcher:
         self.last_token = applied.last_token
         self._horizon_ns = None
         self._crowded_sessions = ()
+        if self.turns.offers:
+            self.turns.offer((), applied.next_slot)
         has_held_replies = False
         for event in applied.events:
             match event:
@@ -180,6 +189,9 @@ class Batcher:
                     self._raised[fault.slot, fault.objects[0]] = None
                 case DeadlineBurst(horizon_ns):
                     self._horizon_ns = horizon_ns
+                case TurnWanted(offers, next_prompt_ns):
+                    self.turns.offer(offers, applied.next_slot)
+                    self._next_deadline_ns = next_prompt_ns
                 case Crowded(sessions):
                     self._crowded_sessions = sessions
                 case RepliesHeld():
@@ -200,6 +212,8 @@ class Batcher:
             self._propose_copy_pieces(now_s)
         if not leader.is_leading or self._replica.is_ending:
             return
+        if self.turns.offers:  # Before the commands, which might otherwise take every free slot.
+            self._propose_turn_if_due(now_s, wall_ns)
         while self._backlog.waiting and self._may_propose_commands():
             self._propose_stamped(self._backlog.take_batch(leader.next_slot), now_s, wall_ns)
         if self._next_deadline_ns is not None:
@@ -242,6 +256,12 @@ class Batcher:
             batch = Batch(stamp_ns=0, wall_ns=0, entries=(), digests=digests, copied_below=copied_below)
             leader.propose(encode_message(batch), now_s)
 
+    def _propose_turn_if_due(self, now_s: float, wall_ns: int) -> None:
+        due_ns = self.turns.due_ns
+        now_ns = self._clock.now_ns(now_s)
+        if due_ns is not None and due_ns <= now_ns and self._may_stamp():
+            self._propose_stamped((), now_s, wall_ns, self.turns.take(self._replica.leader.next_slot, now_ns))
+
     def _propose_fault_records(self, now_s: float, wall_ns: int) -> None:
         due = self._fault_records.take_due(now_s)
         # A state that has merely differed is repaired by a copy of this leader's, and not quarantined.
@@ -256,7 +276,9 @@ class Batcher:
         batch = Batch(stamp_ns=0, wall_ns=0, entries=(), copies=pieces, copied_below=copies.committed_below)
         self._replica.leader.propose(encode_message(batch), now_s)
 
-    def _propose_stamped(self, entries: tuple[Entry, ...], now_s: float, wall_ns: int, **fields: Any) -> None:
+    def _propose_stamped(
+        self, entries: tuple[Entry, ...], now_s: float, wall_ns: int, turn: tuple[int, ...] = (), **fields: Any
+    ) -> None:
         """Propose a batch with the present time and the executor's last results. ``fields`` are further ones of it."""
         leader = self._replica.leader
         applied_slot = self._replica.progress.applied_slot
@@ -277,6 +299,7 @@ class Batcher:
             digests=digests.take() if has_digests else (),
             horizon_ns=horizon_ns,
             copied_below=self._copies.committed_below,
+            turn=turn,
             **fields,
         )
         self._raised_from_slot = applied_slot

@@ -26,10 +26,12 @@ from concoord_ray.protocol.applied import (
     Applied,
     FaultRecordsExecuted,
     LeaseGranted,
+    PollersSeen,
     QuarantinesChanged,
     Resized,
     RestDiffered,
     SessionEnded,
+    TurnTaken,
 )
 from concoord_ray.protocol.client_messages import KeepAlive, Kept, Read, Reply, Request, ServiceMessage
 from concoord_ray.protocol.commands import NO_SESSION, Entry, ExpireSession, Quarantine, Reading, encode_message
@@ -290,6 +292,10 @@ class ReplicaCore:
                     self.leases.grant(session, ttl_ns / 1e9, now_s)
                 case SessionEnded(session):
                     self.leases.forget(session)
+                case TurnTaken(n_timers, took_ns):
+                    self.batcher.turns.note_taken(n_timers, took_ns, self.clock.now_ns(now_s))
+                case PollersSeen():
+                    self.batcher.turns.note_polling(event)
                 case Resized(size, slot):
                     self.replica.membership.resize(size, slot)
                 case QuarantinesChanged(quarantined):

@@ -220,6 +220,8 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     certificates: tuple[tuple[int, int], ...] = ()
     #: Replicas: the sizes in the last snapshot that they have taken or restored. Not in reports to the registries.
     sizes: Sizes = Sizes()
+    #: Replicas: a note on the objects that poll; else empty. Not in reports to the registries.
+    polling: str = ""
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=40, tag_field="type"):

@@ -270,6 +270,7 @@ class Messenger(PeerHandler):
             unreached=(),
             limits={},
             sizes=Sizes(),
+            polling="",
         )
         report = encode(Report(short))
         for registry in self._registries.values():

@@ -352,6 +352,7 @@ class ReplicaRole(MessageHandler):
             data_fault=self._snapshot_store.fault,
             archive=None if self._archiver is None else self._archiver.report,
             divergences=self._anti_entropy.notes,
+            polling=core.batcher.turns.describe_polling(core.clock.now_ns(time.monotonic())),
             clock_jumps=self._monitor.clock_jumps,
         )
         if supervisor is None:

@@ -355,6 +355,10 @@ class Primitive:
         The scope's calls that waited to acquire something, such as a lock, have been cancelled already.
         """
 
+    def _may_poll(self) -> bool:
+        """Return whether ``_rings`` leads to code of the user's, which may set the next alarm, and so on for ever."""
+        return False
+
     def _rings(self, alarm: Alarm) -> None:
         """Handle an alarm of this primitive that is due."""
 
@@ -457,6 +461,20 @@ class Alarm(KeepsTimes):
     def _shift_times(self, by: Clocks) -> None:
         if self.deadline_ns is not None:
             self.deadline_ns += by.time_ns
+
+
+@stored("RepeatedAlarm")
+class RepeatedAlarm(Alarm):
+    """The alarm of a timer or a sleep that no call has set, but code that an earlier deadline has woken.
+
+    Such alarms can go on for ever, so they yield to calls (``replication.timer_turns``).
+    """
+
+    __slots__ = ("delay_ns",)
+
+    def __init__(self, primitive: Primitive, now_ns: int, delay_ns: int) -> None:
+        super().__init__(primitive, now_ns + delay_ns)
+        self.delay_ns = delay_ns
 
 
 class Effects(Protocol):

@@ -9,7 +9,7 @@ from typing import Any
 from typing_extensions import override
 
 from concoord_ray.protocol.execution_marker import mark
-from concoord_ray.protocol.tags import stored
+from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.context import Alarm, CallContext, Primitive, current
 from concoord_ray.runtime.methods import run_to_completion
 
@@ -46,6 +46,11 @@ class Timer(Primitive):
     def _name(self) -> str:
         """The callback's name, for reports."""
         return f"the timer {getattr(self._callback, '__qualname__', 'of the object')}"
+
+    @override
+    def _may_poll(self) -> bool:
+        # A ``Map`` has a timer for the ``ttl`` of its items, which has to be on time.
+        return getattr(self._callback, "__module__", "") != f"{PACKAGE}.objects.values"
 
     @override
     def _rings(self, alarm: Alarm) -> None:

@@ -44,6 +44,10 @@ class _PostponedCallbacks(Primitive):
         self._callbacks = callbacks
 
     @override
+    def _may_poll(self) -> bool:
+        return True
+
+    @override
     def _rings(self, alarm: Alarm) -> None:
         for callback in self._callbacks:
             current().effects.schedule(callback)
@@ -134,14 +138,14 @@ class CallbackRunner:
         for callback in callbacks:
             by_object.setdefault(callback.owner.object_id, []).append(callback)
         for object_id, of_object in by_object.items():
-            alarm = Alarm(_PostponedCallbacks(object_id, of_object), state.clock.time_ns + pause_ns)
+            postponed = _PostponedCallbacks(object_id, of_object)
             group = state.objects.group(object_id)
             if group is not None and group.frozen is not None:
-                group.frozen.alarms.append(alarm)
-                continue
-            if state.is_suspended(object_id):
-                alarm.deadline_ns = ON_HOLD_NS
-            state.set_alarm(alarm)
+                group.frozen.alarms.append(Alarm(postponed, state.clock.time_ns + pause_ns))
+            elif state.is_suspended(object_id):
+                state.set_alarm(Alarm(postponed, ON_HOLD_NS))
+            else:
+                self._effects.alarm(postponed, pause_ns / 1e9)
 
 
 def _call_and_drop_result(function: Any, args: tuple[Any, ...]) -> None:

@@ -23,7 +23,6 @@ from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.state_machine.comparison_keys import Counters, Due, HashedVariable, ObjectState
 from concoord_ray.state_machine.state import ReplicatedState
-from concoord_ray.state_machine.tables.code_parts import Parts
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.user_code import Code
@@ -172,14 +171,18 @@ class _ComparedValue(NamedTuple):
 
 def _find_variables(record: Record, *, is_examined: bool) -> tuple[list[tuple[str, Any]], int]:
     """Return the name and value of each variable of an object's code, and the number of names that were searched."""
-    parts = Parts((cls for code in record.group.codes for cls in code.classes.values()), has_items=False)
-    # A name that occurs again gets a prime. Classes that arrived together may share a global only until a restore.
-    names = [name for name in sorted(parts.values) if "'" not in name]
-    variables = [(name, parts.values[name]) for name in names if name in parts.setters]
+    by_name: dict[str, Any] = {}
+    n_names = 0
+    # Of equal names the first counts, because classes that arrived together may share a global only until a restore.
+    for code in reversed(record.group.codes):
+        found = code.find_variables()
+        by_name |= found.by_name
+        n_names += found.n_names
+    variables = sorted(by_name.items())
     if is_examined and record.caches:
         for version, entries in record.caches.items():
             variables.append((f"{record.info.class_name}'s cache/{version!r}", entries))
-    return variables, len(names)
+    return variables, n_names
 
 
 def _choose_values(variables: Iterable[tuple[str, Any]], *, is_examined: bool) -> list[_ComparedValue]:

@@ -3,14 +3,18 @@
 Code of a user's class may do different things on different replicas. So its object is due for a comparison soon after
 that code has run, and the leader then proposes a slot with ``Batch.compares``. Each comparison earns a pause in
 proportion to its work. An object that is replicated by state gets a copy instead.
+
+Timers may run in thousands of objects all the time. So those objects wait longer, and are compared a few at a time.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import islice
 
 import msgspec
 
+from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES
 from concoord_ray.state_machine.comparison_keys import Due, ObjectState, decode_due
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.log_clock import LogClock
@@ -23,6 +27,10 @@ _SHORTEST_PAUSE_NS = 30_000_000
 _LONGEST_PAUSE_NS = 1_000_000_000
 #: This many objects are compared without a pause, since calls wait while a comparison runs.
 _MANY_OBJECTS = 512
+#: A comparison takes this many of the objects in which only timers have run. For their sake alone it comes no sooner
+#: than this after the last pause, since its two slots cost much more than the values that it reads.
+_TIMERS_OBJECTS = 32
+_TIMERS_PAUSE_NS = 200_000_000
 
 
 def may_differ(record: Record, method: str) -> bool:
@@ -40,34 +48,48 @@ class ComparisonSchedule(msgspec.Struct, kw_only=True):
     clock: LogClock
     #: The objects in which user code has run since they were last compared, each by the key of a ``Due``.
     uncompared: dict[int, None]
+    #: Those in which timers have run, each with the first such slot, in that order.
+    uncompared_timers: dict[int, int]
     #: When to compare them, and the first slot that waits for that.
     compare_at_ns: int | None
     uncompared_slot: int
     #: The end of the pause after the last comparison.
     paused_until_ns: int
 
-    def make_due(self, key: int, slot: int) -> None:
+    def make_due(self, key: int, slot: int, entry: int) -> None:
         """Have an object or its variables compared when the present pause ends. ``key`` is that of a ``Due``."""
-        self.uncompared[key] = None
+        at_ns = self.paused_until_ns
+        if entry == BEFORE_ENTRIES:
+            self.uncompared_timers.setdefault(key, slot)
+            at_ns += _TIMERS_PAUSE_NS
+        else:
+            self.uncompared[key] = None
+            if len(self.uncompared) >= _MANY_OBJECTS:
+                at_ns = min(at_ns, self.clock.time_ns)
         if self.compare_at_ns is None:
             self.uncompared_slot = slot
-            self.compare_at_ns = self.paused_until_ns
-        elif len(self.uncompared) >= _MANY_OBJECTS:
-            self.compare_at_ns = min(self.compare_at_ns, self.clock.time_ns)
+        if self.compare_at_ns is None or at_ns < self.compare_at_ns:
+            self.compare_at_ns = at_ns
 
     def exempt(self, object_ids: Iterable[int]) -> None:
         """Leave these objects out of the next comparison, because they are examined or copied."""
         for object_id in object_ids:
             self.uncompared.pop(ObjectState(object_id).key, None)
+            self.uncompared_timers.pop(ObjectState(object_id).key, None)
 
     def take_due(self) -> list[Due]:
-        """Remove and return all that is due. Call ``pause`` when it has been compared."""
-        due = list(map(decode_due, self.uncompared))
+        """Remove and return what to compare now. Call ``pause`` when it has been compared."""
+        keys = self.uncompared | dict.fromkeys(islice(self.uncompared_timers, _TIMERS_OBJECTS))
         self.uncompared.clear()
-        return due
+        for key in keys:
+            self.uncompared_timers.pop(key, None)
+        return list(map(decode_due, keys))
 
     def pause(self, n_values: int) -> None:
         """Begin the pause after a comparison that has read ``n_values`` values."""
         pause_ns = min(max(n_values * _PAUSE_NS_PER_VALUE, _SHORTEST_PAUSE_NS), _LONGEST_PAUSE_NS)
         self.compare_at_ns = None
         self.paused_until_ns = self.clock.time_ns + pause_ns
+        if self.uncompared_timers:
+            self.uncompared_slot = next(iter(self.uncompared_timers.values()))
+            self.compare_at_ns = self.paused_until_ns + _TIMERS_PAUSE_NS

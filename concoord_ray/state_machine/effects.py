@@ -21,8 +21,8 @@ from concoord_ray.protocol.commands import CallKey
 from concoord_ray.protocol.execution_marker import Marker, mark
 from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.protocol.printed_text import Printed
-from concoord_ray.protocol.user_code_faults import FaultKind
-from concoord_ray.runtime.context import Alarm, CallContext, Primitive, Waiter, current
+from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, FaultKind
+from concoord_ray.runtime.context import Alarm, CallContext, Primitive, RepeatedAlarm, Waiter, current
 from concoord_ray.runtime.safe_repr import memo_keeping
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.runtime.waiting import Raised, Shared
@@ -102,13 +102,17 @@ class LogEffects:
 
     def alarm(self, primitive: Primitive, seconds: float) -> Alarm:
         """Set an alarm. It rings in a later slot, however short the delay."""
-        alarm = Alarm(primitive, self.state.clock.time_ns + max(1, int(seconds * 1e9)))
+        delay_ns = max(1, int(seconds * 1e9))
+        if self._marker.entry == BEFORE_ENTRIES and primitive._may_poll():
+            alarm: Alarm = RepeatedAlarm(primitive, self.state.clock.time_ns, delay_ns)
+        else:
+            alarm = Alarm(primitive, self.state.clock.time_ns + delay_ns)
         self.state.set_alarm(alarm)
         return alarm
 
     def turn_off(self, alarm: Alarm) -> None:
-        """Keep an alarm from ringing. ``Deadlines`` drops it later."""
-        alarm.deadline_ns = None
+        """Keep an alarm from ringing."""
+        self.state.timers.turn_off(alarm)
 
     # Waiting calls and grants.
 

@@ -45,9 +45,10 @@ class ExecutionNotes:
             return False
         if state.modes and _needs_copy(state, record, method):
             state.copies.note_run(object_id, method, self._marker.entry)
-            state.comparisons.make_due(VariablesOf(object_id).key, state.next_slot)  # The copy does not have those.
+            # The copy does not have the variables.
+            state.comparisons.make_due(VariablesOf(object_id).key, state.next_slot, self._marker.entry)
         elif object_id not in state.comparisons.uncompared:
-            state.comparisons.make_due(object_id, state.next_slot)
+            state.comparisons.make_due(object_id, state.next_slot, self._marker.entry)
         return True
 
     def note_reply(self, object_id: int, method: str, answer: Answer | None, result: Any = None) -> None:

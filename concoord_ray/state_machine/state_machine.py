@@ -6,7 +6,7 @@ clock, the address of an object, or the order of a set.
 Ensemble time moves only with a batch's stamp. Every deadline that the stamp has passed is handled, in order, before the
 batch's own commands. So a timeout is an event in the log, with the same outcome everywhere; and a call that finds a
 free permit is granted it, however short its timeout was. Only if thousands of deadlines are due at once, the later ones
-are left to the next slots (``Batch.horizon_ns``).
+are left to the next slots (``Batch.horizon_ns``). And a timer that another has set waits for its ``Batch.turn``.
 """
 
 from __future__ import annotations
@@ -33,7 +33,6 @@ from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.applied import (
     Applied,
     Crowded,
-    DeadlineBurst,
     FaultRecordsExecuted,
     Flushed,
     LeaseGranted,
@@ -278,7 +277,7 @@ class StateMachine:
             if fault_records or batch.fault_records or state.quarantines.pending or state.unreadable:
                 self._apply_with_fault_records(batch, fault_records)
             else:
-                if state.timers.may_be_due and self._timers.fire_due():
+                if state.timers.may_be_due and self._timers.fire_due(batch):
                     self._run_ready(None)
                 for marker.entry, entry in enumerate(batch.entries):
                     self._apply_entry(entry)
@@ -334,7 +333,7 @@ class StateMachine:
         faults.enforce(by_entry.get(BEFORE_ENTRIES, ()), None)
         if state.unreadable:
             raise cannot_execute_unreadable(state)
-        if self._timers.fire_due() or in_slot:  # A suspension withdraws calls, which may make guards true.
+        if self._timers.fire_due(batch) or in_slot:  # A suspension withdraws calls, which may make guards true.
             self._run_ready(None)
 
         for index, entry in enumerate(batch.entries):
@@ -393,10 +392,7 @@ class StateMachine:
         if outbox.output.is_used and (outputs := outbox.output.end_job()):
             applied.events.append(OutputLeft(outputs))
         if state.timers.may_be_due:
-            applied.next_deadline_ns = state.timers.next_deadline_ns()
-            applied.is_alarm_next = state.timers.is_alarm_next()
-            if (horizon_ns := state.timers.horizon_ns()) is not None:
-                applied.events.append(DeadlineBurst(horizon_ns))
+            self._timers.report(applied)
         if state.checks.other_states and (faults := state.checks.list_differences()):
             applied.events.append(StatesDiffer(faults))
         if state.modes.unrepaired:

@@ -6,12 +6,15 @@
 from __future__ import annotations
 
 from concoord_ray.errors import Overloaded
+from concoord_ray.protocol.applied import Applied, DeadlineBurst, TurnWanted
+from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.execution_marker import mark
-from concoord_ray.runtime.context import Alarm, Waiter, entered
+from concoord_ray.runtime.context import Alarm, RepeatedAlarm, Waiter, entered
 from concoord_ray.runtime.timer import Timer
 from concoord_ray.runtime.waiting import PARKED
 from concoord_ray.state_machine.effects import LogEffects, begin_hook
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
+from concoord_ray.state_machine.polling import PollingWatch
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, run, value
 from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
@@ -22,6 +25,8 @@ from concoord_ray.state_machine.tables.sessions import Session
 #: The maximum increase in the number of one object's timers within one slot. Timers that each set two more would
 #: otherwise stop the ensemble, although no single callback exceeds ``method_timeout_s``.
 _MAX_TIMER_GROWTH = 50_000
+#: In turns they grow slowly, and would take all memory. So they may not grow while this many of them are overdue.
+_MAX_OVERDUE = 100_000
 
 
 class Timers:
@@ -31,19 +36,26 @@ class Timers:
         self._state = state
         self._effects = effects
         self._notes = notes
+        self._polling = PollingWatch(effects.named)
 
-    def fire_due(self) -> bool:
-        """Handle every alarm and call timeout that is due, up to the horizon. Returns whether there was one.
+    def fire_due(self, batch: Batch) -> bool:
+        """Handle the deadlines that are due up to the horizon, and the batch's turn. Returns whether there was one.
 
-        Raises Overloaded if the timers of one object grow by over ``_MAX_TIMER_GROWTH``.
+        Raises Overloaded if the timers of one object multiply.
         """
         state = self._state
+        turn = batch.turn if batch.wall_ns else ()
+        if turn == () and not state.timers.has_prompt_due(state.clock.time_ns):
+            return False
         has_fired = False
         growth_by_object: dict[int, int] = {}
         clock = state.clock
         until_ns = clock.time_ns if clock.horizon_ns is None else min(clock.time_ns, clock.horizon_ns)
-        while (due := state.timers.pop_due(until_ns)) is not None:
+        for due in state.timers.pop_due(clock.time_ns, until_ns, turn):
             object_id = object_id_of(due)
+            if turn and type(due) is RepeatedAlarm:
+                self._polling.note_ring(object_id, due, state.clock.time_ns)
+            due.deadline_ns = None
             # Skip the timer of a deleted object whose group is gone. After a restore such a timer is only a ``Stub``.
             if state.objects.group(object_id) is None:
                 continue
@@ -56,9 +68,26 @@ class Timers:
                 self._ring(due)
             n_set_by_alarm = state.timers.n_set - n_set_before
             growth_by_object[object_id] = growth_by_object.get(object_id, 0) + n_set_by_alarm - 1
-            if growth_by_object[object_id] > _MAX_TIMER_GROWTH:
-                raise Overloaded(f"its timers have grown in number by over {_MAX_TIMER_GROWTH} at once")
+            self._check_growth(object_id, growth_by_object[object_id])
+        if turn and (polling := self._polling.end_period_if_due(state.clock.time_ns)):
+            self._effects.outbox.applied.events.append(polling)
         return has_fired
+
+    def _check_growth(self, object_id: int, growth: int) -> None:
+        if growth > _MAX_TIMER_GROWTH:
+            raise Overloaded(f"its timers have grown in number by over {_MAX_TIMER_GROWTH} at once")
+        if growth > 0 and self._state.timers.has_overdue(object_id, more_than=_MAX_OVERDUE):
+            raise Overloaded(f"its timers have grown in number until over {_MAX_OVERDUE} were overdue")
+
+    def report(self, applied: Applied) -> None:
+        """Tell the replica when the next slots are needed."""
+        deadlines = self._state.timers
+        applied.next_deadline_ns = deadlines.next_deadline_ns()
+        applied.is_alarm_next = deadlines.is_alarm_next()
+        if (horizon_ns := deadlines.horizon_ns()) is not None:
+            applied.events.append(DeadlineBurst(horizon_ns))
+        if offers := deadlines.offer_turn():
+            applied.events.append(TurnWanted(offers, deadlines.next_prompt_ns()))
 
     def time_out_early(self, session: Session, seq: int) -> Answer:
         """Make the parked call ``seq`` time out now, before its deadline. A call without a timeout goes on waiting."""

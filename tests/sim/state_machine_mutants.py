@@ -90,9 +90,10 @@ def _runs_again(original: Any, self: Any, entry: Any) -> None:
     seeds=100,
     also=(ParkedCalls, "is_parked", lambda self, waiter: True),
 )
-def _leaves_timed_out_in_queue(self: Any) -> bool:
+def _leaves_timed_out_in_queue(self: Any, batch: Any) -> bool:
     """A waiter that timed out stays in the queue, and is granted later."""
-    while (waiter := self._state.timers.pop_due(self._state.clock.time_ns)) is not None:
+    for waiter in self._state.timers.pop_due(self._state.clock.time_ns, self._state.clock.time_ns, batch.turn):
+        waiter.deadline_ns = None
         with entered(self._effects.own_context()):
             result = waiter.primitive._timed_out(waiter)
             if result is not PARKED:

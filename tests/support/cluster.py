@@ -16,6 +16,7 @@ from concoord_ray.config import Config
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, P1a, P2a, Ping, Role, View
 from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.applied import TurnTaken
 from concoord_ray.protocol.batches import NOOP
 from concoord_ray.protocol.client_messages import KeepAlive, Kept, Read, Reply, Request
 from concoord_ray.protocol.commands import Command, Entry
@@ -43,6 +44,8 @@ class Node:
         self.wall_ahead_s = 0.0
         #: While True, slots are decided but not executed, as if user code took long.
         self.is_stuck = False
+        #: The time that each timer of a turn is said to have taken.
+        self.timer_ns = 100_000
         self._schedule = SnapshotSchedule(config)
         self._undone: list[tuple[int, bytes]] = []
 
@@ -59,6 +62,8 @@ class Node:
         for slot, value in self._undone:
             core.anti_entropy.decided(slot, decode_outline(value))
             self.executor.apply(slot, value)
+            if turn := decode_outline(value).turn:
+                self.executor.outbox.applied.events.append(TurnTaken(len(turn), len(turn) * self.timer_ns))
         self._undone = []
         applied = self.executor.take_applied()
         core.anti_entropy.differences = applied.differences

@@ -102,6 +102,12 @@ class Parts:
             elif identity(kind) not in PLAIN and not issubclass(kind, (type, TypeVar, tuple, frozenset, enum.Enum)):
                 yield name, value
 
+    def _searched(self) -> list[Collection[Any]]:
+        """Return views of all that was searched outside of large tables, and of all that the functions refer to."""
+        functions = self.functions
+        cells = (cell for function in functions for cell in function.__closure__ or ())
+        return [*self._containers, gc.get_referents(*functions, *cells, *self.cells.values())]
+
     def _see_first_time(self, key: Any) -> bool:
         """Record that the search has met something, and return whether it had not before."""
         is_new = key not in self._seen
@@ -177,9 +183,10 @@ class Parts:
         name = self._add(f"{name}/{cache.version.hex()}", cache.entries)
         self._add_setter(name, partial(setattr, cache, "entries"))
         self._add_setter(self._add(f"{name}.clears", cache.clears), partial(setattr, cache, "clears"))
-        self._containers += vars(cache).values(), dict.keys(cache.entries), dict.values(cache.entries)
+        self._containers.append(vars(cache).values())
         if not self._has_items:
             return
+        self._containers += dict.keys(cache.entries), dict.values(cache.entries)
         for key, result in cache.entries.items():
             if identity(type(result)) not in PLAIN:
                 n_before = len(self.values)
@@ -196,6 +203,8 @@ class Parts:
             self.namespaces[_unused_name(prefix, self.namespaces)] = namespace
             self._containers += namespace.keys(), namespace.values()
         self._containers.append(vars(function).values())
+        if function.__kwdefaults__:
+            self._containers.append(function.__kwdefaults__.values())
         for key, value in variables.globals.items():
             self._add_variable(prefix, namespace, key, value)
         cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
@@ -216,6 +225,21 @@ class Parts:
         for bytecode in nested:
             nested_name = f"{name}/{bytecode.co_name}/{totals[bytecode.co_name]}"
             self.bytecode[_unused_name(nested_name, self.bytecode)] = bytecode
+
+
+class CodeVariables(Parts):
+    """The variables of a loaded ``Code``, which replicas compare."""
+
+    def __init__(self, classes: Iterable[Any]) -> None:
+        super().__init__(classes, has_items=False)
+        names = [name for name in self.values if "'" not in name]  # A name that occurs again has a prime.
+        self.n_names = len(names)
+        self.by_name = {name: self.values[name] for name in names if name in self.setters}
+        self._items = _SeenItems.of(self._searched())
+
+    def is_current(self) -> bool:
+        """Return whether a new search would find the same, because nothing was assigned to."""
+        return self._items.are_still_in(self._searched())
 
 
 class Exports(Parts):
@@ -273,12 +297,6 @@ class Exports(Parts):
         inner = self._find_inner_values()
         is_same = inner.keys() == self._inner.keys() and all(inner[name] is self._inner[name] for name in inner)
         return is_same and self._inside_tables.are_still_in(self._in_tables)
-
-    def _searched(self) -> list[Collection[Any]]:
-        """Return views of all that was searched outside of large tables, and of all that the functions refer to."""
-        functions = self.functions
-        cells = (cell for function in functions for cell in function.__closure__ or ())
-        return [*self._containers, gc.get_referents(*functions, *cells, *self.cells.values())]
 
     @cached_property
     def references(self) -> dict[int, tuple[bytes, tuple[Any, ...]]]:

@@ -292,7 +292,7 @@ def _timers(group: Group, targets: Sequence[Any]) -> list[tuple[Any, list[Alarm]
     """Return the ``ObjectInfo`` and the alarms of each object that has any, for the text of a failure."""
     by_id: dict[int, list[Alarm]] = {}
     for target in targets:
-        if type(target) is Alarm:
+        if isinstance(target, Alarm):
             by_id.setdefault(object_id_of(target), []).append(target)
     return [(record.info, by_id[object_id]) for object_id, record in group.objects.items() if object_id in by_id]
 

@@ -216,7 +216,7 @@ def _check_timers(targets: Iterable[Any], deleted: Iterable[Any]) -> None:
     A callback that is a method of one of the ``deleted`` instances is not checked, because it is never called.
     """
     never_called = {identity(instance) for instance in deleted if instance is not None}
-    timers = (target.primitive for target in targets if type(target) is Alarm)
+    timers = (target.primitive for target in targets if isinstance(target, Alarm))
     for timer in timers:
         if type(timer) is not Timer or not timer.is_pending:
             continue

@@ -33,7 +33,7 @@ from concoord_ray.runtime.class_members import is_added_method
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.hash_numbers import derive_number, give_number, numbering
 from concoord_ray.runtime.signatures import with_shipped_methods
-from concoord_ray.state_machine.tables.code_parts import Exports, Parts, whole_digest
+from concoord_ray.state_machine.tables.code_parts import CodeVariables, Exports, Parts, whole_digest
 from concoord_ray.state_machine.tables.shared_values import SharedValues
 
 #: The prefix of the name of a class that was defined in a function.
@@ -79,7 +79,19 @@ class StoredCode(msgspec.Struct, frozen=True):
 class Code:
     """A class with all the code that it uses. ``cls`` is None until the class is unpickled."""
 
-    __slots__ = ("classes", "cls", "exports", "id", "interface", "is_shipped", "names", "shared", "stored", "users")
+    __slots__ = (
+        "_variables",
+        "classes",
+        "cls",
+        "exports",
+        "id",
+        "interface",
+        "is_shipped",
+        "names",
+        "shared",
+        "stored",
+        "users",
+    )
 
     def __init__(self, stored: StoredCode) -> None:
         self.id = stored.id
@@ -94,6 +106,7 @@ class Code:
         self.interface: tuple[_Interface, _Interface] | None = None
         #: The exports that the last copy of a state has found. The next can use them if no variable has changed.
         self.exports: Exports | None = None
+        self._variables: CodeVariables | None = None
         self.shared = SharedValues({})
         #: The reference count, which ``Library.retain`` and ``Library.release`` maintain.
         self.users = 0
@@ -160,10 +173,16 @@ class Code:
         """Search the loaded code for all that pickled data may refer to."""
         return Exports(self.id, self.classes, self.all_names())
 
+    def find_variables(self) -> CodeVariables:
+        """Return the variables of the loaded code. It is searched again only if one of them was assigned to."""
+        if self._variables is None or not self._variables.is_current():
+            self._variables = CodeVariables(self.classes.values())
+        return self._variables
+
     def set(self, cls: type, classes: Iterable[Any]) -> None:
         """Store the unpickled main class ``cls``, and all ``classes`` that were sent by value with it."""
         self.cls = cls
-        self.exports = None
+        self.exports = self._variables = None
         self.classes = {version_of(sent).id: sent for sent in classes}
         self.names = {version_of(sent).full_name: sent for sent in reversed(self.classes.values())}
         self.names.pop("", None)
