@@ -15,13 +15,15 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Any, cast
 
+from msgspec.structs import replace
+
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import Send
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.applied import Applied, NotesChanged, ReplyDiffered, RestDiffered, Unrepaired
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.executor_results import Differences, Divergence
-from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord, may_be_repaired
+from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, FaultKind, FaultRecord, may_be_repaired
 from concoord_ray.replication.repairs import Examinations, Repairs
 from concoord_ray.replication.uncommitted_copies import Copies
 from concoord_ray.replication.unlogged_digests import UnloggedDigests
@@ -50,6 +52,8 @@ class AntiEntropy:
         self.differences: tuple[FaultRecord, ...] = ()
         #: The notes and warnings for the status.
         self.notes: tuple[Divergence, ...] = ()
+        #: The last slot that this leadership has proposed for a comparison.
+        self._comparing_slot = -1
         self._repairs = Repairs()
         self._examinations = Examinations()
         #: The objects that have answered otherwise here than on the leader, until the log has them examined.
@@ -87,18 +91,34 @@ class AntiEntropy:
     def restored(self) -> None:
         """Forget what is known of the executor's state, which a snapshot replaces."""
         self.copies.restored()
-        self.digests.unchecked = {}
+        self.digests.restored()
         self.differences = ()
+
+    def rolled_back(self, slot: int, last_copy: bytes) -> None:
+        """Record that the executor is back at an earlier state. It reports that state's differences anew."""
+        self.copies.rolled_back(slot, last_copy)
+        self.differences = ()
+
+    def note_differences(self, differences: tuple[FaultRecord, ...], rollback_slot: int) -> None:
+        """Keep the executor's differences. One from before the rollback point is moved there, to be undone."""
+        undoable = tuple(
+            fault if fault.slot >= rollback_slot else replace(fault, slot=rollback_slot, entry=BEFORE_ENTRIES)
+            for fault in differences
+        )
+        # Equal records keep their old instances, since ``QuarantineProposer`` takes another instance for a new fault.
+        if undoable != self.differences:
+            self.differences = undoable
 
     def executed(self, applied: Applied, replica: Replica, now_s: float) -> None:
         """Handle the executor's results, and report what has differed."""
         self.digests.executed(applied, now_s)
-        self._repairs.unrepaired = ()
+        if self._repairs.unrepaired:  # The executor repeats the event for as long as it holds.
+            self._repairs.note_unrepaired(())
         has_other_reply = False
         for event in applied.events:
             match event:
                 case Unrepaired(objects):
-                    self._repairs.unrepaired = objects
+                    self._repairs.note_unrepaired(objects)
                 case NotesChanged(notes):
                     self._update_notes(notes, replica)
                 case RestDiffered(variables=variables):
@@ -123,6 +143,7 @@ class AntiEntropy:
         """Have the digests and copies proposed that the log may lack."""
         self.digests.begin_leading(now_s)
         self.copies.propose_anew()
+        self._comparing_slot = -1
 
     def receive(self, report: Differences, replica: Replica) -> None:
         """Handle a follower's report, if this replica leads and its own state is known to be good.
@@ -156,16 +177,16 @@ class AntiEntropy:
         differences, repairs = self._repairs.take(slot, applied_slot, now_s)
         if differences or repairs:
             self._examinations.forget(fault.objects[0] for fault in differences)
-            self.digests.comparing_slot = slot
+            self._comparing_slot = slot
             return {"differences": differences, "repairs": repairs, "compares": True}
         fields: dict[str, Any] = {}
         if self.differences:  # This leader's own state is in doubt, so it is no measure for the others'.
             return fields
         if examines := self._examinations.take(slot, now_s):
             fields["examines"] = examines
-        is_last_comparison_done = self.digests.comparing_slot < applied_slot
+        is_last_comparison_done = self._comparing_slot < applied_slot
         if may_compare and is_last_comparison_done:
-            self.digests.comparing_slot = slot
+            self._comparing_slot = slot
             fields["compares"] = True
         return fields
 

@@ -79,6 +79,10 @@ class Repairs:
         """The slot that repairs large objects, until its copy is committed."""
         return self._share.slot
 
+    def note_unrepaired(self, objects: tuple[tuple[int, int], ...]) -> None:
+        """Take the executor's list of the large objects that are next, in place of its last one."""
+        self.unrepaired = objects
+
     def add(self, fault: FaultRecord, seen_slot: int) -> None:
         """Queue the difference of a replica that has the repairs up to ``seen_slot``, unless a later one covers it.
 

@@ -330,10 +330,7 @@ class ReplicaCore:
 
     def answer_released(self) -> None:
         """Send the replies that have waited for copies which are committed now."""
-        copies = self.anti_entropy.copies
-        released = copies.released
-        copies.released = []
-        for reply in released:
+        for reply in self.anti_entropy.copies.take_released():
             self.answer(reply)
 
     def stopped_at(self, fault: FaultRecord | None, now_s: float) -> None:

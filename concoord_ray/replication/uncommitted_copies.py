@@ -88,6 +88,15 @@ class Copies:
         self.next_slot = 0
         self.drop_from(0)
 
+    def rolled_back(self, slot: int, last_copy: bytes) -> None:
+        """Record that the executor is back at an earlier state. The own copies stay, and it takes them again."""
+        self.next_slot = slot
+        self.last = last_copy
+
+    def give_way(self, overruled: StateCopy) -> None:
+        """Have the next plan put the log's copy in place of an overruled one, which is the executor's last."""
+        self.last = overruled.previous
+
     def plan(self, end_slot: int) -> CopyPlan:
         """Return the plan for a job that ends before ``end_slot``. After a rollback it may have own copies too."""
         if self.chain.is_empty and not self.own:  # As for every call, unless some object is replicated by state.
@@ -154,6 +163,12 @@ class Copies:
             self.released += committed.replies
             self.released += (read.reply for read in committed.reads)
         return None
+
+    def take_released(self) -> list[Reply | Reading]:
+        """Remove and return the replies that need wait no longer, and the reads that have to run again."""
+        released = self.released
+        self.released = []
+        return released
 
     def drop_from(self, slot: int) -> None:
         """Drop the own copies from this slot on, with their replies. The reads that have seen them run again."""

@@ -29,8 +29,6 @@ class UnloggedDigests:
         #: that does.
         self.compare_at_ns: int | None = None
         self._uncompared_slot = -1
-        #: The last slot that this leadership has proposed for a comparison.
-        self.comparing_slot = -1
         #: This leadership has proposed the digests below this slot. The others have waited since ``_waiting_since_s``.
         self._proposed_below = 0
         self._waiting_since_s = inf
@@ -51,6 +49,10 @@ class UnloggedDigests:
                 self.unchecked[digests.slot] = digests
                 self._waiting_since_s = min(self._waiting_since_s, now_s)
 
+    def restored(self) -> None:
+        """Forget all digests, because a snapshot replaces the executor's state, and brings its own."""
+        self.unchecked = {}
+
     def open_slots(self) -> list[int]:
         """Return the slots that are not yet known to have left the leader's state."""
         if self.compare_at_ns is None:
@@ -61,7 +63,6 @@ class UnloggedDigests:
         """Propose everything again, since the slots of an earlier leadership may be lost."""
         self._proposed_below = 0
         self._waiting_since_s = now_s
-        self.comparing_slot = -1
 
     def have_waited(self, now_s: float) -> bool:
         """Return whether digests have waited so long for a call that they need a batch of their own."""

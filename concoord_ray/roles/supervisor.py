@@ -18,8 +18,6 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from msgspec.structs import replace
-
 from concoord_ray.paxos.log import NEVER
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.protocol.applied import Applied, CallRaised
@@ -39,7 +37,7 @@ from concoord_ray.protocol.executor_messages import (
 )
 from concoord_ray.protocol.executor_results import Sizes, Usage
 from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable, header
-from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, OUTSIDE_LOG, FaultRecord, may_be_repaired
+from concoord_ray.protocol.user_code_faults import OUTSIDE_LOG, FaultRecord, may_be_repaired
 from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.roles.executor_pace import Pace
 from concoord_ray.roles.executor_process import ExecutorProcess
@@ -462,7 +460,7 @@ class Supervisor:
             self._is_overruled = False
             self._copies.executed(applied)
             if applied.events or self._anti_entropy.differences:
-                self._note_differences(applied.differences)
+                self._anti_entropy.note_differences(applied.differences, self.rollback.slot)
             if not is_replay:
                 self._reported_slot = applied.next_slot
         if self._deaths.count and (response.replies or not is_replay):  # A mere replay is no progress.
@@ -487,17 +485,6 @@ class Supervisor:
             else:
                 finished.append(reply)
         return finished
-
-    def _note_differences(self, differences: tuple[FaultRecord, ...]) -> None:
-        """Keep the executor's differences. One from before the rollback point is moved there, to be undone."""
-        first_slot = self.rollback.slot
-        undoable = tuple(
-            fault if fault.slot >= first_slot else replace(fault, slot=first_slot, entry=BEFORE_ENTRIES)
-            for fault in differences
-        )
-        # Equal records keep their old instances, since ``QuarantineProposer`` takes another instance for a new fault.
-        if undoable != self._anti_entropy.differences:
-            self._anti_entropy.differences = undoable
 
     def _forked(self, response: Forked) -> None:
         child = self._child
@@ -587,7 +574,7 @@ class Supervisor:
         own_copy, decided_copy = overruled
         has_gone_on = own_copy.slot + 1 != self._next_slot or self._activity is _EXECUTING
         if not has_gone_on and decided_copy is not None and _can_replace(decided_copy, own_copy):
-            self._copies.last = own_copy.previous
+            self._copies.give_way(own_copy)
             self._is_overruled = True
         else:
             self._snapshots.abandon()
@@ -678,10 +665,8 @@ class Supervisor:
             raise RuntimeError("the executor process and its standby have both died")
         rollback.awaits_snapshot = False
         self._next_slot = rollback.slot
-        self._copies.next_slot = rollback.slot
-        self._copies.last = rollback.last_copy
         self._is_overruled = False
-        self._anti_entropy.differences = ()
+        self._anti_entropy.rolled_back(rollback.slot, rollback.last_copy)
 
     def _kill_executor(self) -> None:
         self._executor.kill()

@@ -1,7 +1,7 @@
 """The replicated state: everything that the state machine carries from one slot to the next.
 
 The state consists of **owners**, such as the clock and the table of sessions. Any module may read an owner's fields,
-but only its own methods change them, and so keep its invariant. ``tests/package/test_house.py`` checks that. An owner
+but only its own methods change them, and so keep its invariant. ``tests/package/test_owners.py`` checks that. An owner
 that is mainly a mapping is a ``dict``, so that reading it costs no call.
 
 A new field goes into its owner. If it outlasts a slot, it goes into ``StoredState`` too, with a default for older

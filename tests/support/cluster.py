@@ -66,7 +66,7 @@ class Node:
                 self.executor.outbox.applied.events.append(TurnTaken(len(turn), len(turn) * self.timer_ns))
         self._undone = []
         applied = self.executor.take_applied()
-        core.anti_entropy.differences = applied.differences
+        core.anti_entropy.note_differences(applied.differences, rollback_slot=0)
         core.executed(applied, now_s)
         is_due = self._schedule.is_due(replica) and not core.state.is_wrong and not core.state.trials.failure
         if core.state.wants_snapshot or core.state.wants_trial or is_due:
