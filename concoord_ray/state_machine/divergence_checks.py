@@ -53,7 +53,7 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
         """Check this replica's digests of a slot against the leader's. What only one of them has is not compared."""
         own = self.unchecked.pop(logged.slot, None)
         # The leader logs its digests in the order of their slots, so it has none for the earlier ones that are left.
-        if self.unchecked:
+        if self.unchecked and next(iter(self.unchecked)) < logged.slot:
             self.drop_below(logged.slot)
         if own is None:
             return

@@ -31,9 +31,8 @@ class MethodResults:
 
         ``result`` is the method's value, or ``PARKED``, or an ``Answer`` if the method has raised or was refused.
         """
-        state = self._state
         if seq in session.answers:  # The call parked, and its own method then woke it, which stored the answer.
-            state.grants.make_final(session.id, seq)
+            self._state.grants.make_final(session.id, seq)
             return None
         if result is PARKED:
             self._notes.note_reply(object_id, method, None)
@@ -50,7 +49,7 @@ class MethodResults:
             answer = result
             self._notes.note_if_raised(object_id, method, answer)
         else:
-            answer = state.methods.encode_result(object_id, result)
+            answer = self._state.methods.encode_result(object_id, result)
         self._notes.note_reply(object_id, method, answer, result)
         return answer
 

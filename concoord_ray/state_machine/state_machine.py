@@ -269,7 +269,6 @@ class StateMachine:
         Raises CannotExecute. After any exception the state is undefined.
         """
         state = self.state
-        marker = self._marker
         first_reply = len(self.outbox.applied.replies)
         self._begin_slot(slot, batch, plan)
         recursion_limit = even_stack()
@@ -279,7 +278,7 @@ class StateMachine:
             else:
                 if state.timers.may_be_due and self._timers.fire_due(batch):
                     self._run_ready(None)
-                for marker.entry, entry in enumerate(batch.entries):
+                for self._marker.entry, entry in enumerate(batch.entries):
                     self._apply_entry(entry)
                     state.clock.tick_all()
             if state.touched:
@@ -295,7 +294,7 @@ class StateMachine:
         if samples_all or batch.compares or batch.examines:
             self._digest_states(batch, samples_all=samples_all)
         if plan is not None and (state.copies.copied or plan.copies or plan.uncommitted or batch.repairs):
-            marker.entry = AFTER_ENTRIES
+            self._marker.entry = AFTER_ENTRIES
             self.copies.end_slot(batch, plan, first_reply)
 
     def _begin_slot(self, slot: int, batch: Batch, plan: CopyPlan | None) -> None:
@@ -502,7 +501,7 @@ class StateMachine:
                 self.outbox.reply_once(entry, answer)
         if session.ended_tasks and type(command) is Call:
             self._sessions.release_if_task_ended(session, entry.seq, Owner(session.id, command.owner).scope)
-        if self._callbacks.ready or state.guards.has_waiting():
+        if self._callbacks.ready or state.guards.waiting:
             self._run_ready(command.object_id if type(command) is Call else None)
 
     def _run_ready(self, changed_id: int | None) -> None:

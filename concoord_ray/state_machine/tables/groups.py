@@ -161,11 +161,14 @@ class Group:
     unreached: tuple[int, ...] = ()
     #: False if no session or deadline refers into the group, so that a copy of it need not search them all.
     has_targets: bool = True
+    #: False if the group has one shipped class and no other, not even that of a stored value. Every call asks.
+    has_user_code: bool = field(init=False)
 
-    @property
-    def has_user_code(self) -> bool:
-        """Whether the group has any class that is not shipped, be it that of an object or of a stored value."""
-        return len(self.codes) > 1 or not self.codes[0].is_shipped or bool(self.installed)
+    def __post_init__(self) -> None:
+        self._note_classes()
+
+    def _note_classes(self) -> None:
+        self.has_user_code = len(self.codes) != 1 or not self.codes[0].is_shipped or bool(self.installed)
 
     @property
     def first_id(self) -> int:
@@ -195,6 +198,7 @@ class Group:
         """Replace the group's codes. The new ones are retained first, so that the library keeps those that stay."""
         before = self.codes
         self.codes = tuple(map(library.retain, dict.fromkeys(codes)))
+        self._note_classes()
         for code in before:
             library.release(code)
 
@@ -215,6 +219,7 @@ class Group:
     def add_installed(self, packages: Iterable[str]) -> None:
         """Record that the group uses classes of installed packages."""
         self.installed = tuple(dict.fromkeys((*self.installed, *packages)))
+        self._note_classes()
 
     def install(
         self,

@@ -33,21 +33,17 @@ class GuardEvaluator:
         self._keyed_objects = keyed_objects
         self._arguments = arguments
         #: The ids of the objects in which guarded calls wait, in the order in which their guards are evaluated.
-        self._waiting: dict[int, None] = {}
+        self.waiting: dict[int, None] = {}
 
     # The objects that have waiting calls.
 
     def restore(self, object_ids: Iterable[int]) -> None:
         """Take the objects that ``may_be_ready(None)`` has returned for a snapshot."""
-        self._waiting = dict.fromkeys(object_ids)
-
-    def has_waiting(self) -> bool:
-        """Return whether a call waits for its guard in any object."""
-        return len(self._waiting) > 0
+        self.waiting = dict.fromkeys(object_ids)
 
     def most_conditions(self) -> int:
         """Return the largest number of different conditions for which calls wait in one object."""
-        records = filter(None, map(self._objects.record, self._waiting))
+        records = filter(None, map(self._objects.record, self.waiting))
         return max((record.guards.n_conditions for record in records), default=0)
 
     def may_be_ready(self, object_id: int | None) -> list[int]:
@@ -56,27 +52,27 @@ class GuardEvaluator:
         If ``object_id`` is None, the command may have changed any object.
         """
         if object_id is None:
-            return list(self._waiting)
+            return list(self.waiting)
         record = self._objects.by_id.get(object_id)
         if record is None or len(record.group.objects) == 1:
-            return [object_id] if object_id in self._waiting else []
-        return [waiting_id for waiting_id in self._waiting if waiting_id in record.group.objects]
+            return [object_id] if object_id in self.waiting else []
+        return [waiting_id for waiting_id in self.waiting if waiting_id in record.group.objects]
 
     def forget(self, object_id: int) -> None:
         """Stop evaluating the guards of an object that is being deleted."""
-        self._waiting.pop(object_id, None)
+        self.waiting.pop(object_id, None)
 
     def stop_watching(self, group: Group) -> None:
         """Stop evaluating the guards of a group. Its waiting calls must have been answered."""
         for object_id in group.objects:
-            self._waiting.pop(object_id, None)
+            self.waiting.pop(object_id, None)
 
     def watch(self, group: Group) -> None:
         """Evaluate the guards of those objects of a group in which calls wait now."""
         self.stop_watching(group)
         for object_id in sorted(group.objects):
             if len(group.objects[object_id].guards) > 0:
-                self._waiting[object_id] = None
+                self.waiting[object_id] = None
 
     # Evaluating guards.
 
@@ -94,7 +90,7 @@ class GuardEvaluator:
         # A change of the objects among the arguments may make the guard true, and ``may_be_ready`` goes by groups.
         self._arguments.join_groups(record, given)
         parked = record.guards.park(call, condition)
-        self._waiting[record.info.object_id] = None
+        self.waiting[record.info.object_id] = None
         return parked
 
     def take_ready(self, record: Record) -> Ready | None:
@@ -103,7 +99,7 @@ class GuardEvaluator:
             # Guards get fresh context variables, for the reason that ``CallContext.run`` gives.
             ready = Context().run(record.guards.take_ready, lambda call: self._guard_holds(record, call, []))
         if len(record.guards) == 0:
-            self._waiting.pop(record.info.object_id, None)
+            self.waiting.pop(record.info.object_id, None)
         return ready
 
     def _reading(self, record: Record) -> entered:

@@ -30,12 +30,13 @@ class LogClock(msgspec.Struct, kw_only=True):
         passed_ns = batch.stamp_ns - self.time_ns
         wall_passed_ns = batch.wall_ns - self.wall_ns
         self.horizon_ns = batch.horizon_ns
-        if passed_ns > 0:
-            self.time_ns = batch.stamp_ns
         # After a small step back, as between two leaders' clocks, wall time waits for the clock to catch up.
         if wall_passed_ns > 0 or wall_passed_ns < -SKEW_NS:
             self.wall_ns = batch.wall_ns
-        if passed_ns > 0 and wall_passed_ns > 0:
+        if passed_ns <= 0:
+            return
+        self.time_ns = batch.stamp_ns
+        if wall_passed_ns > 0:
             left_ns = self.lead_ns - (passed_ns if passed_ns < wall_passed_ns else wall_passed_ns)
             self.lead_ns = left_ns if left_ns > 0 else 0  # Faster than min and max.
             if self.group_leads_ns and left_ns < 0:

@@ -214,8 +214,10 @@ class ObjectTable:
 
     def note_target(self, object_id: int) -> None:
         """Record that a session or a deadline now refers into an object's group."""
-        if (group := self.group(object_id)) is not None:
-            group.has_targets = True
+        if object_id in self.by_id:
+            self.by_id[object_id].group.has_targets = True
+        elif object_id in self._group_of_deleted:
+            self._group_of_deleted[object_id].has_targets = True
 
     def merge_groups(self, group: Group, joining: Group) -> None:
         """Merge two groups. The smaller joins the larger, so that no object changes its group often."""
