@@ -9,7 +9,7 @@ from weakref import WeakKeyDictionary
 
 from concoord_ray.api.class_warnings import is_shipped, warn_of_settings
 from concoord_ray.api.timed_reads import timed_reads
-from concoord_ray.coroutines.checks import edits, with_its_file
+from concoord_ray.coroutines.checks import async_functions, check_asyncio, edits, with_its_file, without_source
 from concoord_ray.coroutines.source import has_async_code, has_source, needs_source
 from concoord_ray.errors import NotDeterministic
 from concoord_ray.pickling.class_names import found_at
@@ -75,7 +75,11 @@ def _describe(cls: type, pickled: bytes) -> DescribedClass:
     for name in timed_reads(cls, methods):
         methods[name] |= int(MethodFlag.NEEDS_TIME)
     uses_asyncio = needs_asyncio(cls)
-    if uses_asyncio:  # Even a plain method may start a task.
+    if uses_asyncio:
+        check_asyncio(cls)
+        if reasons := list(without_source(async_functions(cls, goes_by_value))):
+            raise NotDeterministic("\n".join(reasons))
+        # Even a plain method may start a task.
         methods = {name: flags | int(MethodFlag.ON_LOOP) for name, flags in methods.items()}
     if goes_by_value(cls):
         attach_sources(cls)  # The decorator has not seen a helper below the class, or what ``%autoreload`` has made.

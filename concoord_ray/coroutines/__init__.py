@@ -11,8 +11,11 @@ Say that a method runs ``await self.changed.wait()``:
    (``state_machine.async_calls``), and the task answers its call when it ends.
 
 Between two steps a frame is only data: a number, and its variables (``kept_values``, ``iterators``, ``pickles``).
-No generator is kept. So a restored replica resumes a frame exactly as the others do, and a frame that is dropped runs
-no ``finally``. A value that no snapshot can hold becomes a TypeError (``lost_values``).
+None of Python's frames is kept. So a restored replica resumes a frame exactly as the others do, and a discarded copy
+runs no ``finally``. A value that no snapshot can hold becomes a TypeError (``refused_awaits``, ``lost_values``).
+
+A ``yield`` is one more place at which a frame stops, so ``generators`` last across an await, and ``@contextmanager``
+with them. A task also keeps its context variables (``contexts``), and what ``libraries`` know of it.
 
 **The primitives are asyncio's own**, not classes of ours. They then have the fairness and the corner cases of the
 user's version of Python, a user's subclass works, and nothing in asyncio has to be patched, which matters in a local

@@ -1,6 +1,7 @@
 """All that this package assumes about the private names of asyncio, and about CPython's coroutine objects.
 
-``tests/coroutines`` checks it, by comparing our loop with asyncio's on each supported version of Python.
+``tests/coroutines`` checks it, by comparing our loop with asyncio's on each supported version of Python. For other
+versions there is ``failed_assumption``. A missing name must not break the import, which classes without asyncio need.
 """
 
 from __future__ import annotations
@@ -12,14 +13,23 @@ import dis
 import functools
 import gc
 import sys
-from types import AsyncGeneratorType, CellType, CodeType, CoroutineType, FrameType, FunctionType, GeneratorType
+import weakref
+from collections.abc import Iterator
+from types import (
+    AsyncGeneratorType,
+    CellType,
+    CoroutineType,
+    FrameType,
+    FunctionType,
+    GeneratorType,
+)
 from typing import Any, NamedTuple
 
 _asyncio: Any = asyncio
 
 #: Sets this thread's running loop, and gets it or None. The manual of asyncio lists both, for other event loops.
-set_running_loop = _asyncio._set_running_loop
-get_running_loop = _asyncio._get_running_loop
+set_running_loop: Any = vars(asyncio).get("_set_running_loop")
+get_running_loop: Any = vars(asyncio).get("_get_running_loop")
 
 
 #: Whether the last ``Task.uncancel`` takes back a cancellation that was not raised yet.
@@ -72,7 +82,7 @@ def is_bare_yield(awaitable: Any) -> bool:
     return type(awaitable) is GeneratorType and awaitable.gi_code is _BARE_YIELD
 
 
-_BARE_YIELD: CodeType = vars(asyncio.tasks)["__sleep0"].__code__
+_BARE_YIELD = getattr(vars(asyncio.tasks).get("__sleep0"), "__code__", None)
 
 
 def is_as_completed(iterator: Any) -> bool:
@@ -101,7 +111,7 @@ def unstarted_frame(native: Any) -> FrameType | None:
 
 _FRAMES = {CoroutineType: "cr_frame", GeneratorType: "gi_frame", AsyncGeneratorType: "ag_frame"}
 #: The classes of ``@contextmanager`` and ``@asynccontextmanager``. They have their generator in the attribute ``gen``.
-GENERATOR_MANAGERS = vars(contextlib)["_GeneratorContextManager"], vars(contextlib)["_AsyncGeneratorContextManager"]
+GENERATOR_MANAGERS = tuple(map(vars(contextlib).get, ("_GeneratorContextManager", "_AsyncGeneratorContextManager")))
 
 
 class _Exhausted:
@@ -163,3 +173,84 @@ def woken_by(future: Any) -> list[Any]:
 def is_unretrieved(future: Any) -> bool:
     """Return whether a future has an exception for which nobody has asked."""
     return bool(future._log_traceback)
+
+
+def weak_tables_with(key: Any) -> Iterator[Any]:
+    """Yield each ``WeakKeyDictionary`` that has a key. The callback of its reference refers to it by a default."""
+    for reference in weakref.getweakrefs(key):
+        for default in getattr(getattr(reference, "__callback__", None), "__defaults__", None) or ():
+            if type(default) is weakref.ref and isinstance(table := default(), weakref.WeakKeyDictionary):
+                yield table
+
+
+# The trial.
+
+
+class _IdleLoop:
+    """As much of a loop as a pending future needs. A real one would open sockets."""
+
+    def get_debug(self) -> bool:
+        return False
+
+    def create_future(self) -> Any:
+        return asyncio.Future()
+
+
+@functools.cache
+def failed_assumption() -> str:
+    """Try this module's functions. Return what fails with this Python, or "" if nothing does."""
+    loop = _IdleLoop()
+    try:
+        outer = get_running_loop()
+        set_running_loop(loop)
+        try:
+            outcomes = {**_try_futures(loop), **_try_coroutines()}
+        finally:
+            set_running_loop(outer)
+    except Exception as error:  # Anything may have changed.
+        return repr(error)
+    return ", ".join(name for name, holds in outcomes.items() if not holds)
+
+
+def _try_futures(loop: Any) -> dict[str, bool]:
+    future = loop.create_future()
+    future.add_done_callback(print)
+    future.mark = 1
+    outer = swap_current_task(loop, future)
+    current = asyncio.current_task(loop)
+    swap_current_task(loop, outer)
+    table = weakref.WeakKeyDictionary({future: 1})
+    outcomes = {
+        "swap_current_task": current is future,
+        "state_of": state_of(future) == ("PENDING", None, None, False, None, [print]),
+        "attributes_of": attributes_of(future) == {"mark": 1},
+        "unwrapped": unwrapped(future.__await__()) is future,
+        "weak_tables_with": list(weak_tables_with(future)) == [table],
+    }
+    gathered = asyncio.gather(future)
+    with contextlib.closing(asyncio.wait([future])) as waiting:
+        waiter = waiting.send(None)
+        return outcomes | {
+            "children_of": children_of(gathered) == [future],
+            "waits_for": waits_for(future) == [waiter],
+            "woken_by": gathered in woken_by(future),
+        }
+
+
+def _try_coroutines() -> dict[str, bool]:
+    outcomes: dict[str, bool] = {}
+
+    def generate() -> Iterator[object]:
+        yield outcomes
+
+    manager = contextlib.contextmanager(generate)()
+    outcomes["GENERATOR_MANAGERS"] = type(manager) in GENERATOR_MANAGERS and all(GENERATOR_MANAGERS)
+    outcomes["closure_of"] = closure_of(manager.gen)[0].cell_contents is outcomes
+    outcomes["ANEXT_WITH_DEFAULT"] = gc.get_referents(anext(_Exhausted(), 1)) == [None, 1]
+    sleeping: Any = asyncio.sleep(0)
+    with contextlib.closing(sleeping):
+        was_new = unstarted_frame(sleeping) is not None
+        sleeping.send(None)
+        outcomes["unstarted_frame"] = was_new and unstarted_frame(sleeping) is None
+        outcomes["is_bare_yield"] = is_bare_yield(sleeping.cr_await)
+    return outcomes

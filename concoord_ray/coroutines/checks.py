@@ -9,6 +9,7 @@ import linecache
 from collections.abc import Callable, Iterable, Iterator
 from types import CodeType, FunctionType
 
+from concoord_ray.coroutines.asyncio_private import failed_assumption
 from concoord_ray.coroutines.compiler import compile_program
 from concoord_ray.coroutines.frames import NO_SOURCE, NO_SOURCE_ADVICE
 from concoord_ray.coroutines.source import (
@@ -16,11 +17,13 @@ from concoord_ray.coroutines.source import (
     AsyncSource,
     attached_source,
     has_async_code,
+    has_source,
     is_resumable,
     lines_of_file,
     read_source,
 )
 from concoord_ray.coroutines.syntax import Unsupported, own_nodes
+from concoord_ray.errors import ConfigurationError
 from concoord_ray.runtime.class_members import functions_in, nested_code, without_additions
 from concoord_ray.runtime.methods import can_suspend
 
@@ -81,6 +84,15 @@ def shared_primitives(cls: type, user_functions: Iterable[FunctionType]) -> Iter
             )
 
 
+def check_asyncio(cls: type) -> None:
+    """Raise ConfigurationError for a class that uses asyncio, if this Python's is not as we know it."""
+    if failure := failed_assumption():
+        raise ConfigurationError(
+            f"{cls.__name__} uses asyncio, whose internals in this Python are not those that concoord_ray knows "
+            f"({failure}). Update concoord_ray, or use an older Python. Classes without asyncio work."
+        )
+
+
 def with_its_file(function: FunctionType) -> CodeType:
     """Return a function's bytecode. If ``%autoreload`` has added it to its module, name the module's file in it."""
     code = function.__code__
@@ -97,10 +109,14 @@ def _moved(code: CodeType, file: str) -> CodeType:
     return code.replace(co_filename=file, co_consts=tuple(constants))
 
 
+def _has_file(code: CodeType) -> bool:
+    linecache.checkcache(code.co_filename)
+    return code.co_filename != "<string>" and bool(lines_of_file(code))
+
+
 def edits(code: CodeType) -> Iterator[str]:
     """Yield a sentence for each function in this bytecode that needs its text, but whose file has another."""
-    linecache.checkcache(code.co_filename)
-    if code.co_filename == "<string>" or not lines_of_file(code):
+    if not _has_file(code):
         return
     for part in nested_code(code):
         if is_resumable(part) and (can_suspend(part) or part.co_flags & YIELDS) and read_source(part) is None:
@@ -134,9 +150,22 @@ def _refusals_of(code: CodeType, *, uses_asyncio: bool) -> Iterator[str]:
     if code.co_name == "<genexpr>":
         yield f"A generator expression with an await cannot be suspended: {where}. Write a list comprehension."
     elif source is None:
-        yield f"{code.co_name} cannot be suspended, because it {NO_SOURCE}: {where}. {NO_SOURCE_ADVICE}."
+        yield _no_source(code)
     else:
         yield from _unsupported(source)
+
+
+def without_source(functions: Iterable[FunctionType]) -> Iterator[str]:
+    """Yield a sentence for each of these functions that has an await and no file, and that no decorator has seen."""
+    for function in functions:
+        code = with_its_file(function)
+        if can_suspend(code) and not (has_source(code) or _has_file(code) or read_source(code)):
+            yield _no_source(code)
+
+
+def _no_source(code: CodeType) -> str:
+    where = f"{code.co_filename}:{code.co_firstlineno}"
+    return f"{code.co_name} cannot be suspended, because it {NO_SOURCE}: {where}. {NO_SOURCE_ADVICE}."
 
 
 def _awaits_of_outside(source: AsyncSource) -> Iterator[str]:

@@ -20,7 +20,7 @@ exception that is being handled. A statement without an await is left as it is.
 A generator is compiled in the same way. Each ``yield`` counts as an await, here and in ``syntax``.
 
 Snapshots have the numbers of awaits and of saved values, and the names of the variables. So a release that gives them
-differently must cancel the tasks of the last one. ``tests/coroutines/test_last_release.py`` checks that.
+differently must cancel the tasks of the last one. ``tests/coroutines/test_former_frames.py`` checks that.
 """
 
 from __future__ import annotations

@@ -11,8 +11,10 @@ the snapshot, and unbound by ``unbind_unpicklable`` on all replicas in one slot.
 from __future__ import annotations
 
 import asyncio
+import copyreg
 import decimal
 import gc
+import inspect
 import pickle
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator
@@ -22,7 +24,7 @@ from itertools import chain, islice
 from types import BuiltinMethodType, CellType, CoroutineType, FunctionType, MethodType, ModuleType, TracebackType
 from typing import Any, NamedTuple
 
-from concoord_ray.coroutines import asyncio_private, contexts
+from concoord_ray.coroutines import asyncio_private, contexts, libraries
 from concoord_ray.coroutines.frames import Frame, arguments_of, has_begun, users_frame
 from concoord_ray.coroutines.generators import FrameGenerator, Yield
 from concoord_ray.coroutines.iterators import WRAPPERS, Replacements, picklable
@@ -222,6 +224,7 @@ def _search(value: Any) -> _Found:
         seen.add(identity(part))
         if call.effects.is_object(call.object_id, part):
             continue
+        libraries.detach_from_thread(part)
         if issubclass(kind, FrameGenerator):
             if part.frame is not None and not part.frame.is_waiting:
                 found.generators.append(part.frame)
@@ -234,9 +237,32 @@ def _search(value: Any) -> _Found:
 
 def _unpicklable_type(parts: list[Any]) -> type | None:
     """Return the type of a part that cannot be pickled, or None if all can."""
+    if unloadable := next(filter(_cannot_be_loaded, map(type, parts)), None):
+        return unloadable
     if not parts or current().effects.can_snapshot(parts):  # One pickler for all: to make one takes a while.
         return None
     return next((type(part) for part in parts if not current().effects.can_snapshot(part)), None)
+
+
+def _is_ordinary(kind: Any) -> bool:
+    return kind.__reduce__ is object.__reduce__ and kind.__reduce_ex__ is object.__reduce_ex__
+
+
+def _cannot_be_loaded(kind: Any) -> bool:
+    """Return whether pickle writes the instances of a class, but fails to make the empty one that it would fill."""
+    has_arguments = hasattr(kind, "__getnewargs__") or hasattr(kind, "__getnewargs_ex__")
+    if has_arguments or not _is_ordinary(kind) or kind in copyreg.dispatch_table:
+        return False
+    try:
+        if type(kind.__new__) is FunctionType:
+            inspect.signature(kind.__new__).bind(kind)
+        elif kind.__new__ is object.__new__ and hasattr(
+            kind, "__getattr__"
+        ):  # A proxy may look for its target for ever.
+            hasattr(object.__new__(kind), "__setstate__")
+    except (TypeError, LookupError, RecursionError):
+        return True
+    return False
 
 
 def _parts_of(value: Any) -> Any:
@@ -258,8 +284,7 @@ def _parts_of(value: Any) -> Any:
         return () if has_begun(value) else (*arguments_of(value), *asyncio_private.closure_of(value))
     if issubclass(kind, BaseException) and kind.__reduce__ is BaseException.__reduce__:
         return value.args, vars(value), value.__cause__
-    is_ordinary = kind.__reduce__ is object.__reduce__ and kind.__reduce_ex__ is object.__reduce_ex__
-    if kind in _REDUCED or (is_ordinary and not issubclass(kind, (list, dict))):
+    if kind in _REDUCED or (_is_ordinary(kind) and not issubclass(kind, (list, dict)) and not _cannot_be_loaded(kind)):
         # All that follows the function which makes the value: its arguments and its state.
         return or_nothing(value.__reduce_ex__, pickle.HIGHEST_PROTOCOL)[1:] or None
     return None

@@ -239,7 +239,8 @@ class ResumableResults(ast.NodeTransformer):
 
     @override
     def visit(self, node: ast.AST) -> Any:
-        self.generic_visit(node)
+        if not isinstance(node, SCOPES):
+            self.generic_visit(node)
         if not isinstance(node, ast.Call) or node not in self._kept:
             return node
         function = "resumable" if node in self._looped else "resumable_unless_plain"

@@ -121,6 +121,11 @@ class Task(Future, Owned):
         error = asyncio_private.state_of(self._waiting).exception  # That is how ``gather`` passes a cancellation on.
         return self._waiting.cancelled() or isinstance(error, asyncio.CancelledError)
 
+    @property
+    def _fut_waiter(self) -> Any:
+        """The name that ``_waiting`` has in asyncio. anyio reads it before it cancels a task."""
+        return self._waiting
+
     def get_name(self) -> str:
         """Return the task's name."""
         return f"Task-{self.number}" if self._name is None else self._name

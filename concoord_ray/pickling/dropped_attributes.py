@@ -9,7 +9,7 @@ import pickle
 import re
 from collections.abc import Callable
 from functools import partial
-from types import FunctionType
+from types import FunctionType, SimpleNamespace
 from typing import Any
 
 from concoord_ray.protocol.tags import stored
@@ -35,6 +35,12 @@ def _reduce_whole(skipped: str, value: Any) -> Any:
     return with_attributes(value.__reduce_ex__(pickle.HIGHEST_PROTOCOL), kept)
 
 
+def _reduce_retrying(retrying: Any) -> Any:
+    """Keep how far tenacity has got with a call that waits. It has that in a ``threading.local``, and leaves it out."""
+    progress = SimpleNamespace(**vars(vars(retrying)["_local"]))
+    return with_attributes(retrying.__reduce_ex__(pickle.HIGHEST_PROTOCOL), {"_local": progress})
+
+
 def with_attributes(reduced: Any, attributes: dict[str, Any]) -> Any:
     """Return a ``__reduce__`` tuple that also sets these attributes."""
     make, args, state, items, entries = (*reduced, None, None, None)[:5]
@@ -55,6 +61,8 @@ def faithful_reducer(kind: type) -> Reducer | None:
     pickled_by = type_name(next(base for base in kind.__mro__ if _PICKLING & vars(base).keys()))
     if pickled_by in _FORGETFUL and kind.__dictoffset__:
         return partial(_reduce_whole, _FORGETFUL[pickled_by])
+    if pickled_by == "tenacity.BaseRetrying":
+        return _reduce_retrying
     return _reduce_exactly if _has_own_new(kind) else None
 
 

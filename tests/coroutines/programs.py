@@ -18,6 +18,10 @@ _HEAD = '''
 import asyncio
 import functools
 from asyncio import Event, sleep
+from contextlib import aclosing, asynccontextmanager, contextmanager
+from contextvars import ContextVar
+
+LEVEL = ContextVar("level", default=0)
 
 async def helper(owner, value):
     await sleep(owner.delay())
@@ -95,6 +99,25 @@ class Generated(Base):
         self.__hidden += 1
         return await super().pause(value)
 
+    @contextmanager
+    def level(self, value):
+        token = LEVEL.set(value)
+        try:
+            yield self.note(value)
+        except ValueError:
+            if value % 2:
+                raise
+        finally:
+            self.note(LEVEL.get())
+            LEVEL.reset(token)
+
+    def counted(self):
+        try:
+            yield from self.table.values()
+            self.note((yield self.n))
+        finally:
+            self.note("counted")
+
     def poke(self):
         self.event.set()
         self.event.clear()
@@ -144,6 +167,8 @@ _VALUES = [
     "len(await asyncio.gather(<c>, <c>, return_exceptions=True))",
     "(await asyncio.shield(self.pause(<k>)))",
     "peek()",
+    "LEVEL.get()",
+    "sum(f() for f in [f for row in ([1], [2]) for f in [lambda: c for c in await sleep(0, row)]])",
 ]
 #: <b> is a block, and <l> the body of a loop.
 _STATEMENTS = [
@@ -172,6 +197,10 @@ _STATEMENTS = [
     "async with Manager(self, <v> % 2) as <x>, Manager(self, False):\n<b>",
     "match <v> % 3:\n    case 0:\n        await <c>\n    case int(c):\n        self.note(await <c> + c)",
     "async with self.lock:\n<b>",
+    "LEVEL.set(<v>)",
+    *["with self.level(<v>) as <x>:\n<b>", "for <x> in self.counted():\n<l>\nelse:\n<b>"] * 2,
+    *["async with self.managed(<v>) as <x>:\n<b>", "async for <x> in self.stream(<v>):\n<l>\nelse:\n<b>"] * 2,
+    "async with aclosing(self.stream(<v>)) as stream:\n    <x> = await anext(stream, 0)\n<b>",
     "async with self.permits:\n<b>",
     "async with self.changed:\n    await self.changed.wait_for(lambda: (self.n + a) % 3 == 0)\n<b>",
     "await self.notify(<k>)",
@@ -210,6 +239,16 @@ async def method<n>(self, a, *, b=2):
 <b>
     return a, b, c
 """
+
+
+#: Their blocks have no further blocks, so they do not call themselves.
+_GENERATORS = [
+    ("@asynccontextmanager\nasync def managed", "try:\n<b>\n    yield <v>\nfinally:\n<b>"),
+    (
+        "async def stream",
+        "try:\n    yield <v>\n<b>\n    self.note([<v>, (yield <v>)])\nfinally:\n    await self.pause(0)",
+    ),
+]
 
 
 class _Writer:
@@ -254,5 +293,8 @@ def program(seed: int) -> str:
     """Return the text of a module with the class ``Generated``."""
     writer = _Writer(seed)
     methods = [writer.fill(_METHOD.replace("<n>", str(number)), 3) for number in range(N_METHODS)]
+    for head, form in _GENERATORS:
+        body = textwrap.indent(writer.fill(form, 1).replace(": return ", ": c = "), "    ")
+        methods.append(_METHOD.replace("async def method<n>", head).partition("<b>")[0] + body + "\n")
     methods[0] = "\n@traced" + methods[0]
     return _HEAD + textwrap.indent("".join(methods), "    ")

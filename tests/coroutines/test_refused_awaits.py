@@ -22,6 +22,19 @@ def unpicklable() -> Any:
     return re.match("a", "a")
 
 
+class Proxy:
+    def __init__(self, target: Any) -> None:
+        self.target = target
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.target, name)
+
+
+class Sized:
+    def __new__(cls, size: int) -> Any:
+        return super().__new__(cls)
+
+
 class Worker:
     def __init__(self) -> None:
         self.jobs: asyncio.Queue[int] = asyncio.Queue()
@@ -69,6 +82,12 @@ class Worker:
     async def in_target(self) -> None:
         found = unpicklable()
         self.done[found.start() : 0] = [await self.jobs.get()]
+
+    async def in_proxy(self) -> None:
+        self.done.append((Proxy(1), await self.jobs.get()))
+
+    async def in_sized(self) -> None:
+        self.done.append((Sized(1), await self.jobs.get()))
 
     async def in_context(self) -> None:
         MATCH.set(unpicklable())
@@ -142,6 +161,8 @@ def test_only_what_was_started_for_the_await_is_cancelled(client: Client, form: 
         ("in_manager", r"yield in Worker._matching at .* the variable 'found'"),
         ("in_target", "the variable 'found'"),
         ("in_context", r"in_context at .* the context variable 'match' since that has a Match"),
+        ("in_proxy", "has a Proxy"),
+        ("in_sized", "has a Sized"),
         ("in_stray_context", "the context variable 'stray'"),
         ("makes_task", r"Write asyncio.create_task"),
     ],
