@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from concoord_ray.coroutines.loop import Callback, running
     from concoord_ray.coroutines.lost_values import drop_unpicklable
     from concoord_ray.coroutines.pickles import Vanished
-    from concoord_ray.coroutines.tasks import CallTask, Tasks, task_of
+    from concoord_ray.coroutines.tasks import CallTask, Tasks, cancel_unless_begun, is_of_one_object, task_of
     from concoord_ray.coroutines.upgrades import NewCode
 
 #: All that the state machine uses, with its modules. They are imported on first use, since importing asyncio would slow
@@ -48,6 +48,8 @@ _MODULES = {
     "CallTask": "tasks",
     "Tasks": "tasks",
     "task_of": "tasks",
+    "cancel_unless_begun": "tasks",
+    "is_of_one_object": "tasks",
     "NewCode": "upgrades",
     "Frame": "frames",
     "Vanished": "pickles",
@@ -60,7 +62,9 @@ __all__ = [
     "NewCode",
     "Tasks",
     "Vanished",
+    "cancel_unless_begun",
     "drop_unpicklable",
+    "is_of_one_object",
     "reducer_of",
     "running",
     "task_of",

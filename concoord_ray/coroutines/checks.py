@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import asyncio
 import dis
+import gc
 import linecache
 from collections.abc import Callable, Iterable, Iterator
 from types import CodeType, FunctionType
@@ -65,7 +66,7 @@ def _named_by(function: FunctionType) -> Iterator[object]:
 
 
 def shared_primitives(cls: type, user_functions: Iterable[FunctionType]) -> Iterator[str]:
-    """Yield a sentence for each primitive of asyncio that is a class attribute, or a global of these functions.
+    """Yield a sentence for each primitive of asyncio that is a class attribute, or a variable of these functions.
 
     Such a variable is stored with the code, where the tasks that wait in it cannot be.
     """
@@ -76,11 +77,15 @@ def shared_primitives(cls: type, user_functions: Iterable[FunctionType]) -> Iter
         )
         names = [instruction.argval for instruction in instructions if instruction.opname == "LOAD_GLOBAL"]
         variables |= {name: function.__globals__.get(name) for name in names}
+        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+            # Another decorator may have a variable of the same name. An empty cell has no referent.
+            if any(issubclass(type(value), _PRIMITIVES) for value in gc.get_referents(cell)):
+                variables[name] = cell.cell_contents
     for name, value in variables.items():
         if issubclass(type(value), _PRIMITIVES):
             yield (
                 f"{name!r} is an asyncio.{type(value).__name__} that all objects of {cls.__name__} would share, and a "
-                f"call can wait only in its own object. Create it in __init__."
+                f"call can wait only in its own object. Create it in __init__, as self.{name.lower()}."
             )
 
 

@@ -142,10 +142,21 @@ def _replace_iterators(frames: list[Frame]) -> None:
     if not replacements:
         return
     # A variable may have the iterator of a loop, which is used up now: ``for key in keys: ...``, then ``next(keys)``.
-    for frame in frames:
-        for name, value in _variables(frame):
-            if identity(value) in replacements:
-                frame.cells[name].cell_contents = picklable(value, replacements)
+    if _replace_variables(frames, replacements):
+        # Then other tasks may have been given it too, as in ``gather(work(keys), work(keys))``.
+        call = current()
+        for task in call.effects.tasks_of(call.object_id).pending.values():
+            _replace_variables(task.frames, replacements)
+
+
+def _replace_variables(frames: list[Frame], replacements: Replacements) -> bool:
+    """Give the variables of these frames the replacements of their iterators. Return whether any had one."""
+    cells = [
+        frame.cells[name] for frame in frames for name, value in _variables(frame) if identity(value) in replacements
+    ]
+    for cell in cells:
+        cell.cell_contents = picklable(cell.cell_contents, replacements)
+    return bool(cells)
 
 
 def _losses_of(frame: Frame, holders: list[Frame]) -> list[_Loss]:

@@ -19,7 +19,7 @@ from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, run, value
 from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
 from concoord_ray.state_machine.tables.groups import object_id_of
-from concoord_ray.state_machine.tables.method_calls import loop_for
+from concoord_ray.state_machine.tables.method_calls import loop_for, unless_strays
 from concoord_ray.state_machine.tables.sessions import Session
 
 #: The maximum increase in the number of one object's timers within one slot. Timers that each set two more would
@@ -127,8 +127,10 @@ class Timers:
         self._notes.note_run(object_id, timer._name.rpartition(".")[2])
         # The callback must not seem early to the call that has set the timer.
         state.clock.tick_until(object_id, timer._lead_ns)
-        with loop_for(state.objects.record(object_id)):
-            error = run(self._effects.own_context(), timer._rings, (alarm,))
+        record = state.objects.record(object_id)
+        context = self._effects.own_context()
+        with loop_for(record):
+            error = unless_strays(record, context, run(context, timer._rings, (alarm,)))
         if error is not None:
             self._notes.report_background_error(object_id, timer._name, error)
         state.clock.tick(object_id)

@@ -52,6 +52,10 @@ class Loops:
         keys = enumerate(dict.fromkeys("abcdef"))
         return [(key, await self._take(keys)) for key in keys]
 
+    async def shares(self) -> Any:
+        keys = iter(dict.fromkeys("abc"))
+        return await asyncio.gather(self._take(keys), self._take(keys))
+
     async def goes_on_later(self) -> list[str]:
         keys = iter(dict.fromkeys("abc"))
         return [await self._take(keys), *keys]
@@ -76,6 +80,6 @@ def test_a_loop_may_go_backwards_through_a_deque() -> None:
     check("goes_back")
 
 
-@pytest.mark.parametrize("method", ["zips", "nests", "goes_on_later"])
+@pytest.mark.parametrize("method", ["zips", "nests", "shares", "goes_on_later"])
 def test_all_who_share_an_iterator_go_on_together(method: str) -> None:
     check(method)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import copyreg
 import marshal
 import pickle
+import sys
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -368,7 +369,13 @@ class StoredCodePickler(StatePickler):
 
     def write(self, code: Code) -> None:
         """Write what ``Library.load`` reads."""
-        self.dump((code.cls, list(code.classes.values())))
+        try:
+            self.dump((code.cls, list(code.classes.values())))
+        except TypeError as error:
+            stray = next(code.strays.find(sys.maxsize), None)  # The search after each step has a limit.
+            if stray is None:
+                raise
+            raise TypeError(stray.text) from error
         self._sets.dump_layouts(self)
 
     @override

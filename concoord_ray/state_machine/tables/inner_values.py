@@ -1,4 +1,4 @@
-"""Search the inside of a class attribute or a global: its containers, closures, and instances of the user's classes.
+"""Search the inside of a class attribute or a global: its containers, closures, and ordinary instances.
 
 The search has a limit, and begins with the newest item of each container.
 """
@@ -11,13 +11,14 @@ from collections.abc import Iterable, Iterator
 from enum import Enum
 from functools import partial
 from itertools import count, islice
-from types import BuiltinMethodType, CellType, FunctionType, MethodType, SimpleNamespace
+from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
 from concoord_ray.pickling.code_versions import sent_version
 from concoord_ray.pickling.paths import attributes_of
 from concoord_ray.pickling.value_parts import PLAIN
+from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.safe_repr import identity
 
 _DEEPEST = 16
@@ -27,8 +28,7 @@ _LARGEST_SET = 2000
 _PLAIN_PER_VALUE = 8
 #: The step to a member of a set whose order a snapshot may not keep.
 UNORDERED = "{?}"
-#: The modules whose classes are searched like the user's.
-_SEARCHED_MODULES = "asyncio.locks", "asyncio.queues", "asyncio.taskgroups", "collections"
+_PICKLING = "__reduce__", "__reduce_ex__", "__getstate__"
 
 
 class Place(NamedTuple):
@@ -61,7 +61,7 @@ def _held_by(holder: Any) -> Iterator[tuple[str, Any, Any]]:
     kind = type(holder)
     if issubclass(kind, (type, Enum)):
         return
-    if issubclass(kind, SimpleNamespace) or sent_version(kind) is not None or kind.__module__ in _SEARCHED_MODULES:
+    if _has_stored_attributes(kind):
         for step, value in attributes_of(holder):
             yield "{}", step, value
     if issubclass(kind, dict):
@@ -75,6 +75,16 @@ def _held_by(holder: Any) -> Iterator[tuple[str, Any, Any]]:
     else:
         for index, item in enumerate(_fixed_parts_of(holder)):
             yield "[{}]", index, item
+
+
+def _has_stored_attributes(kind: type) -> bool:
+    """Return whether a snapshot has an instance's attributes. Those of a logger lead all over the process."""
+    if kind is SimpleNamespace:
+        return True
+    if str(kind.__module__).partition(".")[0] in ("builtins", PACKAGE) or issubclass(kind, ModuleType):
+        return False
+    is_ordinary = all(getattr(kind, name, None) is getattr(object, name, None) for name in _PICKLING)
+    return is_ordinary or sent_version(kind) is not None
 
 
 def _entries_of(table: Any) -> Iterator[tuple[str, Any, Any]]:

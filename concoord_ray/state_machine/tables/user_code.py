@@ -35,6 +35,7 @@ from concoord_ray.runtime.hash_numbers import derive_number, give_number, number
 from concoord_ray.runtime.signatures import with_shipped_methods
 from concoord_ray.state_machine.tables.code_parts import CodeVariables, Exports, Parts, whole_digest
 from concoord_ray.state_machine.tables.shared_values import SharedValues
+from concoord_ray.state_machine.tables.stray_futures import StraySearch
 
 #: The prefix of the name of a class that was defined in a function.
 LOCAL = "<locals>"
@@ -90,6 +91,7 @@ class Code:
         "names",
         "shared",
         "stored",
+        "strays",
         "users",
     )
 
@@ -108,6 +110,7 @@ class Code:
         self.exports: Exports | None = None
         self._variables: CodeVariables | None = None
         self.shared = SharedValues({})
+        self.strays = StraySearch((), Parts(()))
         #: The reference count, which ``Library.retain`` and ``Library.release`` maintain.
         self.users = 0
 
@@ -187,6 +190,7 @@ class Code:
         self.names = {version_of(sent).full_name: sent for sent in reversed(self.classes.values())}
         self.names.pop("", None)
         parts = Parts(self.classes.values(), has_items=False)
+        self.strays = StraySearch(self.classes.values(), parts)
         # A name with a slash is a cache's. A variable that had changed before a snapshot has had its warning.
         watched = (name for name in parts.setters if "/" not in name and name not in self.stored.changed)
         self.shared = SharedValues({name: parts.values[name] for name in watched})

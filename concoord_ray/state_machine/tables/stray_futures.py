@@ -1,0 +1,156 @@
+"""Refuse code that leaves a task or a future in a global, a class attribute or a closure.
+
+Such a variable is stored with the code, which all objects of a class share. A task is stored with its own object. So a
+snapshot could not hold ``running.add(asyncio.create_task(...))``, and would quarantine the object, long after the call.
+
+Therefore the variables are searched after each step of an object that uses the event loop. If they have a **stray**,
+the step gets a TypeError that names the variable, and the stray is taken out. The search looks only at the newest
+values of each variable, and leaves the rest to the snapshot.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType
+from typing import Any, NamedTuple
+from weakref import WeakSet
+
+from concoord_ray import coroutines
+from concoord_ray.pickling.bytecode import variables_of
+from concoord_ray.pickling.paths import attributes_of
+from concoord_ray.pickling.sent_by_value import goes_by_value
+from concoord_ray.protocol.commands import PLAIN_TYPES
+from concoord_ray.state_machine.tables.code_parts import Parts
+from concoord_ray.state_machine.tables.inner_values import Place, places_in
+
+#: About this many values of each variable are searched.
+_SEARCHED_VALUES = 40
+_FIXED = tuple, frozenset, partial, FunctionType, CellType, MethodType, BuiltinMethodType
+_SKIPPED = frozenset({*PLAIN_TYPES, type, FunctionType, ModuleType, classmethod, staticmethod, property})
+
+
+class _Variable(NamedTuple):
+    name: str
+    #: The words for it, with a place for its name.
+    description: str
+    value: Any
+    assign: Callable[[str, Any], object]
+
+
+class Stray(NamedTuple):
+    """A task, a pending future or a callback's handle in a variable of the code."""
+
+    variable: _Variable
+    place: Place
+
+    @property
+    def value(self) -> Any:
+        """The task, future or handle."""
+        return self.place.value
+
+    @property
+    def text(self) -> str:
+        """The text of the TypeError."""
+        name = self.variable.name
+        return (
+            f"A replicated method cannot wait in {self.variable.description.format(name)}, or keep a task or a future "
+            f"there: all objects of the class share that variable, and a task belongs to one. Create it in __init__, "
+            f"as self.{name.lower()}."
+        )
+
+    def remove(self) -> None:
+        """Take it out of its variable, with the tuple or the like that holds it."""
+        place = self.place
+        while place.parent is not None:
+            if _remove(place.parent.value, place.value):
+                return
+            place = place.parent
+        self.variable.assign(self.variable.name, None)
+
+
+class StraySearch:
+    """Searches the variables of one ``Code``, also those that a method has defined since it was loaded."""
+
+    def __init__(self, classes: Iterable[Any], parts: Parts) -> None:
+        modules = [value for value in parts.values.values() if type(value) is ModuleType and goes_by_value(value)]
+        #: Mappings of variables, each with the ``description`` and ``assign`` of those.
+        self._namespaces: list[tuple[Mapping[str, Any], str, Callable[[str, Any], object]]] = []
+        self._cells: list[tuple[CellType, str, str]] = []
+        for namespace in (*parts.namespaces.values(), *map(vars, modules)):
+            self._namespaces.append((namespace, "the global {!r}", namespace.__setitem__))
+        for cls in classes:
+            if issubclass(type(cls), type):
+                self._namespaces.append((vars(cls), "the class attribute {!r}", partial(setattr, cls)))
+        for function in parts.functions:
+            self._add_function(function)
+
+    def _add_function(self, function: FunctionType) -> None:
+        description = f"the variable {{!r}} of {function.__qualname__}"
+        self._namespaces.append((vars(function), description, partial(setattr, function)))
+        code = function.__code__
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            self._cells.append((cell, name, description))
+        defaults = {name: value for name, value in variables_of(function).bound.items() if name not in code.co_freevars}
+        if not _SKIPPED.issuperset(map(type, defaults.values())):
+            self._namespaces.append((defaults, description, defaults.__setitem__))
+
+    def find(self, limit: int = _SEARCHED_VALUES) -> Iterator[Stray]:
+        """Yield the strays among about ``limit`` values of each variable."""
+        for variable in self._variables():
+            for place in places_in(variable.value, limit):
+                if coroutines.is_of_one_object(place.value):
+                    yield Stray(variable, place)
+
+    def _variables(self) -> Iterator[_Variable]:
+        for namespace, description, assign in self._namespaces:
+            for name, value in namespace.items():
+                if type(value) not in _SKIPPED and not name.endswith("__"):
+                    yield _Variable(name, description, value, assign)
+        for cell, name, description in self._cells:
+            for value in gc.get_referents(cell):  # An empty cell has none.
+                if type(value) not in _SKIPPED:
+                    yield _Variable(name, description, value, partial(_assign_cell, cell))
+
+
+def _assign_cell(cell: CellType, _name: str, value: Any) -> None:
+    cell.cell_contents = value
+
+
+def _remove(holder: Any, value: Any) -> bool:
+    """Take a value out of a container, or put None into its attribute. Return False if the holder cannot change."""
+    kind = type(holder)
+    names = [step[1:] for step, held in attributes_of(holder) if held is value]
+    for name in names:
+        object.__setattr__(holder, name, None)
+    if issubclass(kind, dict):
+        for key in [key for key, held in dict.items(holder) if held is value or key is value]:
+            del holder[key]
+    elif issubclass(kind, (list, deque)):
+        for index in reversed([index for index, held in enumerate(holder) if held is value]):
+            del holder[index]
+    elif kind in (set, WeakSet):
+        holder.discard(value)
+    return not issubclass(kind, _FIXED)
+
+
+def find_strays(searches: Iterable[StraySearch]) -> list[Stray]:
+    """Return the strays that these searches find. A snapshot changes the order of variables, so they are sorted."""
+    return sorted((stray for search in searches for stray in search.find()), key=lambda stray: stray.text)
+
+
+def remove_strays(searches: list[StraySearch]) -> None:
+    """Take all strays out of their variables. A task among them that has not begun will not run."""
+    while strays := find_strays(searches):  # Each round may uncover older ones.
+        for stray in strays:
+            stray.remove()
+            coroutines.cancel_unless_begun(stray.value)
+
+
+def refuse_strays(searches: list[StraySearch]) -> None:
+    """If there are strays, remove them and raise TypeError."""
+    if strays := find_strays(searches):
+        remove_strays(searches)
+        raise TypeError(strays[0].text)
