@@ -89,7 +89,7 @@ _RULES = (
 NUMPYS_CLOCK = Rule("reads the clock of its replica", "use numpy.datetime64(datetime.now())")
 REMOTE_CALL = Rule("calls Ray, and would do so on every replica", "do it in the caller", is_sure=False)
 SHARED_STATE = Rule("changes something outside of its object", "keep it in an attribute of the object", is_sure=False)
-SHARED_DICT = Rule("lets an object share its attributes with a dict, which a snapshot would turn into two copies",
+SHARED_DICT = Rule("lets an object share its attributes with a dict, which are two copies in an argument or a result",
               "define __getattr__ and __setattr__, or use types.SimpleNamespace", is_sure=False)
 # fmt: on
 

@@ -65,6 +65,12 @@ class NewCode:
             if _meaning(source) == _meaning(old.source):
                 frame.definition = definition
                 return True
+        # The old code gets the new globals if they have all that it needs, or ``finally: running -= 1`` would be lost.
+        needed = old.namespace.keys() & {name for code in nested_code(old.code) for name in code.co_names}
+        for _, definition in namesakes or candidates:
+            if definition.module == old.module and needed <= definition.namespace.keys():
+                frame.definition = Definition.of(old.code, definition.namespace)
+                break
         return False
 
 

@@ -21,6 +21,8 @@ from typing import Any, ClassVar
 
 from cloudpickle import cloudpickle  # noqa: TID251
 
+from concoord_ray.protocol.tags import stored
+
 # The functions that pickles call. An unpickler can replace them, see ``unpickling.Makers``.
 
 #: (module name) -> module
@@ -85,8 +87,17 @@ def copies_function(reduction: Any) -> bool:
 
 def with_globals(reduction: Any, namespace: Any) -> Any:
     """Return the reduction of a function, changed so that the function is restored with ``namespace`` as globals."""
-    make, (code, _, *arguments), *more = reduction
-    return make, (code, namespace, *arguments), *more
+    make, (code, _, *arguments), *more, _fill = reduction
+    return make, (code, namespace, *arguments), *more, _fill_function
+
+
+@stored("fill_function")
+def _fill_function(function: FunctionType, state: Any) -> None:
+    """Fill a function, but keep the globals that it has. Other objects may have changed them since it was pickled."""
+    _, slots = state
+    for name in slots["__globals__"].keys() & function.__globals__.keys():
+        del slots["__globals__"][name]
+    cloudpickle._function_setstate(function, state)
 
 
 def with_bytecode(reduction: Any, code: CodeType) -> Any:

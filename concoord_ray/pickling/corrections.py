@@ -98,6 +98,7 @@ class Corrections:
         make, arguments, *index = iterator.__reduce__()
         if not index:  # It is exhausted.
             return make, arguments
+        _check_index(iterator, *index)
         self._of_iterators.append((_set_index, iterator, *index))
         return _INDEXED[type(iterator)], arguments, *index
 
@@ -106,6 +107,7 @@ class Corrections:
         make, arguments, *index = iterator.__reduce__()
         if not index:
             return make, arguments
+        _check_index(iterator, *index)
         self._of_iterators.append((_aim_reversed, iterator, *arguments, *index))
         return _empty_reversed, arguments
 
@@ -170,7 +172,7 @@ class _DequeIterator(ctypes.Structure):
     def of(cls, iterator: Any) -> _DequeIterator:
         """Return the fields of an iterator, for as long as that exists."""
         if len(_fields_of(iterator)) != ctypes.sizeof(cls):
-            raise TypeError("a snapshot cannot hold the iterator of a deque in this Python. Iterate over list(...)")
+            raise TypeError("a snapshot cannot hold the iterator of a deque in this Python. Iterate over a tuple")
         return cls.from_buffer(_fields_of(iterator))
 
 
@@ -184,6 +186,11 @@ def _exchange(first: Any, second: Any) -> None:
     ours = _fields_of(first)
     theirs = _fields_of(second)
     ours.raw, theirs.raw = theirs.raw, ours.raw  # This calls no function, so the collector never sees half of it.
+
+
+def _check_index(iterator: Any, index: int) -> None:
+    if ctypes.c_ssize_t.from_buffer(_fields_of(iterator)).value != index:
+        raise TypeError(f"a snapshot cannot hold a {type(iterator).__name__} in this Python. Iterate over a tuple")
 
 
 @stored("set_index")

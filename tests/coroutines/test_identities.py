@@ -14,9 +14,10 @@ from typing import Any
 
 import pytest
 
+from concoord_ray.state_machine.tables.group_data import Reader, Writer
 from tests.coroutines.restored import RebornLog
 from tests.coroutines.test_differential import VirtualLoop
-from tests.state_machine.log import calling, result
+from tests.state_machine.log import Log, calling, result
 
 
 def check(cls: type, method: str, *arguments: Any) -> None:
@@ -265,6 +266,48 @@ def test_a_frame_shares_the_variables_of_its_decorator(upgrade: tuple[Any, ...])
     assert client.call(object_id, "enter") == "busy"
     assert list(map(result, log.pass_time(1))) == ["entered"]
     assert client.send(calling(object_id, "enter")) == []
+
+
+n_inside = 0
+
+
+class Room:
+    async def stay(self) -> None:
+        global n_inside  # noqa: PLW0603
+        n_inside += 1
+        try:
+            await nap()
+        finally:
+            n_inside -= 1
+
+    def count(self) -> int:
+        return n_inside
+
+
+def test_a_call_that_an_upgrade_cancels_cleans_up_in_the_new_globals() -> None:
+    class Hall:
+        async def stay(self) -> None:
+            await nap()
+
+        count = Room.count
+
+    client = RebornLog().open()
+    room = client.create(Room)
+    client.park(room, "stay")
+    client.upgrade(room, Hall)
+    assert client.call(room, "count") == 0
+
+
+def test_data_that_are_loaded_late_do_not_set_a_global_back() -> None:
+    client = Log().open()
+    first, second = client.create(Room), client.create(Room)
+    client.park(first, "stay")
+    machine = client.log.machines[0]
+    group = machine.objects[first].group
+    data = Writer(machine.objects.library, machine.effects).write(group, [])
+    client.park(second, "stay")
+    Reader(machine.objects.library, machine.effects).load(group, data)
+    assert client.call(second, "count") == 2
 
 
 def test_attributes_are_kept_as_the_variables_of_a_frame_are() -> None:

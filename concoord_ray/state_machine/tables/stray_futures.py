@@ -32,7 +32,7 @@ _FIXED = tuple, frozenset, partial, FunctionType, CellType, MethodType, BuiltinM
 _SKIPPED = frozenset({*PLAIN_TYPES, type, FunctionType, ModuleType, classmethod, staticmethod, property})
 
 
-class _Variable(NamedTuple):
+class _AssignableVariable(NamedTuple):
     name: str
     #: The words for it, with a place for its name.
     description: str
@@ -43,7 +43,7 @@ class _Variable(NamedTuple):
 class Stray(NamedTuple):
     """A task, a pending future or a callback's handle in a variable of the code."""
 
-    variable: _Variable
+    variable: _AssignableVariable
     place: Place
 
     @property
@@ -104,15 +104,15 @@ class StraySearch:
                 if coroutines.is_of_one_object(place.value):
                     yield Stray(variable, place)
 
-    def _variables(self) -> Iterator[_Variable]:
+    def _variables(self) -> Iterator[_AssignableVariable]:
         for namespace, description, assign in self._namespaces:
             for name, value in namespace.items():
                 if type(value) not in _SKIPPED and not name.endswith("__"):
-                    yield _Variable(name, description, value, assign)
+                    yield _AssignableVariable(name, description, value, assign)
         for cell, name, description in self._cells:
             for value in gc.get_referents(cell):  # An empty cell has none.
                 if type(value) not in _SKIPPED:
-                    yield _Variable(name, description, value, partial(_assign_cell, cell))
+                    yield _AssignableVariable(name, description, value, partial(_assign_cell, cell))
 
 
 def _assign_cell(cell: CellType, _name: str, value: Any) -> None:
