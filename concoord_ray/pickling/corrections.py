@@ -38,7 +38,7 @@ _INDEXED: dict[type, Any] = {
     type(iter(bytearray())): bytearray.__iter__,
     type(iter(array.array("b"))): array.array.__iter__,
 }
-_OF_DEQUES = type(iter(deque())), type(reversed(deque()))
+_OF_DEQUES: dict[type, Any] = {type(iter(deque())): deque.__iter__, type(reversed(deque())): deque.__reversed__}
 #: The references to a ``__dict__`` that only its object has: that one, and the argument of ``sys.getrefcount``.
 _UNSHARED = 2
 
@@ -117,7 +117,7 @@ class Corrections:
         fields = _DequeIterator.of(iterator)
         n_missed = _DequeIterator.of(fresh).n_changes - fields.n_changes
         self._of_iterators.append((_aim_at_deque, iterator, items, fields.n_left, n_missed))
-        return kind, (items,)
+        return _OF_DEQUES[kind], (items,)
 
 
 def correct(corrections: Iterable[Correction]) -> None:

@@ -68,8 +68,12 @@ def is_random(node: ast.AST) -> bool:
 
 def test_the_core_uses_no_unseeded_random_numbers_id_or_hash(nodes: Nodes) -> None:
     users = {where.partition(":")[0] for where, node in nodes if is_random(node) and where.split("/")[1] in CORE}
-    # One fills the hash tables of sets, and the other the memo of ``copy.deepcopy``.
-    assert users == {"concoord_ray/pickling/set_layouts.py", "concoord_ray/runtime/safe_repr.py"}
+    assert users == {
+        "concoord_ray/pickling/corrections.py",  # It writes the fields of iterators.
+        "concoord_ray/pickling/set_layouts.py",  # It fills the hash tables of sets.
+        "concoord_ray/runtime/hash_numbers.py",  # It gives objects hashes that do not depend on their addresses.
+        "concoord_ray/runtime/safe_repr.py",  # It fills the memo of ``copy.deepcopy``.
+    }
     for breach in ("random.random()", "Random()", "hash(x)", "id(x)"):
         assert any(map(is_random, ast.walk(ast.parse(breach))))
 

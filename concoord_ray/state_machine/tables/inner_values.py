@@ -10,7 +10,7 @@ from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator
 from enum import Enum
 from functools import partial
-from itertools import count, islice
+from itertools import compress, count, islice
 from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 from weakref import WeakSet
@@ -18,6 +18,7 @@ from weakref import WeakSet
 from concoord_ray.pickling.code_versions import sent_version
 from concoord_ray.pickling.paths import attributes_of
 from concoord_ray.pickling.value_parts import PLAIN
+from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.safe_repr import identity
 
@@ -28,6 +29,8 @@ _LARGEST_SET = 2000
 _PLAIN_PER_VALUE = 8
 #: The step to a member of a set whose order a snapshot may not keep.
 UNORDERED = "{?}"
+_BUILTIN = frozenset({dict, list, tuple, set, frozenset})
+_BUILTIN_OR_PLAIN = _BUILTIN.union(PLAIN_TYPES)
 _PICKLING = "__reduce__", "__reduce_ex__", "__getstate__"
 
 
@@ -56,12 +59,27 @@ def places_in(root: Any, limit: int) -> Iterator[Place]:
                 todo.append(Place(value, place, (*place.steps, form.format(key))))
 
 
+def is_plain_table(root: Any, most_items: int) -> bool:
+    """Return whether a value has only builtin containers, numbers and strings, and no more items than so many.
+
+    Most variables are such tables, and this runs no Python code for each item, as ``places_in`` does.
+    """
+    level = [root]
+    while _BUILTIN_OR_PLAIN.issuperset(kinds := list(map(type, level))):
+        containers = list(compress(level, map(_BUILTIN.__contains__, kinds)))
+        most_items -= sum(map(len, containers))
+        if not containers or most_items < 0:
+            return not containers
+        level = gc.get_referents(*containers)
+    return False
+
+
 def _held_by(holder: Any) -> Iterator[tuple[str, Any, Any]]:
     """Yield each value in a holder, after the format of its step and the argument for that format."""
     kind = type(holder)
     if issubclass(kind, (type, Enum)):
         return
-    if _has_stored_attributes(kind):
+    if kind not in _BUILTIN and _has_stored_attributes(kind):
         for step, value in attributes_of(holder):
             yield "{}", step, value
     if issubclass(kind, dict):

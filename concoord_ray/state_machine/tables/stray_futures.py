@@ -24,10 +24,12 @@ from concoord_ray.pickling.paths import attributes_of
 from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.state_machine.tables.code_parts import Parts
-from concoord_ray.state_machine.tables.inner_values import Place, places_in
+from concoord_ray.state_machine.tables.inner_values import Place, is_plain_table, places_in
 
 #: About this many values of each variable are searched.
 _SEARCHED_VALUES = 40
+#: To skim this many items takes about as long.
+_SKIMMED_ITEMS = 1500
 _FIXED = tuple, frozenset, partial, FunctionType, CellType, MethodType, BuiltinMethodType
 _SKIPPED = frozenset({*PLAIN_TYPES, type, FunctionType, ModuleType, classmethod, staticmethod, property})
 
@@ -100,6 +102,8 @@ class StraySearch:
     def find(self, limit: int = _SEARCHED_VALUES) -> Iterator[Stray]:
         """Yield the strays among about ``limit`` values of each variable."""
         for variable in self._variables():
+            if is_plain_table(variable.value, _SKIMMED_ITEMS):
+                continue
             for place in places_in(variable.value, limit):
                 if coroutines.is_of_one_object(place.value):
                     yield Stray(variable, place)
