@@ -6,7 +6,8 @@ Invariants:
 - the records of one ``append`` are stored all or none;
 - **damaged data are never used**: they raise ``StorageCorrupt``. The log detects damage in a head, and a damaged or
   missing earlier segment. The ``watermark`` detects a damaged or lost frame in the last segment, and the log of another
-  incarnation;
+  incarnation. After a power failure the watermark may be old, and a damaged frame beyond it is known by the frames
+  that follow. Only damage to the very last frame then looks like a torn append;
 - after the first error nothing is written any more, since a later sync may succeed without the data (Rule P2).
 """
 
@@ -16,17 +17,18 @@ import os
 import re
 import shutil
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 
 from concoord_ray.disk.acceptor_state import AcceptorState, DataIdentity, EnsembleMetadata, Reach, Stored
-from concoord_ray.disk.data_directories import DirectoryLock, is_locked
+from concoord_ray.disk.data_directories import DirectoryLock, is_locked, refuse_stale_copy
 from concoord_ray.disk.durable_writes import machine_faults, make_directory, sync_directory
 from concoord_ray.disk.snapshot_format import FILE_FORMAT, OtherFormat
-from concoord_ray.disk.vote_log import LogContents, VoteLog, frame_of, read_log, segment_paths
+from concoord_ray.disk.vote_log import LogContents, VoteLog, end_of_later_frames, frame_of, read_log, segment_paths
 from concoord_ray.disk.watermark import (
     WATERMARK_FILE,
     Watermark,
@@ -57,6 +59,7 @@ class DurableStorage:
         Raises ``StorageBusy`` if another process has locked the directory, ``StorageError`` if some of the data are
         another member's, and ``StorageFailed`` if the machine is at fault. Raises ``StorageCorrupt`` if the data are
         damaged or belong to two incarnations; the caller can then call ``set_aside`` and start without them.
+        Raises ``StaleCopy`` as ``refuse_stale_copy`` does.
         """
         asked = DataIdentity(ensemble, role, index, incarnation)
         self.directory = directory
@@ -73,6 +76,7 @@ class DurableStorage:
             _refuse_strangers(directory, asked, contents.state.identity, mark.identity)
             _check_mark(directory, contents.state.identity, contents.end, mark)
             self.incarnation = mark.identity.incarnation
+            refuse_stale_copy(directory, contents.end, partial(_known_end, self.incarnation))
             self._identity = mark.identity
             self._state = contents.state
             self._end = contents.end
@@ -351,7 +355,27 @@ def _read_sound_log(directory: Path) -> LogContents:
         contents = read_log(directory)
     if contents is None:
         raise _corrupt(directory, "its log is gone, though commits were acknowledged")
+    if (later := end_of_later_frames(contents)) is not None:
+        raise _corrupt(directory, f"its log is damaged at {contents.end}, and was synced up to {later}")
     return contents
+
+
+def _known_end(incarnation: int, directory: Path) -> int | None:
+    """Return a position that an incarnation's log in a directory has reached; None if it has no data there.
+
+    The data may be damaged, or in use. So each of the watermark and the log counts if it can be read.
+    """
+    ends = []
+    with suppress(StorageCorrupt, OtherFormat):
+        if mark := read_watermark(directory):
+            if mark.identity.incarnation != incarnation:
+                return None
+            ends.append(mark.position)
+    with suppress(ValueError, FileNotFoundError):
+        contents = read_log(directory)
+        if contents is not None and contents.incarnation == incarnation:
+            ends.append(end_of_later_frames(contents) or contents.end)
+    return max(ends, default=None)
 
 
 @contextmanager

@@ -4,6 +4,9 @@ Ray may restart a member whose old process is still running and has its director
 a file system, or one machine has several Ray nodes. The new process then starts empty, in a directory with the next
 free suffix (``acceptor-0.2``, ``acceptor-0.3``, ...). It checks regularly whether a locked directory has become free.
 So a member may have several directories. It uses the unlocked directory with the most recent data.
+
+Somebody may also copy ``acceptor-0`` to a name such as ``acceptor-0.1``. That copy has the acceptor's incarnation, but
+lacks its later promises. So it is never opened beside its original (``refuse_stale_copy``).
 """
 
 from __future__ import annotations
@@ -137,31 +140,64 @@ def locked_by_others(mine: Path) -> list[Path]:
     return [path for _, path in directories_of(mine.with_suffix("")) if path != mine and is_locked(path)]
 
 
+class StaleCopy(StorageBusy):
+    """Another directory has the votes of the same incarnation, and is in use or has later ones."""
+
+
+def refuse_stale_copy(mine: Path, end: int, end_in: Callable[[Path], int | None]) -> None:
+    """Raise ``StaleCopy`` unless an acceptor may go on from ``mine``, which it has locked and not written to.
+
+    Its log there ends at ``end``. ``end_in`` returns where the same incarnation's ends in another directory, or None.
+    A directory that was set aside as damaged counts too, since its promises were made all the same (Rule P2).
+    """
+    first = mine.with_suffix("")
+    others = [path for _, path in directories_of(first)] + sorted(first.parent.glob(f"{first.name}.*corrupt-*"))
+    for other in others:
+        if other == mine or not other.is_dir():
+            continue
+        is_in_use = is_locked(other)  # Before the log is read, which may grow until its process ends.
+        other_end = end_in(other)
+        if other_end is not None and (is_in_use or other_end > end):
+            raise StaleCopy(
+                f"{mine} is a copy of {other}, which {'another process has open' if is_in_use else 'has later votes'}. "
+                f"With the copy, the acceptor would take back promises. Move it out of {mine.parent}."
+            )
+
+
 def open_furthest(directory: Path, opener: Callable[[Path], T], patience_s: float = _PATIENCE_S) -> T:
     """Call ``opener`` on a member's unlocked data directories, and return the result with the highest ``reach``.
 
-    If other processes keep all the directories locked for ``patience_s``, create and open a new directory.
+    If other processes keep all the directories locked for ``patience_s``, create and open a new directory. But if
+    a stale copy is free, raise its ``StaleCopy``.
 
     If ``opener`` raises ``StorageBusy`` for an existing directory, that directory is skipped. Other errors propagate.
     """
     until_s = time.monotonic() + patience_s
-    while (furthest := _open_free(directories_of(directory), opener)) is None:
+    while True:
+        furthest, stale = _open_free(directories_of(directory), opener)
+        if furthest is not None:
+            return furthest
         if time.monotonic() >= until_s:
+            if stale is not None:
+                raise stale
             last_number = directories_of(directory)[-1].number
             fresh = directory.with_name(f"{directory.name}.{last_number + 1}")
             logger.warning("other processes have every directory of this member; it starts with %s", fresh)
             return opener(fresh)
         time.sleep(_LOOK_AGAIN_S)
-    return furthest
 
 
-def _open_free(candidates: list[DataDirectory], opener: Callable[[Path], T]) -> T | None:
-    """Open the unlocked candidate with the highest ``reach``. Returns None if all candidates are locked."""
+def _open_free(candidates: list[DataDirectory], opener: Callable[[Path], T]) -> tuple[T | None, StaleCopy | None]:
+    """Open the unlocked candidate with the highest ``reach``, if any. Also return the error of a stale copy."""
     best: T | None = None
+    stale = None
     with ExitStack() as opened:  # It holds the best so far, and closes that after an error.
         for _, directory in reversed(candidates):  # With equal ``reach``, the later directory wins.
             try:
                 data = opener(directory)
+            except StaleCopy as error:
+                stale = error
+                continue
             except StorageBusy:
                 continue
             if best is None or data.reach > best.reach:
@@ -171,4 +207,4 @@ def _open_free(candidates: list[DataDirectory], opener: Callable[[Path], T]) -> 
             else:
                 data.close()
         opened.pop_all()
-    return best
+    return best, stale

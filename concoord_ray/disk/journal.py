@@ -29,10 +29,12 @@ import shutil
 import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent import futures
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from concoord_ray.disk.acceptor_state import AcceptorState, Reach, Stored
+from concoord_ray.disk.data_directories import refuse_stale_copy
 from concoord_ray.disk.durable_writes import machine_faults
 from concoord_ray.disk.journal_tail import Tail
 from concoord_ray.disk.temp_storage import TempDirectory, tail_of
@@ -105,10 +107,7 @@ class Journal:
         self._file = _JournalFile(self._temp_dir, limits.reserved_bytes)
         self._thread: futures.Executor = ThreadPool(1, "concoord-journal")
         self._job: _FileJob | None = None
-        tail_path = tail_of(directory, "")
-        if not os.path.lexists(tail_path):  # Otherwise an earlier process has found no room in shared memory.
-            tail_path = tail_of(directory, shared_memory)
-        self._tail = Tail(tail_path, incarnation, limits.ring_bytes)
+        self._tail = Tail(_find_tail(directory, shared_memory), incarnation, limits.ring_bytes)
         #: The file has all frames before ``_written``. The job and then the backlog have the others, up to ``_end``.
         self._written = 0
         self._end = 0
@@ -125,7 +124,7 @@ class Journal:
         self._loaded: list[Record] = []
         self._is_closed = False
         try:
-            if self._temp_dir.fault or not self._resume():
+            if self._temp_dir.fault or not self._resume(shared_memory):
                 self._begin()
         except BaseException:
             self._file.close()
@@ -199,7 +198,7 @@ class Journal:
             self._tail = Tail(path, self._tail.incarnation, self._limits.ring_bytes)
             self._tail.keep()
 
-    def _resume(self) -> bool:
+    def _resume(self, shared_memory: str) -> bool:
         """Go on from the files. Return False if there are none, or if they lack anything."""
         with machine_faults(self.directory):
             try:
@@ -211,6 +210,8 @@ class Journal:
                 return False
             if contents is None:
                 return False
+            end_in = partial(_known_end, contents.tail.incarnation, shared_memory)
+            refuse_stale_copy(self.directory, contents.tail.end, end_in)
             self._file.log.resume(contents.log)
         self._tail = contents.tail
         self._loaded = contents.records
@@ -385,6 +386,21 @@ class JournalContents(NamedTuple):
     unwritten: bytes
     #: The records of both.
     records: list[Record]
+
+
+def _find_tail(directory: Path, shared_memory: str) -> Path:
+    """Return the path of a journal's tail. It is in the directory if a process has found no room in shared memory."""
+    inside = tail_of(directory, "")
+    return inside if os.path.lexists(inside) else tail_of(directory, shared_memory)
+
+
+def _known_end(incarnation: int, shared_memory: str, directory: Path) -> int | None:
+    """Return where an incarnation's journal in a directory ends; None if it has none there."""
+    try:
+        tail = Tail.open(_find_tail(directory, shared_memory))
+    except ValueError:
+        return None
+    return tail.end if tail.incarnation == incarnation else None
 
 
 def read_journal(directory: Path, tail_path: Path) -> JournalContents | None:

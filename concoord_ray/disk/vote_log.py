@@ -36,6 +36,8 @@ _SEGMENT_NAME = re.compile(rf"{SEGMENT_PREFIX}\d{{20}}")
 #: tells a frame from an older one at the same place.
 _FRAME = struct.Struct(">QQI")
 HEADER_BYTES = _FRAME.size
+#: Matches wherever a frame may begin: a length below a terabyte, the rest of a header, and a list in MessagePack.
+_LIKE_A_FRAME = re.compile(rb"\0(?=\0\0.{17}[\x90-\x9f\xdc\xdd])", re.DOTALL)
 #: The number of records in one frame of a head.
 _RECORDS_AT_ONCE = 256
 #: An upper bound for the size of a vote without its value.
@@ -170,6 +172,34 @@ def read_log(directory: Path) -> LogContents | None:
         segments.insert(0, earlier)
         records = earlier_records + records
     return LogContents(segments, AcceptorState(records), end)
+
+
+def end_of_later_frames(contents: LogContents) -> int | None:
+    """Return where the frames end that follow the bad one at a log's end; None if none does. Raises ``OSError``.
+
+    A synced log begins a frame only when the last one is durable. So it has no such frame after a torn one.
+    """
+    last = contents.segments[-1]
+    with last.path.open("rb") as file:
+        file.seek(last.offset_of(contents.end))
+        rest = file.read()
+    # If the bad frame's header is sound, its content is not searched: a vote's value may look like anything.
+    offset = _end_by_header(rest, 0, contents.end) or 0
+    for candidate in _LIKE_A_FRAME.finditer(rest, offset, len(rest.rstrip(b"\0"))):
+        position = contents.end + candidate.start()
+        if frames := list(frames_in(memoryview(rest)[candidate.start() :], position)):
+            return position + length_of(frames)
+    is_next_begun = offset > 0 and _end_by_header(rest, offset, contents.end) is not None
+    return contents.end + offset if is_next_begun else None
+
+
+def _end_by_header(data: bytes, offset: int, position: int) -> int | None:
+    """Return the offset at which a frame ends, if ``offset`` has its header. ``data`` begin at ``position``."""
+    if offset + HEADER_BYTES > len(data):
+        return None
+    length, end, _ = _FRAME.unpack_from(data, offset)
+    end_offset: int = offset + HEADER_BYTES + length
+    return end_offset if end == position + end_offset else None
 
 
 def _truncated_below(records: Iterable[Stored]) -> int:

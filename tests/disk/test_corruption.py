@@ -13,7 +13,7 @@ import pytest
 
 from concoord_ray.disk.acceptor_state import DataIdentity
 from concoord_ray.disk.acceptor_storage import read_votes, set_aside
-from concoord_ray.disk.vote_log import read_segment, segment_paths
+from concoord_ray.disk.vote_log import HEADER_BYTES, read_segment, segment_paths
 from concoord_ray.disk.watermark import WATERMARK_FILE as WATERMARK
 from concoord_ray.disk.watermark import Watermark, WatermarkRecord, read_watermark
 from concoord_ray.errors import StorageCorrupt, StorageError
@@ -128,6 +128,43 @@ def test_after_a_power_failure_the_commits_up_to_some_point_are_loaded(damaged: 
     assert all(outcome is None or outcome in loaded for outcome in outcomes)
     assert all(state in outcomes for state in loaded)
     assert outcomes[-1] is None
+
+
+def write_votes_behind_an_old_watermark(data: Path) -> list[int]:
+    """Sync ten votes, and return the offsets of their frames and of the end. The last one's value is itself a log."""
+    with opened(data) as storage:
+        storage.append(START)
+        old = (data / WATERMARK).read_bytes()
+        offsets = [file_of(data, 0)[1]]
+        for slot in range(10):
+            storage.append([accepted(slot, last_segment(data).read_bytes()[: offsets[3]] if slot == 9 else b"")])
+            offsets.append(file_of(data, 0)[1])
+    (data / WATERMARK).write_bytes(old)
+    return offsets
+
+
+def test_a_flipped_bit_beyond_an_old_watermark_is_known_by_the_later_frames(tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    offsets = write_votes_behind_an_old_watermark(data)
+    path = last_segment(data)
+    for at in range(offsets[0], offsets[9]):
+        with flipped(path, at, 1 << at % 8):
+            assert is_refused(data), f"byte {at}"
+    os.truncate(path, offsets[9] + HEADER_BYTES)  # Even a torn frame shows that the one before it was synced.
+    assert served(data) is not None
+    with flipped(path, offsets[9] - 1, 1):
+        assert served(data) is None
+
+
+def test_a_torn_end_opens_whichever_part_of_it_has_reached_the_disk(tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    *_, begin, end = write_votes_behind_an_old_watermark(data)
+    path = last_segment(data)
+    whole = path.read_bytes()
+    for cut in range(begin + 10, end - 1, 45):
+        for lost_from, lost_to in ((begin, cut), (cut, end)):
+            path.write_bytes(whole[:lost_from] + bytes(lost_to - lost_from) + whole[lost_to:])
+            assert set(served(data) or ()) == {*START, *map(accepted, range(9))}
 
 
 def test_a_segment_that_is_lost_in_a_power_failure_is_detected(tmp_path: Path) -> None:

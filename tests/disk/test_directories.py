@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.disk.acceptor_storage import DurableStorage, retire_data
+from concoord_ray.disk.acceptor_storage import DurableStorage, retire_data, set_aside
 from concoord_ray.disk.data_directories import DirectoryLock, directories_of, locked_by_others, open_furthest
-from concoord_ray.errors import StorageFailed
+from concoord_ray.disk.journal import Journal, Limits
+from concoord_ray.errors import StorageBusy, StorageFailed
 from concoord_ray.paxos.messages import Promised, Role
 from tests.disk import pieces
 
@@ -67,6 +68,53 @@ def test_the_unlocked_directory_with_the_newest_data_is_opened(own: Path, first:
     assert not locked_by_others(directories_of(own)[chosen - 1].directory)  # The others are unlocked again.
 
 
+def open_storage(directory: Path) -> DurableStorage:
+    return DurableStorage(directory, ensemble="e", role=Role.ACCEPTOR, index=0, incarnation=1)
+
+
+@pytest.mark.parametrize(("live", "copy"), [("", ".7"), (".2", "")])
+def test_an_acceptor_whose_directory_is_locked_does_not_open_a_copy_of_it(own: Path, live: str, copy: str) -> None:
+    later_promise = Promised(0, pieces.HIGH)
+    with pieces.opened(own.with_suffix(live)) as storage:
+        storage.append(pieces.START)
+        shutil.copytree(storage.directory, own.with_suffix(copy))
+        for _ in range(5):  # No attempt may make the copy look newer.
+            with pytest.raises(StorageBusy, match=r"is a copy of .* another process has open"):
+                open_furthest(own, open_storage, patience_s=0.0)
+        storage.append([later_promise])
+    with closing(open_furthest(own, open_storage)) as storage:
+        assert later_promise in storage.load()
+
+
+def test_the_copy_of_a_locked_journal_is_not_opened(own: Path) -> None:
+    def open_journal(directory: Path) -> Journal:
+        return Journal(directory, "", Limits(1 << 20, 1.0, reserved_bytes=4096), incarnation=1)
+
+    with closing(open_journal(own)) as journal:
+        journal.append(pieces.START, lambda: pieces.START)
+    shutil.copytree(own, own.with_suffix(".7"))
+    with closing(open_journal(own)), pytest.raises(StorageBusy, match="is a copy of"):
+        open_furthest(own, open_journal, patience_s=0.0)
+
+
+def test_a_stale_copy_does_not_take_the_place_of_a_damaged_directory(own: Path) -> None:
+    with pieces.opened(own) as storage:
+        storage.append(pieces.START)
+        shutil.copytree(own, own.with_suffix(".7"))
+        storage.append([Promised(0, pieces.HIGH)])
+    pieces.flip(pieces.last_segment(own), 0, 1)
+    set_aside(own)
+    with closing(open_furthest(own, open_storage)) as storage:
+        assert storage.incarnation != pieces.INCARNATION
+
+
+def test_the_directory_of_another_incarnation_is_opened_beside_a_locked_one(own: Path) -> None:
+    with pieces.opened(own.with_suffix(".2"), incarnation=2) as storage:
+        storage.append(pieces.START)
+    with pieces.opened(own), closing(open_furthest(own, open_storage)) as storage:
+        assert storage.incarnation == 2
+
+
 def test_a_stale_copy_beside_an_acceptors_directory_is_not_opened(own: Path) -> None:
     """It has the same incarnation and epoch, and a higher number. The acceptor would take back a promise."""
     later_promise = Promised(0, pieces.HIGH)
@@ -74,9 +122,6 @@ def test_a_stale_copy_beside_an_acceptors_directory_is_not_opened(own: Path) -> 
         storage.append(pieces.START)
         shutil.copytree(own, own.with_name("acceptor-1.20250101"))
         storage.append([later_promise])
-
-    def open_storage(directory: Path) -> DurableStorage:
-        return DurableStorage(directory, ensemble="e", role=Role.ACCEPTOR, index=0, incarnation=1)
 
     for _ in range(2):  # Opening the copy must not make it look newer.
         with closing(open_furthest(own, open_storage)) as storage:
