@@ -109,5 +109,5 @@ Calls that cannot be repeated:
   dies before its copy is decided, the next leader's execution counts, and nobody was told of the first. A replica that
   has built on a copy which does not count rolls back. Where a log ends for good, the last execution counts.
 - R31. Work on large objects that no caller waits for gets a bounded share of the time: repairs, repeated comparisons
-  of a whole object, and the copies that timers cause. Calls are never held back.
+  of a whole object, and the copies that timers cause. So do timers that set the next one. Calls are never held back.
 """

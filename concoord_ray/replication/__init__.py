@@ -16,6 +16,8 @@ A **read**, such as a ``@readonly`` call, needs no slot: the leader confirms wit
 then reads (``reads``). A command above 256 kB is attached to its messages instead of being copied into them
 (``net.frames.Attached``).
 
+**Timers** that repeat have no caller who waits, so they get slots of their own, and yield to calls (``timer_turns``).
+
 **Snapshots** are taken for the disk (``snapshot_schedule``), to test that the state can be pickled
 (``trial_snapshots``), and for a replica that needs another's state (``state_replacement``, ``snapshot_transfer``).
 

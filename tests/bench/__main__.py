@@ -34,6 +34,7 @@ from tests.bench.async_methods import async_methods
 from tests.bench.floor import DIRECT_CALL_TARGET, next_to_the_floor
 from tests.bench.measure import Row, Samples, latencies, rows, throughput_rows, throughputs
 from tests.bench.others import Etcd, others
+from tests.bench.pollers import beside_pollers
 from tests.bench.refs import awaited_calls, first_calls, remote_calls
 from tests.bench.rest import at_rest
 from tests.deploy.hosts import run_isolated
@@ -367,6 +368,7 @@ def main() -> None:
                 found += _keys(rounds)
                 found += _queues(rounds)
                 found += async_methods("bench", rounds)
+                found += beside_pollers("bench", rounds)
                 found += _sizes(rounds)  # Last: the replicas are busy with its 10,000 cancellations afterwards.
         if not options.quick:
             with _ensemble("bench-stored", storage=str(disk / "data")):

@@ -17,6 +17,7 @@ import itertools
 import json
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -28,9 +29,11 @@ from concoord_ray.api.handle import Handle
 from concoord_ray.client import fast_path
 from concoord_ray.objects.locks import Lock
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.commands import Call
 from concoord_ray.roles import executor_process
 from concoord_ray.runtime.methods import readonly
 from tests.bench import bytecode_counter
+from tests.state_machine.log import calling
 from tests.support.members import PATIENCE_S, Members
 
 #: Each version of Python compiles to other bytecodes.
@@ -38,6 +41,7 @@ PYTHON = (3, 11)
 RECORDED = Path(__file__).with_name("bytecodes.json")
 _ROLES = ("caller", "leader", "acceptor", "executor")
 _SAMPLES = 8
+_BURST = 30
 #: The members are done with a call when no counter has moved for this long.
 _QUIET_S = 0.01
 
@@ -62,6 +66,21 @@ class Tally:
     def get(self) -> int:
         """Read the state."""
         return self.total
+
+
+class Mailbox:
+    """A user's class with a method that is suspended."""
+
+    def __init__(self) -> None:
+        self.letters: asyncio.Queue[int] = asyncio.Queue()
+
+    async def get(self) -> int:
+        """Wait for a letter."""
+        return await self.letters.get()
+
+    async def put(self, letter: int) -> None:
+        """Wake the call that waits."""
+        await self.letters.put(letter)
 
 
 class _CountedMembers(Members):
@@ -102,6 +121,26 @@ class _CountedMembers(Members):
             for role, olds, news in zip(_ROLES, before, after, strict=True)
         }
 
+    def call_together(self, calls: list[Call]) -> None:
+        """Send calls in one frame, and wait for their results. The caller's count leaves out the client's thread."""
+        counting = sys.gettrace()
+        sys.settrace(None)  # The bytecodes of a wait depend on which thread comes first.
+        is_held = threading.Event()
+        may_send = threading.Event()
+
+        def hold() -> None:
+            is_held.set()
+            may_send.wait(PATIENCE_S)
+
+        self.client.on_loop(hold)
+        assert is_held.wait(PATIENCE_S)
+        sys.settrace(counting)
+        futures = [self.client.submit(call) for call in calls]
+        sys.settrace(None)
+        may_send.set()
+        for future in futures:
+            future.result(PATIENCE_S)
+
     def _read_when_quiet(self, groups: list[list[memoryview]]) -> list[list[int]]:
         give_up_s = time.perf_counter() + PATIENCE_S
         last = None
@@ -139,12 +178,18 @@ def _least(samples: list[Counts]) -> Counts:
 def count_calls() -> dict[str, Counts]:
     """Return the bytecodes of the usual calls, by call and role."""
     with _counted_members() as members:
-        tally: Any = Handle(members.name, members.ensemble, members.create(Tally, name="tally"))
+        tally_info = members.create(Tally, name="tally")
+        mailbox_id = members.create(Mailbox, name="mailbox").object_id
+        get_and_put = [calling(mailbox_id, "get"), calling(mailbox_id, "put", 1)]
+        burst = [calling(tally_info.object_id, "add", 1)] * _BURST
+        tally: Any = Handle(members.name, members.ensemble, tally_info)
         lock: Any = Handle(members.name, members.ensemble, members.create(Lock, name="lock"))
         calls: dict[str, Callable[[], object]] = {
             "write": lambda: tally.add(1),
             "read": lambda: tally.get(),  # noqa: PLW0108  # Finding the method is a part of the call.
             "acquire and release": lambda: (lock.acquire(), lock.release()),
+            "suspension and wake-up": lambda: members.call_together(get_and_put),
+            f"burst of {_BURST} writes": lambda: members.call_together(burst),
         }
         give_up_s = time.monotonic() + PATIENCE_S
         while members.client._fast_path.connection() is None:

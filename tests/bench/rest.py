@@ -26,7 +26,7 @@ _SPANS_OF_A_CALL = 2
 _CPU_TARGET = 1.5
 
 
-def _cpu_s(pids: Iterable[int]) -> float:
+def cpu_s(pids: Iterable[int]) -> float:
     """Return the CPU time of the threads of processes and their children. /proc/PID/stat would round it to 10 ms."""
     processes = [Path(f"/proc/{each}") for pid in pids for each in with_descendants(pid)]
     return sum(int(stat.read_text().split()[0]) for each in processes for stat in each.glob("task/*/schedstat")) / 1e9
@@ -63,10 +63,10 @@ def at_rest(ensemble: str) -> list[Row]:
     _ask(members, count_calls)
     samples = {name: Samples() for name in pids}
     for _ in range(_ROUNDS):
-        before = {name: _cpu_s(each) for name, each in pids.items()}
+        before = {name: cpu_s(each) for name, each in pids.items()}
         time.sleep(_ROUND_S)
         for name, each in pids.items():
-            samples[name].rounds.append([(_cpu_s(each) - before[name]) / _ROUND_S])
+            samples[name].rounds.append([(cpu_s(each) - before[name]) / _ROUND_S])
     spans = _SPANS_OF_A_CALL * sum(_ask(members, lambda member: member.calls))
     for each in empty:
         ray.kill(each)

@@ -4,6 +4,7 @@
 ``keyed_objects`` finds the object for a family's key, ``argument_decoding`` unpickles a call's arguments,
 ``guard_evaluation`` parks a ``@when`` call until its guard holds, ``method_calls`` runs the method, and
 ``constructors`` creates objects. ``answers`` encodes each result or error, and ``sessions`` keeps it for a retry.
+``deadlines`` has the timeouts and timers, and offers the repeated ones to the leader in a ``fair_order``.
 
 ``log_clock``, ``deadlines``, ``pending_grants``, ``idempotency_keys``, ``handle_references``, ``quarantine_cases``,
 ``replication_modes`` and ``copy_ledger`` own the other parts. ``state_machine.state`` lists all owners.
