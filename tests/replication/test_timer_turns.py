@@ -107,6 +107,17 @@ def test_timeouts_and_rare_timers_are_on_time_beside_pollers(client: Client) -> 
     assert wake_ups(client, [rare], 1.4)[0] >= 6
 
 
+def test_a_call_with_a_few_short_sleeps_passes_the_objects_that_have_long_polled_as_often(client: Client) -> None:
+    for _ in range(30):
+        started(client, "repeat", 0.01)
+    sleeper = client.create(Poller)
+    client.cluster.run(3.0)
+    for _ in range(10):
+        call = client.submit(calling(sleeper, "sleep_twice"))
+        client.cluster.run(5 * TICK_S)
+        assert client.result(call) == "slept"
+
+
 def test_pollers_go_on_after_a_failover_that_loses_a_turn(client: Client) -> None:
     cluster = client.cluster
     poller = started(client, "start", 0.09)

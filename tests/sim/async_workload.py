@@ -29,6 +29,7 @@ class SlowCounter:
         async with self._lock:
             seen = self._value
             parts = await asyncio.gather(*(asyncio.sleep(0.004 * part, 1) for part in range(by)))
+            await asyncio.sleep(0.001)  # A second sleep has to wait for a turn.
             self._value = seen + sum(parts)
             return self._value
 

@@ -95,6 +95,7 @@ class Deadlines:
         #: The repeated alarms: those that no slot has found due, and by object those that wait for a turn.
         self._repeated = _Heap()
         self._overdue: dict[int, _Heap] = {}
+        #: It has exactly the objects in ``_overdue``.
         self._fair_order = FairOrder()
         #: The time of the last slot that has handled deadlines.
         self._now_ns = 0
@@ -123,11 +124,11 @@ class Deadlines:
         """Replace all deadlines by those of these waiters and alarms."""
         self._prompt = _Heap()
         self._repeated = _Heap()
-        self._overdue = {}
+        self._overdue = {object_id: _Heap() for object_id in self._overdue}  # They keep their places in the order.
         self._offers = None
         for target in live:
             self.set(target)
-        self._fair_order.keep_only(object_id_of(timer.target) for timer in self._repeated)
+        self._fair_order.keep_only({object_id_of(timer.target) for timer in self._repeated})
 
     def remove(self, belongs: Callable[[Waiter | Alarm], bool]) -> list[Waiter | Alarm]:
         """Remove and return some waiters and alarms, in the order in which they come due. They keep their deadlines."""
@@ -181,7 +182,7 @@ class Deadlines:
         scan runs only after many deletions.
         """
         self._n_deletions += count
-        if 0 < len(self) <= _TIMERS_PER_DELETION * self._n_deletions:
+        if len(self) <= _TIMERS_PER_DELETION * self._n_deletions:
             self._n_deletions = 0
             self.reset([timer for timer in self.live() if group_of(object_id_of(timer))])
 
@@ -229,7 +230,7 @@ class Deadlines:
     def _find_offers(self) -> list[_Deadline]:
         """Return one alarm of each object that waits, then those that come due next, and then more of the first."""
         self._find_overdue()  # Some may have been removed and set again, as for a copy of their group.
-        heaps = [self._overdue[object_id] for object_id in self._fair_order.first(_PER_TURN, self._is_waiting)]
+        heaps = self._first_overdue()
         room = _PER_TURN - len(heaps)
         offers = [heap[0] for heap in heaps] + self._repeated.earliest(room)
         for heap in heaps:
@@ -237,11 +238,17 @@ class Deadlines:
                 offers += heap.earliest(_PER_TURN // len(heaps))[1:]
         return offers
 
-    def _is_waiting(self, object_id: int) -> bool:
-        """Return whether an object still has an alarm that waits for a turn. If not, drop its heap."""
-        if object_id in self._overdue and not self._overdue[object_id].first():
-            del self._overdue[object_id]
-        return object_id in self._overdue
+    def _first_overdue(self) -> list[_Heap]:
+        """Return the alarms of the objects at the front of the order. Drop the objects that have none left."""
+        while self._overdue:
+            object_ids = self._fair_order.first(_PER_TURN)
+            emptied_ids = [object_id for object_id in object_ids if not self._overdue[object_id].first()]
+            if not emptied_ids:
+                return [self._overdue[object_id] for object_id in object_ids]
+            for object_id in emptied_ids:
+                del self._overdue[object_id]
+                self._fair_order.remove(object_id)
+        return []
 
     def has_overdue(self, object_id: int, more_than: int) -> bool:
         """Return whether so many alarms of an object wait for a turn."""
@@ -271,6 +278,7 @@ class Deadlines:
             # A deadline gives its object a turn too, so that a timeout does not overtake the sleep for which it waits.
             prompt_due = self._prompt.earliest(len(self._prompt), horizon_ns)
             for object_id in dict.fromkeys(object_id_of(timer.target) for timer in prompt_due):
+                self._fair_order.count_as_new(object_id)
                 self._admit(object_id, _PER_TURN, horizon_ns, admitted)
         while True:
             prompt = self._prompt.first(horizon_ns)
@@ -300,5 +308,7 @@ class Deadlines:
             admitted.push(timer)
         self._offers = None
         self._fair_order.remove(object_id)
-        if self._is_waiting(object_id):
-            self._fair_order.add(object_id, heap[0].target.delay_ns)
+        if first := heap.first():
+            self._fair_order.add(object_id, first.target.delay_ns)
+        else:
+            del self._overdue[object_id]

@@ -1,71 +1,65 @@
 """The order in which objects get turns, when more of their repeated timers are due than can run.
 
-This is self-clocked fair queueing (Golestani, 1994). Each timer that runs moves its object back by the timer's
-frequency. So objects that poll alike take turns, however many tasks each has, and a timer that rings twice a second
-goes ahead of thousands that would ring a hundred times. No object waits for ever.
+Objects whose timers have about the same delay share a **lane**. The lanes are served round robin, and so are the
+objects in each. So a timer that rings twice a second does not wait behind thousands that would ring a hundred times,
+an object gains nothing by having many tasks, and none waits for ever. Objects that have only just begun to repeat have
+lanes of their own, like the new flows of FQ-CoDel, so that a call with a few short sleeps passes the pollers too.
 
 The order is only advice to the leader. No snapshot has it, and replicas may differ in it.
 """
 
 from __future__ import annotations
 
-import heapq
-from collections.abc import Callable, Iterable
+from collections import OrderedDict
+from collections.abc import Collection
+from itertools import chain, islice, zip_longest
 
-#: A frequency counts as between these two. Their ratio bounds how often one object can pass another.
-_LOWEST_HZ = 2.0
-_HIGHEST_HZ = 100.0
-#: An object that has had no turn lately begins this far ahead of the others, so that a few short sleeps are on time.
-_HEAD_START = 3 * _HIGHEST_HZ
+#: An object is new for this many turns.
+_NEW_TURNS = 8
+_MILLISECOND_NS = 1_000_000
+
+#: The number of bits of the delay in milliseconds, and whether the objects are new.
+_Lane = tuple[int, bool]
 
 
 class FairOrder:
-    """A queue of object ids, each with a *place*. The lowest place goes first."""
+    """A queue of object ids."""
 
     def __init__(self) -> None:
-        #: The objects in the queue, and a heap of their places and ids. The heap may still have earlier places.
-        self._queued: set[int] = set()
-        self._heap: list[tuple[float, int]] = []
-        #: The last place of each object since the queue was empty, and the highest place that has been at the front.
-        self._places: dict[int, float] = {}
-        self._front = 0.0
+        #: The lanes that have objects, and the objects in each, in the order in which they are served.
+        self._lanes: OrderedDict[_Lane, OrderedDict[int, None]] = OrderedDict()
+        self._lane_of: dict[int, _Lane] = {}
+        #: The number of each object's turns since ``count_as_new``.
+        self._n_turns: dict[int, int] = {}
 
     def add(self, object_id: int, delay_ns: int) -> None:
         """Queue an object for a timer with this delay, unless it is queued."""
-        if object_id in self._queued:
+        if object_id in self._lane_of:
             return
-        frequency_hz = min(max(1e9 / delay_ns, _LOWEST_HZ), _HIGHEST_HZ)
-        foremost = self._front - _HEAD_START
-        place = max(self._places.get(object_id, foremost), foremost) + frequency_hz
-        self._places[object_id] = place
-        self._queued.add(object_id)
-        heapq.heappush(self._heap, (place, object_id))
+        n_turns = self._n_turns.get(object_id, 0)
+        self._n_turns[object_id] = n_turns + 1
+        lane = (delay_ns // _MILLISECOND_NS).bit_length(), n_turns < _NEW_TURNS
+        self._lane_of[object_id] = lane
+        self._lanes.setdefault(lane, OrderedDict())[object_id] = None
 
     def remove(self, object_id: int) -> None:
-        """Take an object out of the queue, because it has had its turn."""
-        self._queued.discard(object_id)
+        """Take an object out of the queue. Its lane goes to the back."""
+        lane = self._lane_of.pop(object_id)
+        del self._lanes[lane][object_id]
+        if self._lanes[lane]:
+            self._lanes.move_to_end(lane)
+        else:
+            del self._lanes[lane]
 
-    def first(self, count: int, is_waiting: Callable[[int], bool]) -> list[int]:
-        """Return the objects at the front. Drop those among them that wait no more."""
-        found: list[tuple[float, int]] = []
-        while self._heap and len(found) < count:
-            place, object_id = heapq.heappop(self._heap)
-            if object_id not in self._queued or place != self._places[object_id]:
-                continue
-            if is_waiting(object_id):
-                found.append((place, object_id))
-            else:
-                self.remove(object_id)
-        for entry in found:
-            heapq.heappush(self._heap, entry)
-        if found:
-            self._front = max(self._front, found[0][0])
-        else:  # An object owes nothing for the turns that nobody else has wanted.
-            self._places.clear()
-        return [object_id for _, object_id in found]
+    def first(self, count: int) -> list[int]:
+        """Return the objects at the front."""
+        rounds = zip_longest(*self._lanes.values())
+        return list(islice((object_id for object_id in chain.from_iterable(rounds) if object_id is not None), count))
 
-    def keep_only(self, object_ids: Iterable[int]) -> None:
-        """Forget all other objects."""
-        self._places = {object_id: self._places[object_id] for object_id in self._places.keys() & object_ids}
-        self._queued &= self._places.keys()
-        self._heap = sorted((self._places[object_id], object_id) for object_id in self._queued)
+    def count_as_new(self, object_id: int) -> None:
+        """Forget an object's turns, because a timer that a call has set may begin another series."""
+        self._n_turns.pop(object_id, None)
+
+    def keep_only(self, object_ids: Collection[int]) -> None:
+        """Forget the turns of all other objects, which may be deleted."""
+        self._n_turns = {object_id: count for object_id, count in self._n_turns.items() if object_id in object_ids}

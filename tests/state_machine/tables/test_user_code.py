@@ -62,3 +62,23 @@ def test_a_copy_that_refers_into_a_large_table_sees_its_changes(load: Load) -> N
         client.call(shop, method)
         written = Writer(*tables).write_copy(group, [])
         assert Reader(*tables).load_copy(group, *written).instances[shop].row is machine.objects[shop].instance.row
+
+
+def test_the_variables_of_a_code_are_searched_again_only_after_an_assignment() -> None:
+    count = 0
+
+    class Shop:
+        limit = 1
+
+        def sell(self) -> None:
+            nonlocal count
+            count += 1
+
+    client = Log().open()
+    shop = client.create(Shop)
+    code = client.log.machines[0].objects.by_id[shop].code
+    assert code.find_variables() is code.find_variables()
+    code.cls.limit = 5
+    assert sorted(code.find_variables().by_name.values()) == [0, 5]
+    code.cls().sell()
+    assert sorted(code.find_variables().by_name.values()) == [1, 5]
