@@ -527,8 +527,7 @@ class StateMachine:
         if command.key is not None:
             return self._idempotent_calls.call(session, seq, command, command.key)
         # A read comes through the log if it has to create or keep the object of a key, or to fill a cache.
-        may_be_read = command.family_keys or command.was_read
-        if may_be_read and state.objects.is_readonly(command.object_id, command.method):
+        if (command.family_keys or command.was_read) and state.objects.is_readonly(command.object_id, command.method):
             return self._results.read_in_log(session, seq, command)
         if state.quarantines.cases and keep_release(state, session.id, seq, command):
             return value(None)
