@@ -19,6 +19,7 @@ from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Cancel, CloseSession, EndTask, Entry, OpenSession, encode_message
 from concoord_ray.protocol.snapshots import SnapshotUnusable
 from concoord_ray.runtime.context import CallContext
+from concoord_ray.state_machine.state import StoredState
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.pickling import shop
 from tests.state_machine.log import SECOND_NS, Client, Handle, calling, creation, error, refused, result
@@ -407,3 +408,10 @@ def test_a_failed_restore_changes_nothing(how: str, log: RestoredLog, client: Cl
 def test_another_ensembles_snapshot_is_refused() -> None:
     with pytest.raises(SnapshotUnusable, match="there"):
         StateMachine("here").restore(StateMachine("there").snapshot())
+
+
+def test_no_field_of_a_snapshot_is_left_at_its_default(monkeypatch: pytest.MonkeyPatch) -> None:
+    state = StateMachine("here").state
+    monkeypatch.setattr("concoord_ray.state_machine.state.StoredState", dict)
+    written: Any = state.to_stored(lambda _: (0, 0))
+    assert set(written) == set(StoredState.__struct_fields__)
