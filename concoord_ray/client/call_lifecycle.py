@@ -151,6 +151,7 @@ class CallTracker(LeaderConnection):
         self._cancelling: dict[Key, PendingCall] = {}
         #: When ``_retry_queued`` runs next.
         self._retry_at_s = 0.0
+        self.requests.on_new_leader = self._renumber_reads
 
     # Steps that callers hand to the loop.
 
@@ -499,6 +500,15 @@ class CallTracker(LeaderConnection):
         call.may_be_sent = False
         call.queued_at_s = time.monotonic()
         self._order.put_back(call)
+
+    def _renumber_reads(self) -> None:
+        """Give the unanswered pipelined reads new numbers, so that no late reply of an earlier leader counts for them.
+
+        Such a reply could be from an older state than that from which the new leader has answered the read before it.
+        """
+        for read in self._order.sent_reads():
+            self._leave_state(read)
+            self._send_again(read)
 
     # The end of a call.
 

@@ -15,7 +15,8 @@ pair of calls is kept in order by another means:
   round trip for each call. A read of a shipped class avoids that by going through the log, if it is still waiting
   itself. A user's read never does: it may write a file, which every replica would then do.
 - **Read, then read.** Both are sent at once. If the second is answered first, it may have seen an older state, and is
-  sent again when the first is answered.
+  sent again when the first is answered. The order of replies tells that only if one leader gives both, so the reads
+  get new numbers for each new leader.
 
 This module does no I/O. It runs on the client's loop.
 """
@@ -66,6 +67,10 @@ class CallOrder:
     def unsent(self) -> list[PendingCall]:
         """Return the calls that wait to be sent."""
         return [*self._line.values(), *self._beside]
+
+    def sent_reads(self) -> list[PendingCall]:
+        """Return the pipelined reads that were sent and are not answered."""
+        return list(self._reads)
 
     def reads_before_writes(self) -> list[PendingCall]:
         """Return the pipelined reads, sent or not, if any write waits to be sent."""

@@ -139,6 +139,8 @@ class RequestSender:
         self.endings: list[Ending] = []
         #: The replica that requests are sent to, None without a leader.
         self.leader: int | None = None
+        #: Called before the unanswered requests go to a new leader. It may ``forget`` some of them.
+        self.on_new_leader: Callable[[], None] = lambda: None
         #: The last announcement of a leader, which names its release; None before the first.
         self.leading: Leading | None = None
         #: Whether that leader has another release than this process.
@@ -533,6 +535,8 @@ class RequestSender:
         if self.leadership.leader == self.leader:
             return
         self.leader = self.leadership.leader
+        if self.leader is not None:
+            self.on_new_leader()
         self._waiting.clear()
         self._busy_since_s = None
         for pending in list(self._pending.values()):

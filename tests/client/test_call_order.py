@@ -161,6 +161,20 @@ def test_a_read_that_is_answered_before_an_earlier_one_is_made_again(caller: Cal
     assert caller.out() == ["w1"]
 
 
+def test_the_late_reply_of_an_earlier_leader_does_not_count_for_a_pipelined_read(caller: Caller) -> None:
+    reads = [caller.make(name) for name in ("r1", "r2")]
+    caller.make("w1")
+    caller.out()
+    late = caller.entries["r2"]
+    caller.receive(NotLeader(None, has_quorum=True))
+    caller.receive(LEADING)
+    assert caller.out() == ["r1", "r2"]
+    caller.answer(caller.entries["r1"].seq, 6)
+    caller.answer(late.seq, 5)
+    caller.answer(caller.entries["r2"].seq, 6)
+    assert ([read.result() for read in reads], caller.out()) == ([6, 6], ["w1"])
+
+
 def test_a_process_that_ends_gives_up_the_reads_that_its_writes_wait_for(caller: Caller) -> None:
     caller.make("r1")
     caller.make("w1")

@@ -20,7 +20,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import OutcomeUnknown
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Call, CloseSession, Command, MethodFlag, Outcome, encode_plain
-from concoord_ray.roles.member_directory import Discovery
+from concoord_ray.roles.member_directory import Boot, Discovery
 from concoord_ray.roles.wire import Result
 from tests.sim.members import Life, boot_of
 from tests.sim.process import Process
@@ -43,11 +43,18 @@ class SimulatedCall(PendingCall):
 class WatchedTracker(CallTracker):
     """A caller that checks its answers; its own failure ends the run."""
 
+    def __init__(self, boot: Boot, discovery: Discovery) -> None:
+        super().__init__(boot, discovery, "simulated", gateway=0)
+        #: Each of these is called once, when the next read has ended.
+        self.after_next_read: list[Callable[[], None]] = []
+
     def ended(self, ending: Ending) -> None:
         call = self._sent.get((ending.session, ending.seq))
         if call is not None:
             check_received(call, ending)
         super().ended(ending)
+        while ending.seq < 0 and self.after_next_read:
+            self.after_next_read.pop()()
 
     def broken(self, error: BaseException) -> None:
         Process.current.failed(error)
@@ -78,7 +85,7 @@ class ClientProcess:
         self.process = process
         self.host = process.host
         self.config = config
-        self.tracker: CallTracker | None = None
+        self.tracker: WatchedTracker | None = None
         self._discovery = discovery
         self._remote = remote
         self._refs = itertools.count()
@@ -138,9 +145,7 @@ class ClientProcess:
         self._hand_over(close)
 
     async def _begin(self) -> None:
-        self.tracker = WatchedTracker(
-            boot_of(self.process.member, self.config), self._discovery, "simulated", gateway=0
-        )
+        self.tracker = WatchedTracker(boot_of(self.process.member, self.config), self._discovery)
         await self.tracker.start()
 
     def _hand_over(self, step: Callable[[CallTracker], None]) -> None:

@@ -240,6 +240,10 @@ class Cluster(ABC, Generic[R]):
         """Refuse: only the whole system has executors."""
         return None
 
+    def delay_replies(self, host: Host) -> Callable[[], None] | None:
+        """Refuse: only the whole system has clients."""
+        return None
+
     def may_crash(self, host: Host) -> bool:
         """Any process may die at any time, since its data stay."""
         return True

@@ -44,6 +44,8 @@ class FaultKind(Enum):
     STALL = "stall"
     #: A wall clock is far off, and then right again.
     WRONG_WALL = "wrong_wall"
+    #: A leader's replies are held up, and arrive among those of the next leader.
+    LATE_REPLIES = "late_replies"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,6 +72,7 @@ class FaultProfile:
     move: float = 0.0
     stall: float = 0.0
     wrong_wall: float = 0.0
+    late_replies: float = 0.0
     max_jump_s: float = 30.0
     max_drift_ppm: int = 100_000
 
@@ -147,6 +150,9 @@ class Cluster(Protocol):
     def stall(self, host: Host) -> Callable[[], None] | None:
         """Stop the executor of the host's replica. Return a function that lets it go on, None if there is none."""
 
+    def delay_replies(self, host: Host) -> Callable[[], None] | None:
+        """Hold up a replica's replies, and depose it. Return a function that ends both, None without clients."""
+
     def restart(self, host: Host) -> None:
         """Bring the host up and start its roles again."""
 
@@ -187,7 +193,8 @@ def _draw(
         return tuple(rng.sample(list(hosts), rng.randint(1, max(1, len(hosts) // 2)))), 0.0
     if kind is FaultKind.CLOG:
         return tuple(rng.sample(list(hosts), min(2, len(hosts)))), 0.0
-    strikes_partner = partners and (kind in (FaultKind.STALL, FaultKind.WRONG_WALL) or rng.random() < 1 / 3)
+    is_for_leader = kind in (FaultKind.STALL, FaultKind.WRONG_WALL, FaultKind.LATE_REPLIES)
+    strikes_partner = partners and (is_for_leader or rng.random() < 1 / 3)
     victims = rng.choice(partners)[:1] if strikes_partner else (rng.choice(list(hosts)),)
     if kind is FaultKind.CLOCK_JUMP:
         return victims, round(rng.uniform(0, profile.max_jump_s), 6)
@@ -259,8 +266,8 @@ class Nemesis:
         if fault.kind is FaultKind.BLACKOUT:
             return self._black_out()
         host = hosts[fault.victims[0]]
-        if fault.kind is FaultKind.PAUSE:
-            return self._pause(host)
+        if fault.kind in (FaultKind.PAUSE, FaultKind.LATE_REPLIES):
+            return self._pause(host) if fault.kind is FaultKind.PAUSE else self._cluster.delay_replies(host)
         if fault.kind in (FaultKind.MOVE, FaultKind.STALL):
             return self._cluster.move(host) if fault.kind is FaultKind.MOVE else self._cluster.stall(host)
         if fault.kind in (FaultKind.CRASH, FaultKind.WIPE, FaultKind.DAMAGE):

@@ -30,7 +30,7 @@ from tests.sim.keys_workload import KeyScripts
 from tests.sim.locks_workload import LockScripts
 from tests.sim.members import WATCHED, AcceptorFiles, Discovery, Life, NodeDisk, ReplicaFiles
 from tests.sim.network import size_and_checksum
-from tests.sim.order_workload import OrderScripts
+from tests.sim.order_workload import OrderScripts, ReadingScripts
 from tests.sim.process import Process, simulated
 from tests.sim.scenario import Kind, Scenario
 from tests.sim.stalls import stall
@@ -151,6 +151,25 @@ class FullStack(Cluster[Life]):
     def stall(self, host: Host) -> Callable[[], None] | None:
         life = next((each for each in self.replicas.values() if each.host is host and each.has_begun), None)
         return None if life is None or life.process.stalled is not None else stall(life, self.scenario.config)
+
+    def delay_replies(self, host: Host) -> Callable[[], None]:
+        """One client gets its replies just after another leader has answered a read. The others write meanwhile."""
+        routes = self._tcp.routes
+        client = self.clients[self._client_hosts[0].name]
+        faults = [routes.clog([(host.name, client.host.name)])]
+        if client.tracker is not None:
+            client.tracker.after_next_read.append(partial(routes.repair, faults[0]))
+
+        def depose() -> None:
+            if faults:
+                faults.append(routes.clog((host.name, member.name) for member in self.members()))
+
+        def undo() -> None:
+            while faults:
+                routes.repair(faults.pop())
+
+        self.scheduler.after(self.scenario.think_max_s, depose)  # Until then it answers the client's next calls.
+        return undo
 
     def is_present(self, shell: Life) -> bool:
         return shell.has_begun
@@ -301,6 +320,7 @@ class FullStack(Cluster[Life]):
             Kind.CLOCKS: ExpiryScripts,
             Kind.IDLE: IdleScripts,
             Kind.ORDER: OrderScripts,
+            Kind.DEPOSED: ReadingScripts,
             Kind.ASYNC: AsyncScripts,
         }
         kind = kinds.get(self.scenario.kind, Scripts)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from concoord_ray.client.call_lifecycle import CallTracker
 from concoord_ray.client.call_order import CallOrder
 from concoord_ray.state_machine.tables.sessions import Session
 from tests.sim.mutants import mutant
@@ -32,3 +33,8 @@ def _write_passes_read(original: Any, order: Any, call: Any) -> bool:
 def _takes_early_reply(order: Any, read: Any) -> bool:
     """The reply to a read counts although an earlier read is unanswered."""
     return False
+
+
+@mutant(CallTracker, "_renumber_reads", Kind.DEPOSED, "CallersOrder", seeds=60)
+def _takes_deposed_leaders_reply(tracker: Any) -> None:
+    """A deposed leader's late reply to a read counts, although the next leader has answered the read before it."""

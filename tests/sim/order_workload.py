@@ -51,6 +51,8 @@ class OrderScripts(Scripts):
 
     objects = (*OBJECTS, ("turns", Turns, ()), ("never set", Event, ()))
     readers = 0.0
+    #: The weights of ``take``, ``look``, ``look_late`` and ``wait`` in a burst.
+    weights = (8, 5, 1, 1)
     _numbers: Iterator[int]
 
     def thread(self, name: str) -> Script:
@@ -68,7 +70,7 @@ class OrderScripts(Scripts):
         yield Burst((*pipelined, last), self._rng.choice((1e-6, 0.001, 0.01)))
 
     def _any_call(self, name: str) -> Ask:
-        op = self._rng.choices(("take", "look", "look_late", "wait"), (8, 5, 1, 1))[0]
+        op = self._rng.choices(("take", "look", "look_late", "wait"), self.weights)[0]
         if op == "wait":
             command = Call(self._ids["never set"], "wait", name, encode_arguments((0.3,), {}))
             return Ask(name, "never set", "wait", (), command)
@@ -78,3 +80,9 @@ class OrderScripts(Scripts):
     def _final_state(self, name: str) -> Script:
         yield from super()._final_state(name)
         yield self._call(name, "turns", "overtaken", readonly=True)
+
+
+class ReadingScripts(OrderScripts):
+    """Bursts in which several reads are often under way together, and are answered at different times."""
+
+    weights = (1, 4, 3, 0)

@@ -62,6 +62,8 @@ class Kind(Enum):
     IDLE = "idle"
     #: FULL with bursts of calls that are not waited for, and often with limits that they meet.
     ORDER = "order"
+    #: ORDER with more reads, and with deposed leaders whose replies arrive among those of the next.
+    DEPOSED = "deposed"
     #: FULL with objects whose async methods wait in asyncio's primitives.
     ASYNC = "async"
 
@@ -148,6 +150,9 @@ def draw(seed: int, kind: Kind) -> Scenario:
     if kind is Kind.THIN:
         return _thin(seed, rng)
     scenario = _full(seed, kind, rng) if kind.has_clients else _protocol(seed, rng)
+    if kind is Kind.DEPOSED:  # A fault has to outlast an election.
+        faults = replace(scenario.faults, storm_s=5.0, mean_interval_s=1.0, duration_min_s=1.2, late_replies=40.0)
+        return replace(scenario, faults=faults, think_max_s=0.2)
     if kind is Kind.STALLS:
         faults = replace(scenario.faults, storm_s=5.0, mean_interval_s=0.7, duration_min_s=0.4, duration_max_s=3.0)
         return replace(scenario, faults=replace(faults, stall=6.0))
