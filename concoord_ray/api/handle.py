@@ -259,8 +259,10 @@ class Method(Generic[P, R]):
         connection = self._handle.concoord_connection()
         window = connection.client.windows[self._flags & PARKS]
         # A release never waits for room: the calls that fill the window may be waiting for it.
-        if (window.is_full or window.waiting) and not self._flags & GIVES_BACK:
-            await window.turn()
+        if (window.is_full or window.line.callers) and not self._flags & GIVES_BACK:
+            # The arguments are pickled only when there is room, so their size is not known yet.
+            is_small = bool(self._flags & TAKES) or not (args or kwargs)
+            await window.turn(owner, is_small=is_small, timeout_s=self._timeout_s)
         call, refs = self._pending_call(connection, args, kwargs, [], owner, line, is_blocked=is_blocked)
         result: R = await (connection.client.run_async(call) if refs is None else refs.run_async(call))
         return result
@@ -280,7 +282,8 @@ class Method(Generic[P, R]):
         Outside of an event loop, this method first waits briefly for the reply, because a ref that already has its
         value is cheaper. It waits up to 3 ms, or 20 ms if the call acquires something; in a process's first call,
         40 ms more. It also fetches the values of ObjectRef arguments that are ready. One that is not ready holds back
-        this call, and the caller's later calls to this object.
+        this call, and the process's later calls to this object. A loop that gets far ahead of the ensemble is slowed
+        down.
 
         A call that acquires something, such as ``acquire`` or ``get``, is cancelled if every reference to its ObjectRef
         is gone while it waits, for example after ``ray.get(ref, timeout=...)`` has timed out. If the grant comes before

@@ -6,7 +6,7 @@ The way of a call, from its caller to the leader:
 - ``fast_path``: lets a blocked thread send its call and read the reply itself.
 - ``call_lifecycle``: ``CallTracker``, which sends, retries, cancels and acknowledges each call.
 - ``call_order``: keeps calls in the order in which they were made. ``calls_awaiting_refs``: those that wait for
-  ``ObjectRef``s.
+  ``ObjectRef``s. ``pacing``: slows down a loop of calls, so that other threads do not wait long behind it.
 - ``request_retries``: sends a request until it is answered. ``leader_tracking``: who leads. Neither does I/O.
 - ``leader_connection``: connects those two to the replicas.
 

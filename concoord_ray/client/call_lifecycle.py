@@ -41,6 +41,7 @@ from concoord_ray.client.loss_errors import (
     replaced_ensemble_error,
     unsent_expiry_error,
 )
+from concoord_ray.client.pacing import Mark
 from concoord_ray.client.pending_call import (
     ANSWERED,
     AWAITS_LOSS,
@@ -167,6 +168,12 @@ class CallTracker(LeaderConnection):
         else:
             self._start(call)
 
+    def place_mark(self, mark: Mark) -> None:
+        """Have a mark end when the calls that have started before it have had their turn."""
+        mark.queued_at_s = time.monotonic()
+        if self._order.admit(mark):
+            mark.end(NO_RESULT)
+
     def complete(self, call: PendingCall, outcome: Call | Reply) -> None:
         """Give a call that ``lacks_arguments`` its full command; or end it with the error of one of its arguments."""
         if isinstance(outcome, Reply):
@@ -235,9 +242,14 @@ class CallTracker(LeaderConnection):
         session = self.sessions.current
         return None if session is None else session.id
 
+    def await_arguments(self, call: PendingCall) -> None:
+        """Note that a call which is about to begin has to wait for ``complete``."""
+        call.lacks_arguments = True
+        self._held_calls.expect(call)
+
     def is_held_back(self, call: PendingCall) -> bool:
         """Return whether a new call has to wait for ``ObjectRef``s: its own, or those of an earlier call."""
-        return call.lacks_arguments or self._held_calls.holds_back(call)
+        return call.lacks_arguments or self._held_calls.will_hold_back(call)
 
     def may_pass(self, call: PendingCall) -> bool:
         """Return whether a new call may skip the loop, because it would overtake none that the loop has begun."""
@@ -378,7 +390,10 @@ class CallTracker(LeaderConnection):
             self.tasks.watch_again(call.caller)  # It may have ended while there was no session to report that to.
             self._start(call)
         while (ready := self._order.take_next()) is not None:
-            if not self._send(ready):
+            if type(ready) is Mark:
+                self._finish(ready)
+                ready.end(NO_RESULT)
+            elif not self._send(ready):
                 if self.sessions.refusal is None:  # After a refusal, ``tick`` asks again.
                     self.open_session()
                 break

@@ -93,7 +93,7 @@ class CallOrder:
             return True
         self._join_line(call)
         if call.readonly:
-            if _is_shipped(call):
+            if is_shipped(call):
                 self._last_reads[call] = None
         elif call.is_pipelined and not call.flags & GIVES_BACK:  # Releases come too seldom to be worth a log entry.
             while self._last_reads:  # In the log, these reads need not be answered before this write is sent.
@@ -209,7 +209,7 @@ class CallOrder:
         self.is_clear = not (self._writes or self._reads or self._line or self._beside)
 
 
-def _is_shipped(call: PendingCall) -> bool:
+def is_shipped(call: PendingCall) -> bool:
     """Return whether a call is of one of this package's methods. Only a user's own method has a help text."""
     return call.about is not None and type(call.command) is Call and call.command.method not in call.about.about.help
 

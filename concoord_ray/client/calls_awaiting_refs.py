@@ -1,10 +1,10 @@
 """Hold back the calls whose ``ObjectRef`` arguments are not ready, and the calls that have to follow them.
 
-As with an actor, such a call holds back its caller's later calls to the same object. It holds back no others, since one
-of them may be what the ref waits for: ``h.add.remote(q.get.remote()); q.put.remote(1)``. A call joins the order of the
-process (``call_order``) only when it leaves here.
+As with an actor, such a call holds back its process's later calls to the same object, from whichever thread. It holds
+back no others, since one of them may be what the ref waits for: ``h.add.remote(q.get.remote()); q.put.remote(1)``. A
+call joins the order of the process (``call_order``) only when it leaves here.
 
-This module does no I/O. It runs on the client's loop, except for ``holds_back``.
+This module does no I/O. It runs on the client's loop, except for the methods that any thread may call.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def allows_out_of_order(info: ObjectInfo) -> bool:
 
 
 class HeldCalls:
-    """The held calls of one process, in one queue for each thread and object."""
+    """The held calls of one process, in one queue for each object."""
 
     def __init__(self) -> None:
         #: Empty if no call is held. Any thread may test that.
@@ -42,6 +42,8 @@ class HeldCalls:
         self._key_of: dict[PendingCall, Hashable] = {}
         #: The keys of the queues whose first call may be free to go.
         self.changed: list[Hashable] = []
+        #: The calls that will hold back others, and are still on their way to the loop. With the keys of their queues.
+        self._expected: dict[PendingCall, Hashable] = {}
 
     def __iter__(self) -> Iterator[PendingCall]:
         return iter(self._key_of)
@@ -51,17 +53,28 @@ class HeldCalls:
 
     def holds_back(self, call: PendingCall) -> bool:
         """Return whether a new call has to wait behind a held one. Any thread may ask."""
-        return _caller_and_object(call) in self.queues
+        return _queue_key(call) in self.queues
+
+    def expect(self, call: PendingCall) -> None:
+        """Note that the loop is going to ``add`` a call that lacks arguments. Any thread may call this."""
+        key = _queue_key(call)
+        if key is not None and not _may_be_passed(call):
+            self._expected[call] = key
+
+    def will_hold_back(self, call: PendingCall) -> bool:
+        """Return whether a new call has to wait behind one that is held or expected. Any thread may ask."""
+        if self._expected and _queue_key(call) in self._expected.copy().values():  # First: calls move on from there.
+            return True
+        return bool(self.queues) and self.holds_back(call)
 
     def add(self, call: PendingCall) -> None:
         """Hold a call that lacks arguments, or that another one ``holds_back``."""
-        key = _caller_and_object(call)
-        # While a call is waited for, the later calls of its thread are those of other asyncio tasks.
-        may_be_passed = not call.is_pipelined or call.about is None or allows_out_of_order(call.about)
-        if key is None or (key not in self.queues and may_be_passed):
+        key = _queue_key(call)
+        if key is None or (key not in self.queues and _may_be_passed(call)):
             key = call  # A queue of its own, which no later call joins.
         self._key_of[call] = key
         self.queues.setdefault(key, OrderedDict())[call] = None
+        self._expected.pop(call, None)
 
     def completed(self, call: PendingCall) -> None:
         """Note that a call has got its arguments."""
@@ -70,6 +83,7 @@ class HeldCalls:
 
     def remove(self, call: PendingCall) -> None:
         """Stop holding a call, if it is held."""
+        self._expected.pop(call, None)
         key = self._key_of.pop(call, None)
         if key is None:
             return
@@ -93,12 +107,16 @@ class HeldCalls:
                 self.remove(call)
 
 
-def _caller_and_object(call: PendingCall) -> Hashable:
+def _may_be_passed(call: PendingCall) -> bool:
+    """Return whether later calls may pass one that lacks arguments. If it is waited for, they are other callers'."""
+    return not call.is_pipelined or call.about is None or allows_out_of_order(call.about)
+
+
+def _queue_key(call: PendingCall) -> Hashable:
     """Return the key of a call's queue. Return None for a release, and for a command that is for no object."""
     if call.about is None or call.flags & GIVES_BACK:
         return None
-    # The asyncio tasks of a thread count as one caller, or a call in ``asyncio.run`` would pass those made before it.
-    caller, _, ray_task = call.caller.partition(IN_TASK)
-    thread, _, _ = caller.partition("/")
+    # Ray tasks share a worker only by chance, and the next one may be the very task that the ref waits for.
+    _, _, ray_task = call.caller.partition(IN_TASK)
     # The name tells the keys of a family apart, and is all that ``inspect`` knows.
-    return thread, ray_task, call.about.name or call.about.object_id
+    return ray_task, call.about.name or call.about.object_id

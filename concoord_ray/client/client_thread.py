@@ -29,7 +29,8 @@ from concoord_ray.client.call_lifecycle import CallTracker
 from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.caller_names import is_resident
 from concoord_ray.client.fast_path import FastPath, in_background
-from concoord_ray.client.in_flight_limit import Window
+from concoord_ray.client.in_flight_limit import CoroutineLine, Window
+from concoord_ray.client.pacing import Mark, Pacer
 from concoord_ray.client.pending_call import GIVES_BACK, NO_RESULT, PARKS, PendingCall
 from concoord_ray.client.printed_text_display import Printer
 from concoord_ray.client.request_retries import Failed
@@ -149,10 +150,13 @@ class Client:
             on_stop=self._stop,
             on_tick=self._tick,
         )
+        line = CoroutineLine()
         #: The limits on calls in flight, by ``flags & PARKS``.
         self.windows = {
-            flag: Window(boot.config, self.tracker.is_handing_over, is_for_parking=bool(flag)) for flag in (0, PARKS)
+            flag: Window(boot.config, line, self.tracker.is_handing_over, is_for_parking=bool(flag))
+            for flag in (0, PARKS)
         }
+        self.pacer = Pacer(self._place_mark)
         self.tracker.show_output = self._show_output
         self._printer = Printer()
         self._fast_path = FastPath(self.tracker, self.on_loop)
@@ -351,12 +355,25 @@ class Client:
             self.off_loop(partial(_resolve_future, future, call))
 
         self.check_open()
-        window.wait(call)
+        window.wait(call, self.may_block)
+        self.pacer.pace(call)
         window.enter(call)
         call.on_end = ended
         future.add_done_callback(lambda done: self.cancel(call) if done.cancelled() else None)
         self.begin(call)
         return future
+
+    def may_block(self) -> bool:
+        """Return whether calls can end while this thread waits for them."""
+        return not self.is_on_loop
+
+    def _place_mark(self) -> Mark | None:
+        """Put a mark behind the calls that have begun. Return None instead if there is nothing to wait for."""
+        mark = Mark()
+        if self.is_on_loop or (not self._inbox and self.tracker.may_pass(mark)):
+            return None
+        self.on_loop(self.tracker.place_mark, mark)
+        return mark
 
     # The session.
 

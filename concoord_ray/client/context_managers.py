@@ -272,7 +272,8 @@ class ContextManager:
         client = taking.client
         window = client.windows[PARKS]
         try:
-            window.wait(block.acquire)
+            if window.is_full or window.line.callers:
+                await window.turn(block.acquire.caller, is_small=True)
             window.enter(block.acquire)
             ended = block.acquire.awaitable()
             client.begin(block.acquire)

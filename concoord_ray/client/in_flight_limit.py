@@ -3,40 +3,68 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import time
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections import deque
+from collections.abc import Callable, Iterator
 from weakref import WeakValueDictionary
 
 from concoord_ray.client.pending_call import GIVES_BACK, PendingCall
-from concoord_ray.client.sleep_and_wake import PausingTimeout, Sleeper
+from concoord_ray.client.sleep_and_wake import Sleeper
 from concoord_ray.config import Config
 from concoord_ray.errors import Overloaded
-from concoord_ray.protocol.commands import (
-    Call,
-)
-
-if TYPE_CHECKING:
-    pass
+from concoord_ray.protocol.commands import Call
 
 #: How often a waiting call checks whether a full ``Window`` has room again.
 _POLL_S = 0.002
+#: Calls with arguments up to this size are limited only in number. A ``get`` may be what the large ``put``s wait for.
+_SMALL_BYTES = 1 << 10
+
+
+class CoroutineLine:
+    """The coroutines that wait for room. A client's windows share it, so that a caller's calls stay in order."""
+
+    def __init__(self) -> None:
+        #: How many calls each caller has in the line. Empty if nobody waits.
+        self.callers: dict[str, int] = {}
+        self._queues: WeakValueDictionary[asyncio.AbstractEventLoop, deque[asyncio.Future[None]]] = (
+            WeakValueDictionary()
+        )
+
+    @contextlib.contextmanager
+    def place(self, caller: str) -> Iterator[asyncio.Future[None]]:
+        """Keep a place during the block. Yield a future that is done when it is the first of its event loop."""
+        loop = asyncio.get_running_loop()
+        queue = self._queues.setdefault(loop, deque())
+        is_first: asyncio.Future[None] = loop.create_future()
+        if not queue:
+            is_first.set_result(None)
+        queue.append(is_first)
+        self.callers[caller] = self.callers.get(caller, 0) + 1
+        try:
+            yield is_first
+        finally:
+            if others := self.callers.pop(caller, 1) - 1:
+                self.callers[caller] = others
+            queue.remove(is_first)
+            if queue and not queue[0].done():
+                queue[0].set_result(None)
 
 
 class Window:
     """A limit on the number of non-blocking calls in flight, and on the bytes of their arguments.
 
     A client has one window for calls that may park and one for the others, because a thousand calls that wait for a
-    lock must not keep out the call that releases it. Calls that cannot park end by themselves, so a further call waits
-    until their window has room. When the window for parking calls is full, a further call is refused instead.
+    lock must not keep out the call that releases it. A call that finds its window full waits as long as the calls that
+    fill it get answered. If none is for ``quorum_timeout_s``, not counting a hand-over, the window is *stuck*.
 
     A window is thread-safe but has no lock, so each thread may exceed the limit by one call. The docstring of the
     module ``client_thread`` says why there is no lock.
     """
 
     def __init__(
-        self, config: Config, is_handing_over: Callable[[], bool] = lambda: False, *, is_for_parking: bool
+        self, config: Config, line: CoroutineLine, is_handing_over: Callable[[], bool], *, is_for_parking: bool
     ) -> None:
         self._config = config
         self._is_handing_over = is_handing_over
@@ -44,10 +72,11 @@ class Window:
         #: The calls in flight, with the bytes of their arguments; and the sum of those.
         self._sizes: dict[PendingCall, int] = {}
         self._bytes = 0
-        #: For each event loop, the lock at which its coroutines line up in ``turn``.
-        self._queues: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValueDictionary()
-        #: The coroutines that are in ``turn``. A new one must not pass them, even if there is room.
-        self.waiting: set[object] = set()
+        #: When a call has last left that others may have been waiting for.
+        self._moved_at_s = -math.inf
+        self.line = line
+        #: The coroutines in the line that have found no room in this window.
+        self._waiters: set[object] = set()
 
     @property
     def is_empty(self) -> bool:
@@ -77,45 +106,77 @@ class Window:
 
     def leave(self, call: PendingCall) -> None:
         """Stop counting a call as in flight. Safe to repeat."""
+        was_at_limit = len(self._sizes) >= self._config.max_calls_per_process
         size_bytes = self._sizes.pop(call, 0)
         self._bytes -= size_bytes
+        # Small calls may come and go for ever beside large ones that are stuck.
+        if was_at_limit or size_bytes > _SMALL_BYTES:
+            self._moved_at_s = time.monotonic()
 
-    def wait(self, call: PendingCall) -> None:
+    def wait(self, call: PendingCall, may_block: Callable[[], bool] = lambda: True) -> None:
         """Block until the limit allows another call. A release never waits.
 
-        Raises Overloaded after ``quorum_timeout_s``, not counting a hand-over, or at the call's deadline if that is
-        sooner. On an event loop, or for calls that may park, a full window raises Overloaded at once.
+        Raises Overloaded if the window is stuck, at the call's deadline, or at once unless the thread ``may_block``.
         """
         if not self.is_full or call.flags & GIVES_BACK:
             return
-        patience = PausingTimeout(self._config.quorum_timeout_s, self._is_handing_over)
+        is_small = type(call.command) is not Call or len(call.command.args) <= _SMALL_BYTES
+        since_s = time.monotonic()
         sleeper = Sleeper()
-        while self.is_full:
-            is_late = patience.is_over() or time.monotonic() > (call.deadline_s or math.inf)
-            is_on_event_loop = asyncio._get_running_loop() is not None  # The calls in flight may need it to end.
-            if self._is_for_parking or is_on_event_loop or is_late:
+        while not self._has_room(is_small=is_small):
+            if not may_block() or self._is_stuck(since_s) or time.monotonic() > (call.deadline_s or math.inf):
                 raise self._refusal()
             sleeper.sleep(_POLL_S)
+            if asyncio._get_running_loop() is not None:
+                self._drop_ended()
 
-    async def turn(self) -> None:
-        """Wait until the limit allows another call.
+    async def turn(self, caller: str, *, is_small: bool = False, timeout_s: float | None = None) -> None:
+        """Wait until the limit allows another call, and the caller's earlier ones have got into either window.
 
-        The coroutines of one event loop proceed in order of arrival, and only the first of them polls.
+        The coroutines of one event loop proceed in order of arrival, and only the first of them polls. Calls that
+        cannot park end by themselves, so that is all for their window. The other window lets a call that ``is_small``
+        pass those of other callers, and raises Overloaded if it is stuck, or after ``timeout_s``.
         """
-        waiter = object()
-        try:
-            self.waiting.add(waiter)
-            async with self._queues.setdefault(asyncio.get_running_loop(), asyncio.Lock()):
-                while self.is_full:
-                    if self._is_for_parking:
+        if not self._is_for_parking:
+            is_small = False
+            timeout_s = None
+        lacks_room = not self._has_room(is_small=is_small) or (self._waiters and not is_small)
+        if not lacks_room and caller not in self.line.callers:
+            return
+        since_s = time.monotonic()
+        deadline_s = since_s + (timeout_s or math.inf)
+        with self.line.place(caller) as is_first:
+            try:
+                if lacks_room:
+                    self._waiters.add(is_first)
+                await asyncio.wait([is_first], timeout=timeout_s)
+                while not (is_first.done() and self._has_room(is_small=is_small)):
+                    if self._is_for_parking and (self._is_stuck(since_s) or time.monotonic() > deadline_s):
                         raise self._refusal()
                     await asyncio.sleep(_POLL_S)
-        finally:
-            self.waiting.discard(waiter)
+            finally:
+                self._waiters.discard(is_first)
+
+    def _has_room(self, *, is_small: bool) -> bool:
+        return len(self._sizes) < self._config.max_calls_per_process if is_small else not self.is_full
+
+    def _is_stuck(self, since_s: float) -> bool:
+        """Return whether a call that waits since then has seen no progress for ``quorum_timeout_s``."""
+        now_s = time.monotonic()
+        if self._is_handing_over():
+            self._moved_at_s = now_s
+        return now_s - max(since_s, self._moved_at_s) >= self._config.quorum_timeout_s
+
+    def _drop_ended(self) -> None:
+        """Stop counting the calls that have ended. Their coroutines cannot do that while their loop is blocked."""
+        for call in self._sizes.copy():
+            if call.ending is not None:
+                self.leave(call)
 
     def _refusal(self) -> Overloaded:
         kind = "calls that may wait" if self._is_for_parking else "calls"
         return Overloaded(
-            f"Too many {kind} are in flight in this process, or too large ones. This one was not sent: await some of "
-            f"them first, or start the ensemble with a larger max_calls_per_process or max_bytes_per_process."
+            f"Too many {kind} are in flight in this process, or too large ones, and they have not ended in time. This "
+            f"one was not sent: await some of them first, or start the ensemble with a larger max_calls_per_process or "
+            f"max_bytes_per_process."
         )

@@ -2,7 +2,7 @@
 
 A ref comes from the gateway (``client.gateway``), and Ray tells this process how it ended: resolved, cancelled or
 dropped. Two kinds of call leave nothing to cancel, and get a cheaper ref that this process resolves itself: a call that
-is answered before ``.remote()`` returns, and a driver's call of a method that cannot park.
+is answered before ``.remote()`` returns, and a driver's call that can neither park nor is held back.
 
 A cheaper ref is copied into every task that gets it, and Ray counts no references inside its value. So it is only for a
 *simple* result: one that is small and contains no handles. Any other result goes through the gateway, which makes it an
@@ -76,7 +76,7 @@ def start_for_ref(
 
     connection.check_has_ray()
     client.check_open()
-    window.wait(call)
+    window.wait(call, client.may_block)
     span = call.start_span()
     try:
         window.enter(call)
@@ -87,6 +87,7 @@ def start_for_ref(
         if local_ref is not None:
             client.begin(call)
             return local_ref
+        client.pacer.pace(call)
         return _start_with_cheapest_ref(connection, call, finished)
     except BaseException:
         if arguments is not None and call.flags & GIVES_BACK and not arguments.is_used:
@@ -102,7 +103,8 @@ def _start_with_cheapest_ref(
 ) -> ray.ObjectRef[Any]:
     """Start a call that has all its arguments, and return a ref of this process, or else one of the gateway."""
     client = connection.client
-    needs_gateway = _method_of(call) in connection.needs_gateway
+    # ``ray.cancel`` has to stop a call that is held back, and reaches only the gateway's refs.
+    needs_gateway = _method_of(call) in connection.needs_gateway or client.tracker.is_held_back(call)
     if not (call.flags & _CANCELLABLE or is_worker() or needs_gateway) and connection.own_refs is not None:
         return _by_driver(connection, connection.own_refs, call, finished)
     wait_s = _WAIT_FOR_GRANT_S if call.flags & _TAKES else _WAIT_FOR_REPLY_S

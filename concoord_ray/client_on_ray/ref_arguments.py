@@ -79,7 +79,7 @@ class RefArguments:
         if self._error is not None:  # It ends without being held, and so holds back no other call.
             client.on_loop(client.tracker.complete, call, _as_reply(self._error))
             return
-        call.lacks_arguments = True
+        client.tracker.await_arguments(call)
         client.begin(call)
         futures = [ref.future() for ref in self._refs]
         n_futures = len(futures)

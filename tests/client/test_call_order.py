@@ -12,6 +12,7 @@ from concoord_ray.client.calls_awaiting_refs import allows_out_of_order
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.errors import CallTimeout, Overloaded, QuorumLost
 from concoord_ray.objects import Counter, Lock, Map, Queue
+from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.client_messages import Busy, Leading, NotLeader, Read, Reply, Request
 from concoord_ray.protocol.commands import (
     DEFERRED,
@@ -294,16 +295,32 @@ def test_a_read_behind_a_release_fails_when_there_is_no_leader(caller: Caller) -
 # Calls whose arguments are not ready.
 
 
-def test_a_call_without_its_arguments_holds_back_only_its_threads_calls_to_that_object(caller: Caller) -> None:
+def test_a_call_without_its_arguments_holds_back_all_threads_calls_to_that_object(caller: Caller) -> None:
     held = caller.make("w1", lacks_arguments=True)
     caller.make("w2")
     caller.make("w3", owner="1/5")  # An asyncio task of the same thread.
     caller.make("w4", about=SECOND)
     caller.make("w5", owner="2")
     caller.make("w6", flags=MethodFlag.GIVES_BACK)
-    assert caller.out() == ["w4", "w5", "w6"]
+    caller.make("w7", owner=f"1{IN_TASK}next")  # This Ray task may be the one that computes the argument.
+    assert caller.out() == ["w4", "w6", "w7"]
     caller.step(caller.tracker.complete, held, held.command)
-    assert caller.out() == ["w1", "w2", "w3"]
+    assert caller.out() == ["w1", "w2", "w3", "w5"]
+
+
+@pytest.mark.parametrize("begins", [False, True])
+def test_a_caller_knows_that_its_call_is_held_back_before_the_loop_does(caller: Caller, begins: bool) -> None:
+    held, same, other = (
+        PendingCall(Call(about.object_id, "w", "1", b""), is_blocked=False, about=about)
+        for about in (FIRST, FIRST, SECOND)
+    )
+    tracker = caller.tracker
+    tracker.await_arguments(held)
+    if begins:
+        caller.step(tracker.begin, held)
+    assert (tracker.is_held_back(same), tracker.is_held_back(other)) == (True, False)
+    caller.step(tracker.cancel, held)
+    assert not tracker.is_held_back(same)
 
 
 def test_an_awaited_call_without_its_arguments_holds_back_no_other_task(caller: Caller) -> None:

@@ -1,28 +1,31 @@
-"""Limits of a process's pending calls: callers that can block wait their turn in order, others are refused."""
+"""Limits of a process's pending calls: callers wait their turn in order, and are refused if nothing moves."""
 
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
-from concoord_ray.client.in_flight_limit import Window
-from concoord_ray.client.pending_call import GIVES_BACK, PendingCall
+from concoord_ray.client import in_flight_limit
+from concoord_ray.client.in_flight_limit import CoroutineLine, Window
+from concoord_ray.client.pending_call import GIVES_BACK, NO_RESULT, PendingCall
 from concoord_ray.config import Config
 from concoord_ray.errors import Overloaded
 from concoord_ray.protocol.commands import Call
 
 PATIENCE_S = 20.0
+LARGE = 2000
 
 
 def call_of(size_bytes: int = 1, flags: int = 0) -> PendingCall:
     return PendingCall(Call(1, "method", "1", bytes(size_bytes)), flags=flags)
 
 
-def full_window(*, is_for_parking: bool = False) -> tuple[Window, PendingCall]:
+def full_window(*, is_for_parking: bool = False, patience_s: float = 0.01) -> tuple[Window, PendingCall]:
     """Return a window for three calls, and the one large call that fills it."""
-    config = Config(max_calls_per_process=3, max_bytes_per_process=100, quorum_timeout_s=0.01)
-    window, large = Window(config, is_for_parking=is_for_parking), call_of(1000)
+    config = Config(max_calls_per_process=3, max_bytes_per_process=100, quorum_timeout_s=patience_s)
+    window, large = Window(config, CoroutineLine(), lambda: False, is_for_parking=is_for_parking), call_of(LARGE)
     window.wait(large)
     window.enter(large)
     return window, large
@@ -33,7 +36,7 @@ def test_coroutines_enter_in_order_as_far_as_they_fit_and_pass_on_unused_turns()
     entered: dict[int, PendingCall] = {}
 
     async def enter(number: int) -> None:
-        await window.turn()
+        await window.turn(str(number))
         if number != 2:  # As if its arguments could not be pickled.
             window.enter(entered.setdefault(number, call_of()))
 
@@ -52,14 +55,65 @@ def test_coroutines_enter_in_order_as_far_as_they_fit_and_pass_on_unused_turns()
     asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
 
 
-def test_a_window_that_stays_full_refuses_a_thread_but_never_a_release() -> None:
-    window, _ = full_window()
+@pytest.mark.parametrize("is_for_parking", [False, True])
+def test_a_stuck_window_refuses_a_thread_but_no_release_and_no_small_call(is_for_parking: bool) -> None:
+    window, _ = full_window(is_for_parking=is_for_parking)
     with pytest.raises(Overloaded, match="max_bytes_per_process"):
+        window.wait(call_of(LARGE))
+    window.wait(call_of(LARGE, flags=GIVES_BACK))
+    for small in (call_of(), call_of()):
+        window.wait(small)
+        window.enter(small)
+    with pytest.raises(Overloaded, match="max_calls_per_process"):
         window.wait(call_of())
-    window.wait(call_of(flags=GIVES_BACK))
 
 
-def test_calls_that_may_wait_are_refused_instead_of_queued() -> None:
+@pytest.mark.parametrize(("size_bytes", "refused_at_s"), [(LARGE, 65), (1, 15)])
+def test_a_thread_waits_as_long_as_the_calls_that_fill_the_window_get_answered(
+    monkeypatch: pytest.MonkeyPatch, size_bytes: int, refused_at_s: int
+) -> None:
+    """For 50 s, another thread takes each place that becomes free."""
+    window, _ = full_window(is_for_parking=True, patience_s=15)
+    clock = SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s)
+
+    def sleep(*_: object) -> None:
+        clock.now_s += 1
+        if clock.now_s <= 50:
+            window.enter(other := call_of(size_bytes))
+            window.leave(other)
+
+    monkeypatch.setattr(in_flight_limit, "time", clock)
+    monkeypatch.setattr(in_flight_limit, "Sleeper", lambda: SimpleNamespace(sleep=sleep))
+    with pytest.raises(Overloaded):
+        window.wait(call_of(LARGE))
+    assert clock.now_s == refused_at_s
+
+
+async def test_a_blocked_event_loop_does_not_wait_for_its_own_coroutines() -> None:
+    window, large = full_window(patience_s=PATIENCE_S)
+    large.end(NO_RESULT)
+    with pytest.raises(Overloaded):
+        window.wait(call_of(LARGE), may_block=lambda: False)
+    window.wait(call_of(LARGE))
+
+
+async def test_a_stuck_window_of_calls_that_may_wait_refuses_a_coroutine() -> None:
     window, _ = full_window(is_for_parking=True)
     with pytest.raises(Overloaded, match=r"may wait.*max_calls_per_process"):
-        asyncio.run(asyncio.wait_for(window.turn(), PATIENCE_S))
+        await asyncio.wait_for(window.turn("caller"), PATIENCE_S)
+
+
+async def test_a_waiting_coroutine_holds_up_its_own_caller_but_no_consumer() -> None:
+    window, large = full_window(is_for_parking=True, patience_s=PATIENCE_S)
+    other = Window(Config(), window.line, lambda: False, is_for_parking=False)
+    turns = (window.turn("producer"), other.turn("producer"), window.turn("producer", is_small=True))
+    waiting = [asyncio.create_task(turn) for turn in turns]
+    await asyncio.sleep(0)
+    await window.turn("consumer", is_small=True)
+    await other.turn("consumer")
+    with pytest.raises(Overloaded):
+        await window.turn("impatient", timeout_s=0.01)
+    assert not any(task.done() for task in waiting)
+    window.leave(large)
+    await asyncio.wait_for(asyncio.gather(*waiting), PATIENCE_S)
+    assert not window.line.callers

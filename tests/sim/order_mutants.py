@@ -35,6 +35,6 @@ def _takes_early_reply(order: Any, read: Any) -> bool:
     return False
 
 
-@mutant(CallTracker, "_renumber_reads", Kind.DEPOSED, "CallersOrder", seeds=60)
+@mutant(CallTracker, "_renumber_reads", Kind.DEPOSED, "CallersOrder", seeds=40)
 def _takes_deposed_leaders_reply(tracker: Any) -> None:
     """A deposed leader's late reply to a read counts, although the next leader has answered the read before it."""

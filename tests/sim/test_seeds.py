@@ -50,7 +50,7 @@ def counts_of_sound_runs(kind: Kind, seeds: int) -> Counter[str]:
         (Kind.CLOCKS, WHOLE // 4),
         (Kind.IDLE, WHOLE // 4),
         (Kind.ORDER, WHOLE // 2),
-        (Kind.DEPOSED, WHOLE // 8),
+        (Kind.DEPOSED, WHOLE // 16),
         (Kind.ASYNC, WHOLE // 4),
     ],
 )

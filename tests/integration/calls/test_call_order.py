@@ -10,6 +10,10 @@ import pytest
 import ray
 
 import concoord_ray as concoord
+from concoord_ray.client import pacing
+from concoord_ray.client.pending_call import PARKS
+from concoord_ray.client_on_ray.ensemble_connection import connection_to
+from concoord_ray.config import Config
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_full_strength
 from tests.integration.waiting import PATIENCE_S, until
@@ -105,6 +109,56 @@ def test_an_argument_that_is_not_ready_holds_back_later_calls_to_its_object_only
     items.put.remote(3)
     concoord.delete(history)
     assert get([first, last]) == [None, None]
+
+
+def test_an_argument_that_is_not_ready_holds_back_other_threads_too() -> None:
+    history, items = new(), new(concoord.Queue)
+    thread = threading.Thread(target=history.add.remote, args=(items.get.remote(),))
+    thread.start()
+    thread.join(PATIENCE_S)
+    history.add.remote("newer")
+    items.put("older")
+    assert get(history.get.remote()) == ["older", "newer"]
+
+
+def test_a_call_that_is_held_back_can_be_cancelled() -> None:
+    history, items = new(), new(concoord.Queue)
+    refs = [history.add.remote(item) for item in (items.get.remote(), 2, 3)]
+    ray.cancel(refs[1])
+    with pytest.raises(ray.exceptions.TaskCancelledError):
+        get(refs[1])
+    items.put(1)
+    assert get(history.get.remote()) == [1, 3]
+
+
+def test_a_loop_of_writes_and_reads_leaves_few_calls_ahead_of_other_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pacing, "_PATIENCE_S", PATIENCE_S)
+    history = new()
+    reads = []
+    for number in range(150):
+        history.add.remote(number)
+        reads.append(history.get.remote())
+    assert len(connection_to("default").client.windows[0]._sizes) <= 32
+    assert list(map(len, get(reads))) == list(range(1, 151))
+
+
+@pytest.mark.parametrize("way", ["remote", "remote on an event loop", "aio"])
+def test_a_loop_of_large_calls_that_may_wait_is_slowed_down(monkeypatch: pytest.MonkeyPatch, way: str) -> None:
+    items = new(concoord.Queue)
+    window = connection_to("default").client.windows[PARKS]
+    monkeypatch.setattr(window, "_config", Config(max_bytes_per_process=20_000, quorum_timeout_s=PATIENCE_S))
+    wanted = [bytes([number]) * 10_000 for number in range(20)]
+
+    async def put_all(put: Any) -> None:
+        puts = asyncio.gather(*map(put, wanted))
+        assert await items.qsize.aio() == len(wanted)
+        await puts
+
+    if way == "remote":
+        get([items.put.remote(item) for item in wanted])
+    else:
+        asyncio.run(asyncio.wait_for(put_all(items.put.aio if way == "aio" else items.put.remote), PATIENCE_S))
+    assert [items.get_nowait() for _ in wanted] == wanted
 
 
 @pytest.mark.parametrize(

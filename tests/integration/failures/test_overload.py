@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -81,12 +81,6 @@ def ended(calls: list[Coroutine[Any, Any, Any]]) -> Counter[str]:
     return Counter(type(each).__name__ if isinstance(each, BaseException) else "ok" for each in asyncio.run(main()))
 
 
-def make_many(call: Callable[[], Any], refs: list[Any], count: int) -> None:
-    """Make calls without waiting for any."""
-    for _ in range(count):
-        refs.append(call())  # noqa: PERF401  # The refs from before a refusal are needed too.
-
-
 @pytest.fixture(scope="module")
 def small(cluster: str) -> Iterator[str]:
     """An ensemble with small limits."""
@@ -133,10 +127,10 @@ def test_a_process_keeps_to_its_limit_of_concurrent_calls(small: str) -> None:
     bound = SMALL["max_calls_per_process"]
     # Calls that end soon are delayed: ``remote()`` returns when others have ended.
     assert len(ray.get([counter.increment.remote() for _ in range(5 * bound)], timeout=PATIENCE_S)) == 5 * bound
-    # Calls that may wait are refused: by the ensemble's limit, or by this process before they are sent.
-    parked: list[Any] = []
+    # Calls that may wait are refused if none ends in time: by the ensemble's limit, or by this process.
+    parked = [semaphore.acquire.remote() for _ in range(bound)]
     with pytest.raises(concoord.Overloaded, match="this process"):
-        make_many(semaphore.acquire.remote, parked, 2 * bound)
+        semaphore.acquire.options(timeout=0.1).remote()
     assert counter.increment() == ray.get(counter.getvalue.remote()) == 5 * bound + 1
     semaphore.release(len(parked))
     granted = 0
@@ -148,12 +142,9 @@ def test_a_process_keeps_to_its_limit_of_concurrent_calls(small: str) -> None:
     assert granted == SMALL["max_parked_calls"]
 
     async def main() -> None:
-        """Check that calls on an event loop are refused instead of blocking it."""
-        refs: list[Any] = []
-        with pytest.raises(concoord.Overloaded, match="await some"):
-            make_many(counter.increment.remote, refs, 20 * bound)
-        await asyncio.gather(*refs)
-        await counter.increment.remote()
+        """Check that calls on an event loop are delayed too."""
+        await asyncio.gather(*[counter.increment.remote() for _ in range(5 * bound)])
+        assert await counter.getvalue.remote() == 10 * bound + 1
 
     asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
 
