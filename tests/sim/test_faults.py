@@ -14,7 +14,7 @@ def test_a_long_plan_has_every_kind_of_fault_in_time_order() -> None:
     profile = FaultProfile(
         storm_s=300.0, mean_interval_s=0.5, wipe=1.0, damage=1.0, blackout=1.0, resize=1.0, move=1.0, stall=1.0
     )
-    plan = make_plan(random.Random(1), replace(profile, wrong_wall=1.0), NAMES)
+    plan = make_plan(random.Random(1), replace(profile, wrong_wall=1.0, late_replies=1.0), NAMES)
     assert {fault.kind for fault in plan} == set(FaultKind)
     assert [fault.at_s for fault in plan] == sorted(fault.at_s for fault in plan)
 
