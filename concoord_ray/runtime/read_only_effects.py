@@ -54,6 +54,7 @@ class ReadOnlyEffects(Effects):
     holds_no_more = released = _refusal("release anything")
     time_ns, wall_ns, expiry_time_ns = map(_noted_clock, ("time_ns", "wall_ns", "expiry_time_ns"))
     lead_ns, caches, can_snapshot = map(_passed_on, ("lead_ns", "caches", "can_snapshot"))
+    keeps_variable = _passed_on("keeps_variable")
     describe, is_deleted, is_object = map(_passed_on, ("describe", "is_deleted", "is_object"))
     id_of, copy, key_text, named = map(_passed_on, ("id_of", "copy", "key_text", "named"))
 

@@ -12,7 +12,6 @@ import concoord_ray as concoord
 from concoord_ray.coroutines import asyncio_private, checks
 
 
-@concoord.replicated(determinism="ignore")
 class UsesLibraries:
     def __init__(self) -> None:
         self.n_attempts = 0
@@ -39,7 +38,8 @@ class UsesLibraries:
 def test_a_library_goes_on(library: str, method: str, expected: Any, restarts: bool) -> None:
     pytest.importorskip(library)
     with concoord.testing.local(restart_every_call=restarts):
-        assert getattr(UsesLibraries.remote(), method)() == expected
+        uses = concoord.replicated(determinism="ignore")(type("Uses", (UsesLibraries,), {})).remote()
+        assert getattr(uses, method)() == expected
 
 
 def test_the_trial_of_asyncio_passes() -> None:

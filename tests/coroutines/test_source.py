@@ -121,7 +121,6 @@ def test_an_upgrade_to_code_without_its_text_is_refused(module: Any, has_file_na
 
 
 def test_a_nested_function_may_have_an_assert_that_pytest_has_rewritten() -> None:
-    @concoord.replicated
     class Asserts:
         async def check(self, value: int) -> int:
             async def inner() -> int:
@@ -131,6 +130,7 @@ def test_a_nested_function_may_have_an_assert_that_pytest_has_rewritten() -> Non
             return await inner()
 
     with concoord.testing.local(restart_every_call=True):
-        assert Asserts.remote().check(1) == 1
+        asserts = concoord.replicated(Asserts).remote()
+        assert asserts.check(1) == 1
         with pytest.raises(AssertionError):
-            Asserts.remote().check(2)
+            asserts.check(2)
