@@ -61,6 +61,11 @@ def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: N
 class _CodeWalk(SampledWalk):
     @override
     def _parts(self, value: Any, info: TypeInfo, budget: int) -> list[Any]:
+        if info.pickled_by in _FLAT_ITEMS:  # Only these parts depend on the budget.
+            return self._parts_or_nothing(value, info, budget)
+        return self._once(self._parts_or_nothing, value, info, budget)
+
+    def _parts_or_nothing(self, value: Any, info: TypeInfo, budget: int) -> list[Any]:
         return cast("list[Any]", or_nothing(self._read_parts, value, info, budget))
 
     def _read_parts(self, value: Any, info: TypeInfo, budget: int) -> list[Any]:

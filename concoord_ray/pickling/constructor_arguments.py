@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import re
-import reprlib
 from collections.abc import Callable
 from types import CodeType
 from typing import Any
@@ -20,6 +19,7 @@ from concoord_ray.pickling.actor_handles import is_actor_handle
 from concoord_ray.pickling.fingerprints import ExactHasher, NoFingerprint, qualified_name
 from concoord_ray.pickling.tracebacks import own_constants
 from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
+from concoord_ray.runtime.brief_repr import BriefRepr
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.safe_repr import ADDRESS, read_signature
 
@@ -75,7 +75,7 @@ def _handle_text(info: ObjectInfo) -> str:
     return f"<concoord handle {info.class_name} {f'#{info.object_id}' if info.name is None else repr(info.name)}>"
 
 
-class _ArgumentRepr(reprlib.Repr):
+class _ArgumentRepr(BriefRepr):
     """On a replica, shows an object by its class: its repr may be another on the other replicas."""
 
     @override

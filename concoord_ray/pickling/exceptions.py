@@ -24,6 +24,7 @@ from concoord_ray.pickling.caller_classes import decode
 from concoord_ray.pickling.tracebacks import format_traceback
 from concoord_ray.pickling.unpickling import why_unreadable
 from concoord_ray.pickling.values import encode, rebuild_error
+from concoord_ray.runtime.brief_repr import is_repr_affordable
 from concoord_ray.runtime.safe_repr import ADDRESS, text_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 
@@ -221,7 +222,7 @@ def _or_repr(value: Any) -> Any:
     """Return a value if it can be pickled, or else its ``repr``."""
     if _attempt(lambda: encode(value)) is not None:
         return value
-    text = _attempt(lambda: repr(value))
+    text = _attempt(lambda: repr(value) if is_repr_affordable(value) else None)
     return f"<{_QUALNAME.__get__(type(value))}>" if text is None else ADDRESS.sub("", text)
 
 

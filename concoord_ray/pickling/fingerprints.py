@@ -25,11 +25,13 @@ from concoord_ray.pickling.value_parts import (
     PLAIN,
     TOKEN_MARK,
     Instead,
+    LongTexts,
     TypeInfo,
     TypeInfos,
     cycle_token,
     describe_type,
     is_iterator,
+    is_long_text,
     items_between,
     parts_of,
     plain_token,
@@ -42,6 +44,11 @@ from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory, or_no
 #: An object that is part of a cycle is read once for each path that leads to it. The paths through a graph are
 #: countless, so the hasher gives up after this many repeated visits.
 _MAX_REPEATS = 200_000
+#: It also gives up once those visits have read this many items.
+_MAX_REPEATED_ITEMS = 5_000_000
+#: A long text is read once for each reference to it, up to this many characters in all. Without sharing, no call could
+#: carry so many.
+_MAX_REPEATED_CHARACTERS = 256 << 20
 #: Where pydantic 2 and 1 note which fields were given.
 _FIELDS_SET = frozenset({"__pydantic_fields_set__", "__fields_set__"})
 _UNROUNDED = Context(MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX, traps=[])
@@ -53,10 +60,16 @@ _JSON_READERS: dict[str, Callable[[Any], list[Any]]] = {
     "uuid.UUID": lambda uuid: [str(uuid)],
     "decimal.Decimal": lambda number: [tuple(Decimal.normalize(number, _UNROUNDED).as_tuple())],
 }
+#: By identity: a container in the fields of a model, and what ``_as_in_json`` has made of it.
+_JsonForms = dict[int, tuple[Any, Any]]
 
 
 class NoFingerprint(ValueError):
     """A value is nested too deeply, has too many cycles, or has a part that cannot be read."""
+
+
+class _RepeatedTexts(NoFingerprint):
+    pass
 
 
 def fingerprint(value: Any, instead: Instead) -> bytes:
@@ -70,7 +83,11 @@ def fingerprint(value: Any, instead: Instead) -> bytes:
         return qualified_name(cls) if name == cls.__name__ else str(name)
 
     hasher = ExactHasher(name_class, instead=instead, ignores_json_trip=True)
-    value_hash = hasher.hashed([value])
+    try:
+        value_hash = hasher.hashed([value])
+    except _RepeatedTexts:
+        hasher = ExactHasher(name_class, instead=instead, normalize=LongTexts().shortened, ignores_json_trip=True)
+        value_hash = hasher.hashed([value])
     return value_hash if hasher.is_all_builtin else hash_tokens([value_hash])
 
 
@@ -109,22 +126,25 @@ class ExactHasher:
         #: (object, hash) for each object that was read, by its identity. The hash is None if the object leads to a
         #: cycle, since it then depends on the path. The object is stored so that its identity cannot be reused.
         self._visited: dict[int, tuple[Any, bytes | None]] = {}
+        self._json_forms: _JsonForms = {}
         self._n_cycles = 0
         self._n_repeats = 0
+        self._n_repeated_items = 0
+        self._n_repeated_characters = 0
 
     def hashed(self, value: Any) -> bytes:
         """Return the hash of a value, or its encoding if it is of a plain type. Raises NoFingerprint."""
         if self._normalize is not None:
             value = self._normalize(value)
         if identity(type(value)) in PLAIN:
-            return plain_token(value)
+            return self._text_token(value) if is_long_text(value) else plain_token(value)
         key = identity(value)
         if key in self._visited:
             _, known_hash = self._visited[key]
             if known_hash is not None:
                 return known_hash
             self._n_repeats += 1
-        if self._n_repeats > _MAX_REPEATS:
+        if self._n_repeats > _MAX_REPEATS or self._n_repeated_items > _MAX_REPEATED_ITEMS:
             raise NoFingerprint("they have too many cycles")
         depth = len(self._open)
         if depth == MAX_DEPTH:
@@ -136,11 +156,21 @@ class ExactHasher:
             tokens = [cycle_token(depth - self._open[key])]
         else:
             self._open[key] = depth
+            is_repeat = key in self._visited
             tokens = self._tokens(value)
+            self._n_repeated_items += len(tokens) if is_repeat else 0
             del self._open[key]
         value_hash = TOKEN_MARK + b"#" + hash_tokens(tokens)
         self._visited[key] = value, value_hash if self._n_cycles == cycles_before else None
         return value_hash
+
+    def _text_token(self, text: Any) -> bytes:
+        if identity(text) in self._visited:
+            self._n_repeated_characters += len(text)
+            if self._n_repeated_characters > _MAX_REPEATED_CHARACTERS:
+                raise _RepeatedTexts("they repeat a long text too often")
+        self._visited[identity(text)] = text, None
+        return plain_token(text)
 
     def _tokens(self, value: Any) -> list[bytes]:
         """Return the bytes for an object's class, its parts and its items."""
@@ -204,7 +234,7 @@ class ExactHasher:
         if is_model and self._ignores_json_trip:
             # A model that was read from JSON has been given all its fields, also those that were at their defaults.
             attributes = {name: attribute for name, attribute in attributes.items() if name not in _FIELDS_SET}
-            attributes["__dict__"] = _as_in_json(attributes["__dict__"])
+            attributes["__dict__"] = _as_in_json(attributes["__dict__"], self._json_forms)
         return {
             name: attribute
             for name, attribute in list(attributes.items())
@@ -219,12 +249,17 @@ class ExactHasher:
         return self.hashed([stored]) == self.hashed(or_nothing(lambda: [compute(copy.copy(value))]))
 
 
-def _as_in_json(value: Any) -> Any:
+def _as_in_json(value: Any, known: _JsonForms) -> Any:
     """Return a model's fields with 1 for 1.0 and "a" for ``Kind.A``: pydantic validates JSON, but not defaults."""
-    if type(value) is dict:
-        return {key: _as_in_json(item) for key, item in value.items()}
-    if type(value) in (list, tuple):
-        return type(value)(map(_as_in_json, value))
+    if type(value) in (dict, list, tuple):
+        if identity(value) not in known:
+            known[identity(value)] = value, value  # This ends a cycle.
+            if type(value) is dict:
+                known[identity(value)] = value, {key: _as_in_json(item, known) for key, item in value.items()}
+            else:
+                known[identity(value)] = value, type(value)([_as_in_json(item, known) for item in value])
+        _, converted = known[identity(value)]
+        return converted
     if isinstance(value, enum.Enum) and isinstance(value, (str, int)):
         return value._value_
     return int(value) if type(value) is float and value.is_integer() else value

@@ -13,6 +13,7 @@ from concoord_ray.pickling.bytecode import variables_of
 from concoord_ray.pickling.cloudpickle_private import has_class_id, slot_names
 from concoord_ray.pickling.code_versions import code_used_by, sent_version, used_part
 from concoord_ray.pickling.sent_by_value import goes_by_value
+from concoord_ray.pickling.value_parts import is_long_text
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime.safe_repr import identity, type_name
 
@@ -78,12 +79,16 @@ def _search(roots: list[Variable], culprit: Any) -> Iterator[tuple[Variable, str
     while todo:
         root, path, parent = todo.popleft()
         if parent is culprit:
-            is_short = len(path) <= 2 * _SHOWN_CHARACTERS
-            yield root, path if is_short else f"{path[:_SHOWN_CHARACTERS]} ... {path[-_SHOWN_CHARACTERS:]}"
+            yield root, path
         for accessor, part in references_of(parent):
             if identity(part) not in seen:
                 seen.add(identity(part))
-                todo.append((root, path + accessor, part))
+                todo.append((root, _shortened(path + accessor), part))
+
+
+def _shortened(path: str) -> str:
+    is_short = len(path) <= 2 * _SHOWN_CHARACTERS
+    return path if is_short else f"{path[:_SHOWN_CHARACTERS]} ... {path[-_SHOWN_CHARACTERS:]}"
 
 
 def came_by_value(cls: type) -> bool:
@@ -107,7 +112,7 @@ def _items_of(parent: Any) -> Iterator[tuple[str, Any]]:
     kind = type(parent)
     if issubclass(kind, dict):
         for key, value in dict.items(parent):
-            shown_key = repr(key) if type(key) in PLAIN_TYPES else f"<{type_name(type(key))}>"
+            shown_key = repr(key) if type(key) in PLAIN_TYPES and not is_long_text(key) else f"<{type_name(type(key))}>"
             yield f"[{shown_key}]", value
             yield ".keys()", key
     for sequence in (list, tuple, deque):

@@ -14,11 +14,20 @@ import zlib
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Sequence
 from itertools import chain
+from operator import length_hint
 from typing import Any
 
 from concoord_ray.pickling.array_and_table_parts import Items, counts_as
 from concoord_ray.pickling.state_digests import describe_on_replica, encode_plain_tree
-from concoord_ray.pickling.value_parts import TypeInfo, TypeInfos, parts_of, without_caches
+from concoord_ray.pickling.value_parts import (
+    SHORT_ROW,
+    SHORT_TEXT,
+    LongTexts,
+    TypeInfo,
+    TypeInfos,
+    parts_of,
+    without_caches,
+)
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import or_nothing
@@ -29,6 +38,9 @@ _RESULT_DEPTH = 24
 _RESULT_ITEMS = 10_000
 #: A larger set or dict counts by its length, unless its keys are strings or integers: it has no order to sample by.
 _RESULT_ENTRIES = 100_000
+#: A result that takes more work than this, some seconds, is not compared. A value that is read in bulk costs one unit.
+_MOST_WORK = 20_000_000
+_WORK_PER_CALL = 20
 _PRIVATE_NAME = re.compile(r"_[^_]")
 
 
@@ -50,12 +62,18 @@ class ResultHasher:
         self._versions_by_class: dict[int, dict[str, str]] = {}
         #: By identity and depth: a part, which is kept so that its identity is not used again, and its hash.
         self._hashes: dict[tuple[int, int], tuple[Any, bytes]] = {}
+        self._texts = LongTexts()
+        self._work = 0
 
     def hashed(self, value: Any, depth: int = 0) -> bytes:
         """Return the hash of a value that is at this depth in the result."""
+        self._work += _WORK_PER_CALL
+        if self._work > _MOST_WORK:
+            return b""
         if type(value) in PLAIN_TYPES:
-            return encode_plain_tree(value)
+            return encode_plain_tree(self._texts.shortened(value))
         if type(value) is Items:
+            self._work += int(value.size / value.per_unit)
             return self.hashed([value.size, or_nothing(value.cut, 0, value.size)], depth)
         key = identity(value), depth
         if key not in self._hashes:
@@ -63,7 +81,7 @@ class ResultHasher:
             contents = or_nothing(self._contents, value, info, depth + 1) if depth < _RESULT_DEPTH else []
             self._hashes[key] = value, b"%b%d" % (info.token, zlib.crc32(encode_plain_tree(contents)))
         _, value_hash = self._hashes[key]
-        return value_hash
+        return value_hash if self._work <= _MOST_WORK else b""  # Where the work ends depends on the order of sets.
 
     def _contents(self, value: Any, info: TypeInfo, depth: int) -> Any:
         """Return the parts of an object, and then its items, as plain values and hashes."""
@@ -88,6 +106,7 @@ class ResultHasher:
         """Return the entries of a dict or set as plain values and hashes, sorted."""
         is_dict = issubclass(type(value), dict)
         entries = dict.items(value) if is_dict else value
+        self._work += len(entries)
         key_types = set(map(type, dict.keys(value) if is_dict else value))
         are_keys_sortable = key_types in ({str}, {int})
         if not are_keys_sortable:
@@ -95,23 +114,33 @@ class ResultHasher:
                 return [len(entries)]
             return [sorted(self.hashed(entry, depth) for entry in entries)]
         if not is_dict:
-            return [sorted(entries)]
+            return [self._in_order(sorted(entries), depth)]
         keys, values = zip(*sorted(entries), strict=True)
-        return [keys, self._in_order(values, depth)]
+        return [self._in_order(keys, depth), self._in_order(values, depth)]
 
     def _in_order(self, items: Sequence[Any], depth: int) -> Any:
         """Return items as plain values and hashes. Plain values and rows of them cost no Python call each."""
         types = set(map(type, items))
+        self._work += len(items)
         if types <= PLAIN_TYPES:
+            return items if _are_short(items, types) else list(map(self._texts.shortened, items))
+        if types <= {list, tuple} and self._are_plain_rows(items, items):
             return items
-        if types <= {list, tuple} and PLAIN_TYPES.issuperset(map(type, chain.from_iterable(items))):
-            return items
-        are_records = types == {dict} and set(map(type, chain.from_iterable(items))) == {str}
-        if are_records and PLAIN_TYPES.issuperset(map(type, chain.from_iterable(map(dict.values, items)))):
+        are_records = types == {dict} and self._are_plain_rows(items, map(dict.values, items))
+        if are_records and set(map(type, chain.from_iterable(items))) == {str}:
             return list(map(sorted, map(dict.items, items)))
         step = 1 + (len(items) - 1) // _RESULT_ITEMS
         sample = items[self._seed % step :: step]
         return [len(items), *[self.hashed(item, depth) for item in sample]]
+
+    def _are_plain_rows(self, rows: Sequence[Any], fields_by_row: Iterable[Iterable[Any]]) -> bool:
+        """Return whether each row has only a few short, plain values."""
+        if max(map(len, rows)) > SHORT_ROW:
+            return False
+        fields = list(chain.from_iterable(fields_by_row))
+        self._work += len(fields)
+        types = set(map(type, fields))
+        return types <= PLAIN_TYPES and _are_short(fields, types)
 
     def _select_attributes(self, value: Any, info: TypeInfo, attributes: dict[str, Any]) -> dict[str, Any]:
         """Leave out cached properties, and the private attributes of an object of a library that has a version."""
@@ -138,6 +167,10 @@ class ResultHasher:
     def _replicated_identities(self) -> set[int]:
         """Collected on first use, since most results have only builtin values, and a group may have many objects."""
         return set(map(identity, self._replicated))
+
+
+def _are_short(plain: Iterable[Any], types: set[Any]) -> bool:
+    return types.isdisjoint((str, bytes)) or max(map(length_hint, plain)) <= SHORT_TEXT
 
 
 def _package_versions(cls: type) -> dict[str, str]:

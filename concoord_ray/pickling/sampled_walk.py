@@ -64,6 +64,8 @@ class SampledWalk:
         self._instead = instead
         #: The nesting level of each object that is being walked, by identity.
         self._open: dict[int, int] = {}
+        #: For ``_once``, by function and identity: a value, which keeps its identity in use, and the result.
+        self._results: dict[tuple[Any, int], tuple[Any, Any]] = {}
 
     def digest(self, value: Any, budget: int) -> bytes:
         """Return 16 bytes for a value, or for a sample of it. Raises MemoryError if this process has no memory left."""
@@ -73,6 +75,14 @@ class SampledWalk:
     def _parts(self, value: Any, info: TypeInfo, budget: int) -> list[Any]:
         """Return the values that an object consists of, except for a container's items. Empty if reading them fails."""
         raise NotImplementedError
+
+    def _once(self, read: Callable[..., _T], value: Any, *more: Any) -> _T:
+        """Return ``read(value, *more)``, called once in a walk: the budget does not cover what that may cost."""
+        key = read, identity(value)
+        if key not in self._results:
+            self._results[key] = value, read(value, *more)
+        result: _T = self._results[key][1]
+        return result
 
     def _walk(self, value: Any, budget: int) -> int:
         """Replace ``tokens`` by those of a value, and return how much of the budget that has used."""
@@ -85,6 +95,8 @@ class SampledWalk:
                 raise
             self.tokens = [encode_plain(type_name(type(error)))]
             return 0
+        finally:
+            self._results.clear()
 
     def _add(self, value: Any, budget: int) -> int:
         """Add any value. ``budget`` must be at least 1, and is never exceeded."""
@@ -131,9 +143,9 @@ class SampledWalk:
         """Add the size of a container, and a sample of its items. ``container`` is its ``TypeInfo.container``."""
         size = container.__len__(value)
         if container is set or container is frozenset:
-            return self._add_unordered(size, container.__iter__(value), budget)
-        if container is OrderedDict and (size > _SET_FACTOR * budget or not can_read_in_order(value)):
-            return self._add_unordered(size, dict.items(value), budget)
+            return self._add_unordered(container, value, budget)
+        if container is OrderedDict and (size > _SET_FACTOR * budget or not self._once(can_read_in_order, value)):
+            return self._add_unordered(container, value, budget)
 
         self.tokens.append(encode_plain(size))
         reach = size if container is list or container is tuple else min(size, max(budget, REACH))
@@ -152,14 +164,15 @@ class SampledWalk:
             left -= self._add(item, max(1, left // 2, left - n_later))
         return budget - left
 
-    def _add_unordered(self, size: int, members: Iterable[Any], budget: int) -> int:
+    def _add_unordered(self, container: Any, value: Any, budget: int) -> int:
         """Add values whose order may differ between processes. Each gets an equal budget, and the tokens are sorted."""
+        size = container.__len__(value)
         self.tokens.append(encode_plain(size))
         if size > _SET_FACTOR * budget:
             return 0
-        members = list(members)
-        if are_plain(members):
-            self.tokens += sorted(map(plain_token, members))
+        members, plain_tokens = self._once(self._read_members, value, container)
+        if plain_tokens is not None:
+            self.tokens += plain_tokens
             return min(size, budget)
         if size > budget:
             return 0
@@ -172,6 +185,14 @@ class SampledWalk:
             del self.tokens[start:]
         self.tokens += sorted(member_tokens)
         return cost
+
+    def _read_members(self, value: Any, container: Any) -> tuple[list[Any], list[bytes] | None]:
+        """Return the members of a set or the pairs of a dict, and their tokens if all are plain."""
+        members = list(dict.items(value) if container is OrderedDict else container.__iter__(value))
+        return members, self._member_tokens(members) if are_plain(members) else None
+
+    def _member_tokens(self, members: list[Any]) -> list[bytes]:
+        return sorted(map(plain_token, members))
 
     def _sample(self, size: int, count: int, cut: Callable[[int, int], Any]) -> Any:
         """Return up to ``count`` consecutive items out of ``size``, wrapping around. The seed chooses the start."""

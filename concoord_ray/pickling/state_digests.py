@@ -1,6 +1,6 @@
 """Digest the state of a replicated object, so that replicas can find out whether they differ.
 
-A ``Sampler`` reads a bounded sample, for the regular comparisons. A ``WholeHasher`` reads everything, to examine an
+A ``Sampler`` reads a bounded sample, for the regular comparisons. ``digest_graph`` reads everything, to examine an
 object that has answered differently. Both take objects apart by ``value_parts``, and count as equal what
 ``sampled_walk`` does. Only replicas of one release compare these digests, so a new release may change them.
 """
@@ -12,23 +12,24 @@ import marshal
 import math
 import re
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Iterator
 from itertools import chain, islice
 from types import FunctionType, GetSetDescriptorType, MethodDescriptorType
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import msgspec
 from typing_extensions import override
 
 from concoord_ray.pickling.array_and_table_parts import REPLICA_READERS, Items, counts_as, reader_of
 from concoord_ray.pickling.sampled_walk import SampledWalk, can_read_in_order, hash_tokens, spread
+from concoord_ray.pickling.state import without_collections
 from concoord_ray.pickling.value_parts import (
-    MAX_DEPTH,
     PLAIN,
+    SHORT_ROW,
+    LongTexts,
     TypeInfo,
     TypeInfos,
-    are_plain,
-    cycle_token,
+    are_short_and_plain,
     describe_type,
     is_attribute_dict,
     parts_of,
@@ -38,20 +39,17 @@ from concoord_ray.runtime.context import CallContext
 from concoord_ray.runtime.safe_repr import identity, type_name
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory, or_nothing
 
-#: The budget that is logged with the digest of a ``WholeHasher``. Only digests with equal budgets are compared.
+#: The budget that is logged with the result of ``digest_graph``. Only digests with equal budgets are compared.
 WHOLE = 1 << 60
 #: The fixed cost of reading items of an array, however few, in units of the budget.
 _CUT_COST = 16
 #: The look at the ends of a large state covers this many of the last items of each container.
 _LAST_ITEMS = 32
-#: A ``WholeHasher`` reports progress each time that it has read about so many values.
-_VALUES_PER_PROGRESS = 10_000
-#: A ``WholeHasher`` replaces a longer token by its hash. Otherwise each enclosing level would copy it again.
-_LONGEST_TOKEN = 256
-#: A ``WholeHasher`` reads an object once for each path to it, and the paths through a graph are countless. So it gives
-#: up after this many references to enclosing objects, and digests a sample with this budget.
-_MOST_CYCLES = 1_000_000
-_TANGLED_BUDGET = 100_000
+#: ``digest_graph`` gives up after this much work, which takes some seconds. A plain value costs one unit.
+_MOST_WORK = 20_000_000
+_WORK_PER_NODE = 20
+#: The digest of a node that leads to a cycle covers what is at most this many references away.
+_MOST_ROUNDS = 8
 #: Matches the names of decorators by which libraries make their own cached properties, as PyTorch's ``lazy_property``.
 _LAZY_PROPERTY = re.compile(r"(cached|lazy)_?property$", re.IGNORECASE)
 #: The types of most members of a class, by identity. Skipping them saves matching hundreds of names for a tensor.
@@ -99,6 +97,7 @@ class Sampler(SampledWalk):
         self._looks_at_ends = False
         #: The budget that the last ``digest_of_state`` has spent on arrays, of which a whole window is one token.
         self._spent_on_arrays = 0
+        self._texts = LongTexts()
 
     @property
     def n_values(self) -> int:
@@ -123,7 +122,13 @@ class Sampler(SampledWalk):
 
     @override
     def _parts(self, value: Any, info: TypeInfo, budget: int) -> list[Any]:
-        return _parts_in_state(value, info) if budget else []
+        return self._once(_parts_in_state, value, info) if budget else []
+
+    @override
+    def _member_tokens(self, members: list[Any]) -> list[bytes]:
+        if not are_short_and_plain(members):
+            members = list(map(self._texts.shortened, members))
+        return super()._member_tokens(members)
 
     @override
     def _add(self, value: Any, budget: int) -> int:
@@ -179,123 +184,181 @@ def _last_items(container: Any, value: Any) -> list[Any] | None:
     return list(islice(container.__reversed__(value), _LAST_ITEMS))
 
 
-class _TooManyCycles(Exception):
+@without_collections()
+def digest_graph(value: Any) -> bytes | None:
+    """Return 16 bytes for all of a value, or None if it is too large. Raises MemoryError if no memory is left."""
+    try:
+        return _WholeHasher().digest(value)
+    except _TooMuchWork:
+        return None
+    except BaseException as error:  # A user's metaclass raised.
+        if is_out_of_memory(error):
+            raise
+        return hash_tokens([type_name(type(error)).encode()])
+
+
+class _TooMuchWork(Exception):
     pass
 
 
-class WholeHasher:
-    """Digests all of a state. Calls wait meanwhile, so plain values and ordinary objects are encoded in bulk.
+class _Node(NamedTuple):
+    """A value that is not plain, as a node of a graph."""
 
-    Each object is replaced by a *token*: that of its class, and the MessagePack of its parts and items, in which the
-    objects are tokens again.
+    #: The hash of its class and its plain contents.
+    label: bytes
+    #: The other nodes that it refers to: in order, and as the members of a set.
+    ordered: list[Any]
+    unordered: list[Any]
+
+
+class _WholeHasher:
+    """Digests one value, and reads each object in it once, however many paths lead there.
+
+    A node's digest is that of its label and of its children's digests, as in a Merkle tree. Nodes that lead to a cycle
+    get theirs by colour refinement, as in the test of Weisfeiler and Leman. Neither depends on the order of the walk,
+    which follows that of sets, nor on whether equal values are shared.
     """
 
-    def __init__(self, on_progress: Callable[[], None]) -> None:
-        """``on_progress`` is called now and then, so that a long walk is not taken for a hang."""
-        self._on_progress = on_progress
-        self._values_since_progress = 0
+    def __init__(self) -> None:
         self._types = TypeInfos(_describe)
+        self._texts = LongTexts()
         #: The answers of ``_consists_of_dict``, by the identity of the class.
         self._ordinary: dict[int, bool] = {}
-        #: The nesting level of each object that is being walked, by identity.
-        self._open: dict[int, int] = {}
-        self._n_cycles = 0
+        #: All values that were read. They are kept so that their identities are not used again.
+        self._read_values: list[Any] = []
+        #: By identity: the digest of each node, which is at first its label.
+        self._digests: dict[int, bytes] = {}
+        #: By identity: the nodes that are being walked, and those that lead to a cycle.
+        self._unsettled: dict[int, _Node] = {}
+        self._work = 0
 
     def digest(self, value: Any) -> bytes:
-        """Return 16 bytes for a value. Raises MemoryError if this process has no memory left."""
-        self._open = {}
-        self._n_cycles = 0
-        try:
-            token = encode_plain_tree(self._with_tokens([value]))
-        except _TooManyCycles:  # Their number does not depend on the order of a set, so all replicas give up alike.
-            return Sampler(seed=0).digest_of_state(value, _TANGLED_BUDGET)
-        except BaseException as error:  # A user's metaclass raised.
-            if is_out_of_memory(error):
-                raise
-            token = type_name(type(error)).encode()
-        return hash_tokens([token])
+        root = [value]
+        path = [self._enter(root)]
+        while path:
+            key, children = path[-1]
+            for child in children:
+                if identity(child) not in self._digests:
+                    path.append(self._enter(child))
+                    break
+            else:
+                path.pop()
+                self._leave(key)
+        in_cycles = self._refine()
+        return hash_tokens([self._digests[identity(root)], *sorted(in_cycles)])
 
-    def _with_tokens(self, values: Iterable[Any]) -> list[Any]:
-        """Return the values, with each one that is not plain replaced by its token."""
-        return [value if identity(type(value)) in PLAIN else self._token(value) for value in values]
-
-    def _token(self, value: Any) -> bytes:
-        if type(value) is Items:
-            return self._token([value.size, or_nothing(value.cut, 0, value.size)])
+    def _enter(self, value: Any) -> tuple[int, Iterator[Any]]:
+        """Read a value, and return its identity and its children."""
         key = identity(value)
-        depth = len(self._open)
-        if key in self._open:
-            self._n_cycles += 1
-            if self._n_cycles > _MOST_CYCLES:
-                raise _TooManyCycles
-            return cycle_token(depth - self._open[key])
+        node = self._read(value)
+        self._read_values.append(value)
+        self._digests[key] = node.label
+        self._unsettled[key] = node
+        return key, chain(node.ordered, node.unordered)
+
+    def _leave(self, key: int) -> None:
+        """Give a node its final digest, unless it leads to a cycle."""
+        node = self._unsettled[key]
+        children = node.ordered + node.unordered
+        if self._unsettled.keys().isdisjoint(map(identity, children)):
+            del self._unsettled[key]
+            if children:
+                self._digests[key] = self._combine(node)
+
+    def _refine(self) -> set[bytes]:
+        """Digest the nodes that lead to a cycle until that tells no more of them apart. Return their digests."""
+        distinct: set[bytes] = set()
+        for _ in range(_MOST_ROUNDS):
+            refined = {key: self._combine(node) for key, node in self._unsettled.items()}
+            self._digests.update(refined)
+            n_before = len(distinct)
+            distinct = set(refined.values())
+            if len(distinct) == n_before:
+                break
+        return distinct
+
+    def _combine(self, node: _Node) -> bytes:
+        self._spend(_WORK_PER_NODE // 4 + len(node.ordered) + len(node.unordered))
+        digest_of = self._digests.__getitem__
+        members = sorted(map(digest_of, map(identity, node.unordered)))
+        return hash_tokens([node.label, *map(digest_of, map(identity, node.ordered)), *members])
+
+    def _spend(self, work: int) -> None:
+        self._work += work
+        if self._work > _MOST_WORK:
+            raise _TooMuchWork
+
+    # Reading one node.
+
+    def _read(self, value: Any) -> _Node:
+        self._spend(_WORK_PER_NODE)
+        if type(value) is Items:
+            self._spend(int(value.size / value.per_unit))
+            value = [value.size, or_nothing(value.cut, 0, value.size)]
         info = self._types.of(type(value))
-        if depth == MAX_DEPTH:
-            return info.token
-
-        self._open[key] = depth
-        contents: Any
-        if info.has_only_items:
-            contents = self._items(info.container, value)
-        elif self._is_ordinary(type(value)) and is_attribute_dict(vars(value)):
-            attributes = without_caches(value, info, vars(value))
-            contents = dict(zip(attributes, self._with_tokens(attributes.values()), strict=True))
-        else:
-            contents = self._with_tokens(_parts_in_state(value, info))
-            if info.container is not None:
-                contents.append(self._items(info.container, value))
-        del self._open[key]
-        self._count_progress(1)
-        return _shortened(info.token + encode_plain_tree(contents))
-
-    def _items(self, container: Any, value: Any) -> list[Any]:
-        """Return the items of a container as plain values and tokens. Those without an order are sorted."""
+        ordered: list[Any] = []
+        unordered: list[Any] = []
+        contents = [] if info.has_only_items else [self._split(self._parts(value, info), ordered)]
+        container = info.container
         if container is set or container is frozenset:
-            return self._unordered(list(container.__iter__(value)))
-        if container is OrderedDict and not can_read_in_order(value):
-            return self._unordered(list(dict.items(value)))
-        if container is dict or container is OrderedDict:
-            return [self._in_order(list(container.keys(value))), self._in_order(list(container.values(value)))]
-        return self._in_order(list(container.__iter__(value)))
+            contents.append(self._split_members(list(container.__iter__(value)), unordered))
+        elif container is OrderedDict and not can_read_in_order(value):
+            contents.append(self._split_members(list(dict.items(value)), unordered))
+        elif container is dict or container is OrderedDict:
+            contents.append(self._split(list(container.keys(value)), ordered))
+            contents.append(self._split(list(container.values(value)), ordered))
+        elif container is not None:
+            contents.append(self._split(list(container.__iter__(value)), ordered))
+        return _Node(hash_tokens([info.token, encode_plain_tree(contents)]), ordered, unordered)
 
-    def _unordered(self, members: list[Any]) -> list[bytes]:
-        return sorted(map(encode_plain_tree, self._in_order(members)))
+    def _parts(self, value: Any, info: TypeInfo) -> list[Any]:
+        if not (self._is_ordinary(type(value)) and is_attribute_dict(vars(value))):
+            return _parts_in_state(value, info)
+        attributes = without_caches(value, info, vars(value))
+        return list(chain.from_iterable(sorted(attributes.items())))
 
-    def _in_order(self, items: list[Any]) -> list[Any]:
-        """Do what ``_with_tokens`` does, but quickly for a long list."""
-        if are_plain(items):
-            return items
-        replaced: list[Any] = []
-        for start in range(0, len(items), _VALUES_PER_PROGRESS):
-            chunk = items[start : start + _VALUES_PER_PROGRESS]
-            replaced += self._tokens_of_rows(chunk) or self._with_tokens(chunk)
-            self._count_progress(len(chunk))
-        return replaced
+    def _split(self, values: list[Any], children: list[Any]) -> list[Any]:
+        """Return the plain contents of these values, with ``()`` for each one that is added to ``children`` instead."""
+        self._spend(len(values))
+        if are_short_and_plain(values):
+            return values
+        if len(values) > SHORT_ROW and (rows := self._encode_rows(values)) is not None:
+            return rows
+        plain = []
+        for value in values:
+            if identity(type(value)) in PLAIN:
+                plain.append(self._texts.shortened(value))
+            else:
+                plain.append(())
+                children.append(value)
+        return plain
 
-    def _tokens_of_rows(self, items: list[Any]) -> list[bytes] | None:
-        """Return the tokens of tuples, lists, or ordinary objects of one class, if they hold only plain values.
+    def _split_members(self, members: list[Any], children: list[Any]) -> list[bytes]:
+        return sorted(map(encode_plain_tree, self._split(members, children)))
 
-        Return None for any other items. The tokens are those of ``_token``, so it does not matter which members of a
-        set happen to share a chunk.
+    def _encode_rows(self, items: list[Any]) -> list[bytes] | None:
+        """Encode tuples, lists, or ordinary objects of one class in bulk, if each has only a few plain values.
+
+        Return None for any other items. Large states mostly consist of such rows, and calls wait while they are read.
         """
         cls = type(items[0])
-        if len(set(map(identity, map(type, items)))) > 1 or identity(cls) in PLAIN or len(self._open) == MAX_DEPTH:
+        if len(set(map(identity, map(type, items)))) > 1:
             return None
         info = self._types.of(cls)
         if cls is tuple or cls is list:
             rows = items
-            fields = chain.from_iterable(rows)
         elif self._is_ordinary(cls):
-            rows = list(map(vars, items))
-            if not info.cached.isdisjoint(chain.from_iterable(rows)):
-                return None
-            fields = chain.from_iterable(map(dict.values, rows))
+            rows = [without_caches(item, info, vars(item)) for item in items]
         else:
             return None
-        if not are_plain(fields):
+        if max(map(len, rows)) > SHORT_ROW:
+            return None
+        self._spend(sum(map(len, rows)))
+        fields = list(chain.from_iterable(rows if rows is items else map(dict.values, rows)))
+        if not are_short_and_plain(fields):
             return None
         try:
-            return list(map(_shortened, map(info.token.__add__, map(_encode_sorted, rows))))
+            return list(map(info.token.__add__, map(_encode_sorted, rows)))
         except (OverflowError, UnicodeEncodeError, TypeError):  # A huge int, a surrogate, or a name that is no string.
             return None
 
@@ -304,12 +367,6 @@ class WholeHasher:
         if key not in self._ordinary:
             self._ordinary[key] = _consists_of_dict(cls)
         return self._ordinary[key]
-
-    def _count_progress(self, n_values: int) -> None:
-        self._values_since_progress += n_values
-        if self._values_since_progress >= _VALUES_PER_PROGRESS:
-            self._values_since_progress = 0
-            self._on_progress()
 
 
 def _consists_of_dict(cls: type) -> bool:
@@ -322,10 +379,6 @@ def _consists_of_dict(cls: type) -> bool:
     if cls in copyreg.dispatch_table or type_name(cls).startswith(("pandas.", "concoord_ray.")):
         return False
     return all(_PICKLING_HOOKS.isdisjoint(vars(base)) for base in bases)
-
-
-def _shortened(token: bytes) -> bytes:
-    return token if len(token) <= _LONGEST_TOKEN else hash_tokens([token])
 
 
 def encode_plain_tree(plain: Any) -> bytes:

@@ -6,6 +6,7 @@ unpicklable, the snapshot fails with an error that names the object and the attr
 
 from __future__ import annotations
 
+import io
 import pickle
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
@@ -131,6 +132,35 @@ def fault_of(instance: Any, others: dict[int, Any], *, includes_ours: bool = Fal
     return None
 
 
+class TrialSeries:
+    """Tries many values as one series of pickles, so that what they share is pickled and unpickled once."""
+
+    def __init__(self, others: dict[int, Any]) -> None:
+        """``others`` is as for ``fault_of``."""
+        self._others = others
+        self._begin()
+
+    def _begin(self) -> None:
+        self._file = io.BytesIO()
+        self._pickler = _SingleObjectPickler(self._file, None, self._others)
+        self._unpickler = self._pickler.unpickler(self._file)
+
+    def fault_of(self, value: Any) -> Fault | None:
+        """Return why a value cannot be pickled or unpickled, or None if it can."""
+        if or_nothing(self._round_trip, value):
+            return None
+        self._begin()  # The memos have parts that were not finished.
+        return fault_of([value], self._others)
+
+    def _round_trip(self, value: Any) -> bool:
+        self._file.seek(0)
+        self._file.truncate()
+        self._pickler.dump(value)
+        self._file.seek(0)
+        self._unpickler.load()
+        return True
+
+
 def _unloadable_part(instance: Any, others: dict[int, Any], *, includes_ours: bool) -> tuple[str, Any]:
     """Return the path to the part of an object that cannot be unpickled, and that part. It may be the object itself.
 
@@ -234,7 +264,7 @@ class _SingleObjectPickler(StatePickler):
     """Pickles one object, and leaves out the replicated objects in ``others`` and the classes sent by value."""
 
     def __init__(
-        self, file: ChunkedBytes, instance: Any, others: dict[int, Any], *, includes_ours: bool = False
+        self, file: ChunkedBytes | io.BytesIO, instance: Any, others: dict[int, Any], *, includes_ours: bool = False
     ) -> None:
         """Instances of this package's classes are left out too, unless ``includes_ours`` is set."""
         super().__init__(file)
@@ -265,8 +295,12 @@ class _SingleObjectPickler(StatePickler):
 
     def load(self, file: ChunkedBytes) -> None:
         """Unpickle what was written to ``file``, to see whether that raises."""
+        self.unpickler(file.reader()).load()
+
+    def unpickler(self, file: Any) -> Unpickler:
+        """Return an unpickler for what this pickler writes."""
         makers: Makers = {**ClassTable({}).makers(), pickled_name(_left_out): self.left_out.__getitem__}
-        Unpickler(file.reader(), makers).load()
+        return Unpickler(file, makers)
 
 
 def _left_out(index: int) -> Any:

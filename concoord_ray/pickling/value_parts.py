@@ -19,9 +19,11 @@ from __future__ import annotations
 import copyreg
 import enum
 import functools
+import hashlib
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from itertools import chain, islice
+from operator import length_hint
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
@@ -40,6 +42,10 @@ MAX_DEPTH = 100
 #: Getting to the sample means iterating over the items before it. That writes to their reference counts, which copies
 #: memory pages that are shared with the standby process. With a million items, all calls would pause for a second.
 REACH = 10_000
+#: Thousands of values may share one text or one row. Up to these lengths it is quicker to read it again each time than
+#: to remember it.
+SHORT_TEXT = 1000
+SHORT_ROW = 64
 
 #: For each container class, by identity: the builtin class whose methods read its items.
 _CONTAINERS: dict[int, type] = {
@@ -269,6 +275,33 @@ def items_between(container: Any, value: Any, start: int, stop: int) -> list[Any
 def are_plain(values: Iterable[Any]) -> bool:
     """Return whether all values are of ``PLAIN_TYPES``, without running Python code for each."""
     return PLAIN.issuperset(map(identity, map(type, values)))
+
+
+def are_short_and_plain(values: Collection[Any]) -> bool:
+    """Return whether all values are of ``PLAIN_TYPES``, and none is a long text."""
+    return are_plain(values) and max(map(length_hint, values), default=0) <= SHORT_TEXT
+
+
+def is_long_text(value: Any) -> bool:
+    """Return whether a value is a ``str`` or ``bytes`` that is longer than ``SHORT_TEXT``."""
+    return (type(value) is str or type(value) is bytes) and len(value) > SHORT_TEXT
+
+
+class LongTexts:
+    """Hashes each long text once, however many values share it."""
+
+    def __init__(self) -> None:
+        #: By identity: a text, which is kept so that its identity is not used again, and its hash.
+        self._hashes: dict[int, tuple[Any, bytes]] = {}
+
+    def shortened(self, value: Any) -> Any:
+        """Return the hash of a long text, and any other value as it is."""
+        if not is_long_text(value):
+            return value
+        if identity(value) not in self._hashes:
+            self._hashes[identity(value)] = value, TOKEN_MARK + hashlib.blake2b(plain_token(value)).digest()
+        _, text_hash = self._hashes[identity(value)]
+        return text_hash
 
 
 def plain_token(value: Any) -> bytes:

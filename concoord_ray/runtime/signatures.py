@@ -22,6 +22,7 @@ from concoord_ray.protocol.commands import (
     WaitParameters,
 )
 from concoord_ray.protocol.tags import PACKAGE
+from concoord_ray.runtime.brief_repr import is_repr_affordable
 from concoord_ray.runtime.class_members import find_definition, getter_of, own_attribute
 from concoord_ray.runtime.methods import COMMAND, in_caller_methods, method_flags, positional_names, stored_shapes
 from concoord_ray.runtime.safe_repr import read_signature
@@ -162,7 +163,9 @@ def _annotation_text(annotation: Any) -> str:
 
 def _default_text(default: Any) -> str:
     """Return a parameter's default as source text, empty if there is none."""
-    return "" if default is inspect.Signature.empty else _sendable(repr(default))
+    if default is inspect.Signature.empty:
+        return ""
+    return _sendable(repr(default)) if is_repr_affordable(default) else "..."
 
 
 def _sendable(text: str) -> str:

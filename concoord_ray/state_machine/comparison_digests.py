@@ -11,11 +11,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Sequence
-from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
-from concoord_ray.pickling.state_digests import WHOLE, Sampler, WholeHasher
+from concoord_ray.pickling.state_digests import WHOLE, Sampler, digest_graph
 from concoord_ray.protocol.applied import Applied
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.commands import PLAIN_TYPES
@@ -33,6 +32,8 @@ _LEAST_BUDGET = 32
 #: A sample of all objects covers at most this many of them, and this many values in each.
 _SAMPLED_OBJECTS = 64
 _SAMPLED_BUDGET = 250
+#: An object that is too large to be examined is sampled with this budget.
+_TOO_LARGE_BUDGET = 100_000
 #: The budget for each variable, and how many items of a dict count: in a comparison, and in an examination.
 _VARIABLE_BUDGET = 16
 _NEWEST_ITEMS = 4
@@ -123,10 +124,11 @@ class _Digester:
 
     def examine(self, record: Record) -> None:
         """Digest all of an object, and much of each variable of its code."""
-        object_id = record.info.object_id
-        # Each mark restarts ``method_timeout_s``, so that reading a large object does not count as a hang.
-        hasher = WholeHasher(partial(mark, object_id, "__getstate__", FaultKind.PICKLING))
-        self.states[ObjectState(object_id).key] = WHOLE, hasher.digest(record.instance)
+        digest = digest_graph(record.instance)
+        if digest is None:
+            self.sample(record, _TOO_LARGE_BUDGET)
+        else:
+            self.states[ObjectState(record.info.object_id).key] = WHOLE, digest
         self._add_variables(record, is_examined=True)
 
     def add_counters(self, state: ReplicatedState) -> None:

@@ -26,7 +26,7 @@ from hypothesis import strategies as st
 
 from concoord_ray.pickling import fingerprints
 from concoord_ray.pickling.state import StatePickler
-from concoord_ray.pickling.state_digests import Sampler, WholeHasher
+from concoord_ray.pickling.state_digests import Sampler, digest_graph
 from concoord_ray.pickling.unpickling import Unpickler
 from concoord_ray.protocol.chunks import ChunkedBytes
 from tests.pickling.test_code_digests import different
@@ -41,7 +41,9 @@ def sampled(value: Any, budget: int = 100_000, seed: int = 1) -> bytes:
 
 
 def whole(value: Any) -> bytes:
-    return WholeHasher(lambda: None).digest(value)
+    digest = digest_graph(value)
+    assert digest is not None
+    return digest
 
 
 def restored(value: Any) -> Any:

@@ -19,7 +19,7 @@ from typing_extensions import override
 from concoord_ray import coroutines
 from concoord_ray.pickling.code_versions import LruCache
 from concoord_ray.pickling.function_caches import CommandCache
-from concoord_ray.pickling.trial_pickling import fault_of, pickle_contains
+from concoord_ray.pickling.trial_pickling import TrialSeries, fault_of, pickle_contains
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import Effects, Primitive
@@ -46,6 +46,7 @@ class CacheSweeper:
         #: instances.
         self._object_id = 0
         self._records: dict[int, Record] = {}
+        self._trials: TrialSeries | None = None
         self._has_dropped = False
 
     def sweep(self, group: Group, targets: Sequence[Any] = ()) -> bool:
@@ -55,6 +56,7 @@ class CacheSweeper:
         self._object_id = group.first_id
         self._records = {identity(record.instance): record for record in group.objects.values()}
         self._has_dropped = False
+        self._trials = None
         codes = [code for code in group.codes if code not in self._swept_codes]
         self._swept_codes.update(codes)
 
@@ -107,7 +109,8 @@ class CacheSweeper:
     def _must_drop(self, value: Any, *, is_in_code: bool = False) -> bool:
         """Return whether no snapshot can hold a value. If so, the caller drops it, and the sweep counts that."""
         mark(self._object_id, "__getstate__", FaultKind.PICKLING)
-        fault = fault_of([value], self._records)
+        self._trials = self._trials or TrialSeries(self._records)
+        fault = self._trials.fault_of(value)
         is_unpicklable = fault is not None and not fault.is_depth  # A snapshot writes a deep value out of order.
         must_drop = is_unpicklable or (is_in_code and pickle_contains(value, self._is_state))
         self._has_dropped |= must_drop

@@ -20,6 +20,7 @@ from concoord_ray.pickling.code_versions import OtherPython, fields_of, sent_ver
 from concoord_ray.pickling.opaque_values import GroupTable, OpaqueValue
 from concoord_ray.pickling.schema_evolution import defaults_of, has_fixed_layout, with_defaults
 from concoord_ray.pickling.state import StatePickler
+from concoord_ray.pickling.state_digests import digest_graph
 from concoord_ray.pickling.unpickling import IMPORTED, Finder, Makers
 from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
@@ -32,9 +33,6 @@ from concoord_ray.state_machine.tables.group_picklers import Reference
 from concoord_ray.state_machine.tables.groups import Group, Record, Stub
 from concoord_ray.state_machine.tables.object_table import TableEffects
 from concoord_ray.state_machine.tables.user_code import LOCAL, Code, Library
-
-#: A budget so large that a digest covers the whole value instead of a sample.
-_UNLIMITED = 1 << 40
 
 
 def align_classes(group: Group, names: dict[str, Any], library: Library, effects: TableEffects) -> None:
@@ -235,8 +233,11 @@ class Rebuild(Reader):
 
     def _is_as_before(self, code_id: bytes, name: str, value: Any) -> bool:
         """Return whether a variable of the old code is equal to ``value``."""
-        before = whole_digest(self._copy(code_id, name), budget=_UNLIMITED)
-        return before == whole_digest(value, budget=_UNLIMITED)
+        before = self._copy(code_id, name)
+        of_all_parts = digest_graph(before)
+        if of_all_parts is None or of_all_parts != digest_graph(value):
+            return False
+        return whole_digest(before) == whole_digest(value)  # Only this one sees where iterators are.
 
     @override
     def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:

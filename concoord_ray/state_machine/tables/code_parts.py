@@ -32,6 +32,8 @@ _BUDGET = 20_000
 _WHOLE_BUDGET = 200_000
 #: Items inside a variable's lists, tuples and dicts get names of their own, down to this many levels of nesting.
 _LEVELS = 3
+#: The items of a shared container get a name for each path to them, until this many have been read again.
+_MOST_REPEATED_ITEMS = 100_000
 #: A container with more items than this is a *large table*, which a copy of a state does not search again.
 _TABLE_ITEMS = 100
 #: Beyond those items, about this many values inside each variable get names.
@@ -64,6 +66,7 @@ class Parts:
         self._containers: list[Collection[Any]] = []
         #: The views of large tables, and of the containers in them, are moved here.
         self._in_tables: list[Collection[Any]] = []
+        self._n_repeated_items = 0
         self._seen: set[Any] = set()
         self._functions: list[tuple[str, FunctionType]] = []
         for cls in classes:
@@ -165,6 +168,10 @@ class Parts:
 
     def _add_items(self, name: str, container: Any, levels: int) -> None:
         """Add the items of a dict, list or tuple that are not plain, by names such as "shop:PRICES['tea']"."""
+        if not self._see_first_time((identity(container), levels)):
+            self._n_repeated_items += len(container)
+            if self._n_repeated_items > _MOST_REPEATED_ITEMS:
+                return
         is_dict = type(container) is dict
         first = len(self._containers)
         self._containers += (container.keys(), container.values()) if is_dict else (container,)
@@ -337,9 +344,9 @@ class _SeenItems(NamedTuple):
         return all(map(operator.is_, chain.from_iterable(containers), self.items))
 
 
-def whole_digest(value: Any, budget: int = _WHOLE_BUDGET) -> bytes:
+def whole_digest(value: Any) -> bytes:
     """Return a digest that also covers where iterators are, such as ``itertools.count``."""
-    return digest(value, budget=budget, seed=0, instead=_position)
+    return digest(value, budget=_WHOLE_BUDGET, seed=0, instead=_position)
 
 
 def _position(value: Any) -> list[Any] | None:

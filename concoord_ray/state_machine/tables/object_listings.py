@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from reprlib import Repr
 from typing import Any
 
 from concoord_ray.pickling.trial_pickling import by_identity, size_of
@@ -11,6 +10,7 @@ from concoord_ray.protocol.callers import Creator, job_id_of
 from concoord_ray.protocol.commands import DescribeObject, ListObjects, encode_message
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.reports import MOST_BYTES, ListedObject, ObjectReport
+from concoord_ray.runtime.brief_repr import BriefRepr, is_repr_affordable
 from concoord_ray.runtime.safe_repr import ADDRESS, text_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, no_such_name
@@ -113,13 +113,13 @@ def _measure(record: Record) -> tuple[int | None, str]:
 def short_repr(instance: Any) -> str:
     """Return an object's repr, shortened. If its class defines no repr, show the class name and the attributes."""
     try:
-        text = repr(instance)
+        text = repr(instance) if is_repr_affordable(instance) else object.__repr__(instance)
     except BaseException as error:  # User code: the rest of the report is still given.
         if is_out_of_memory(error):
             raise
         return f"<__repr__ raised {type(error).__name__}: {text_of(error)}>"
     if text == object.__repr__(instance):
-        brief = Repr()
+        brief = BriefRepr()
         brief.maxstring = brief.maxother = _ATTRIBUTE_CHARACTERS
         attributes = (f"{name}={brief.repr(value)}" for name, value in getattr(instance, "__dict__", {}).items())
         text = f"{type(instance).__name__}({', '.join(attributes)})"
