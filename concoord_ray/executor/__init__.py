@@ -17,8 +17,10 @@ The replica keeps consensus, the log and the leases, so these go on whatever use
    object just before that entry, in its last good state. A replica that is past the slot rolls back, or takes another's
    snapshot.
 
-A fault in a read, in a snapshot or in a comparison of states leads to a fault record too, which holds from its own
-slot. Calls that were answered before a restart, and fail in the replay, are kept for ``resume`` or ``upgrade``. A group
+A fault in a comparison only ends the checks of that object (``state_machine.tables.given_up_checks``).
+
+A fault in a read or in a snapshot leads to a fault record too, which holds from its own slot.
+Calls that were answered before a restart, and fail in the replay, are kept for ``resume`` or ``upgrade``. A group
 whose state cannot be saved, loaded or replayed is frozen as a whole (``state_machine.quarantine_modes``).
 
 A method that is only slow is found by sampling the marker at each tick (``roles.slow_log``). The leader tells its

@@ -90,7 +90,8 @@ Calls that cannot be repeated:
 
 - R25. The leader puts digests of its replies into its next batch, or into one of their own if no call follows. Soon
   after user code has run, it proposes a slot at which all replicas digest the objects' states, and logs those digests
-  too. Every execution of a slot is checked against them. If a leader dies first, the next one logs its own.
+  too. Every execution of a slot is checked against them. If a leader dies first, the next one logs its own. A digest
+  that hangs or crashes gets a fault record which skips no call, and only ends the checks of that object.
 - R26. Another reply alone is no fault, but has the whole object compared. A follower with another state goes on
   executing, and tells the leader, which logs the difference. One copy of the leader's state then *repairs* the object.
   If it differs again, a small object is replicated by state from then on, and a large one gets a warning

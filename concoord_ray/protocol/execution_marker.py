@@ -61,7 +61,7 @@ class Position(NamedTuple):
 class Marker:
     """Records in ``memory`` which user code is running. The executor keeps its other attributes up to date."""
 
-    __slots__ = ("_blamed", "_step", "entry", "memory", "session", "slot")
+    __slots__ = ("_step", "blamed_id", "entry", "memory", "session", "slot")
 
     def __init__(self) -> None:
         self.memory: Any = bytearray(SIZE_BYTES)
@@ -70,24 +70,40 @@ class Marker:
         self.session = 0
         self._step = 0
         #: The object that ``blaming`` has named; 0 outside of such a block.
-        self._blamed = 0
+        self.blamed_id = 0
 
     def mark(self, object_id: int, method: str, kind: FaultKind = FaultKind.OTHER) -> None:
         """Blame an object's method for whatever happens until the next mark, and restart ``method_timeout_s``."""
         self._step = step = self._step + 1
         _pack_into(
-            self.memory, 0, step, self.slot, self.entry, self._blamed or object_id, method.encode(), kind, self.session
+            self.memory,
+            0,
+            step,
+            self.slot,
+            self.entry,
+            self.blamed_id or object_id,
+            method.encode(),
+            kind,
+            self.session,
         )
+
+    def save(self) -> bytes:
+        """Return the last mark, for ``restore``."""
+        return bytes(self.memory[:SIZE_BYTES])
+
+    def restore(self, saved: bytes) -> None:
+        """Blame the code of an earlier mark again, which goes on after an interruption."""
+        self.memory[:SIZE_BYTES] = saved
 
     @contextmanager
     def blaming(self, object_id: int) -> Iterator[None]:
         """Blame one object for all user code that runs in a block. Of nested blocks, the outermost counts."""
-        before = self._blamed
-        self._blamed = self._blamed or object_id
+        before = self.blamed_id
+        self.blamed_id = self.blamed_id or object_id
         try:
             yield
         finally:
-            self._blamed = before
+            self.blamed_id = before
 
     def collecting(self, *, is_running: bool) -> None:
         """Record that the garbage collector starts or ends."""

@@ -47,6 +47,8 @@ class FaultKind(IntEnum):
     CACHE = 8
     #: An object has another state than on the leader. That quarantines nothing: see ``Batch.differences``.
     STATE = 9
+    #: Our own reading of a result or a state, to compare replicas. It is given up, and the object goes on.
+    CHECK = 10
 
 
 class FaultRecord(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="type"):

@@ -129,7 +129,7 @@ class QuarantineProposer:
         answered_below = self._answered_below()
         if fault.slot == OUTSIDE_LOG:  # It skips nothing, and applies from the slot that carries it.
             return replace(fault, slot=self._replica.leader.next_slot, entry=BEFORE_ENTRIES)
-        if fault.slot >= answered_below or fault.kind is FaultKind.STATE:
+        if fault.slot >= answered_below or fault.kind in (FaultKind.STATE, FaultKind.CHECK):
             return fault
         if fault.kind is FaultKind.REPLY:  # It was found by a leader's digest of the reply, so that call has run.
             return replace(fault, answered_below=answered_below, keeps_calls=True)

@@ -99,7 +99,7 @@ class _Replay:
         ``fault`` is returned unchanged if it is after the saved log, or in a constructor that raised on the leader too.
         """
         saved = self._saved
-        if fault.slot >= saved.next_slot:
+        if fault.slot >= saved.next_slot or fault.kind is FaultKind.CHECK:  # These skip no call.
             return fault
         later = map(decode_outline, saved.values[fault.slot - saved.first_slot :])
         if fault.kind is FaultKind.CONSTRUCTOR and has_raised(fault, later):

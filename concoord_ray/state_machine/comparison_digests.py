@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Sequence
+from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -18,8 +19,6 @@ from concoord_ray.pickling.state_digests import WHOLE, Sampler, digest_graph
 from concoord_ray.protocol.applied import Applied
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.commands import PLAIN_TYPES
-from concoord_ray.protocol.execution_marker import mark
-from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.state_machine.comparison_keys import Counters, Due, HashedVariable, ObjectState
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.groups import Record
@@ -64,14 +63,14 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
         record = state.objects.find_usable(object_id)
         if record is None:
             continue
-        mark(object_id, "__getstate__", FaultKind.PICKLING)
+        check = partial(state.given_up_checks.run, object_id)
         if object_id in batch.examines:
-            digester.examine(record)
+            check(digester.examine, record)
             continue
         if object_id in budgets:
-            digester.sample(record, budgets[object_id])
+            check(digester.sample, record, budgets[object_id])
         if object_id in with_variables:
-            digester.sample_variables(record)
+            check(digester.sample_variables, record)
 
     if is_regular:
         state.comparisons.pause(digester.n_values)

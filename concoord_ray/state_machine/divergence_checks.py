@@ -18,6 +18,7 @@ from concoord_ray.protocol.batches import SlotDigests
 from concoord_ray.protocol.copy_chain import REPAIR_SLOT_BYTES, SMALL_COPY_BYTES
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.state_machine.comparison_keys import ObjectState, decode_digested
+from concoord_ray.state_machine.tables.given_up_checks import GivenUpChecks
 from concoord_ray.state_machine.tables.group_data import rough_size
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.replication_modes import Mode, ReplicationModes
@@ -29,6 +30,7 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
 
     objects: ObjectTable
     modes: ReplicationModes
+    given_up_checks: GivenUpChecks
     #: The digests that the leader has yet to log, by slot, in order.
     unchecked: dict[int, OwnDigests]
     #: By object id: its first reply that has differed from the leader's since their states last agreed; and the first
@@ -66,6 +68,8 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
         """Record which objects have replied otherwise than on the leader, and ask for their examination."""
         for fault in own.other_replies(logged, self.objects):
             (object_id,) = fault.objects
+            if self.given_up_checks.covers(object_id):  # The leader may still have digested the result.
+                continue
             self.other_replies.setdefault(object_id, fault)
             if self.modes.is_known_to_differ(object_id):  # An examination would take longer than the repair.
                 self.note_difference(object_id, logged.slot)
@@ -98,7 +102,9 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
         record = self.objects.find_usable(object_id)
         if record is None or self._has_other_state(object_id):
             return
-        size_bytes = rough_size(record, self.objects.effects, REPAIR_SLOT_BYTES)
+        size_bytes = self.given_up_checks.run(object_id, rough_size, record, self.objects.effects, REPAIR_SLOT_BYTES)
+        if size_bytes is None:
+            return
         if self.modes.get(object_id) is Mode.DRIFTING:  # Its last copy was large, perhaps by what waits in it.
             size_bytes = max(size_bytes, SMALL_COPY_BYTES + 1)
         self.other_states[object_id] = FaultRecord(

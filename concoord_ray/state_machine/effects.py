@@ -244,8 +244,10 @@ class LogEffects:
             self.outbox.applied.events.append(Audited(call.session, call.seq, text))
 
     def report_modes(self) -> None:
-        """Tell the status how objects are replicated now."""
-        self.outbox.applied.replace_event(NotesChanged(self.state.modes.describe(self.state.next_slot)))
+        """Tell the status how objects are replicated now, and which are not checked."""
+        state = self.state
+        notes = state.modes.describe(state.next_slot) + state.given_up_checks.describe(state.next_slot)
+        self.outbox.applied.replace_event(NotesChanged(notes))
 
     def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool) -> bool:
         """Buffer what a call prints, for its caller or else for the leader. Return False to print it here instead."""

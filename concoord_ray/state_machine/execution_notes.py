@@ -66,7 +66,7 @@ class ExecutionNotes:
                 return
             own = state.checks.digests_of(state.next_slot, self._outbox.applied)
             own.add_method(object_id, method, self._marker.entry)
-        own.add_reply(state.objects, object_id, answer, result)
+        own.add_reply(state.given_up_checks, object_id, answer, result)
 
     def note_if_raised(self, object_id: int, method: str, answer: Answer, kind: FaultKind = FaultKind.OTHER) -> None:
         """If an answer is an exception, report it as ``CallRaised``.

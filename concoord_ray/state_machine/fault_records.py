@@ -2,6 +2,7 @@
 
 A fault record takes effect just before the entry at fault. It has the mildest of these effects that avoids the fault:
 
+- A check of ours is given up (``tables.given_up_checks``).
 - Caches lose the results that no snapshot can hold (``tables.cache_sweep``).
 - Only that entry is refused, if it creates, upgrades or resumes an object, or brings a class that is not installed.
 - The object is suspended, if its code has crashed or hung. The rollback has left the state of its group good.
@@ -74,7 +75,10 @@ class FaultRecords:
         """
         is_late = False
         for fault in logged:
-            if not self._state.quarantines.confirm(fault):
+            was_applied = self._state.quarantines.confirm(fault)
+            if fault.kind is FaultKind.CHECK:  # It is never too late. The status can name a new object only now.
+                self._state.given_up_checks.give_up([fault])
+            elif not was_applied:
                 is_late = True
                 cause = f"{fault.cause} on other replicas; this state has the calls that they refused"
                 self.enforce([replace(fault, cause=cause, answered_below=0, keeps_calls=False)], None)
@@ -103,7 +107,9 @@ class FaultRecords:
             command = None if entry is None else command_of(entry)
             if type(command) is Call:
                 command = replace(command, object_id=self._state.keyed_objects.target_of(command))
-            if fault.kind is FaultKind.CACHE:
+            if fault.kind is FaultKind.CHECK:
+                self._state.given_up_checks.give_up([fault])
+            elif fault.kind is FaultKind.CACHE:
                 self._sweep(fault.objects)
             elif self._blames_new_object(fault, command):
                 self._creation_at_fault = fault
@@ -240,8 +246,8 @@ class FaultRecords:
     def intercept_creation(self, family: Record, key_text: str, object_id: int) -> Answer | None:
         """Return a command's refusal if a fault record blames the object that it would create for a key, else None.
 
-        If the command has to be kept instead, add that object without running its constructor, and quarantine it
-        together with its family. ``intercept`` then keeps the command.
+        If the command has to be kept instead, add that object without running its constructor, and quarantine it.
+        ``intercept`` then keeps the command.
         """
         family_id = family.info.object_id
         fault = self._creation_at_fault
@@ -255,7 +261,10 @@ class FaultRecords:
                 return None
         record = self._state.keyed_objects.add(object_id, family, key_text)
         record.group.data = ChunkedBytes()  # Its data are missing until the replay constructs it.
-        self._quarantines.freeze_together((family_id, object_id), fault)
+        blueprint = self._state.keyed_objects.blueprint(family_id)
+        # The family goes on, unless it is frozen already, or the key would have joined its group.
+        is_alone = blueprint is not None and not blueprint.shared
+        self._quarantines.freeze_together((object_id,) if is_alone else (family_id, object_id), fault)
         return None
 
 

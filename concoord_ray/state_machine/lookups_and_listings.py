@@ -98,7 +98,7 @@ def _list_uses(state: ReplicatedState, command: ListUses) -> Answer:
 def _describe(state: ReplicatedState, command: DescribeObject) -> bytes | Answer:
     def explain_copies(group: Group) -> str:
         by_state = state.modes.in_group(group) & BY_STATE
-        return f"It {EXPLANATIONS[max(by_state)]}" if by_state else ""  # A declared mode outranks a switched one.
+        return f"It {EXPLANATIONS[max(by_state)]}" if by_state else ""
 
     return describe_object(state.objects, command, state.sessions.values(), explain_copies)
 

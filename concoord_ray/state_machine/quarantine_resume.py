@@ -176,6 +176,7 @@ class Resumption:
         cases = self._state.quarantines.cases
         unreadable_ids = {other_id for other_id, case in cases.items() if case.fault.kind is FaultKind.UNPICKLING}
         temporary = self._new_temporary(incident.snapshot, unreadable_ids - component.keys())
+        temporary.state.given_up_checks.give_up(self._state.given_up_checks.values())
         in_force = list(self._faults_still_in_force(key, component))
         infos = filter(None, map(self._state.objects.info, component))
         key_names = {info.name for info in infos if info.key_text}

@@ -34,6 +34,7 @@ from concoord_ray.state_machine.tables.constructors import Constructors
 from concoord_ray.state_machine.tables.copy_ledger import CopyLedger
 from concoord_ray.state_machine.tables.deadlines import Deadlines
 from concoord_ray.state_machine.tables.family_records import FamilyRounds, Rounds, TouchedObjects
+from concoord_ray.state_machine.tables.given_up_checks import GivenUpChecks
 from concoord_ray.state_machine.tables.groups import Stub, TargetKey
 from concoord_ray.state_machine.tables.guard_evaluation import GuardEvaluator
 from concoord_ray.state_machine.tables.handle_references import Keeper, Keepers, NonDetached
@@ -80,6 +81,7 @@ class StoredState(msgspec.Struct, kw_only=True):
     unchecked: dict[int, OwnDigests] = {}
     other_replies: dict[int, FaultRecord] = {}
     other_states: dict[int, FaultRecord] = {}
+    given_up_checks: dict[int, FaultRecord] = {}
     modes: dict[int, Mode] = {}
     unrepaired: dict[int, int] = {}
     last_copy: bytes = b""
@@ -156,6 +158,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
     # Code that cannot be repeated.
     comparisons: ComparisonSchedule
     checks: DivergenceChecks
+    given_up_checks: GivenUpChecks
     modes: ReplicationModes
     copies: CopyLedger
 
@@ -225,6 +228,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
         self.non_detached.forget(object_id)
         self.keyed_objects.forget_blueprint(object_id)
         self.guards.forget(object_id)
+        self.given_up_checks.forget((object_id,), self.next_slot)
         return self.objects.remove(object_id)
 
     def cancel_timers_of(self, object_id: int) -> None:
@@ -284,6 +288,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
             **_stored_fields(LogClock, self.clock),
             **_stored_fields(ComparisonSchedule, self.comparisons),
             **_stored_fields(DivergenceChecks, self.checks),
+            given_up_checks=dict(self.given_up_checks),
             modes=dict(self.modes),
             unrepaired=self.modes.unrepaired,
             last_copy=self.copies.last_copy,
@@ -317,6 +322,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
         keepers.restore(*stored.keepers, stored.keepers_jobs)
         clock = LogClock(objects=objects, **_stored_fields(LogClock, stored))
         modes = ReplicationModes(objects, stored.modes, stored.unrepaired)
+        given_up = GivenUpChecks(objects, stored.given_up_checks)
         keyed_objects = KeyedObjects(objects)
         arguments = ArgumentDecoder(objects, keyed_objects)
         guards = GuardEvaluator(objects, keyed_objects, arguments)
@@ -350,7 +356,10 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
             frozen_holders=FrozenHolders(objects.groups()),
             unreadable=UnreadableObjects(),
             comparisons=ComparisonSchedule(clock=clock, **_stored_fields(ComparisonSchedule, stored)),
-            checks=DivergenceChecks(objects=objects, modes=modes, **_stored_fields(DivergenceChecks, stored)),
+            checks=DivergenceChecks(
+                objects=objects, modes=modes, given_up_checks=given_up, **_stored_fields(DivergenceChecks, stored)
+            ),
+            given_up_checks=given_up,
             modes=modes,
             copies=CopyLedger(stored.last_copy, stored.timers_paused_until_ns),
         )

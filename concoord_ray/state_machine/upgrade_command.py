@@ -58,6 +58,7 @@ class Upgrades:
         # A replay of kept calls replaces records and groups, so they are looked up again by id.
         upgraded_ids = [record.info.object_id for record in outdated]
         self._state.modes.forget(upgraded_ids)
+        self._state.given_up_checks.forget(upgraded_ids, self._state.next_slot)
         self._state.modes.declare(self._state.keyed_objects.with_members(command.object_id), command)
         # An object that is replicated by state gets its copy only if it is noted, so none of those is left out.
         noted = records if command.by_state else records[:_COMPARED_KEYS]

@@ -336,14 +336,9 @@ def test_a_result_that_is_too_large_says_that_the_method_ran(here: Members) -> N
 
 
 @SLOW
-def test_a_getstate_that_crashes_does_not_stop_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.replication.anti_entropy.AntiEntropy.take_work", lambda *_, **__: {})
-    monkeypatch.setattr(
-        "concoord_ray.replication.replica_core.ReplicaCore.checked_slot", property(lambda it: it.applied_slot)
-    )
+def test_a_getstate_that_crashes_does_not_stop_snapshots() -> None:
     with members(**QUICK) as here, others_unharmed(here):
         bad = here.create(Buggy).object_id
-        call(here, bad, "arm", "nothing")  # Else the comparison after a method's first call would crash first.
         call(here, bad, "arm", "getstate")
         assert "crashed" in here.state(load=True).state.unreadable[bad]
         until(lambda: quarantined(here) == [{bad}])

@@ -53,7 +53,7 @@ def clique() -> Any:
 def clique_of_lists() -> Any:
     lists: list[Any] = [[] for _ in range(70)]
     for one in lists:
-        one += lists
+        one.extend(lists)
     return lists
 
 

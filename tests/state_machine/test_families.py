@@ -533,8 +533,19 @@ def test_a_fault_in_a_replay_loses_no_call(log: JudgedLog, client: Client, at_fa
     else:
         client.upgrade(workers, Fixed, force=True)
     totals = [ask(client, workers, key, "add", 0) for key in range(3)]
-    fixed = {"first call": [1, 200, 100], "later call": [1, 101, 1], "upgrade": [1, 2, 100]}
+    fixed = {"first call": [1, 200, 1], "later call": [1, 101, 1], "upgrade": [1, 2, 100]}
     assert (totals, log.quarantined()) == ([1, 2, 1] if ending == "resume" else fixed[at_fault], set())
+
+
+@pytest.mark.parametrize("kind", [FaultKind.OTHER, FaultKind.CONSTRUCTOR, FaultKind.REPLY])
+def test_a_fault_in_the_replay_of_a_first_call_stops_only_that_key(log: JudgedLog, client: Client, kind: Any) -> None:
+    workers, slot = family(client, Worker), len(log.batches)
+    for key in (1, 2, 1):
+        ask(client, workers, key, "add")
+    log.replay_with_fault(blamed := id_of(log, "all[1]"), slot, kind)
+    assert (log.quarantined(), [ask(client, workers, key, "add") for key in (2, 3)]) == ({blamed}, [2, 1])
+    client.ask(Resume(blamed))
+    assert [ask(client, workers, key, "add") for key in (1, 2, 3)] == [3, 3, 2]
 
 
 def test_a_replay_gives_the_same_ids_although_a_quarantined_lock_is_not_dropped(log: JudgedLog, client: Client) -> None:

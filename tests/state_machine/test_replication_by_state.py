@@ -233,3 +233,21 @@ def test_a_restore_into_another_ensemble_keeps_the_option(leader: Leader, is_fam
     copy = result(other.applied.replies[0]).object_id
     other.send(Resume(copy))
     assert other.send(of_key(copy, 1, "meet") if is_family else calling(copy, "meet"))
+
+
+@pytest.mark.parametrize("differing", [(1, 1), (1, 2)])
+def test_new_keys_inherit_the_switch_of_their_family(leader: Leader, differing: tuple[int, int]) -> None:
+    boxes = leader.create(Box, is_family=True)
+    for key in differing:
+        assert not leader.send(of_key(boxes, key, "meet"))
+        info = leader.machine.objects.find(f"box[{key}]")
+        assert info is not None
+        leader.differ(info.object_id)
+    notes = leader.notes
+    assert (BOX, False) in notes
+    assert leader.send(of_key(boxes, 3, "meet")) == leader.send(of_key(boxes, 3, "meet")) != ()
+    assert leader.notes == notes
+    leader.send(of_key(boxes, 3, "resize", LARGE))
+    assert not leader.send(of_key(boxes, 3, "meet"))
+    leader.send(upgrading(boxes, OtherBox))
+    assert (leader.send(of_key(boxes, 4, "meet")), leader.notes) == ((), [])

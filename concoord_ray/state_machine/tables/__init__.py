@@ -7,7 +7,7 @@
 ``deadlines`` has the timeouts and timers, and offers the repeated ones to the leader in a ``fair_order``.
 
 ``log_clock``, ``deadlines``, ``pending_grants``, ``idempotency_keys``, ``handle_references``, ``quarantine_cases``,
-``replication_modes`` and ``copy_ledger`` own the other parts. ``state_machine.state`` lists all owners.
+``given_up_checks``, ``replication_modes`` and ``copy_ledger`` own the other parts. ``state_machine.state`` lists all.
 
 Objects that were passed to one another form a **group** (``groups``), the unit of storage and of class identity: within
 it a class is its module and name (``pickling.class_resolution``). A snapshot (``state_machine.snapshot``) keeps three

@@ -299,7 +299,6 @@ def _timers(group: Group, targets: Sequence[Any]) -> list[tuple[Any, list[Alarm]
 
 def rough_size(record: Record, effects: Effects, limit_bytes: int) -> int:
     """Return the pickled size of an object's group, up to a limit; 0 if it cannot be pickled so simply."""
-    mark(record.info.object_id, "__getstate__", FaultKind.PICKLING)
     contents = [(member.instance, member.caches) for member in record.group.objects.values()]
     with deep_stack(), saving(effects):
         size_bytes = or_nothing(size_of, contents, {}, limit_bytes)

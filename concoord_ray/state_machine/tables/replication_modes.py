@@ -7,6 +7,9 @@ An object without a mode is replicated by its calls, and has never differed::
                                                                  └─────── its copy is large ───────┘
 
 Sizes are those of the object's whole group. An upgrade to another class starts over.
+
+A family counts the differences of all its small keys, since each may live for a few calls only. The second one makes it
+``SWITCHED``, and the keys that are created from then on ``INHERITED``.
 """
 
 from __future__ import annotations
@@ -34,9 +37,11 @@ class Mode(IntEnum):
     SWITCHED = 3
     #: By state, because its class has ``replicate="state"``.
     DECLARED = 4
+    #: By state, because its family was switched. The status names only the family.
+    INHERITED = 5
 
 
-BY_STATE = frozenset({Mode.SWITCHED, Mode.DECLARED})
+BY_STATE = frozenset({Mode.SWITCHED, Mode.DECLARED, Mode.INHERITED})
 
 #: The status names at most this many objects in its warnings, and as many in its notes.
 _MOST_NOTES = 10
@@ -63,6 +68,10 @@ EXPLANATIONS = {
         'is replicated by state, because its class has replicate="state". Each call takes a second round trip, which '
         "puts a copy of the object into the log."
     ),
+    Mode.INHERITED: (
+        "is replicated by state, because other keys of its family have differed between the replicas. Each call takes "
+        "a second round trip, which puts a copy of the object into the log."
+    ),
 }
 
 
@@ -75,9 +84,9 @@ def after_difference(mode: Mode | None) -> Mode:
 
 def after_copy(mode: Mode, size_bytes: int) -> Mode:
     """Return an object's mode after a copy of this size."""
-    if mode in (Mode.DRIFTING, Mode.SWITCHED):
-        return Mode.SWITCHED if size_bytes <= SMALL_COPY_BYTES else Mode.DRIFTING
-    return mode
+    if size_bytes <= SMALL_COPY_BYTES:
+        return Mode.SWITCHED if mode is Mode.DRIFTING else mode
+    return Mode.DRIFTING if mode in (Mode.SWITCHED, Mode.INHERITED) else mode
 
 
 class ReplicationModes(dict[int, Mode]):
@@ -112,13 +121,15 @@ class ReplicationModes(dict[int, Mode]):
     def forget(self, object_ids: Iterable[int]) -> None:
         """Forget how these objects are replicated, and update the status if it has named one of them."""
         former_modes = {self.pop(object_id, None) for object_id in object_ids}
-        if former_modes - {None, Mode.DECLARED}:
+        if former_modes - {None, Mode.DECLARED, Mode.INHERITED}:
             self._objects.effects.report_modes()
 
     def inherit(self, object_id: int, mode: Mode | None) -> None:
-        """Give an object the mode of its family, or the one that it has had in a replay, if that mode is declared."""
+        """Replicate a new object by state if ``mode`` says so: that of its family, or its own in a replay."""
         if mode is Mode.DECLARED:
             self[object_id] = mode
+        elif mode in BY_STATE:
+            self.setdefault(object_id, Mode.INHERITED)
 
     def count_differences(self, batch: Batch) -> list[int]:
         """Change the modes of the objects that have differed. Queue and return those that this slot does not repair."""
@@ -131,6 +142,8 @@ class ReplicationModes(dict[int, Mode]):
             if object_id not in batch.repairs:
                 self.unrepaired[object_id] = fault.size_bytes
                 queued_ids.append(object_id)
+            elif (info := self._objects[object_id].info).key_text:
+                self[info.family] = after_copy(after_difference(self.get(info.family)), size_bytes=0)
         self._objects.effects.report_modes()
         return queued_ids
 

@@ -21,6 +21,7 @@ from concoord_ray.protocol.batches import SlotDigests
 from concoord_ray.protocol.commands import PLAIN, Outcome
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.state_machine.tables.answers import Answer
+from concoord_ray.state_machine.tables.given_up_checks import GivenUpChecks
 from concoord_ray.state_machine.tables.groups import Group
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 
@@ -40,12 +41,12 @@ class OwnDigests(msgspec.Struct, array_like=True, gc=False):
         """Record the entry of a method's first reply, which a fault would have to undo."""
         self.entries[object_id, method] = entry
 
-    def add_reply(self, objects: ObjectTable, object_id: int, answer: Answer | None, result: Any) -> None:
+    def add_reply(self, checks: GivenUpChecks, object_id: int, answer: Answer | None, result: Any) -> None:
         """Add the answer that was made from ``result`` to its object's digest. None stands for a call that waits."""
         if answer is not None and answer.outcome is PLAIN:
             summary = answer.payload
         else:
-            summary = self._summary(objects, object_id, answer, result)
+            summary = self._summary(checks, object_id, answer, result)
         digests = self.digests.by_object
         digests[object_id] = zlib.crc32(summary, digests.get(object_id, 0))
 
@@ -64,7 +65,7 @@ class OwnDigests(msgspec.Struct, array_like=True, gc=False):
             if key == 0 or key in object_ids:
                 del digests.states[key]
 
-    def _summary(self, objects: ObjectTable, object_id: int, answer: Answer | None, result: Any) -> bytes:
+    def _summary(self, checks: GivenUpChecks, object_id: int, answer: Answer | None, result: Any) -> bytes:
         """Return the bytes to digest for an answer that is not ``PLAIN``, or for None, which is a call that waits.
 
         No digest depends on the bytes of a pickle, which differ between equal values. An exception counts by the name
@@ -76,9 +77,9 @@ class OwnDigests(msgspec.Struct, array_like=True, gc=False):
             kind, _, _ = error_summary(answer.payload).partition(":")
             *_, class_name = kind.replace(" ", ".").split(".")
             return class_name.encode()
-        records = (objects.group(object_id) or Group()).objects.values()
+        records = (checks.objects.group(object_id) or Group()).objects.values()
         hasher = ResultHasher(self.digests.slot, (record.instance for record in records))
-        summary = hasher.hashed(result)
+        summary = checks.run(object_id, hasher.hashed, result) or b""
         if hasher.versions:
             self.digests.versions.setdefault(object_id, {}).update(hasher.versions)
         return summary

@@ -5,6 +5,7 @@ They do so through every fault, and no replica ever needs a copy of another's st
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -31,12 +32,19 @@ class Host:
     port: int | None
 
 
+class Worker:
+    def __init__(self, number: int) -> None:
+        self.number = number
+
+
 @concoord.replicated
 class Pools:
     def __init__(self) -> None:
         self.codes = {f"code {number}" for number in range(100_000)}
         self.ports = set(range(8000, 9000, 8))
         self.hosts = {Host(f"node {number}", number % 2 or None) for number in range(200)}
+        self.workers = {Worker(number) for number in range(1000)}
+        self.inboxes = {asyncio.Queue[str](size) for size in range(100)}
         self.frames = np.empty((100, 1000))
         self.taken: list[Any] = []
 
@@ -44,6 +52,7 @@ class Pools:
         port = self.ports.pop()
         self.ports.add(port + 1024)
         self.taken.append((self.codes.pop(), port, self.hosts.pop().name, [tag for tag in {"a", "b", "c", "d", "e"}]))  # noqa: C416, PLC0208
+        self.taken[-1] += self.workers.pop().number, self.inboxes.pop().maxsize
         self.frames[len(self.taken)] = np.empty(1000) + 1
         return self.taken[-1]
 
