@@ -12,6 +12,7 @@ import pytest
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.applied import NotesChanged
 from concoord_ray.protocol.commands import Delete
+from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.roles.replay import replay
 from concoord_ray.state_machine.state_machine import StateMachine

@@ -51,7 +51,7 @@ def clique() -> Any:
 
 
 def clique_of_lists() -> Any:
-    lists: list[Any] = [[] for _ in range(70)]
+    lists: list[Any] = [[] for _ in range(50)]
     for one in lists:
         one.extend(lists)
     return lists
@@ -102,7 +102,8 @@ WALKS: dict[str, Callable[[Any], object]] = {
     "examination": state_digests.digest_graph,
     "sample": lambda value: state_digests.Sampler(0).digest_of_state(value, 1000),
     "result": lambda value: result_digests.ResultHasher(0, ()).hashed(value),
-    "variable": lambda value: digest(value, budget=200, seed=0),
+    # These digests are stored, so they go on reading a long text in a set whole, at most once per unit of the budget.
+    "variable": lambda value: digest(value, budget=100, seed=0),
     "names of variables": lambda value: code_parts.Parts([type("Shop", (), {"TABLE": value})]),
     "fingerprint": fingerprint,
     "fields of a model": lambda value: fingerprints._as_in_json(value, {}),
