@@ -60,7 +60,7 @@ class Watchdog:
         if use is None:
             return
         if has_moved or self._growth is None:
-            self._growth = MemoryGrowth(use, is_pickling=position.kind is FaultKind.PICKLING)
+            self._growth = MemoryGrowth(use, is_pickling=position.kind in (FaultKind.PICKLING, FaultKind.CHECK))
         # If other code has begun during the measurement, the memory may be that code's.
         is_still_running = process.position().step == position.step
         self._memory_cause = self._growth.add(use) if is_still_running else ""

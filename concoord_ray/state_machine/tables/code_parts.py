@@ -344,9 +344,9 @@ class _SeenItems(NamedTuple):
         return all(map(operator.is_, chain.from_iterable(containers), self.items))
 
 
-def whole_digest(value: Any) -> bytes:
+def whole_digest(value: Any, budget: int = _WHOLE_BUDGET) -> bytes:
     """Return a digest that also covers where iterators are, such as ``itertools.count``."""
-    return digest(value, budget=_WHOLE_BUDGET, seed=0, instead=_position)
+    return digest(value, budget=budget, seed=0, instead=_position)
 
 
 def _position(value: Any) -> list[Any] | None:

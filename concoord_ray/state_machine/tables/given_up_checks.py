@@ -46,7 +46,7 @@ class GivenUpChecks(dict[int, FaultRecord]):
         if self.covers(object_id):
             return None
         interrupted = MARKER.save()  # A method may be running, and have woken the call whose result is checked.
-        MARKER.mark(self._family_or_own(object_id), "comparing replicas", FaultKind.CHECK)
+        MARKER.mark(self._family_or_own(object_id), "__getstate__", FaultKind.CHECK)
         result = check(*arguments)
         MARKER.restore(interrupted)  # Not after an exception, for which the check is to blame.
         return result
