@@ -201,7 +201,7 @@ class _TooMuchWork(Exception):
     pass
 
 
-class _Node(NamedTuple):
+class _GraphNode(NamedTuple):
     """A value that is not plain, as a node of a graph."""
 
     #: The hash of its class and its plain contents.
@@ -229,7 +229,7 @@ class _WholeHasher:
         #: By identity: the digest of each node, which is at first its label.
         self._digests: dict[int, bytes] = {}
         #: By identity: the nodes that are being walked, and those that lead to a cycle.
-        self._unsettled: dict[int, _Node] = {}
+        self._unsettled: dict[int, _GraphNode] = {}
         self._work = 0
 
     def digest(self, value: Any) -> bytes:
@@ -277,7 +277,7 @@ class _WholeHasher:
                 break
         return distinct
 
-    def _combine(self, node: _Node) -> bytes:
+    def _combine(self, node: _GraphNode) -> bytes:
         self._spend(_WORK_PER_NODE // 4 + len(node.ordered) + len(node.unordered))
         digest_of = self._digests.__getitem__
         members = sorted(map(digest_of, map(identity, node.unordered)))
@@ -290,7 +290,7 @@ class _WholeHasher:
 
     # Reading one node.
 
-    def _read(self, value: Any) -> _Node:
+    def _read(self, value: Any) -> _GraphNode:
         self._spend(_WORK_PER_NODE)
         if type(value) is Items:
             self._spend(int(value.size / value.per_unit))
@@ -309,7 +309,7 @@ class _WholeHasher:
             contents.append(self._split(list(container.values(value)), ordered))
         elif container is not None:
             contents.append(self._split(list(container.__iter__(value)), ordered))
-        return _Node(hash_tokens([info.token, encode_plain_tree(contents)]), ordered, unordered)
+        return _GraphNode(hash_tokens([info.token, encode_plain_tree(contents)]), ordered, unordered)
 
     def _parts(self, value: Any, info: TypeInfo) -> list[Any]:
         if not (self._is_ordinary(type(value)) and is_attribute_dict(vars(value))):

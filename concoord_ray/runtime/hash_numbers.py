@@ -38,7 +38,7 @@ _SUBSCRIPTS = frozenset(
 )
 
 
-class _Entry(weakref.ref[Any]):
+class _NumberEntry(weakref.ref[Any]):
     """An object's number. The entry leaves the table when the object dies, before another can get its address."""
 
     __slots__ = ("number",)
@@ -46,7 +46,7 @@ class _Entry(weakref.ref[Any]):
 
 
 #: By the identity of the object.
-_entries: dict[int, _Entry] = {}
+_entries: dict[int, _NumberEntry] = {}
 _remove_entry = _entries.pop
 
 
@@ -69,7 +69,7 @@ def give_number(obj: Any, number: int) -> None:
 
 def _add_entry(obj: Any, number: int) -> None:
     key = identity(obj)
-    entry = _Entry(obj, MethodType(_remove_entry, key))  # A ``partial`` would take three times the memory.
+    entry = _NumberEntry(obj, MethodType(_remove_entry, key))  # A ``partial`` would take three times the memory.
     entry.number = number
     _entries[key] = entry
 
@@ -196,7 +196,7 @@ def make_numbered_class(
 
 
 def _with_weakref(slots: Any, bases: tuple[type, ...]) -> tuple[str, ...]:
-    """Return ``__slots__`` with which the instances of a plain class can have an ``_Entry``."""
+    """Return ``__slots__`` with which the instances of a plain class can have an ``_NumberEntry``."""
     names = (slots,) if isinstance(slots, str) else tuple(slots)
     others = tuple(name for name in names if name != "__weakref__")
     if any(base.__weakrefoffset__ for base in bases):  # Python refuses a second one.

@@ -17,7 +17,8 @@ from typing import Any
 
 from concoord_ray.pickling.code_digests import digest
 from concoord_ray.pickling.code_versions import sent_version
-from concoord_ray.runtime.context import CallContext
+from concoord_ray.runtime.context import CallContext, entered
+from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 
 #: The values are compared after this many calls of each method, and from then on at most once in the interval.
 _FIRST_CALLS = 3
@@ -46,10 +47,12 @@ class SharedValues:
         elif time_ns < self._next_check_ns:
             return
         self._next_check_ns = time_ns + _INTERVAL_NS
-        for name, (value, first_digest) in list(self.unchanged.items()):
-            if _digest(value) != first_digest:
-                del self.unchanged[name]
-                call.effects.take_output(call, _warning(name).encode(), is_stderr=True)
+        # Each replica looks after other calls, so a ``__getstate__`` must not draw anything from the log.
+        with entered(CallContext(ReadOnlyEffects(call.effects, is_in_log=False), 0, 0, "", call.object_id)):
+            changed = [name for name, (value, first) in self.unchanged.items() if _digest(value) != first]
+        for name in changed:
+            del self.unchanged[name]
+            call.effects.take_output(call, _warning(name).encode(), is_stderr=True)
 
 
 def _is_watched(value: Any) -> bool:
