@@ -73,7 +73,7 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
             check(digester.sample_variables, record)
 
     if is_regular:
-        state.comparisons.pause(digester.n_values)
+        state.comparisons.pause(digester.n_values, state.next_slot)
         if not state.quarantines.pending:  # Else calls are being skipped that the leader may have executed.
             digester.add_counters(state)
     if digester.states:

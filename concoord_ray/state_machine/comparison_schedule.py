@@ -50,8 +50,8 @@ class ComparisonSchedule(msgspec.Struct, kw_only=True):
     clock: LogClock
     #: The objects in which user code has run since they were last compared, each by the key of a ``Due``.
     uncompared: dict[int, None]
-    #: Those in which timers have run, each with the first such slot, in that order.
-    uncompared_timers: dict[int, int]
+    #: Those in which timers have run, in the order in which they will be compared.
+    uncompared_timers: dict[int, None]
     #: When to compare them, and the first slot that waits for that.
     compare_at_ns: int | None
     uncompared_slot: int
@@ -62,7 +62,7 @@ class ComparisonSchedule(msgspec.Struct, kw_only=True):
         """Have an object or its variables compared when the present pause ends. ``key`` is that of a ``Due``."""
         at_ns = self.paused_until_ns
         if entry == BEFORE_ENTRIES:
-            self.uncompared_timers.setdefault(key, slot)
+            self.uncompared_timers[key] = None
             at_ns += _TIMERS_PAUSE_NS
         else:
             self.uncompared[key] = None
@@ -87,11 +87,12 @@ class ComparisonSchedule(msgspec.Struct, kw_only=True):
             self.uncompared_timers.pop(key, None)
         return list(map(decode_due, keys))
 
-    def pause(self, n_values: int) -> None:
+    def pause(self, n_values: int, next_slot: int) -> None:
         """Begin the pause after a comparison that has read ``n_values`` values."""
         pause_ns = min(max(n_values * _PAUSE_NS_PER_VALUE, _SHORTEST_PAUSE_NS), _LONGEST_PAUSE_NS)
         self.compare_at_ns = None
         self.paused_until_ns = self.clock.time_ns + pause_ns
         if self.uncompared_timers:
-            self.uncompared_slot = next(iter(self.uncompared_timers.values()))
+            # A backup waits for the comparison of its slots, and must not wait for thousands of objects in turn.
+            self.uncompared_slot = next_slot
             self.compare_at_ns = self.paused_until_ns + _TIMERS_PAUSE_NS

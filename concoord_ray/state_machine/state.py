@@ -74,7 +74,7 @@ class StoredState(msgspec.Struct, kw_only=True):
     horizon_ns: int | None = None
 
     uncompared: dict[int, None] = {}
-    uncompared_timers: dict[int, int] = {}
+    uncompared_timers: dict[int, None] = {}
     compare_at_ns: int | None = None
     uncompared_slot: int = 0
     paused_until_ns: int = 0

@@ -206,6 +206,7 @@ def test_objects_with_timers_are_compared_a_few_at_a_time_and_all_in_the_end() -
         log.pass_time(0.02)
         assert (log.applied.compare_at_ns or 0) - log.time_ns > 0.2e9
         log.decide(compares=True)
+        assert log.applied.uncompared_slot == log.applied.next_slot, "a backup would wait for the rest"
         compared.append(pollers & log.applied.digests[-1].states.keys())
     assert [len(objects) for objects in compared] == [32, 32]
     assert compared[0] | compared[1] == pollers
