@@ -26,6 +26,10 @@ class ConfigurationError(ConcoordError):
     """The ensemble, the decorated class or the process is set up in a way that cannot work. Retrying does not help."""
 
 
+class NoEnsemble(ConfigurationError):
+    """The Ray cluster has no ensemble of that name."""
+
+
 class OtherVersion(ConfigurationError):
     """This process and the ensemble have different releases of this package, or different versions of Python.
 
@@ -34,10 +38,27 @@ class OtherVersion(ConfigurationError):
 
 
 class NoSuchObject(ConcoordError, LookupError):
-    """No object of that name or id exists in the ensemble (any more)."""
+    """No object of that name or id exists in the ensemble (any more).
+
+    As in Ray, the error for an unknown name is also a ValueError, and that for a call of a deleted object is an
+    ``ActorDiedError`` instead.
+    """
 
 
-class ObjectExists(ConcoordError):
+class UnknownName(NoSuchObject, ValueError):
+    """No object has the name that was looked up."""
+
+
+class UnknownEnsemble(UnknownName, NoEnsemble):
+    """No object has the name that was looked up, because its ensemble does not run."""
+
+
+# Logs and metrics that go by an error's name get the public one.
+NoEnsemble.__name__ = ConfigurationError.__name__
+UnknownName.__name__ = UnknownEnsemble.__name__ = NoSuchObject.__name__
+
+
+class ObjectExists(ConcoordError, ValueError):
     """The name is taken by another object. ``get_if_exists=True`` returns that object, if it has the same class."""
 
 

@@ -1,4 +1,4 @@
-"""Check the options and methods of a class that was written as a Ray actor. An error says what to write instead.
+"""Check the options and methods of a class that was written as a Ray actor, and give its callers Ray's errors.
 
 ``docs/from-ray.md`` has a table of Ray's features and what to write instead.
 """
@@ -11,8 +11,10 @@ from types import FunctionType
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from concoord_ray.errors import ConfigurationError
-from concoord_ray.protocol.commands import MethodFlag
+import ray
+
+from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, ObjectExists
+from concoord_ray.protocol.commands import FURTHER_REF, MethodFlag
 from concoord_ray.runtime.class_members import find_definition
 
 #: Ray's options that are accepted with any value and ignored, because a replicated object does not need them.
@@ -37,11 +39,11 @@ _ADVICE = {
     ),
     **dict.fromkeys(("tensor_transport", "enable_tensor_transport"), "tensors are pickled into the log. Remove it"),
     "max_pending_calls": "the limit is for each process. Write concoord.init(max_calls_per_process=...)",
-    "num_returns": "a call has one ObjectRef. Remove it, and write: a, b = ray.get(handle.method.remote())",
+    "num_returns": "a method has a fixed number of results. Give that number, or return a list",
     "retry_exceptions": "an exception is a call's result. Remove it, and retry in the caller's try and except",
 }
 #: Default values of options in ``_ADVICE``. An option that is set to its default is accepted.
-_DEFAULTS = {"num_returns": 1, "max_pending_calls": -1, "scheduling_strategy": "DEFAULT"}
+_DEFAULTS = {"max_pending_calls": -1, "scheduling_strategy": "DEFAULT"}
 _DEFAULTS |= {"placement_group": "default", "placement_group_bundle_index": -1}
 
 #: The ignored options that this process has warned of, by class.
@@ -49,18 +51,53 @@ _warned: WeakKeyDictionary[type, set[str]] = WeakKeyDictionary()
 
 #: Attributes of Ray's handles, each with advice on what to write instead.
 HANDLE_ATTRIBUTES = {
-    "__ray_ready__": "An object is ready when its handle is returned: remove the call",
-    "__ray_terminate__": "Write concoord.delete(handle)",
+    "__ray_terminate__": "For the object of a key, write concoord.delete(handle)",
     "__ray_call__": "Give the class a method that does it",
     "_actor_id": "Use handle.name, or the handle itself, which is hashable",
 }
+
+
+class ObjectDeleted(NoSuchObject, ray.exceptions.ActorDiedError):
+    """The error for a call of a deleted object."""
+
+    def __init__(self, message: str) -> None:
+        # Without an id, a library may take this for the death of its own actor, which has only passed the error on.
+        ray.exceptions.RayActorError.__init__(self, ray.ActorID.nil().hex(), message)
+
+
+class NameTaken(ObjectExists, ray.exceptions.ActorAlreadyExistsError):
+    """The error for a name that another object has."""
+
+
+#: For each of these errors, the subclass that the ``except`` clauses of an actor's callers catch.
+LIKE_RAYS: dict[type[ConcoordError], type[ConcoordError]] = {NoSuchObject: ObjectDeleted, ObjectExists: NameTaken}
+for _public, _kind in LIKE_RAYS.items():  # Logs and metrics that go by an error's name get the public one.
+    _kind.__name__ = _public.__name__
+
+
+def with_num_returns(flags: int, num_returns: Any) -> int:
+    """Return a method's flags with a value of Ray's option ``num_returns``. None leaves them as they are."""
+    if not _is_count(num_returns):
+        return flags
+    further_refs: int = num_returns - 1
+    return flags % FURTHER_REF + further_refs * FURTHER_REF
+
+
+def _is_count(num_returns: Any) -> bool:
+    return type(num_returns) is int and 0 < num_returns < 1 << 31
+
+
+def option_of_method(cls: type, name: str, option: str) -> Any:
+    """Return the value that ``@ray.method`` has given to an option of a method, or None."""
+    member = find_definition(cls.__mro__, name)[1]
+    return getattr(getattr(member, "__func__", member), f"__ray_{option}__", None)
 
 
 def check_options(where: str, options: Mapping[str, Any], own: Iterable[str] = ()) -> None:
     """Raise ConfigurationError for options of Ray that cannot work here, and TypeError for unknown ones."""
     refused = []
     for name, value in options.items():
-        if name in _NEEDLESS or name in own:
+        if name in _NEEDLESS or name in own or (name == "num_returns" and _is_count(value)):
             continue
         if name not in _ADVICE:
             raise TypeError(f"{where} has no option {name!r}. Its options are Ray's, and {', '.join(sorted(own))}.")
@@ -124,5 +161,5 @@ def check_methods(cls: type, methods: Iterable[str]) -> None:
                 f"{where} is a generator, and a call has one result. Return a list instead, and write: for item in "
                 f"handle.{name}(). For a stream use concoord.Queue. If only other methods call it, rename it _{name}."
             )
-        marks = {option: getattr(function, f"__ray_{option}__", None) for option in ("num_returns", "retry_exceptions")}
+        marks = {option: option_of_method(cls, name, option) for option in ("num_returns", "retry_exceptions")}
         check_options(f"@ray.method of {where}", marks)

@@ -7,6 +7,7 @@ import inspect
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from concoord_ray.api.actor_compatibility import option_of_method, with_num_returns
 from concoord_ray.api.class_warnings import is_shipped, warn_of_settings
 from concoord_ray.api.timed_reads import timed_reads
 from concoord_ray.coroutines.checks import async_functions, check_asyncio, edits, with_its_file, without_source
@@ -71,7 +72,11 @@ def encode_for_ensemble(cls: type) -> DescribedClass:
 def _describe(cls: type, pickled: bytes) -> DescribedClass:
     """Work out the methods and the version of a class that is new, or whose pickle has changed."""
     refused = _refused_methods(cls)
-    methods = {name: flags for name, flags in method_flags(cls).items() if name not in refused}
+    methods = {
+        name: with_num_returns(flags, option_of_method(cls, name, "num_returns"))
+        for name, flags in method_flags(cls).items()
+        if name not in refused
+    }
     for name in timed_reads(cls, methods):
         methods[name] |= int(MethodFlag.NEEDS_TIME)
     uses_asyncio = needs_asyncio(cls)

@@ -11,7 +11,7 @@ from concoord_ray.api.lookup import handle_of, present_id
 from concoord_ray.client.call_sites import own_site
 from concoord_ray.client.sharded_families import in_each
 from concoord_ray.client_on_ray.ensemble_connection import ask
-from concoord_ray.errors import NoSuchObject
+from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.protocol.commands import Delete, Lookup, ObjectInfo
 from concoord_ray.runtime.typed import Family, Typed
 
@@ -22,6 +22,7 @@ def delete(
     force: bool = False,
     namespace: str | None = None,
     ensemble: str | None = None,
+    no_restart: bool | None = None,
 ) -> None:
     """Delete an object, given by name, id or handle. Waiting and later calls to it fail with NoSuchObject.
 
@@ -32,7 +33,14 @@ def delete(
     A family is deleted with the objects of all its keys. After ``delete(family[key])`` the key's next call creates a
     new object, and it is no error if the key had none. A key that is held cannot be deleted even with ``force``, since
     its holder's release would reach the new object.
+
+    ``no_restart=True`` is for a line that was written for ``ray.kill``. As there, the handle's object may be gone.
     """
+    if no_restart is not None and not no_restart:
+        raise ConfigurationError(
+            "no_restart=False: a replicated object has no process to restart. Delete it and create it again, or, to "
+            "test a failure, call kill_leader() of concoord.testing.Faults."
+        )
     handle = handle_of(target, ensemble, namespace)
     info = handle.concoord_info()
     if info.is_family and handle.concoord_ensemble_name() in info.ensembles:
@@ -44,7 +52,7 @@ def delete(
         deletion = Delete(object_id, bool(force), site=own_site())
         handle.concoord_connection().client.call(deletion, about=info)
     except NoSuchObject:
-        if not info.key_text:  # Otherwise the key's object has gone meanwhile.
+        if not (info.key_text or no_restart):  # A key's object may have gone meanwhile.
             raise
 
 

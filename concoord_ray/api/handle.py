@@ -26,9 +26,15 @@ import ray
 from msgspec.structs import replace
 from typing_extensions import override
 
-from concoord_ray.api.actor_compatibility import HANDLE_ATTRIBUTES, check_options
+from concoord_ray.api.actor_compatibility import (
+    HANDLE_ATTRIBUTES,
+    LIKE_RAYS,
+    ObjectDeleted,
+    check_options,
+    with_num_returns,
+)
 from concoord_ray.client import calls
-from concoord_ray.client.call_sites import SourceLine, calling_line
+from concoord_ray.client.call_sites import SourceLine, calling_line, own_site
 from concoord_ray.client.caller_names import current_owner
 from concoord_ray.client.calls import sent_arguments
 from concoord_ray.client.client_thread import Client
@@ -36,7 +42,8 @@ from concoord_ray.client.context_managers import MakeCall
 from concoord_ray.client.current_grant import job_of, origin_of
 from concoord_ray.client.handle_base import HandleBase, checked_timeout
 from concoord_ray.client.idempotency_keys import call_key, check_key
-from concoord_ray.client.pending_call import GIVES_BACK, HAS_SITE, PARKS, TAKES, PendingCall
+from concoord_ray.client.pending_call import GIVES_BACK, HAS_SITE, NO_RESULT, PARKS, TAKES, PendingCall, own_reply
+from concoord_ray.client.request_retries import Ending
 from concoord_ray.client.sharded_families import in_each
 from concoord_ray.client_on_ray.ensemble_connection import (
     EnsembleConnection,
@@ -54,7 +61,18 @@ from concoord_ray.pickling import actor_handles
 from concoord_ray.pickling.pinned_packages import pin
 from concoord_ray.pickling.references import Placeholder, Reference, check_ensemble, family_keys
 from concoord_ray.protocol.callers import IN_TASK
-from concoord_ray.protocol.commands import Call, CallKey, Help, Lookup, MethodFlag, ObjectInfo
+from concoord_ray.protocol.client_messages import Reply
+from concoord_ray.protocol.commands import (
+    FURTHER_REF,
+    Call,
+    CallKey,
+    Delete,
+    Help,
+    Lookup,
+    MethodFlag,
+    ObjectInfo,
+    Outcome,
+)
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, home_of, key_of, keyed_name, text_of_key
 from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.protocol.version_compatibility import addition_in
@@ -193,8 +211,9 @@ class Method(Generic[P, R]):
         With ``.remote()``, reading the ref raises the error. ``ray.cancel(ref)`` cancels a parked call, and has no
         effect on a call that is merely slow.
 
-        Raises TypeError or ValueError if ``timeout`` is not a positive number, or the key is not a valid string. Each
-        of Ray's own options is either ignored, or raises a ConfigurationError that says what to write instead.
+        Raises TypeError or ValueError if ``timeout`` is not a positive number, or the key is not a valid string.
+        ``num_returns`` works as in Ray. Each of Ray's other options is either ignored, or raises a ConfigurationError
+        that says what to write instead.
         """
         if ray_options:
             check_options(f"{self._name}.options()", ray_options, ("idempotency_key", "name", "timeout"))
@@ -202,7 +221,8 @@ class Method(Generic[P, R]):
             check_key(idempotency_key, self._name, self._flags)
         timeout_s = checked_timeout(timeout) or self._timeout_s
         key = idempotency_key or self._key
-        return type(self)(self._handle, self._name, self._flags, timeout_s, key)
+        flags = with_num_returns(self._flags, ray_options.get("num_returns"))
+        return _class_of_method(self._name, flags)(self._handle, self._name, flags, timeout_s, key)
 
     def bind(self, *_: Any, **__: Any) -> NoReturn:
         """Raise TypeError: only tasks and actors can be nodes of a Ray DAG."""
@@ -434,17 +454,70 @@ class _Iter(Method[..., Any]):
         return self._handle if result is None else result
 
 
+class _WithSeveralRefs(Method[..., Any]):
+    """A method with a ``num_returns`` above 1. Its direct calls return the whole result."""
+
+    __slots__ = ()
+    __doc__ = _Doc(__doc__)
+
+    @override
+    def remote(self, *args: Any, **kwargs: Any) -> Any:
+        from concoord_ray.client_on_ray.several_refs import start_for_refs  # noqa: PLC0415
+
+        connection = self._handle.concoord_connection()
+        used: list[Any] = []
+        call, refs = self._pending_call(connection, args, kwargs, used, is_blocked=False)
+        used.append(self._handle)
+        return start_for_refs(connection, call, used, refs, count=1 + self._flags // FURTHER_REF)
+
+
+def _class_of_method(name: str, flags: int) -> type[Method[..., Any]]:
+    if flags >= FURTHER_REF:
+        return _WithSeveralRefs
+    if flags & GIVES_BACK:
+        return _GivingBack
+    return _Iter if name == "__iter__" else Method
+
+
 def _make_method(handle: Handle[Any], name: str, flags: int) -> Method[..., Any]:
     """Return the ``Method``, of the right subclass, for one of an object's methods."""
-    kind: type[Method[..., Any]] = Method
-    if flags & MethodFlag.GIVES_BACK:
-        kind = _GivingBack
-    elif name == "__iter__":
-        kind = _Iter
+    kind = _class_of_method(name, flags)
     info = handle.concoord_info()
     marks = GIVES_BACK | TAKES if info.about.help else GIVES_BACK  # A user's class may lack one of the marks.
     has_grants = any(method_flags & marks for method_flags in info.methods.values())
     return kind(handle, name, flags | _MAY_MEAN_GRANT if has_grants else flags)
+
+
+class _ReadyCall(PendingCall):
+    """A ``Lookup`` whose result is True."""
+
+    @override
+    def end(self, ending: Ending) -> None:
+        is_found = isinstance(ending, Reply) and ending.outcome is Outcome.VALUE
+        super().end(own_reply(result=True) if is_found else ending)
+
+
+class _TerminateCall(PendingCall):
+    """A ``Delete`` for which it is no error that the object is gone."""
+
+    @override
+    def end(self, ending: Ending) -> None:
+        super().end(NO_RESULT if calls.is_refused_as(ending, NoSuchObject) else ending)
+
+
+class _RaysMethod(NamedTuple):
+    """A method that Ray gives to every actor. It takes effect after its caller's earlier calls."""
+
+    handle: Handle[Any]
+    make_call: Callable[..., PendingCall]
+
+    def options(self, **ray_options: Any) -> Self:
+        check_options("options()", ray_options, ("name",))
+        return self
+
+    def remote(self) -> ray.ObjectRef[Any]:
+        call = self.make_call(is_blocked=False, about=self.handle.concoord_info())
+        return start_for_ref(self.handle.concoord_connection(), call, [self.handle])
 
 
 class Handle(HandleBase, Reference, Generic[T]):
@@ -479,6 +552,19 @@ class Handle(HandleBase, Reference, Generic[T]):
     def name(self) -> str | None:
         """The object's name for ``concoord.get``, None if it has none."""
         return self._info.name
+
+    @property
+    def __ray_ready__(self) -> _RaysMethod:
+        """As with an actor, ``.remote()`` returns a ref that is True if the object exists."""
+        lookup = Lookup("", self._info.family or self._info.object_id)
+        return _RaysMethod(self, functools.partial(_ReadyCall, lookup, readonly=True))
+
+    @property
+    def __ray_terminate__(self) -> _RaysMethod:
+        """As with an actor, ``.remote()`` deletes the object. For families and keys, use ``concoord.delete``."""
+        if self._info.family:
+            raise AttributeError  # ``__getattr__`` words it.
+        return _RaysMethod(self, functools.partial(_TerminateCall, Delete(self._info.object_id, site=own_site())))
 
     def __repr__(self) -> str:
         name = f"{self._info.name!r}" if self._info.name is not None else f"#{self._info.object_id}"
@@ -623,12 +709,12 @@ class Handle(HandleBase, Reference, Generic[T]):
         connection = connection_to(self._ensemble_name, self._ensemble)
         if connection.plan.ensemble != self._ensemble and not are_related(connection.plan.ensemble, self._ensemble):
             if stand_in() is not None:
-                raise NoSuchObject(
+                raise ObjectDeleted(
                     f"{self!r} was not created in this test, which has its own local ensemble, or was created before a "
                     f"shutdown. Create the object in the test, or in a fixture that uses concoord_local; then "
                     f"concoord.get(...) finds it too."
                 )
-            raise NoSuchObject(
+            raise ObjectDeleted(
                 f"{self!r} belongs to an ensemble that was shut down; the one called {self._ensemble_name!r} now is "
                 f"another. Get the object again with concoord.get(...)."
             )
@@ -841,6 +927,7 @@ def _hold_at_once(counted_ref: CountedReference, name: str, ensemble: str) -> No
 
 # Lower layers work without Ray and cannot import this module, so it hands them what they need of it.
 calls.make_handle = received
+calls.like_rays.update(LIKE_RAYS)
 actor_handles.of_ray = actor_handles.RayFunctions(fields_of, handle_of, failed_call)
 
 

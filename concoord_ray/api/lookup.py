@@ -7,19 +7,25 @@ from collections.abc import Callable
 from typing import Any, TypeVar, cast, get_origin, overload
 
 import msgspec
+import ray
 
 from concoord_ray.api.handle import Handle
 from concoord_ray.api.names import ensembles_in, full_name, name_prefix, or_default
 from concoord_ray.api.spread_families import link_shards
 from concoord_ray.client.pagination import list_all
-from concoord_ray.client_on_ray.ensemble_connection import ask, ask_any
-from concoord_ray.errors import ConfigurationError, NoSuchObject
+from concoord_ray.client_on_ray.ensemble_connection import ask, ask_any, find_connection
+from concoord_ray.errors import ConfigurationError, NoEnsemble, NoSuchObject, UnknownEnsemble
 from concoord_ray.protocol.commands import Command, ListObjects, Lookup, ObjectInfo
 from concoord_ray.protocol.reports import ListedObject
 from concoord_ray.runtime.class_members import OnClass
+from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.methods import method_flags
 
 T = TypeVar("T")
+
+
+@overload
+def get(name: str, namespace: str | None, /, *, ensemble: str | None = None) -> Handle[Any]: ...
 
 
 @overload
@@ -31,21 +37,38 @@ def get(name: str, cls: type[T], *, namespace: str | None = None, ensemble: str 
 
 
 def get(name: str, cls: Any = None, *, namespace: str | None = None, ensemble: str | None = None) -> Any:
-    """Return the handle of the object called ``name``. Raises NoSuchObject. Linearizable, safe to retry.
+    """Return the handle of the object called ``name``. Linearizable, safe to retry.
+
+    Like ``ray.get_actor``, this connects to Ray if needed, and takes a namespace as its second argument. It raises a
+    NoSuchObject that is a ValueError, also if the ensemble has not been started.
 
     With ``cls``, type checkers know the handle's methods, and ``namespace`` and ``ensemble`` default to the options in
     the decorator of ``cls``. Raises TypeError if the object is of another class, and lacks some of the methods of
     ``cls``.
     """
+    if isinstance(cls, str) and namespace is None:
+        return get(name, namespace=cls, ensemble=ensemble)
     cls = get_origin(cls) or cls  # As in ``Queue[int]``.
     if cls is not None and not isinstance(cls, type):
-        raise TypeError(f"get({name!r}, {cls!r}): the second argument is the object's class. Did you mean namespace=?")
+        raise TypeError(f"get({name!r}, {cls!r}): the second argument is the object's class, or a namespace.")
     is_decorated = cls is not None and isinstance(vars(cls).get("options"), OnClass)
     class_options = cast("Any", cls).options().chosen if is_decorated else {}
     name = full_name(name, namespace or class_options.get("namespace"))
-    connection, info = ask_any(ensembles_in(ensemble or class_options.get("ensemble")), Lookup(name))
+    ensembles = ensembles_in(ensemble or class_options.get("ensemble"))
+    if not ray.is_initialized() and executing() is None and find_connection(ensembles[0]) is None:
+        ray.init()
+    try:
+        handle = _look_up(name, ensembles)
+    except NoEnsemble as error:  # A program that creates its object if it is missing asks before any ensemble runs.
+        raise UnknownEnsemble(f"No object is called {name!r}. {error}") from None
+    info = handle.concoord_info()
     if cls is not None and cls.__name__ != info.class_name and method_flags(cls).keys() - info.methods.keys():
         raise TypeError(f"The object called {name!r} is a {info.class_name}, not a {cls.__name__}.")
+    return handle
+
+
+def _look_up(name: str, ensembles: tuple[str, ...]) -> Handle[Any]:
+    connection, info = ask_any(ensembles, Lookup(name))
     if not info.shards:  # The creator of a family in several ensembles may have died before it linked the shards.
         info = link_shards(info)
     return Handle(connection.plan.name, connection.plan.ensemble, info)
@@ -56,7 +79,7 @@ def handle_of(target: Any, ensemble: str | None, namespace: str | None = None) -
     if type(target) is int:
         connection, info = ask(or_default(ensemble), Lookup("", checked_positive(target)))
         return Handle(connection.plan.name, connection.plan.ensemble, info)
-    return target if isinstance(target, Handle) else get(target, namespace=namespace, ensemble=ensemble)
+    return target if isinstance(target, Handle) else _look_up(full_name(target, namespace), ensembles_in(ensemble))
 
 
 def present_id(handle: Handle[Any]) -> int | None:

@@ -18,7 +18,7 @@ from typing import Any
 from concoord_ray import errors
 from concoord_ray.client.request_retries import Ending
 from concoord_ray.errors import ConcoordError
-from concoord_ray.pickling.arguments import encode_arguments
+from concoord_ray.pickling.arguments import encode_arguments, with_advice
 from concoord_ray.pickling.references import mentions_objects
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
@@ -52,7 +52,7 @@ def sent_arguments(
     if stored and not PLAIN_TYPES.issuperset(map(type, (*args, *kwargs.values()))):
         from concoord_ray.pickling.opaque_values import make_arguments_opaque  # noqa: PLC0415
 
-        args, kwargs = make_arguments_opaque(stored, args, kwargs)
+        args, kwargs = with_advice(make_arguments_opaque, stored, args, kwargs)
     if flags & _BY_RECEIPT:
         args = tuple(map(receipt_of, args))
         kwargs = {name: receipt_of(value) for name, value in kwargs.items()}
@@ -72,12 +72,15 @@ def _description(_: str, info: ObjectInfo) -> ObjectInfo:
 
 #: ``api.handle`` sets this. Without Ray there are no handles, and the caller gets the ``ObjectInfo`` instead.
 make_handle: MakeHandle = _description
+#: ``api.handle`` fills this: for some errors, a subclass that is also the error which Ray raises in that case.
+like_rays: dict[type[ConcoordError], type[ConcoordError]] = {}
 
 
 def unpack(ending: Ending) -> Any:
     """Return the call's result. Raises the method's exception, or the error that says why there is no result."""
     if not isinstance(ending, Reply):
-        raise ending.error
+        kind = like_rays.get(type(ending.error))
+        raise ending.error if kind is None else kind(str(ending.error))
     if ending.outcome is PLAIN:
         return decode_plain(ending.payload)
     if ending.outcome == Outcome.VALUE:
@@ -102,7 +105,7 @@ def error_of(outcome: Outcome, payload: bytes, handles: MakeHandle) -> BaseExcep
     kind = getattr(errors, refusal.error, None)
     if not (isinstance(kind, type) and issubclass(kind, errors.ConcoordError)):
         kind = errors.ConcoordError
-    return kind(refusal.message)
+    return like_rays.get(kind, kind)(refusal.message)
 
 
 def is_refused_as(ending: Ending, error: type[errors.ConcoordError]) -> bool:

@@ -175,6 +175,11 @@ class Client:
         self.pid = os.getpid()
         self._thread = threading.Thread(target=self._run, name=f"concoord-{boot.name}", daemon=True)
 
+    def send_output_to(self, write: Callable[[bytes], None], log_level: int) -> None:
+        """Before ``start``, choose who gets what methods print, and from which level on they send log records."""
+        self._printer = Printer(write)
+        self.tracker.sessions.log_level = log_level
+
     def start(self) -> None:
         """Start to connect."""
         self._thread.start()

@@ -411,7 +411,8 @@ def _raise_if_lost(error: Exception, text: str, release_rest: Callable[[], None]
     """
     if isinstance(error, SessionExpired):
         raise LOST_BY[SessionExpired](text) from None
-    if type(error) is NoSuchObject and (error.__cause__ is None or release_rest is not None):
+    is_deleted = isinstance(error, NoSuchObject) and not isinstance(error, GrantLost)
+    if is_deleted and (error.__cause__ is None or release_rest is not None):
         if release_rest is not None:
             release_rest()
         raise LOST_BY[NoSuchObject](text) from None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
+from collections.abc import Callable
 
 from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.printed_text import Printed
@@ -19,7 +20,8 @@ class Printer:
     The client's loop only queues it: while a stream blocks, the loop could not renew the session's lease.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, write: Callable[[bytes], None] = write_output) -> None:
+        self._write = write
         self._queue: deque[bytes] = deque()
         # Only the loop changes these two totals, so it needs no lock.
         self._queued_bytes = 0
@@ -42,7 +44,7 @@ class Printer:
         """Write output on this thread, after all that is queued."""
         with self._writing:
             self.flush()
-            write_output(output)
+            self._write(output)
 
     def flush(self) -> None:
         """Write the queued output on this thread, or wait until another thread has."""
@@ -50,8 +52,8 @@ class Printer:
             while self._queue:
                 output = self._queue.popleft()
                 self._written_bytes += len(output)
-                write_output(output)
+                self._write(output)
             if unreported_bytes := self._dropped_bytes - self._reported_bytes:
                 self._reported_bytes += unreported_bytes
                 note = f"{unreported_bytes} bytes of output were dropped, since this process did not write it in time."
-                write_output(encode_message([Printed("concoord", is_stderr=True, data=note.encode())]))
+                self._write(encode_message([Printed("concoord", is_stderr=True, data=note.encode())]))

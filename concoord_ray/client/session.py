@@ -67,14 +67,14 @@ class ClientSession:
         #: The lease was renewed at this moment or later.
         self._kept_at_s = now_s
 
-    def open(self, now_s: float) -> None:
+    def open(self, now_s: float, log_level: int = 0) -> None:
         """Ask the leader to open the session. ``is_opened_by`` recognizes the reply; pass its session id to ``opened``.
 
         The locks of a killed process are free again within the TTL. The ensemble cannot distinguish a killed process
         from one that is only silent, for example while it holds the GIL. So a process can safely be silent only for
         ``lease_s`` minus one keepalive interval.
         """
-        opening = OpenSession(int(self.lease_s * 1e9), self._description, shows_output=True)
+        opening = OpenSession(int(self.lease_s * 1e9), self._description, shows_output=True, log_level=log_level)
         self._kept_at_s = now_s
         self.opening = Request(Entry(0, self._nonce, (), encode_message(opening)))
         self._requests.submit(self.opening, now_s)
@@ -182,6 +182,8 @@ class SessionKeeper:
         self._requests = requests
         self._config = config
         self._description = description
+        #: For ``OpenSession.log_level``.
+        self.log_level = 0
 
     @property
     def is_opening(self) -> bool:
@@ -199,7 +201,7 @@ class SessionKeeper:
             self._requests, self._config, nonce=nonce, description=self._description, now_s=now_s
         )
         self.current.lease_s = self.wanted_lease_s()
-        self.current.open(now_s)
+        self.current.open(now_s, self.log_level)
 
     def opened(self, session_id: int) -> None:
         """Record that the log has opened the session that was asked for."""

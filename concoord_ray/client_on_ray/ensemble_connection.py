@@ -40,13 +40,23 @@ from concoord_ray.client.caller_names import name_callers_by
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.client.sleep_and_wake import Sleeper
+from concoord_ray.client_on_ray.job_logs import job_logs
 from concoord_ray.client_on_ray.spawned_children import join_parents_cluster, pass_address_to_children
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.discovery import RayDiscovery
 from concoord_ray.cluster.member_requests import describe
 from concoord_ray.cluster.named_actors import find_actor
 from concoord_ray.cluster.run_plan import Plan
-from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, NoSuchObject, OutcomeUnknown, QuorumLost
+from concoord_ray.errors import (
+    CallTimeout,
+    ConcoordError,
+    ConfigurationError,
+    NoEnsemble,
+    NoSuchObject,
+    OutcomeUnknown,
+    QuorumLost,
+    UnknownName,
+)
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.callers import job_id_of
@@ -127,6 +137,8 @@ class EnsembleConnection:
         if self._is_inherited:
             self.client.tracker.advice = _IN_CHILD
         self.client.tracker.messenger.peers.tunnel = None if relay is None else relay.connect
+        logs = job_logs(worker_id)
+        self.client.send_output_to(logs.write, logs.level)
         self.client.learn(known)
         self.client.start()
         if known.members and not self._is_inherited:  # The client connects meanwhile.
@@ -489,7 +501,7 @@ def _explain_missing(name: str) -> ConcoordError:
         return ConfigurationError(
             f"The ensemble {name!r} is being stopped. Call concoord.init({name!r}) to start it again after that."
         )
-    return ConfigurationError(
+    return NoEnsemble(
         f"There is no ensemble called {name!r} on this Ray cluster. Start it with concoord.init(name={name!r}); "
         f"those that exist: {', '.join(gcs.plan_names()) or 'none'}."
     )
@@ -511,9 +523,12 @@ def ask(
         connection = connection_to(name)
         try:
             return connection, connection.client.call(question, readonly=readonly, timeout_s=timeout_s, about=about)
-        except (NoSuchObject, QuorumLost):
-            if not connection.client.is_gone or _stand_ins:
-                raise
+        except (NoSuchObject, QuorumLost) as error:
+            if connection.client.is_gone and not _stand_ins:
+                continue
+            if isinstance(error, NoSuchObject):
+                raise UnknownName(str(error)) from None
+            raise
 
 
 def ask_any(names: tuple[str, ...], question: Command) -> tuple[EnsembleConnection, Any]:

@@ -2,19 +2,24 @@
 
 Only the holder of a ref may wait for it: Ray aborts the process if it reads a large value, or one with refs in it, for
 a ref that was freed meanwhile. But this process must not hold the ref of an ``acquire``, since dropping that cancels
-the call. So such a task has a second result, the *receipt*, which is None or has the same error as the first. This
-process holds the receipt, and waits for that.
+the call. Nor may it read any other, since Ray prints only the errors that nobody has read. So the task has a second
+result, the *receipt*, which is None or has the same error as the first. This process waits for that.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import Future
 from typing import Any, Protocol
 
 import ray
 
+from concoord_ray.errors import CallCancelled, NoSuchObject
 from concoord_ray.ray_private.ref_counts import on_drop
 from concoord_ray.roles.wire import WITH_RECEIPT
+
+#: Ray does not print the error of a dropped ref if the actor was killed, or the call was cancelled.
+_NOT_PRINTED = (NoSuchObject, CallCancelled)
 
 #: Takes the error to which a ref has resolved, or None if it has a value.
 Ended = Callable[[BaseException | None], None]
@@ -33,14 +38,22 @@ def new_ref(gateway: Any, dropped: Callable[[], None] | None) -> tuple[ray.Objec
     ``dropped`` is called when the last reference in any process is gone, whether or not the ref has resolved by then.
     Ray runs both callbacks on threads of its own.
     """
+    ref, receipt = gateway.collect.options(name=WITH_RECEIPT, num_returns=2).remote()
+    held = []
     if dropped is None:
-        ref = receipt = gateway.collect.remote()
+        held.append(ref)
     else:
-        ref, receipt = gateway.collect.options(name=WITH_RECEIPT, num_returns=2).remote()
         on_drop(ref, dropped)
 
     def on_end(ended: Ended) -> None:
+        def resolved(future: Future[None]) -> None:
+            error = future.exception()
+            if held and isinstance(error, _NOT_PRINTED):
+                held[0].future()  # This counts as reading it.
+            held.clear()
+            ended(error)
+
         # The future keeps the receipt alive.
-        receipt.future().add_done_callback(lambda future: ended(future.exception()))
+        receipt.future().add_done_callback(resolved)
 
     return ref, on_end

@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import ray
 
@@ -83,7 +83,7 @@ def start_for_ref(
         local_ref = None if connection.make_ref is None else connection.make_ref(call, finished)
         if arguments is not None and not arguments.fill(call):
             arguments.begin_when_ready(call)
-            return _by_gateway(connection, call, finished) if local_ref is None else local_ref
+            return by_gateway(connection, call, finished) if local_ref is None else local_ref
         if local_ref is not None:
             client.begin(call)
             return local_ref
@@ -116,7 +116,7 @@ def _start_with_cheapest_ref(
         finished()
         call.is_taken = True
         return ref
-    return _by_gateway(connection, call, finished)
+    return by_gateway(connection, call, finished)
 
 
 def _is_simple(call: PendingCall) -> bool:
@@ -141,7 +141,7 @@ def _value_of(call: PendingCall) -> Any:
 
 
 def _method_of(call: PendingCall) -> str:
-    return cast("Call", call.command).method
+    return call.command.method if type(call.command) is Call else type(call.command).__name__
 
 
 def _by_driver(
@@ -179,7 +179,7 @@ def _by_driver(
     return ref
 
 
-def _by_gateway(connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None]) -> ray.ObjectRef[Any]:
+def by_gateway(connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None]) -> ray.ObjectRef[Any]:
     """Return a ref of the gateway for a call that has started. If the call acquires, dropping the ref cancels it."""
     client = connection.client
     relay = connection.relay

@@ -42,7 +42,9 @@ object differs again, such copies follow all its calls (``replication.uncommitte
    ``on_user_code``, that seeds them before each piece of user code (``library_generators``). The core itself patches
    nothing.
 
-**A library that writes files, connects or starts programs** does so on every replica, and ``side_effects`` warns of it.
+**A library that uses files, connects or starts programs** does so on every replica, and ``side_effects`` warns of it.
+
+**What a method prints or logs** goes to its caller (``captured_stdout``, ``log_records``).
 
 **Sets** have the same order on every replica. All executors start with one hash seed (``protocol.lineage``), ``None``
 has a constant hash (``hash_of_none``), and snapshots keep the table of each set (``pickling.set_layouts``). Plain

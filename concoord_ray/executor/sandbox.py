@@ -1,8 +1,8 @@
 """The sandbox, in which ordinary Python takes its time and its random numbers from the log.
 
-Inside ``with SANDBOX:`` the functions of ``clocks``, ``randomness``, ``empty_arrays`` and ``thread_locks`` are
-replaced. An executor stays inside for its whole life. A local ensemble enters for each slot and each read, and leaves
-the test's process as it found it.
+Inside ``with SANDBOX:`` the functions of ``clocks``, ``randomness``, ``empty_arrays``, ``thread_locks`` and
+``log_records`` are replaced. An executor stays inside for its whole life. A local ensemble enters for each slot and
+each read, and leaves the test's process as it found it.
 
 The model is the sandbox of Temporal's TypeScript workflows. It is no defence against hostile code.
 """
@@ -21,6 +21,7 @@ from concoord_ray.executor.asyncio_hashes import asyncio_hash_patches
 from concoord_ray.executor.clocks import CLOCK_FUNCTIONS, bound_clock_patch, bound_clocks, clock_patches
 from concoord_ray.executor.empty_arrays import numpy_empty_patches, torch_empty_patches
 from concoord_ray.executor.library_generators import LibraryGenerators
+from concoord_ray.executor.log_records import logging_patches
 from concoord_ray.executor.randomness import RANDOM_FUNCTIONS, draws_of, random_patches, redirect_drawing
 from concoord_ray.executor.sandbox_scope import Inside, sandboxed_call
 from concoord_ray.executor.side_effects import torch_save_patches
@@ -103,7 +104,7 @@ class Sandbox:
         """Make the patches that are still missing."""
         if not self._patches:
             importing = Assignment(_IMPORTER, "_find_and_load", self._wrap_import(_IMPORTER._find_and_load))
-            self._patches = [*clock_patches(), *random_patches(), *lock_patches(), importing]
+            self._patches = [*clock_patches(), *random_patches(), *lock_patches(), *logging_patches(), importing]
         for module, name in list(self._unpatched_functions):
             function = getattr(module, name)
             is_mocked = type(function) is not BuiltinFunctionType or function.__name__ != name

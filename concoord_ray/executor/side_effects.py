@@ -1,4 +1,4 @@
-"""Warn of a method that writes a file, connects or starts a program, as ``df.to_csv(path)`` does inside a library.
+"""Warn of a method that uses a file, connects or starts a program, as ``df.to_csv(path)`` does inside a library.
 
 Every replica does that, and does it again in a replay. The decorator reads only the user's own code, so an audit hook
 (PEP 578) watches what happens. It misses native code that asks the operating system itself.
@@ -11,39 +11,68 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import sys
 from collections.abc import Callable, Iterator
 from functools import wraps
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
 from concoord_ray.coroutines.source import has_source
 from concoord_ray.executor.sandbox_scope import sandboxed_call
 from concoord_ray.executor.stdlib_patches import Assignment, Patch
+from concoord_ray.pickling.sent_by_value import is_installed
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.protocol.execution_marker import MARKER
+from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.runtime.context import CallContext
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.state_machine.state_machine import StateMachine
 
 #: These packages write logs or scratch files, or start a program only to learn about the machine.
 _HARMLESS = frozenset({"logging", "loguru", "structlog", "tempfile", "ctypes", "platform", "threadpoolctl", "uuid"})
+#: These read source lines, the records of installed packages, or the system's tables. Each name is a prefix.
+_HARMLESS_READERS = ("linecache", "importlib.metadata", "mimetypes", is_installed.__module__)
+#: Devices, the kernel's files and time zones, as ``_safe_text`` writes their paths.
+_OF_THE_SYSTEM = re.compile(r"^'/(dev/(?!shm/)|proc/|sys/|etc/localtime)|/zoneinfo/")
+_UNKNOWN = "..."
+_READS = "reads the file"
 
 
 def _safe_text(name: Any) -> str:
     """Return a path, command or address for a message. No code of the user's runs, since only some replicas ask."""
     is_plain = type(name) in (str, bytes, tuple) or type(name).__module__.startswith("pathlib")
     if not is_plain:
-        return "..."
+        return _UNKNOWN
     return repr(os.fsdecode(name) if isinstance(name, (bytes, os.PathLike)) else name)
 
 
 def _describe_open(path: Any, _mode: Any, flags: int) -> str:
     is_open_already = type(path) is int
-    is_for_writing = flags & (os.O_WRONLY | os.O_RDWR)
-    if is_open_already or not is_for_writing or _safe_text(path).startswith(("'/dev/", "'/proc/")):
+    name = _safe_text(path)
+    if is_open_already or _OF_THE_SYSTEM.search(name):
         return ""
-    return f"writes the file {_safe_text(path)}"
+    if flags & (os.O_WRONLY | os.O_RDWR):
+        return f"writes the file {name}"
+    # This comes first, since ``is_installed`` reads files itself.
+    if any(str(frame.f_globals.get("__name__")).startswith(_HARMLESS_READERS) for frame in _frames_of_call()):
+        return ""
+    return f"{_READS} {name}" if name == _UNKNOWN or _is_users_file(Path(os.fsdecode(path))) else ""
+
+
+def _is_users_file(path: Path) -> bool:
+    """Return whether a path is no folder, and belongs neither to Python nor to an installed package."""
+    try:
+        path = path.absolute()
+        return not (path.is_dir() or is_installed(str(path)) or any(map(_is_imported_package, path.parents)))
+    except (OSError, ValueError):  # The method gets this error from its own ``open``.
+        return True
+
+
+def _is_imported_package(folder: Path) -> bool:
+    """Return whether this process has imported a folder, as that of a package after ``pip install -e``."""
+    return getattr(sys.modules.get(folder.name), "__file__", None) == str(folder / "__init__.py")
 
 
 def _describe_database(database: Any) -> str:
@@ -78,7 +107,7 @@ _EVENTS: dict[str, Callable[..., str]] = {
 
 def warn_of_side_effects(machine: StateMachine) -> None:
     """Watch the calls of a state machine, for the rest of this process's life."""
-    warned: set[tuple[bytes, str]] = set()
+    warned: set[tuple[bytes, str, str]] = set()
 
     def hook(event: str, arguments: tuple[Any, ...]) -> None:
         # Python calls this for every ``id()`` too, so the other events must cost as little as possible.
@@ -89,26 +118,29 @@ def warn_of_side_effects(machine: StateMachine) -> None:
     sys.addaudithook(hook)
 
 
-def _warn_once(machine: StateMachine, call: CallContext, action: str, warned: set[tuple[bytes, str]]) -> None:
-    """Warn a call's caller of an action. ``warned`` has the class and the name of each method that was warned of."""
+def _warn_once(machine: StateMachine, call: CallContext, action: str, warned: set[tuple[bytes, str, str]]) -> None:
+    """Warn a call's caller of an action. ``warned`` has the class, the method and the advice of each warning."""
     record = machine.objects.record(call.object_id)
     # A read runs on one replica, and is never replayed.
     if not action or record is None or isinstance(call.effects, ReadOnlyEffects):
         return
     method = MARKER.position().method
     is_readonly = record.info.methods.get(call.method, 0) & MethodFlag.READONLY  # It may go through the log.
-    if is_readonly or (record.code.id, method) in warned:
+    advice = "Return the data, and do it in the caller"
+    if action.startswith(_READS):
+        advice = "If the file is gone by then, the object is quarantined. Read it in the caller, and pass the data"
+    if is_readonly or (record.code.id, method, advice) in warned:
         return
     frames = list(_frames_of_call())
     if any(str(frame.f_globals.get("__name__")).partition(".")[0] in _HARMLESS for frame in frames):
         return
-    warned.add((record.code.id, method))
+    warned.add((record.code.id, method, advice))
     lines = (f" at {frame.f_code.co_filename}:{frame.f_lineno}" for frame in frames if has_source(frame.f_code))
     text = (
         f"Warning: {method} {action}{next(lines, '')}. That happens on every replica, and again whenever a replica "
-        f"replays the call. Return the data, and do it in the caller.\n"
+        f"replays the call. {advice}.\n"
     )
-    call.effects.take_output(call, text.encode(errors="backslashreplace"), is_stderr=True)
+    call.effects.take_output(call, text.encode(errors="backslashreplace"), is_stderr=True, kind=TextKind.WARNING)
 
 
 def _frames_of_call() -> Iterator[FrameType]:

@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 import msgspec
 
+from concoord_ray.errors import ConcoordError
 from concoord_ray.pickling.references import Reference
 from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
 
 #: The first byte of a pair in MessagePack. No pickle begins with it.
 _PAIR = 0x92
 _decode_plain_arguments = msgspec.msgpack.Decoder(tuple[tuple[Any, ...], dict[str, Any]]).decode
+#: Ray has no public way to read what was registered, and the replicas would lack it for their snapshots.
+_NO_RAY_SERIALIZERS = (
+    "The arguments of a replicated object are pickled without ray.util.register_serializer. If you rely on that, call "
+    "copyreg.pickle instead; or, if the object stores or returns the value, give its class a __reduce__."
+)
+
+_T = TypeVar("_T")
 
 
 def encode_arguments(args: tuple[Any, ...], kwargs: dict[str, Any], referred: list[Reference] | None = None) -> bytes:
@@ -29,7 +38,18 @@ def encode_arguments(args: tuple[Any, ...], kwargs: dict[str, Any], referred: li
             pass
     from concoord_ray.pickling.values import encode  # noqa: PLC0415  # Plain calls need not load the picklers.
 
-    return encode([args, kwargs] if kwargs else args, referred)
+    return with_advice(encode, [args, kwargs] if kwargs else args, referred)
+
+
+def with_advice(pickle_arguments: Callable[..., _T], *given: Any) -> _T:
+    """Call a function that pickles arguments. If a value refuses that, add to its error what a user of Ray can do."""
+    try:
+        return pickle_arguments(*given)
+    except Exception as error:  # A ``__reduce__`` may raise anything.
+        has_plain_message = len(error.args) == 1 and type(error.args[0]) is str
+        if has_plain_message and not isinstance(error, ConcoordError):
+            error.args = (f"{error.args[0]}\n{_NO_RAY_SERIALIZERS}",)
+        raise
 
 
 def plain_arguments(data: bytes) -> tuple[tuple[Any, ...], dict[str, Any]] | None:

@@ -94,6 +94,10 @@ class MethodFlag(IntFlag):
     NEEDS_TIME = 1 << 16
 
 
+#: A method's flags contain this once for each ref beyond the first that its ``.remote()`` returns (``num_returns``).
+FURTHER_REF = 1 << 32
+
+
 class _Command(msgspec.Struct, frozen=True, array_like=True, tag_field="type", gc=False):
     """Base of all commands."""
 
@@ -108,6 +112,8 @@ class OpenSession(_Command, frozen=True, array_like=True, tag=1):
     description: str
     #: Whether the process shows what its calls print. Callers of release 0.4.0 cannot, so the leader does.
     shows_output: bool = False
+    #: The level of the ``ray.LoggingConfig`` of the process's job; 0 if that has none.
+    log_level: int = 0
 
 
 class CloseSession(_Command, frozen=True, array_like=True, tag=2):

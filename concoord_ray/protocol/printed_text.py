@@ -7,7 +7,7 @@ what a call prints is part of its reply:
 2. ``state_machine.printed_text_buffer`` collects that until the call is answered. The answer keeps it, so after a
    failover the next leader's reply has it too.
 3. ``client.printed_text_display`` writes it to the caller's own streams. If the caller is a task or an actor, Ray takes
-   it from there to the driver of its job.
+   it from there to the driver of its job. On Ray, ``client_on_ray.job_logs`` applies the job's settings first.
 
 A timer has no reply, and a call that waits has none yet. Their output goes in a message of its own, which the leader
 sends at most once (``replication.printed_text_forwarding``).
@@ -15,7 +15,19 @@ sends at most once (``replication.printed_text_forwarding``).
 
 from __future__ import annotations
 
+from enum import IntEnum
+
 import msgspec
+
+
+class TextKind(IntEnum):
+    """What a ``Printed`` has."""
+
+    PLAIN = 0
+    #: A warning of this package's. Like Ray's own, it shows in a driver even with ``log_to_driver=False``.
+    WARNING = 1
+    #: On each line, the attributes of a log record as JSON. The caller formats it (``executor.log_records``).
+    RECORDS = 2
 
 
 class Printed(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -25,6 +37,7 @@ class Printed(msgspec.Struct, frozen=True, array_like=True, gc=False):
     source: str
     is_stderr: bool
     data: bytes
+    kind: TextKind = TextKind.PLAIN
 
     def lines(self) -> str:
         """Return the text in whole lines. Each begins with the source, as the lines of a Ray actor do."""

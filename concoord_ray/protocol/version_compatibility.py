@@ -44,6 +44,7 @@ class Addition(NamedTuple):
 #: another value than its default, and a keyword only if it is neither None nor False.
 ADDITIONS: dict[str, Addition] = {
     "Cancel.is_abandoned": Addition("0.6.0", ""),
+    "OpenSession.log_level": Addition("0.6.0", ""),
 }
 
 

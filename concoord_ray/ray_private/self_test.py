@@ -192,6 +192,8 @@ _TRIALS: dict[Callable[[], object], str] = {
     _finds_directory: "the members' default files are not beside Ray's logs",
     cluster.knows_job_variables: "members may inherit the runtime_env of the job that starts them",
     _knows_this_worker: "calls are slower, and may hang in a forked child",
+    worker.log_file_stem: "the lines that a driver's calls print are not in Ray's log files",
+    lambda: not worker.logs_to_driver(): "a driver shows what its calls print even with log_to_driver=False",
     _finds_clusters: "the concoord command needs --address",
     lambda: not worker.is_ray_client(): "a process that uses Ray Client reaches no ensemble",
     worker.actor_class: "'concoord ps' shows an actor without a name by its pid alone",

@@ -21,6 +21,8 @@ from concoord_ray.ray_private import find, signs_of_change
 
 #: The private module of Ray that has the state of a process.
 RAYS_WORKER = "ray._private.worker"
+#: Ray shows a worker's log file in the driver of the job that such a line names. No job has this id.
+NO_JOB_HEADER = ":job_id:ffffffff\n"
 
 
 def worker_id() -> bytes:
@@ -140,6 +142,31 @@ def is_worker() -> bool:
 def _has_task() -> bool:
     """Return whether this process runs tasks, which never changes."""
     return ray.get_runtime_context().get_task_id() is not None
+
+
+def logs_to_driver() -> bool:
+    """Return the ``log_to_driver`` with which this driver has called ``ray.init``.
+
+    If Ray's internals change: return True. The driver then shows what its calls print.
+    """
+    try:
+        return "ray_print_logs" in dict(find(RAYS_WORKER, "global_worker_stdstream_dispatcher.handlers"))
+    except signs_of_change():
+        return True
+
+
+def log_file_stem() -> Path | None:
+    """Return the path, without ".out" or ".err", that this process's log files would have if it were a worker.
+
+    Collectors and ``ray logs`` look for such names. So does Ray's log monitor: begin the file with ``NO_JOB_HEADER``.
+
+    If Ray's internals change: return None. The lines of a driver's calls are then in no file.
+    """
+    try:
+        logs = Path(find(RAYS_WORKER, "global_worker.node.get_logs_dir_path")())
+    except signs_of_change():
+        return None
+    return logs / f"worker-{worker_id().hex()}-{ray.get_runtime_context().get_job_id()}-{os.getpid()}"
 
 
 def _client() -> Any:

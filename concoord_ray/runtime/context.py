@@ -22,6 +22,7 @@ from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import Call, CallKey
 from concoord_ray.protocol.family_keys import key_of
+from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.class_members import written_hash
 
@@ -592,8 +593,11 @@ class Effects(Protocol):
     def audit(self, call: CallContext, action: str) -> None:
         """Have the leader log that a call has done this, such as "clear of Map, object 7"."""
 
-    def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool) -> bool:
+    def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool, kind: TextKind = TextKind.PLAIN) -> bool:
         """Take what a call writes to a standard stream. Return False if it is for this replica's own console."""
+
+    def log_level(self, call: CallContext) -> int:
+        """Return the ``OpenSession.log_level`` of the process that shows a call's output; 0 if there is none."""
 
     def named(self, object_id: int) -> str:
         """Return the class, id and name of an object; empty if there is no such object."""

@@ -8,6 +8,7 @@ from typing import Any, NoReturn
 
 from typing_extensions import override
 
+from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.runtime.context import CallContext, Effects
 
 
@@ -78,8 +79,12 @@ class ReadOnlyEffects(Effects):
         return self._effects.hash_number(call, class_name) if self.is_in_log else None
 
     @override
-    def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool) -> bool:
-        return self._effects.take_output(call, data, is_stderr=is_stderr)
+    def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool, kind: TextKind = TextKind.PLAIN) -> bool:
+        return self._effects.take_output(call, data, is_stderr=is_stderr, kind=kind)
+
+    @override
+    def log_level(self, call: CallContext) -> int:
+        return self._effects.log_level(call)
 
     @override
     def random(self) -> Random:

@@ -20,7 +20,7 @@ from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import CallKey
 from concoord_ray.protocol.execution_marker import Marker, mark
 from concoord_ray.protocol.family_keys import IDLE_TTL
-from concoord_ray.protocol.printed_text import Printed
+from concoord_ray.protocol.printed_text import Printed, TextKind
 from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, FaultKind
 from concoord_ray.runtime.context import Alarm, CallContext, Primitive, RepeatedAlarm, Waiter, current
 from concoord_ray.runtime.safe_repr import memo_keeping
@@ -37,6 +37,7 @@ from concoord_ray.state_machine.tables.answers import RevocableGrant, raised
 from concoord_ray.state_machine.tables.groups import Group
 from concoord_ray.state_machine.tables.inbound_references import InboundReferences
 from concoord_ray.state_machine.tables.object_table import ObjectTable
+from concoord_ray.state_machine.tables.sessions import Session
 from concoord_ray.state_machine.tables.stray_futures import find_strays, remove_strays
 
 #: How much of a cached result is pickled, to find out whether a snapshot can hold it.
@@ -249,15 +250,13 @@ class LogEffects:
         notes = state.modes.describe(state.next_slot) + state.given_up_checks.describe(state.next_slot)
         self.outbox.applied.replace_event(NotesChanged(notes))
 
-    def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool) -> bool:
+    def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool, kind: TextKind = TextKind.PLAIN) -> bool:
         """Buffer what a call prints, for its caller or else for the leader. Return False to print it here instead."""
         state = self.state
         record = state.objects.record(call.object_id)
-        printed = Printed("" if record is None else record.info.class_name, is_stderr, data)
-        last_caller = 0 if record is None else record.last_caller
+        printed = Printed("" if record is None else record.info.class_name, is_stderr, data, kind)
         caller = self.callbacks.resumed or call
-        # A guard or a migration prints for the entry that has set it off. A timer has no entry.
-        session = state.sessions.get(caller.session or self._marker.session or last_caller)
+        session = self._showing_session(call)
         if session is not None and session.shows_output:
             self.outbox.output.write(state.next_slot, session.id, caller.seq, printed)
         elif call.effects.is_in_log:
@@ -265,6 +264,18 @@ class LogEffects:
         else:
             return False  # Only the leader executes a read.
         return True
+
+    def log_level(self, call: CallContext) -> int:
+        """Return the ``OpenSession.log_level`` of the process that shows a call's output; 0 if there is none."""
+        session = self._showing_session(call)
+        return 0 if session is None else session.log_level
+
+    def _showing_session(self, call: CallContext) -> Session | None:
+        record = self.state.objects.record(call.object_id)
+        last_caller = 0 if record is None else record.last_caller
+        caller = self.callbacks.resumed or call
+        # A guard or a migration prints for the entry that has set it off. A timer has no entry.
+        return self.state.sessions.get(caller.session or self._marker.session or last_caller)
 
     def named(self, object_id: int) -> str:
         """Return the class, id and name of an object; empty if there is no such object."""

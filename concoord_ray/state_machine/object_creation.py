@@ -162,7 +162,10 @@ class Creation:
         if existing.ensembles != command.ensembles:
             return refuse(other_ensembles_error(command.name, existing.ensembles, command.ensembles))
         if not command.get_if_exists:
-            text = f"An object called {command.name!r} exists. Use get_if_exists=True to share it, or another name."
+            text = (
+                f"An object called {command.name!r} exists. Use get_if_exists=True to share it, or another name. "
+                f"ray.get_actor does not find replicated objects: write concoord.get({command.name!r})."
+            )
             return refuse(ObjectExists(text))
         record = self._state.objects[existing.object_id]
         if not record.may_be_of_class(command.origin):

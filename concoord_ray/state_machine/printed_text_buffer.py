@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from concoord_ray.config import Config
 from concoord_ray.protocol.commands import encode_message
-from concoord_ray.protocol.printed_text import LooseOutput, Printed
+from concoord_ray.protocol.printed_text import LooseOutput, Printed, TextKind
 
 #: The most output of all calls in one job of the executor. Later jobs are bounded as results are (``answer_limits``).
 _JOB_BYTES = 16 << 20
@@ -24,6 +24,7 @@ class _Part(NamedTuple):
     source: str
     is_stderr: bool
     data: bytearray
+    kind: TextKind
 
 
 @dataclass(slots=True)
@@ -39,17 +40,21 @@ class _CallOutput:
         """Add a write, and return by how many bytes the output has grown."""
         grown_bytes = len(printed.data)
         last = self.parts[-1] if self.parts else None
-        if last is not None and last.source == printed.source and last.is_stderr == printed.is_stderr:
+        if last is not None and (last.source, last.is_stderr, last.kind) == (
+            printed.source,
+            printed.is_stderr,
+            printed.kind,
+        ):
             last.data.extend(printed.data)
         else:
-            self.parts.append(_Part(printed.source, printed.is_stderr, bytearray(printed.data)))
+            self.parts.append(_Part(printed.source, printed.is_stderr, bytearray(printed.data), printed.kind))
             grown_bytes += _PRINTED_BYTES + len(printed.source.encode())
         self.size_bytes += grown_bytes
         return grown_bytes
 
     def encode(self) -> bytes:
         """Return the output as an encoded list of ``Printed``, with a note if some was dropped."""
-        output = [Printed(source, is_stderr, bytes(data)) for source, is_stderr, data in self.parts]
+        output = [Printed(source, is_stderr, bytes(data), kind) for source, is_stderr, data, kind in self.parts]
         if self.dropped_bytes:
             note = f"{self.dropped_bytes} more bytes of output were dropped, since too much was printed at once."
             output.append(Printed("concoord", is_stderr=True, data=note.encode()))
@@ -78,7 +83,7 @@ class OutputBuffer:
         kept = printed.data[:room_bytes]
         written.dropped_bytes += len(printed.data) - len(kept)
         if kept:
-            self._job_bytes += written.append(Printed(printed.source, printed.is_stderr, kept))
+            self._job_bytes += written.append(Printed(printed.source, printed.is_stderr, kept, printed.kind))
 
     def take(self, session: int, seq: int) -> bytes:
         """Remove and return the output of a call, for its reply. It is empty if the call has printed nothing."""

@@ -77,7 +77,6 @@ async def fetch(self: Any, ref: Any) -> Any:
 @pytest.mark.parametrize(
     ("members", "instead"),
     [
-        ({"pair": ray.method(num_returns=2)(lambda self: (1, 2))}, "a, b = ray.get"),
         ({"stream": lambda self: (yield)}, "Return a list"),
         ({"__init__": fetch}, "Write def __init__"),
         ({"fetch": fetch}, "Await it in the caller"),

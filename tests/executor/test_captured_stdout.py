@@ -283,3 +283,22 @@ def test_the_next_leader_has_the_output_of_a_reply_that_was_lost(monkeypatch: py
         here.stop(Role.REPLICA, leader)
         saying.result(PATIENCE_S)
     assert lines == ["(Talker) once"]
+
+
+class Handled:
+    def __init__(self, label: str) -> None:
+        if label:
+            handler = logging.StreamHandler()
+            handler.setFormatter(logging.Formatter(f"{label}: %(message)s"))
+            logging.getLogger("handled").addHandler(handler)
+
+    def warn(self) -> None:
+        logging.getLogger("handled.child").warning("once")
+
+
+def test_each_object_logs_by_the_handler_that_it_has_added(here: Members) -> None:
+    objects = [here.create(Handled, label).object_id for label in ("a", "b", "c", "")]
+    with caller(here) as (client, lines):
+        for object_id in objects:
+            client.call(calling(object_id, "warn"))
+    assert lines == [f"(Handled) {label}: once" for label in "abca"]

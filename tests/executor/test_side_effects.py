@@ -13,6 +13,8 @@ import subprocess
 import sys
 import tempfile
 import time
+import traceback
+import zoneinfo
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -116,19 +118,37 @@ def test_the_caller_is_warned_once(run: Callable[..., list[str]], tmp_path: Path
     assert run("do", action) == run("do", connect) == []
 
 
+def test_a_constructor_that_reads_a_file_is_warned_of(
+    here: Members, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    class Loader:
+        def __init__(self, path: Path) -> None:
+            self.items = np.load(path).tolist()
+
+    np.save(path := tmp_path / "items.npy", np.ones(1))
+    here.create(Loader, path)
+    here.create(Loader, path)
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith(f"(Loader) Warning: Loader.__init__ reads the file '{path}' at {__file__}:")
+
+
 def test_a_timer_is_warned_of(run: Callable[..., list[str]], capsys: pytest.CaptureFixture[str]) -> None:
     shown = "".join(run("do_later", connect))
     assert "the timer Doer.do connects" in (shown or until(lambda: capsys.readouterr().err))
 
 
-def test_imports_logging_reading_and_readonly_methods_draw_no_warning(
+def test_imports_logging_installed_files_and_readonly_methods_draw_no_warning(
     run: Callable[..., list[str]], tmp_path: Path
 ) -> None:
     (tmp_path / "a_writer.py").write_text("open(__file__ + '.cache', 'w').close()", encoding="utf-8")
     harmless: list[Callable[[Path], object]] = [
         import_a_writer,
         log_to_file,
-        lambda folder: (folder / "a_writer.py").read_bytes(),
+        lambda _: Path(np.__file__).read_bytes(),
+        lambda _: Path(io.__file__).read_bytes(),
+        lambda _: Path(concoord.__file__).read_bytes(),
+        lambda _: zoneinfo.ZoneInfo("Europe/Paris"),
+        lambda _: traceback.format_stack(),
         lambda _: np.save(io.BytesIO(), np.ones(1)),
         lambda _: sqlite3.connect(":memory:").close(),
         lambda _: tempfile.TemporaryFile().close(),

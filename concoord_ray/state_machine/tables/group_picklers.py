@@ -26,6 +26,7 @@ from concoord_ray.pickling.set_layouts import SetRecorder
 from concoord_ray.pickling.state import DroppingPickler, StatePickler, runs_to_restore
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.tags import stored
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.class_members import find_definition, written_hash
@@ -422,8 +423,12 @@ class _Pickling(ReadOnlyEffects):
         return self._effects.wall_ns
 
     @override
-    def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool) -> bool:
+    def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool, kind: TextKind = TextKind.PLAIN) -> bool:
         return False  # Each replica pickles at times of its own, and for no caller.
+
+    @override
+    def log_level(self, call: CallContext) -> int:
+        return 0
 
     @override
     def _refuse(self, what: str) -> NoReturn:

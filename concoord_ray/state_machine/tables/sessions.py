@@ -147,6 +147,7 @@ class StoredSession(msgspec.Struct, array_like=True):
     #: The held primitives, by Ray task.
     holdings: dict[str, list[TargetKey]]
     shows_output: bool = False
+    log_level: int = 0
 
 
 class Session:
@@ -161,6 +162,7 @@ class Session:
         "id",
         "kept_bytes",
         "last_slot",
+        "log_level",
         "nonce",
         "parked",
         "shows_output",
@@ -174,6 +176,7 @@ class Session:
         self.last_slot = 0
         self.ttl_ns = ttl_ns
         self.description = description
+        self.log_level = 0
         self.shows_output = False
         self.answers: dict[int, Answer] = {}
         #: The size of ``answers`` in bytes.
@@ -246,6 +249,7 @@ class Session:
             ended_tasks=list(self.ended_tasks),
             holdings={scope.task: list(map(key_of, held)) for scope, held in self.holdings.items()},
             shows_output=self.shows_output,
+            log_level=self.log_level,
         )
 
 
@@ -269,6 +273,7 @@ class SessionTable(dict[int, Session]):
         session = Session(self.next_id, nonce, command.ttl_ns, command.description)
         session.last_slot = slot
         session.shows_output = command.shows_output
+        session.log_level = command.log_level
         self.next_id += 1
         self._add(session)
         return session
@@ -283,6 +288,7 @@ class SessionTable(dict[int, Session]):
         for seq, key in stored.parked.items():
             self.add_parked(session, seq, stub_of(key))
         session.shows_output = stored.shows_output
+        session.log_level = stored.log_level
         session.ended_tasks = dict.fromkeys(stored.ended_tasks)
         for task, held in stored.holdings.items():
             session.holdings[Scope(stored.id, task)] = dict.fromkeys(map(stub_of, held))

@@ -17,6 +17,7 @@ from typing import Any
 
 from concoord_ray.pickling.code_digests import digest
 from concoord_ray.pickling.code_versions import sent_version
+from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.runtime.context import CallContext, entered
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 
@@ -52,7 +53,7 @@ class SharedValues:
             changed = [name for name, (value, first) in self.unchanged.items() if _digest(value) != first]
         for name in changed:
             del self.unchanged[name]
-            call.effects.take_output(call, _warning(name).encode(), is_stderr=True)
+            call.effects.take_output(call, _warning(name).encode(), is_stderr=True, kind=TextKind.WARNING)
 
 
 def _is_watched(value: Any) -> bool:

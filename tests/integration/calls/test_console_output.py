@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 from pathlib import Path
 
@@ -74,6 +75,57 @@ def _expect_output(driver: Driver, job: str) -> None:
             lines.append(line.partition("(Talker) ")[2])
     assert sorted(lines) == [f"printed in {job} {where}" for where in ("driver", "dropped", "task")]
     until(lambda: driver.stderr().count(f"(Talker) WARNING:root:logged in {job}") == 3)
+
+
+CONFIGURED = """
+import asyncio, logging, signal, ray
+import concoord_ray as concoord
+context = ray.init(address, log_to_driver=shows, logging_config=ray.LoggingConfig(encoding="JSON", log_level="INFO"))
+
+@concoord.replicated
+class Talker:
+    def say(self, word):
+        logging.debug("too quiet %s", word)
+        logging.info("said %s", word, extra={"order": 17})
+    async def fail(self, seconds, word):
+        await asyncio.sleep(seconds)
+        raise KeyError(word)
+
+@ray.remote(num_cpus=0)
+class Caller:
+    async def call(self, talker):
+        await talker.say.remote(f"by actor {shows}")
+        talker.fail.remote(1000, "is deleted")
+        talker.fail.remote(0.2, f"was dropped {shows}")
+        await asyncio.gather(talker.fail.remote(0.3, "was read"), return_exceptions=True)
+
+talker, caller = Talker.remote(), Caller.remote()
+talker.say(f"by driver {shows}")
+ray.get(caller.call.remote(talker))
+concoord.delete(talker)
+print(context["session_dir"], ray.get_runtime_context().get_job_id())
+signal.pause()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("ensemble")
+@pytest.mark.parametrize("shows", [True, False])
+def test_logs_and_unread_errors_go_where_the_job_wants_an_actors(drivers: Drivers, cluster: str, shows: bool) -> None:
+    driver = drivers.start(CONFIGURED, connect=False, address=cluster, shows=shows)
+    session, job = driver.line().split()
+
+    def in_files() -> str:
+        return "".join(path.read_text() for path in Path(session, "logs").glob("worker-*.err"))
+
+    for read in (in_files, driver.stderr) if shows else (in_files,):
+        until(lambda: f"KeyError: 'was dropped {shows}'" in read())  # noqa: B023
+        records = [json.loads(line) for line in read().splitlines() if f'"job_id": "{job}"' in line]
+        said = sorted(record["message"] for record in records if record.get("order") == 17)
+        assert said == [f"said by actor {shows}", f"said by driver {shows}"]
+        assert sum("Unhandled error" in record["message"] for record in records) == 1
+        assert "too quiet" not in read()
+    assert driver.stderr().count("said by") == (2 if shows else 0)
 
 
 NO_DISK = """

@@ -38,8 +38,6 @@ def test_operators_have_refs(concoord_ensemble: concoord.Ensemble) -> None:
     shelf: Any = Shelf.remote()
     refs = [shelf.__len__.remote(), shelf.__getitem__.options(num_returns=1).remote("a"), shelf.__call__.remote(1)]
     assert ray.get(refs, timeout=60) == [len(shelf), shelf["a"], shelf(1)] == [3, "aa", -1]
-    with pytest.raises(AttributeError, match=r"concoord\.delete"):
-        shelf.__ray_terminate__.remote()
 
 
 def test_the_handle_of_a_module_reaches_a_new_object_in_the_test(

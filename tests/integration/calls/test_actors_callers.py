@@ -1,0 +1,147 @@
+"""An actor's callers work once ``ray.get_actor`` and ``ray.kill`` are swapped, on Ray and in a local ensemble."""
+
+from __future__ import annotations
+
+import asyncio
+import copyreg
+import gc
+import threading
+from typing import Any
+
+import pytest
+import ray
+from ray.util import queue
+
+import concoord_ray as concoord
+from concoord_ray.testing import Faults
+from tests.integration.conftest import MakeEnsemble
+from tests.integration.waiting import PATIENCE_S, until
+
+
+@pytest.fixture(params=["concoord_local", pytest.param("ensemble", marks=pytest.mark.ray)])
+def shop(request: pytest.FixtureRequest) -> Any:
+    request.getfixturevalue(request.param)
+    return Shop.remote()
+
+
+@concoord.replicated
+class Shop:
+    def __init__(self) -> None:
+        self.n_waiting = 0
+        self.opened = asyncio.Event()
+
+    def echo(self, value: Any) -> Any:
+        return value
+
+    def class_of(self, value: Any) -> str:
+        return type(value).__name__
+
+    @ray.method(num_returns=2)
+    async def pair(self, value: Any) -> Any:
+        self.n_waiting += 1
+        try:
+            await self.opened.wait()
+        finally:
+            self.n_waiting -= 1
+        return self, value
+
+    def waiting(self) -> int:
+        return self.n_waiting
+
+    def open(self) -> None:
+        self.opened.set()
+
+
+def get(refs: Any) -> Any:
+    return ray.get(refs, timeout=PATIENCE_S)
+
+
+@pytest.mark.usefixtures("shop")
+def test_an_unknown_and_a_taken_name_are_value_errors() -> None:
+    for ensemble in (None, "never-started"):
+        with pytest.raises(ValueError, match="No object is called 'mall/shop'") as unknown:
+            concoord.get("shop", "mall", ensemble=ensemble)
+        assert isinstance(unknown.value, concoord.NoSuchObject)
+        assert not isinstance(unknown.value, ray.exceptions.RayActorError)
+    named = Shop.options(name="shop", namespace="mall")
+    assert named.remote() == concoord.get("shop", "mall")
+    with pytest.raises(ray.exceptions.ActorAlreadyExistsError, match=r"ray\.get_actor does not find"):
+        named.remote()
+    concoord.delete("mall/shop")
+
+
+def test_an_object_terminates_after_earlier_calls_and_then_fails_like_a_dead_actor(shop: Any) -> None:
+    waiting, _ = shop.pair.remote(1)
+    earlier = [shop.__ray_ready__.remote(), *map(shop.echo.remote, range(20))]
+    ends = [shop.__ray_terminate__.remote(), shop.__ray_terminate__.options(name="again").remote()]
+    later = [waiting, shop.echo.remote(1), shop.__ray_ready__.remote()]
+    assert get(earlier + ends) == [True, *range(20), None, None]
+    for ref in (*later, None):
+        with pytest.raises(ray.exceptions.ActorDiedError, match="deleted") as gone:
+            shop.echo(1) if ref is None else get(ref)
+        assert isinstance(gone.value, concoord.NoSuchObject)
+        assert not isinstance(gone.value, ValueError)
+    concoord.delete(shop, no_restart=True)
+
+
+def test_num_returns_gives_a_ref_for_each_item(shop: Any) -> None:
+    other: Any = Shop.remote()
+    itself, large = other.pair.remote(shop.echo.remote(bytes(200_000)))
+    other.open()
+    assert get(other.pair.options(num_returns=1).remote(1)) == other.pair(1) == (other, 1)
+    del other
+    gc.collect()
+    assert get(large) == bytes(200_000)
+    assert get(itself).echo(large) == bytes(200_000)
+    three = shop.echo.options(num_returns=3).options(timeout=PATIENCE_S)
+    assert get(three.remote("abc")) == ["a", "b", "c"]
+    for ref in three.remote([1, 2]):
+        with pytest.raises(ValueError, match="2 values, but num_returns is 3"):
+            get(ref)
+    with pytest.raises(concoord.ConfigurationError, match="fixed number"):
+        shop.echo.options(num_returns="streaming")
+
+
+def test_cancelling_one_of_several_refs_cancels_the_call(shop: Any) -> None:
+    first, second = shop.pair.remote(1)
+    until(lambda: shop.waiting() == 1)
+
+    def is_cancelled() -> bool:
+        ray.cancel(first)  # Ray may lose an early cancellation.
+        return not shop.waiting()
+
+    until(is_cancelled)
+    with pytest.raises((concoord.CallCancelled, ray.exceptions.TaskCancelledError)):
+        get(second)
+
+
+class Guarded:
+    def __init__(self) -> None:
+        self.local = threading.local()
+
+
+def test_the_error_for_an_unpicklable_argument_names_copyreg(shop: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    for method in (shop.class_of, concoord.Queue.remote().put):
+        with pytest.raises(TypeError, match=r"without ray\.util\.register_serializer.*copyreg"):
+            method.remote([Guarded()])
+    monkeypatch.setitem(copyreg.dispatch_table, Guarded, lambda _: (Guarded, ()))
+    assert shop.class_of(Guarded()) == "Guarded"
+
+
+@pytest.mark.ray
+@pytest.mark.slow
+def test_rays_queue_goes_on_over_a_restart_and_a_killed_leader(own_ensemble: MakeEnsemble) -> None:
+    ensemble = own_ensemble(acceptors=1, replicas=2)
+    rays = queue.Queue.__new__(queue.Queue)
+    actor: Any = concoord.replicated(ensemble=ensemble.name)(type("Replicated", (queue._QueueActor,), {}))
+    rays.actor = handle = actor.remote(1)
+    rays.put("first")
+    blocked = handle.put.remote("second")
+    concoord.restart(ensemble.name)
+    Faults(ensemble).kill_leader()
+    assert [rays.get(timeout=PATIENCE_S), get(blocked), rays.get_nowait()] == ["first", None, "second"]
+    with pytest.raises(queue.Empty):
+        rays.get(timeout=0.01)
+    rays.shutdown(grace_period_s=int(PATIENCE_S))
+    with pytest.raises(ray.exceptions.RayActorError):
+        handle.qsize()
