@@ -77,8 +77,7 @@ def _describe(cls: type, pickled: bytes) -> DescribedClass:
         for name, flags in method_flags(cls).items()
         if name not in refused
     }
-    for name in timed_reads(cls, methods):
-        methods[name] |= int(MethodFlag.NEEDS_TIME)
+    methods |= timed_reads(cls, methods)
     uses_asyncio = needs_asyncio(cls)
     if uses_asyncio:
         check_asyncio(cls)

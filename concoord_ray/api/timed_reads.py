@@ -21,16 +21,17 @@ from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime.class_members import find_definition, functions_in, nested_code, without_additions
 
-_CLOCKS = r"(time|monotonic|perf_counter)(_ns)?|now|utcnow|today"
-_SAVING = r"open|dump|(save|write|upload)\w*|put_object|tofile|to_(csv|excel|feather|hdf|parquet|pickle|sql)"
-_NEEDS_TIME = re.compile(f"{_CLOCKS}|{_SAVING}")
+_CLOCKS = re.compile(r"(time|monotonic|perf_counter)(_ns)?|now|utcnow|today")
+_SAVING = re.compile(
+    r"open|dump|(save|write|upload)\w*|put_object|tofile|to_(csv|excel|feather|hdf|parquet|pickle|sql)"
+)
 
 
-def timed_reads(cls: type, methods: Mapping[str, int]) -> list[str]:
-    """Return the names of a user's reads that call a clock or save something, themselves or by other functions."""
+def timed_reads(cls: type, methods: Mapping[str, int]) -> dict[str, int]:
+    """Return the flags of a user's reads, with ``NEEDS_TIME`` and ``MAY_SAVE`` where they apply."""
     reads = [name for name, flags in methods.items() if flags & MethodFlag.READONLY]
     if not reads or is_shipped(cls):
-        return []
+        return {}
     own_bases = [base for base in cls.__mro__ if not is_shipped(base)]
     members = [member for base in own_bases for member in without_additions(vars(base)).values()]
     functions = {
@@ -40,7 +41,13 @@ def timed_reads(cls: type, methods: Mapping[str, int]) -> list[str]:
         for function in functions_in(member)
     }
     functions.update(sent_functions(cls) if goes_by_value(cls) else ())
-    return [name for name in reads if any(map(_NEEDS_TIME.fullmatch, _calls_of(cls, name, functions)))]
+    return {name: methods[name] | int(_flags_for(set(_calls_of(cls, name, functions)))) for name in reads}
+
+
+def _flags_for(called: set[str]) -> MethodFlag:
+    if any(map(_SAVING.fullmatch, called)):
+        return MethodFlag.NEEDS_TIME | MethodFlag.MAY_SAVE
+    return MethodFlag.NEEDS_TIME if any(map(_CLOCKS.fullmatch, called)) else MethodFlag.PLAIN
 
 
 def _calls_of(cls: type, method: str, functions: set[FunctionType]) -> Iterator[str]:

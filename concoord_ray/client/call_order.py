@@ -26,7 +26,7 @@ from __future__ import annotations
 import heapq
 from collections import OrderedDict
 
-from concoord_ray.client.pending_call import GIVES_BACK, PARKS, PendingCall
+from concoord_ray.client.pending_call import GIVES_BACK, MAY_SAVE, PARKS, PendingCall
 from concoord_ray.protocol.commands import Call
 
 #: A set of calls in order. Unlike a dict, it finds its first item quickly after many were removed from the front.
@@ -190,7 +190,8 @@ class CallOrder:
         """Return whether the pipelined calls that were sent allow this one to follow them now."""
         if call.readonly:
             # If it were sent behind other reads again, it could be answered too early again and again.
-            return not self._writes and not (call.was_early and self._reads)
+            # One that saves must not be answered too early even once.
+            return not self._writes and not (self._reads and (call.was_early or call.flags & MAY_SAVE))
         if self._reads:
             return False
         # A call that was put back waits for the later ones that are under way, so that ``_writes`` stays sorted.

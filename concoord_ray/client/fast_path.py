@@ -22,7 +22,7 @@ from collections.abc import Callable
 
 from concoord_ray.client.call_lifecycle import CallTracker
 from concoord_ray.client.caller_names import is_resident
-from concoord_ray.client.pending_call import PARKS, PendingCall
+from concoord_ray.client.pending_call import MAY_SAVE, PARKS, PendingCall
 from concoord_ray.client.sleep_and_wake import KEEP_CPU_S
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError
@@ -179,7 +179,10 @@ class FastPath:
         entry = self._tracker.assign_seq(call)
         if entry is None or len(entry.command) > connection.max_command_bytes:
             return True
-        call.may_be_sent = not call.readonly
+        if not call.readonly:
+            call.may_be_sent = True
+        elif call.flags & MAY_SAVE:  # If its reply came just as the loop took over, it would run again.
+            return True
         may_park = call.flags & PARKS != 0
         try:
             reply = connection.exchange(entry, readonly=call.readonly, may_park=may_park, wait_s=wait_s)

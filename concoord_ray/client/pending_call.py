@@ -41,6 +41,7 @@ PARKS = int(MethodFlag.PARKS)
 AWAITS_LOSS = int(MethodFlag.AWAITS_LOSS)
 GIVES_BACK = int(MethodFlag.GIVES_BACK)
 TAKES = int(MethodFlag.TAKES)
+MAY_SAVE = int(MethodFlag.MAY_SAVE)
 #: The calls that are sent with their ``CallSite``.
 HAS_SITE = int(MethodFlag.PARKS | MethodFlag.AUDITED)
 

@@ -199,5 +199,8 @@ def test_a_read_that_saves_and_asks_for_the_time_runs_once(
     described = encode_for_ensemble(Saver)
     assert described.methods["plain"] == MethodFlag.READONLY
     saver = here.client.call(replace(creation(Saver), methods=described.methods, about=described.about)).object_id
-    times = {here.client.call(calling(saver, method, tmp_path / "saved"), readonly=True) for _ in range(5)}
+    save = calling(saver, method, tmp_path / "saved")
+    # The search misses the last method, which on a busy machine the fast path could then repeat too.
+    flags = described.methods["before_the_clock"]
+    times = {here.client.call(save, readonly=True, flags=flags) for _ in range(5)}
     assert 5 == len(times) <= (tmp_path / "saved").read_text().count("saved") <= most

@@ -6,6 +6,8 @@ import asyncio
 import copyreg
 import gc
 import threading
+import time
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -44,6 +46,12 @@ class Shop:
         finally:
             self.n_waiting -= 1
         return self, value
+
+    @concoord.readonly
+    def save(self, path: Path) -> float:
+        with path.open("a") as file:
+            file.write(".")
+        return time.time()
 
     def waiting(self) -> int:
         return self.n_waiting
@@ -113,6 +121,14 @@ def test_cancelling_one_of_several_refs_cancels_the_call(shop: Any) -> None:
     until(is_cancelled)
     with pytest.raises((concoord.CallCancelled, ray.exceptions.TaskCancelledError)):
         get(second)
+
+
+def test_a_read_saves_once_for_each_call(shop: Any, tmp_path: Path) -> None:
+    path = tmp_path / "checkpoints"
+    for _ in range(5):
+        shop.save(path)
+    get([shop.save.remote(path) for _ in range(40)])
+    assert len(path.read_text()) == 45
 
 
 class Guarded:
