@@ -471,7 +471,7 @@ class _WithSeveralRefs(Method[..., Any]):
         return start_for_refs(connection, call, used, refs, count=1 + self._flags // FURTHER_REF)
 
 
-def _class_of_method(name: str, flags: int) -> type[Method[..., Any]]:
+def _class_of_method(name: str, flags: int) -> type[Method[Any, Any]]:
     if flags >= FURTHER_REF:
         return _WithSeveralRefs
     if flags & GIVES_BACK:

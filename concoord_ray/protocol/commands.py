@@ -93,7 +93,7 @@ class MethodFlag(IntFlag):
     #: Is a read that runs only once the log has the present time, so that it need not run again (``api.timed_reads``).
     NEEDS_TIME = 1 << 16
     #: Is a read that seems to write a file. Its client sends it a second time only after a failure.
-    MAY_SAVE = 1 << 20
+    MAY_SAVE = 1 << 17
 
 
 #: A method's flags contain this once for each ref beyond the first that its ``.remote()`` returns (``num_returns``).

@@ -147,7 +147,7 @@ def test_the_error_for_an_unpicklable_argument_names_copyreg(shop: Any, monkeypa
 @pytest.mark.ray
 @pytest.mark.slow
 def test_rays_queue_goes_on_over_a_restart_and_a_killed_leader(own_ensemble: MakeEnsemble) -> None:
-    ensemble = own_ensemble(acceptors=1, replicas=2)
+    ensemble = own_ensemble(acceptors=1, replicas=2, method_timeout_s=120.0)  # The executors have to import Ray.
     rays = queue.Queue.__new__(queue.Queue)
     actor: Any = concoord.replicated(ensemble=ensemble.name)(type("Replicated", (queue._QueueActor,), {}))
     rays.actor = handle = actor.remote(1)

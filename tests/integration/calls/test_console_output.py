@@ -80,7 +80,7 @@ def _expect_output(driver: Driver, job: str) -> None:
 CONFIGURED = """
 import asyncio, logging, signal, ray
 import concoord_ray as concoord
-context = ray.init(address, log_to_driver=shows, logging_config=ray.LoggingConfig(encoding="JSON", log_level="INFO"))
+context = ray.init(log_to_driver=shows, logging_config=ray.LoggingConfig(encoding="JSON", log_level="INFO"))
 
 @concoord.replicated
 class Talker:
@@ -111,8 +111,9 @@ signal.pause()
 @pytest.mark.slow
 @pytest.mark.usefixtures("ensemble")
 @pytest.mark.parametrize("shows", [True, False])
-def test_logs_and_unread_errors_go_where_the_job_wants_an_actors(drivers: Drivers, cluster: str, shows: bool) -> None:
-    driver = drivers.start(CONFIGURED, connect=False, address=cluster, shows=shows)
+def test_logs_and_unread_errors_go_where_the_job_wants_an_actors(drivers: Drivers, tmp_path: Path, shows: bool) -> None:
+    (tmp_path / "job.py").write_text(f"shows = {shows}{CONFIGURED}")
+    driver = drivers.process("job.py", cwd=tmp_path)
     session, job = driver.line().split()
 
     def in_files() -> str:
