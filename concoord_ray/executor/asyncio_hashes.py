@@ -38,7 +38,7 @@ def _may_be_state(obj: Any) -> bool:
 class _HashPatch:
     """Gives ``_hash`` to a class, even to one that is written in C, and to its subclasses in asyncio."""
 
-    def __init__(self, cls: type) -> None:
+    def __init__(self, cls: type[object]) -> None:
         self._method = Assignment(cls, "__hash__", _hash)
         classes = [cls, *(sub for sub in cls.__subclasses__() if sub.__module__.startswith("asyncio."))]
         self._slots = list(map(tp_hash, classes))

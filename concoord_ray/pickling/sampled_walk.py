@@ -166,7 +166,7 @@ class SampledWalk:
 
     def _add_unordered(self, container: Any, value: Any, budget: int) -> int:
         """Add values whose order may differ between processes. Each gets an equal budget, and the tokens are sorted."""
-        size = container.__len__(value)
+        size: int = container.__len__(value)
         self.tokens.append(encode_plain(size))
         if size > _SET_FACTOR * budget:
             return 0

@@ -79,11 +79,11 @@ class StatePickler(CodePickler):
         """Pickle a value, with the numbers by which its objects hash."""
         if are_numbers_in_use():
             # Pickle prefers an attribute to the method. So the number is added to whatever a subclass returns.
-            vars(self)["reducer_override"] = self._reduce_with_number
+            self.__dict__["reducer_override"] = self._reduce_with_number
         try:
             super().dump(obj)
         finally:
-            vars(self).pop("reducer_override", None)
+            self.__dict__.pop("reducer_override", None)
 
     def _reduce_with_number(self, obj: Any) -> Any:
         reduced = type(self).reducer_override(self, obj)

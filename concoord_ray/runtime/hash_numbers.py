@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import dis
 import sys
-import threading
 import weakref
 import zlib
 from collections.abc import Callable, Iterator
@@ -33,7 +32,7 @@ _NEVER_NUMBERED = (type, Primitive)
 #: The two instructions of ``table[key] = table[key]`` that hash, as this Python encodes them.
 _SUBSCRIPTS = frozenset(
     bytes((step.opcode, step.arg or 0))
-    for step in dis.get_instructions("table[key] = table[key]")
+    for step in dis.get_instructions(compile("table[key] = table[key]", "", "exec"))
     if step.opname.startswith(("BINARY_", "STORE_"))
 )
 
@@ -48,6 +47,8 @@ class _NumberEntry(weakref.ref[Any]):
 #: By the identity of the object.
 _entries: dict[int, _NumberEntry] = {}
 _remove_entry = _entries.pop
+#: The numbers of each ``numbering`` that has been entered, the innermost last.
+_series: list[Iterator[int]] = []
 
 
 def number_of(obj: Any) -> int | None:
@@ -91,20 +92,11 @@ class numbering:  # noqa: N801  # Used as a function, like ``entered``.
 
     def __enter__(self) -> None:
         """Begin the series."""
-        _loading.series.append(self._numbers)
+        _series.append(self._numbers)
 
     def __exit__(self, *_: object) -> None:
         """Go back to the former source of numbers."""
-        _loading.series.pop()
-
-
-class _Loading(threading.local):
-    def __init__(self) -> None:
-        #: The numbers of each ``numbering`` that this thread is in, the innermost last.
-        self.series: list[Iterator[int]] = []
-
-
-_loading = _Loading()
+        _series.pop()
 
 
 @stored("with_hash_number")
@@ -134,11 +126,11 @@ def first_hash(obj: Any, asking: FrameType | None, *, may_draw: bool = True) -> 
     if not may_draw or hidden is not object.__hash__ or not _can_have_numbers(kind):
         return int(hidden(obj))
     call = executing()
-    number: int | None
-    if _loading.series:
-        number = next(_loading.series[-1])
-    else:
-        number = None if call is None else call.effects.hash_number(call, type_name(kind))
+    number = None
+    if _series:
+        number = next(_series[-1])
+    elif call is not None:
+        number = call.effects.hash_number(call, type_name(kind))
     if number is not None:
         _add_entry(obj, number)
         return number
@@ -195,7 +187,7 @@ def make_numbered_class(
     return cls
 
 
-def _with_weakref(slots: Any, bases: tuple[type, ...]) -> tuple[str, ...]:
+def _with_weakref(slots: Any, bases: tuple[Any, ...]) -> tuple[str, ...]:
     """Return ``__slots__`` with which the instances of a plain class can have an ``_NumberEntry``."""
     names = (slots,) if isinstance(slots, str) else tuple(slots)
     others = tuple(name for name in names if name != "__weakref__")

@@ -16,7 +16,7 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.executor.sandbox import SANDBOX
-from concoord_ray.objects import Lock
+from concoord_ray.objects.locks import Lock
 from concoord_ray.pickling import state
 from concoord_ray.runtime import hash_numbers
 from concoord_ray.runtime.methods import readonly
@@ -182,7 +182,7 @@ def test_an_upgrade_keeps_the_order(client: Client, room: int) -> None:
     class Larger(Room): ...
 
     order = client.call(room, "open")
-    client.upgrade(room, Larger, lambda room: vars(room).update(spare={Seat()}))
+    client.upgrade(room, Larger, lambda room: setattr(room, "spare", {Seat()}))
     assert client.call(room, "open") == order
     assert client.call(room, "run", lambda room: hash(*room.spare)) < 1 << 30
 
