@@ -82,7 +82,12 @@ def shared_primitives(cls: type, user_functions: Iterable[FunctionType]) -> Iter
             if any(issubclass(type(value), _PRIMITIVES) for value in gc.get_referents(cell)):
                 variables[name] = cell.cell_contents
     for name, value in variables.items():
-        if issubclass(type(value), _PRIMITIVES):
+        if type(value).__module__ == "async_lru":
+            yield (
+                f"{name!r} has an alru_cache that all objects of {cls.__name__} would share, and the tasks in it "
+                f"belong to one. Create it in __init__, as in: self.cached = alru_cache(function)."
+            )
+        elif issubclass(type(value), _PRIMITIVES):
             yield (
                 f"{name!r} is an asyncio.{type(value).__name__} that all objects of {cls.__name__} would share, and a "
                 f"call can wait only in its own object. Create it in __init__, as self.{name.lower()}."

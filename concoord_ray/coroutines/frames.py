@@ -329,10 +329,13 @@ def _copy_of(native: Any) -> Frame | None:
     theirs = asyncio_private.unstarted_frame(native)
     if theirs is None:
         return None
-    definition = Definition.of(theirs.f_code, theirs.f_globals)
+    code = theirs.f_code
+    definition = Definition.of(code, theirs.f_globals)
     if type(definition.program) is not Program:
         return None
-    cells = dict(zip(theirs.f_code.co_freevars, asyncio_private.closure_of(native), strict=True))
+    cells = {}
+    if code.co_freevars:
+        cells = dict(zip(code.co_freevars, asyncio_private.closure_of(native), strict=True))
     arguments = theirs.f_locals
     for name in definition.program.step.co_freevars:
         if name not in cells:

@@ -163,13 +163,15 @@ def _losses_of(frame: Frame, holders: list[Frame]) -> list[_Loss]:
     """Return the unpicklable values of a frame, and of the generators that it holds. Those in ``holders`` are done."""
     values: list[tuple[str | int, Any]] = []
     for name, value in _variables(frame):
+        if issubclass(type(value), _TRUSTED):
+            continue
         kept = _without_tracebacks(value)  # As in the arguments of ``__aexit__``.
         frame.cells[name].cell_contents = kept
         values.append((name, kept))
     values += frame.saved.items()
     losses = []
     for key, value in values:
-        if type(value) in PLAIN_TYPES or issubclass(type(value), _TRUSTED):
+        if type(value) in PLAIN_TYPES:
             continue
         found = _search(value)
         is_needed = isinstance(key, int) or key in frame.site.read_later

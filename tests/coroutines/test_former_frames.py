@@ -52,7 +52,7 @@ class Walk:
             async for item in Twice(get):
                 note((first, item, await get()))
         note([(f(), n) for f, n in [(lambda: x, await get()) for x in [await get(), 7]]])
-        note([[x + await get() for x in [x]] for x in [100]])
+        note([[x + await get() for x in [x]] for x in [100] if await asyncio.sleep(0, x)])
         try:
             raise KeyError(await get())
         except KeyError as error:

@@ -79,7 +79,7 @@ class Generators(Traced):
     async def case_managers(self) -> None:
         later = self._timed()
         async with self._locked() as value:
-            del self.table[await echo(value)]  # The manager swallows the KeyError.
+            self.table.pop(await echo(value))  # The manager swallows the KeyError.
         with later, suppress(StopIteration), self._timed():
             raise StopIteration(await echo())
 

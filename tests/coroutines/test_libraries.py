@@ -42,6 +42,12 @@ def test_a_library_goes_on(library: str, method: str, expected: Any, restarts: b
         assert getattr(uses, method)() == expected
 
 
+def test_the_decorator_refuses_a_cache_of_tasks_that_all_objects_would_share() -> None:
+    cached = pytest.importorskip("async_lru").alru_cache(asyncio.sleep)
+    with pytest.raises(concoord.NotDeterministic, match="'_cached' has an alru_cache"):
+        concoord.replicated(type("Caches", (UsesLibraries,), {"_cached": cached}))
+
+
 def test_the_trial_of_asyncio_passes() -> None:
     assert asyncio_private.failed_assumption() == ""
 
