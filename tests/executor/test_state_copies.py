@@ -19,8 +19,8 @@ from concoord_ray.errors import Quarantined
 from concoord_ray.objects import Counter, Map
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.batches import Batch
-from concoord_ray.protocol.commands import CallKey, Delete, DescribeObject, Resume
-from concoord_ray.protocol.decoding import decode_batch
+from concoord_ray.protocol.commands import Call, CallKey, Delete, DescribeObject, Resume
+from concoord_ray.protocol.decoding import command_of, decode_batch
 from concoord_ray.protocol.reports import decode_report
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.user_code_faults import RAISES_IN_REPLAY
@@ -318,9 +318,14 @@ def test_a_read_does_not_wait_for_the_copies_of_later_slots(monkeypatch: pytest.
         supervisor, learner = role._supervisor, role._core.replica.learner
         futures: list[Any] = []
 
+        def count_logged_calls() -> int:
+            """On a busy machine the log also has retries, and the reader's acknowledgement."""
+            entries = (entry for value in log_of(here, first) for entry in decode_batch(value).entries)
+            return len({entry.seq for entry in entries if type(command_of(entry)) is Call})
+
         def submit_and_await_slot() -> None:
             futures.append(here.client.submit(calling(pids, "take")))
-            until(lambda: sum(len(decode_batch(value).entries) for value in log_of(here, first)) == len(futures))
+            until(lambda: count_logged_calls() == len(futures))
 
         await_checks(here)
         first = learner.next_slot
