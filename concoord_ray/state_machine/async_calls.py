@@ -157,7 +157,7 @@ def _call_and_drop_result(function: Any, args: tuple[Any, ...]) -> None:
 
 def carry_over_tasks(effects: Effects, groups: Iterable[Group], *, is_other_python: bool) -> list[str]:
     """Move the tasks in upgraded groups to the new code. Return the await of each task that had to be cancelled."""
-    cancelled = []
+    cancelled: list[str] = []
     new_codes: dict[tuple[Code, ...], coroutines.NewCode] = {}
     for group in groups:
         for object_id, record in group.objects.items():
