@@ -74,6 +74,7 @@ from concoord_ray.errors import (
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import Kept, Read, Reply, Request
 from concoord_ray.protocol.commands import (
+    OUT_OF_ORDER,
     OWN,
     REFUSED,
     Call,
@@ -144,7 +145,7 @@ class CallTracker(LeaderConnection):
         self._gateways_news = Serving()
         #: The ``QUEUED`` calls: those that wait for ObjectRefs, for their turn or a session, and for a retry.
         self._held_calls = HeldCalls()
-        self._order = CallOrder()
+        self._order = CallOrder(may_reads_follow=lambda: not self.requests.is_other_release)  # Not with 0.5.0.
         self._overloaded: dict[PendingCall, None] = {}
         #: The calls that are ``SENT``, ``ANSWERED`` and ``CANCELLING``.
         self._sent: dict[Key, PendingCall] = {}
@@ -359,8 +360,14 @@ class CallTracker(LeaderConnection):
             self._order.sent(call)
             message = Read(entry) if call.readonly else Request(entry)
             persists = call.flags & GIVES_BACK != 0
+            follows = call.readonly and call.is_pipelined and self._order.has_writes
             self.requests.submit(
-                message, time.monotonic(), was_sent=call.may_be_sent, command=command, persists=persists
+                message,
+                time.monotonic(),
+                was_sent=call.may_be_sent,
+                command=command,
+                persists=persists,
+                follows=follows,
             )
             return True
         if self._loss.is_for(call):
@@ -430,7 +437,7 @@ class CallTracker(LeaderConnection):
         elif call.readonly and type(call.command) is Call and is_refused_as(ending, ProtocolViolation):
             call.send_through_log()  # It has to store something, or an upgrade has changed its method.
             self._send_again(call)
-        elif call.readonly and call.is_pipelined and self._order.is_early(call):
+        elif call.readonly and call.is_pipelined and (self._order.is_early(call) or _is_out_of_order(ending)):
             call.was_early = True
             self._send_again(call)
         else:
@@ -797,6 +804,10 @@ def _own_call(command: Command, session: int) -> PendingCall:
     call.session = session
     call.ending = NO_RESULT
     return call
+
+
+def _is_out_of_order(reply: Reply) -> bool:
+    return reply.outcome is REFUSED and decode_refusal(reply.payload).error == OUT_OF_ORDER
 
 
 def _new_nonce() -> int:

@@ -10,9 +10,10 @@ pair of calls is kept in order by another means:
 
 - **Write, then write.** Both are sent at once. The second names the first in ``Entry.after`` (``request_retries``),
   and the state machine executes it only after the first.
-- **Write, then read.** The read waits here until the write has had its turn.
+- **Write, then read.** The read waits here until the write has had its turn. Only a user's pipelined read is tried
+  at once, and names the write in ``Entry.after``. If the leader comes to it too soon, it does not run, and waits too.
 - **Read, then write.** The write waits here for the read's reply. So a caller that alternates between the two pays a
-  round trip for each call. A read of a shipped class avoids that by going through the log, if it is still waiting
+  round trip for each pair. A read of a shipped class avoids that by going through the log, if it is still waiting
   itself. A user's read never does: it may write a file, which every replica would then do.
 - **Read, then read.** Both are sent at once. If the second is answered first, it may have seen an older state, and is
   sent again when the first is answered. The order of replies tells that only if one leader gives both, so the reads
@@ -25,6 +26,7 @@ from __future__ import annotations
 
 import heapq
 from collections import OrderedDict
+from collections.abc import Callable
 
 from concoord_ray.client.pending_call import GIVES_BACK, MAY_SAVE, PARKS, PendingCall
 from concoord_ray.protocol.commands import Call
@@ -36,7 +38,9 @@ _Calls = OrderedDict[PendingCall, None]
 class CallOrder:
     """The calls that wait to be sent, and the pipelined calls that were sent and may not have had their turn."""
 
-    def __init__(self) -> None:
+    def __init__(self, may_reads_follow: Callable[[], bool]) -> None:
+        """``may_reads_follow`` returns whether the leader heeds the ``Entry.after`` of a read."""
+        self._may_reads_follow = may_reads_follow
         #: Whether there is no such call, so that a new call cannot overtake any. Any thread may read this.
         self.is_clear = True
         #: The ``place`` of the call that was made last, and of the write or pipelined read that was sent last.
@@ -189,9 +193,14 @@ class CallOrder:
     def _may_send(self, call: PendingCall) -> bool:
         """Return whether the pipelined calls that were sent allow this one to follow them now."""
         if call.readonly:
-            # If it were sent behind other reads again, it could be answered too early again and again.
+            # If it were sent behind other calls again, it could be answered too early again and again.
             # One that saves must not be answered too early even once.
-            return not self._writes and not (self._reads and (call.was_early or call.flags & MAY_SAVE))
+            if call.was_early or call.flags & MAY_SAVE:
+                return not (self._writes or self._reads)
+            if not self._writes:
+                return True
+            # Only one read is tried: if it comes too soon, any behind it would run in vain.
+            return not self._reads and not is_shipped(call) and self._may_reads_follow()
         if self._reads:
             return False
         # A call that was put back waits for the later ones that are under way, so that ``_writes`` stays sorted.

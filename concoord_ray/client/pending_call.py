@@ -123,7 +123,7 @@ class PendingCall:
     #: The call's rank in the order of its process (``call_order``), and since when it has waited for its turn there.
     place = 0
     queued_at_s = 0.0
-    #: Whether it is a read that was answered before an earlier one, and so is sent again.
+    #: Whether it is a read that the leader came to before an earlier call, and so is sent again.
     was_early = False
     #: Whether ``ObjectRef``s among its arguments are not ready yet (``calls_awaiting_refs``).
     lacks_arguments = False

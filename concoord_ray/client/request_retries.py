@@ -203,11 +203,13 @@ class RequestSender:
         was_sent: bool = False,
         command: Command | None = None,
         persists: bool = False,
+        follows: bool = False,
     ) -> None:
         """Send a request until it is answered. ``was_sent`` says that it may have been sent before, over the fast path.
 
         ``command`` is what the entry has encoded. It is needed unless every release knows it. A request that
-        ``persists`` keeps its place after it was reported as ``Failed`` for lack of a leader or of room.
+        ``persists`` keeps its place after it was reported as ``Failed`` for lack of a leader or of room. A read
+        goes behind the chain only if it ``follows``.
         """
         size_bytes = len(message.entry.command)
         if size_bytes > self.max_payload_bytes:
@@ -228,6 +230,7 @@ class RequestSender:
             sent=1 if was_sent else 0,
             command=command,
             persists=persists,
+            has_place=type(message) is Read and not follows,
             is_pipelined=message.entry.may_defer,
         )
         if self._waiting:
@@ -326,7 +329,7 @@ class RequestSender:
             if not pending.is_void:
                 self.endings.append(refusal)
             self.forget(*key)  # A no-op takes its place, and is sent below.
-        elif error != OUT_OF_ORDER:
+        elif error != OUT_OF_ORDER or type(pending.message) is Read:  # ``call_order`` says when to repeat a read.
             return False
         if self._waiting:
             self._make_wait(key, pending)
@@ -520,11 +523,9 @@ class RequestSender:
         """
         pending.has_place = True
         entry = pending.message.entry
-        if type(pending.message) is Read:
-            return
         ends = self._chain_ends.get(entry.session, ())
         if ends:
-            pending.message = Request(replace(entry, after=ends))
+            pending.message = type(pending.message)(replace(entry, after=ends))
         if pending.is_pipelined:
             pending.is_in_chain = True
             # The copy that the fast path has sent follows nothing, so its execution says nothing about the others.

@@ -583,6 +583,8 @@ class StateMachine:
         state = self.state
         if state.unreadable:
             return None
+        if entry.after and not self._has_executed_writes_before(entry):
+            return as_reply(entry, _OUT_OF_ORDER)
         decode = decode_command if len(entry.command) <= LARGE_BYTES else decode_large_command
         try:
             command = decode(entry.command)
@@ -615,6 +617,11 @@ class StateMachine:
         elif type(command) is Call:
             state.methods.note_old_time(command)
         return self.outbox.add_output_of_read(reply) if self.outbox.output.is_used else reply
+
+    def _has_executed_writes_before(self, read: Entry) -> bool:
+        """Return whether a read that was sent right behind writes would see them (Rule R8)."""
+        session = self.state.sessions.get(read.session)
+        return session is not None and session.has_executed(read.after)
 
     # Snapshots.
 

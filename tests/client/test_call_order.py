@@ -29,7 +29,7 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.decoding import decode_command
-from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, OLDEST_CALLER, RELEASE
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations
 from tests.client.test_call_lifecycle import SESSION, Process
@@ -37,6 +37,7 @@ from tests.support.roles import LEADER, Sent
 
 FIRST = ObjectInfo(1, None, "Plain", {"write": 0})
 SECOND = ObjectInfo(2, None, "Plain", {"write": 0})
+USERS = replace(FIRST, about=About(help=dict.fromkeys(("r1", "r2"), Help("", None))))
 LEADING = Leading(RELEASE, OLDEST_CALLER)
 
 
@@ -142,10 +143,32 @@ def test_a_shipped_read_between_two_writes_goes_through_the_log(caller: Caller) 
     assert caller.out() == ["w1", "r1!", "w2"]
 
 
-def test_a_users_read_never_does(caller: Caller) -> None:
-    own = replace(FIRST, about=About(help={"r1": Help("", None)}))
+def test_a_users_read_never_does_but_is_tried_right_behind_the_write(caller: Caller) -> None:
+    for name in ("w1", "r1", "r2", "w2"):
+        caller.make(name, about=USERS)
+    assert (caller.out(), caller.after("r1")) == (["w1", "r1"], ["w1"])
+    caller.reply("w1", "r1")
+    assert caller.out() == ["r2"]
+    caller.reply("r2")
+    assert caller.out() == ["w2"]
+
+
+def test_a_read_that_was_tried_too_soon_waits_for_the_writes_reply(caller: Caller) -> None:
+    caller.make("w1")
+    read = caller.make("r1", about=USERS)
+    caller.out()
+    caller.refuse("r1", OUT_OF_ORDER)
+    assert (caller.out(), read.ending) == ([], None)
+    caller.reply("w1")
+    assert (caller.out(), caller.after("r1")) == (["r1"], [])
+
+
+def test_no_read_is_tried_behind_a_write_with_a_leader_of_the_last_release(caller: Caller) -> None:
     for name in ("w1", "r1", "w2"):
-        caller.make(name, about=own)
+        caller.make(name, about=USERS)
+    caller.out()
+    caller.receive(NotLeader(None, has_quorum=True))
+    caller.receive(Leading(LAST_RELEASE, LAST_RELEASE))
     for name in ("w1", "r1", "w2"):
         assert caller.out() == [name]
         caller.reply(name)

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from concoord_ray.client.call_lifecycle import CallTracker
 from concoord_ray.client.call_order import CallOrder
+from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.sessions import Session
 from tests.sim.mutants import mutant
 from tests.sim.scenario import Kind
@@ -17,10 +20,10 @@ def _executes_at_once(session: Any, seqs: Any) -> bool:
     return True
 
 
-@mutant(CallOrder, "_may_send", Kind.ORDER, "CallersOrder", seeds=10)
-def _read_passes_write(original: Any, order: Any, call: Any) -> bool:
-    """A read is sent while an earlier write is unanswered."""
-    return bool(call.readonly or original(order, call))
+@mutant(StateMachine, "read", Kind.ORDER, "CallersOrder", seeds=10)
+def _read_passes_write(original: Any, machine: Any, entry: Any, since_slot: int = -1) -> Any:
+    """A read runs although the write that it names has not."""
+    return original(machine, replace(entry, after=()), since_slot)
 
 
 @mutant(CallOrder, "_may_send", Kind.ORDER, "CallersOrder", seeds=10)

@@ -6,6 +6,7 @@ import pytest
 
 from concoord_ray.objects import Counter, Lock
 from concoord_ray.protocol.applied import LeaseGranted, SessionEnded
+from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Acknowledge, Call, Entry, ExpireSession, Lookup, OpenSession, encode_message
 from tests.state_machine.log import Client, Log, calling, refused, result
 from tests.state_machine.samples import Register
@@ -31,6 +32,20 @@ def test_an_acknowledged_command_does_not_execute(log: Log, client: Client, coun
     log.decide(*[once] * has_arrived, client.entry(Acknowledge(), (once.seq, once.seq)))
     assert refused(*log.decide(once)) == "OutcomeUnknown"
     assert result(client.read(counter, "getvalue")) == has_arrived
+
+
+def test_a_read_runs_only_after_the_write_that_it_names(log: Log, client: Client, counter: int) -> None:
+    write = client.entry(calling(counter, "increment"))
+
+    def read(session: int) -> Reply:
+        reply = log.machines[0].read(Entry(session, -1, (), encode_message(calling(counter, "getvalue")), (write.seq,)))
+        assert reply is not None
+        return reply
+
+    assert refused(read(client.session)) == "OutOfOrder"
+    log.decide(write)
+    assert result(read(client.session)) == 1
+    assert refused(read(client.session + 100)) == "OutOfOrder", "an ended session may not have executed the write"
 
 
 def test_a_command_can_acknowledge_the_previous_one(client: Client, counter: int) -> None:
