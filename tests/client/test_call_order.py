@@ -219,6 +219,45 @@ def test_a_parked_call_has_had_its_turn(caller: Caller, flags: int) -> None:
     assert caller.tracker.may_pass(PendingCall(Delete(1)))
 
 
+def test_the_reply_to_a_blocking_write_shows_that_only_earlier_writes_have_had_their_turn(caller: Caller) -> None:
+    for name, waits in (("w1", False), ("w2", True), ("r1", True), ("w3", False), ("r2", True)):
+        caller.make(name, waits=waits)
+    caller.out()
+    caller.reply("w2")
+    assert caller.out() == ["r1"]
+    assert not caller.tracker.may_pass(PendingCall(Delete(1)))
+
+
+def test_a_read_waits_for_the_cancellation_that_follows_a_blocking_write(caller: Caller) -> None:
+    first = caller.make("w1")
+    caller.make("w2", waits=True)
+    caller.step(caller.tracker.cancel, first)
+    caller.make("r1", waits=True)
+    caller.out()
+    caller.reply("w2")
+    assert caller.out() == []
+    caller.reply("Cancel")
+    assert caller.out() == ["r1"]
+
+
+@pytest.mark.parametrize("name", ["w1", "r1"])
+def test_a_call_that_is_cancelled_in_the_line_is_not_sent_and_clears_nothing_else(caller: Caller, name: str) -> None:
+    caller.make(name)
+    caller.step(caller.tracker.cancel, caller.make("r2" if name == "w1" else "w2"))
+    assert (caller.out(), caller.tracker.may_pass(PendingCall(Delete(1)))) == ([name], False)
+    caller.reply(name)
+    assert (caller.out(), caller.tracker.may_pass(PendingCall(Delete(1)))) == ([], True)
+
+
+def test_a_blocking_read_that_is_sent_again_does_not_wait_for_later_calls(caller: Caller) -> None:
+    first = caller.make("r1", waits=True)
+    caller.make("w1")
+    caller.make("r2", waits=True)
+    caller.out()
+    caller.step(caller.tracker._send_again, first)
+    assert caller.out() == ["r1"]
+
+
 def test_a_write_that_came_too_early_is_sent_again_behind_the_refused_one(caller: Caller) -> None:
     caller.make("w1")
     second = caller.make("w2")
