@@ -81,7 +81,7 @@ class Pacer:
         if call.flags & GIVES_BACK or asyncio._get_running_loop() is not None:
             return
         mark = self._mark
-        if mark is not None and mark.ending is None:
+        if mark is not None:
             mark.wait_for_turn(call.deadline_s or math.inf)
             if mark.ending is None or self._mark is not mark:  # It is late, or another thread has begun the stretch.
                 return
