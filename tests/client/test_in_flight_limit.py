@@ -74,7 +74,7 @@ def test_a_thread_waits_as_long_as_the_calls_that_fill_the_window_get_answered(
 ) -> None:
     """For 50 s, another thread takes each place that becomes free."""
     window, _ = full_window(is_for_parking=True, patience_s=15)
-    clock = SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s)
+    clock: SimpleNamespace = SimpleNamespace(now_s=0, monotonic=lambda: clock.now_s)
 
     def sleep(*_: object) -> None:
         clock.now_s += 1
