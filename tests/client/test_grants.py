@@ -294,7 +294,8 @@ def test_a_waiting_multilock_is_not_granted_a_lock_that_is_gone(ensemble: LocalE
     free_id = free._info.object_id
     ensemble.client.call(Construct(free_id, "", b"") if ending == "construct" else Delete(free_id, ending == "force"))
     held.release()
-    assert (type(waiting.exception(20)), held.locked()) == (NoSuchObject, False)
+    assert isinstance(waiting.exception(20), NoSuchObject)
+    assert not held.locked()
 
 
 def test_a_condition_is_not_deleted_while_its_shared_lock_is_held(ensemble: LocalEnsemble) -> None:

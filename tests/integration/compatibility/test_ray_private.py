@@ -162,7 +162,8 @@ def test_the_trial_passes_on_this_ray_and_reports_each_change() -> None:
         "keeps its CPU",
     )
     of_signatures += ("compiled to C", "is copied", "concoord drain", "--address", "Ray Client", "with its job")
-    of_names = (*of_signatures, "keeps its locks", "runtime_env", "calls are slower", "concoord ps")
+    of_names: tuple[str, ...] = (*of_signatures, "keeps its locks", "runtime_env", "calls are slower", "concoord ps")
+    of_names += ("log files", "log_to_driver")
     for how, expected in (("signatures", of_signatures), ("removed", of_names)):
         losses = ray.get(actor.losses.remote(CHANGE, how), timeout=120)
         assert [each for each in expected if each not in losses] == [], losses

@@ -130,7 +130,7 @@ def check(resident: Any, value: int, handle: Any, *, is_recovery: bool) -> None:
     print(f"found again after {time.monotonic() - asked_s:.2f} s")  # noqa: T201
     assert ray.get(resident.use.remote(handle), timeout=PATIENCE_S) == value + 2
     told = ray.get(resident.use_old_handles.remote(), timeout=PATIENCE_S)
-    assert [type(error) for error in told] == ([] if is_recovery else [concoord.NoSuchObject] * 3)
+    assert [type(error).__name__ for error in told] == ([] if is_recovery else ["NoSuchObject"] * 3)
     assert all("concoord.get" in str(error) for error in told)
     waited = until(lambda: len(found := ray.get(resident.told_so_far.remote(), timeout=PATIENCE_S)) == 3 and found)
     assert waited
