@@ -10,6 +10,7 @@ from pathlib import Path
 
 from concoord_ray.api.ensemble import current_run, status
 from concoord_ray.api.names import or_default
+from concoord_ray.api.outgoing_calls import read_summary
 from concoord_ray.api.replica_snapshots import live_replicas, snapshot_of_any
 from concoord_ray.api.restore_sources import split_url
 from concoord_ray.archive.bucket import Bucket, checked_url, is_url
@@ -51,6 +52,7 @@ def backup(
     name = or_default(name)
     until_s = time.monotonic() + timeout_s
     connection_to(name).client.call(ListObjects(), readonly=True)  # The leader has now applied all earlier calls.
+    with_refs = read_summary(connection_to(name)).with_refs
     gcs.check_is_owner(name, "backup()")
     while (members := status(name)).leader is None:  # A busy leader may be too late for one status.
         if time.monotonic() > until_s:
@@ -69,6 +71,8 @@ def backup(
     head = snapshot_header(snapshot)
     for gap in head.gaps:
         logger.warning("the backup %s does not have the whole state of an object: %s", path, gap)
+    if with_refs:
+        logger.warning("the backup %s has the ObjectRefs of these objects, but not their values: %s", path, with_refs)
     return head.next_slot
 
 

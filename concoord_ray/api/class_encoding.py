@@ -20,7 +20,7 @@ from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.tracebacks import forget_sources, with_source
 from concoord_ray.pickling.values import encode_class
 from concoord_ray.protocol.commands import About, Help, MethodFlag, encode_message
-from concoord_ray.runtime.class_members import OnClass, functions_in
+from concoord_ray.runtime.class_members import OnClass, functions_in, nested_code
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import method_help, with_declarations
 from concoord_ray.runtime.typed import Typed
@@ -33,6 +33,8 @@ class DescribedClass(NamedTuple):
     methods: dict[str, int]
     about: About
     uses_asyncio: bool
+    #: Whether its code has a ``.remote``.
+    may_call_ray: bool
 
 
 _last_encoded: WeakKeyDictionary[type, DescribedClass] = WeakKeyDictionary()
@@ -105,7 +107,17 @@ def _describe(cls: type, pickled: bytes) -> DescribedClass:
             source=_source_digest(cls),
             python=PYTHON[1],
         )
-    return DescribedClass(pickled, methods, with_declarations(about, cls, methods), uses_asyncio)
+    return DescribedClass(pickled, methods, with_declarations(about, cls, methods), uses_asyncio, _names_remote(cls))
+
+
+def _names_remote(cls: type) -> bool:
+    functions = sent_functions(cls) if goes_by_value(cls) else []
+    return any("remote" in code.co_names for function in functions for code in nested_code(function.__code__))
+
+
+def may_call_ray(cls: type) -> bool:
+    """Return whether a class that was just encoded may make outgoing calls."""
+    return _last_encoded[cls].may_call_ray
 
 
 def attach_sources(cls: type) -> None:

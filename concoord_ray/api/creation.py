@@ -11,7 +11,7 @@ import msgspec
 
 from concoord_ray.api import import_time_handles
 from concoord_ray.api.actor_compatibility import check_class_options, with_call_order
-from concoord_ray.api.class_encoding import encode_for_ensemble
+from concoord_ray.api.class_encoding import encode_for_ensemble, may_call_ray
 from concoord_ray.api.class_warnings import (
     has_compared_libraries,
     warn_caller,
@@ -22,6 +22,7 @@ from concoord_ray.api.class_warnings import (
 from concoord_ray.api.ensemble import advising_take_over, attach_or_init
 from concoord_ray.api.handle import Handle, resolve_refs, resolve_refs_async
 from concoord_ray.api.names import ensembles_in, full_name, name_prefix
+from concoord_ray.api.outgoing_calls import enlist
 from concoord_ray.api.spread_families import check_ensemble_list, create_spread_family
 from concoord_ray.client.call_sites import own_site
 from concoord_ray.client.caller_names import current_owner
@@ -31,6 +32,7 @@ from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, c
 from concoord_ray.client_on_ray.reference_counting import CountedReference, watch_end
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.pickling.constructor_arguments import argument_texts, default_texts
+from concoord_ray.pickling.ray_refs import deposit_refs
 from concoord_ray.pickling.references import check_ensemble, family_keys
 from concoord_ray.pickling.trial_pickling import unloadable_variable
 from concoord_ray.protocol.callers import Creator
@@ -138,6 +140,8 @@ class ReplicatedClass(Generic[P, H_co]):
         connection.client.tracker.tasks.note_caller(creation.owner)
         with advising_take_over(connection):
             info: ObjectInfo = await connection.client.call_async(_prepare_for(connection, creation))
+        if may_call_ray(self._cls):
+            await asyncio.to_thread(enlist, connection, info.object_id)
         return cast("H_co", self._make_handle(connection, creation, info, texts))
 
     def _create(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_family: bool) -> H_co:
@@ -172,6 +176,8 @@ class ReplicatedClass(Generic[P, H_co]):
             if (explained := unloadable_variable(self._cls)) is None:
                 raise
             raise explained from error
+        if may_call_ray(self._cls):
+            enlist(connection, info.object_id)
         return self._make_handle(connection, creation, info, texts)
 
     def _make_handle(
@@ -216,6 +222,7 @@ class ReplicatedClass(Generic[P, H_co]):
         encoded = sent_arguments(0, described.about.stores.get("__init__", ()), args, kwargs, used)
         for name in ensembles:
             check_ensemble(used, name)
+            deposit_refs(used, name)
         site = own_site()
         creation = Create(
             name=self._name,

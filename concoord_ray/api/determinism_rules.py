@@ -24,6 +24,7 @@ class Rule(NamedTuple):
 
 
 _LATER = "await asyncio.sleep(seconds) in an async method, or use concoord.call_later(seconds, self.method)"
+_IN_A_TASK = "do it in a function with @ray.remote, and write 'await task.remote(...)'"
 
 # fmt: off
 GLOBAL_SEED = Rule("seeds a global generator, which has a new seed in each call",
@@ -61,14 +62,13 @@ _RULES = (
         os: getpid getppid getuid getgid getlogin getcwd getenv environ uname cpu_count; socket: gethostname getfqdn;
         platform: node platform uname system machine release version python_version; getpass: getuser;
         threading: get_ident get_native_id current_thread"""),
-    Rule("uses threads, processes or an event loop",
-         "start work in the caller, or by concoord.call_later(seconds, self.method)", """
+    Rule("uses threads, processes or an event loop", _IN_A_TASK, """
         threading: -Lock -RLock *; multiprocessing: *; concurrent.futures.thread: ThreadPoolExecutor;
         concurrent.futures.process: ProcessPoolExecutor;
         asyncio: all_tasks create_subprocess_exec create_subprocess_shell new_event_loop open_connection run
-        run_coroutine_threadsafe start_server to_thread wrap_future;
+        run_coroutine_threadsafe start_server to_thread;
         queue: SimpleQueue; signal: signal alarm setitimer"""),
-    Rule("does input or output", "do it in the caller, and pass the result as an argument", """
+    Rule("does input or output", f"{_IN_A_TASK}; or do it in the caller", """
         builtins: open input; os: -fspath -fsencode -fsdecode -strerror -urandom *; shutil: *; tempfile: *;
         os.path: abspath exists expanduser getmtime getsize isdir isfile realpath; subprocess: *; glob: glob iglob;
         pathlib.Path: cwd home is_dir is_file iterdir mkdir read_bytes read_text rglob rmdir write_bytes write_text;
@@ -76,9 +76,12 @@ _RULES = (
         socket: socket create_connection create_server getaddrinfo gethostbyname; aiohttp: ClientSession; smtplib: SMTP;
         http.client: HTTPConnection HTTPSConnection; requests: get post put delete request Session;
         httpx: get post put delete request Client"""),
-    Rule("calls Ray or the ensemble, and would do so on every replica", "do it in the caller", """
-        ray: get put wait remote kill cancel get_actor get_runtime_context init shutdown nodes cluster_resources;
-        ray.actor.ActorClass: remote;
+    Rule("blocks every call of the ensemble", "make the method async, and write 'await ref', "
+         "'await asyncio.gather(*refs)' or 'await asyncio.wait(refs)'", "ray: get wait", can_run=False),
+    Rule("creates an actor", "let a task create a named, detached one, and write 'actor = await task.remote()'",
+         "ray.actor.ActorClass: remote options", can_run=False),
+    Rule("calls Ray or the ensemble, and would do so on every replica", _IN_A_TASK, """
+        ray: put remote kill get_actor get_runtime_context init shutdown nodes cluster_resources;
         concoord_ray: get delete init inspect list_objects shutdown status"""),
     Rule("asks for an address, which differs between replicas", "number things by a counter of the object",
          "builtins: id", is_sure=False),
@@ -87,7 +90,7 @@ _RULES = (
     RAYS_METRICS,
 )
 NUMPYS_CLOCK = Rule("reads the clock of its replica", "use numpy.datetime64(datetime.now())")
-REMOTE_CALL = Rule("calls Ray, and would do so on every replica", "do it in the caller", is_sure=False)
+REMOTE_CALL = Rule("uses .remote on a method of its own", "call it directly, as in self.method(...)", can_run=False)
 SHARED_STATE = Rule("changes something outside of its object", "keep it in an attribute of the object", is_sure=False)
 SHARED_DICT = Rule("lets an object share its attributes with a dict, which are two copies in an argument or a result",
               "define __getattr__ and __setattr__, or use types.SimpleNamespace", is_sure=False)

@@ -327,12 +327,11 @@ class _FunctionScan:
             self._note(step, f".{attribute} = ...", SHARED_STATE)
 
     def _check_remote(self, step: _Instruction) -> None:
-        """Report ``.remote(...)`` of anything but ``self``. An attribute that merely has that name is harmless."""
-        owner = self._values[-1]
-        if step.op in _LOAD_ATTRIBUTE and step.argument == "remote" and type(owner) is not _Instance:
-            is_called = step.op == "LOAD_METHOD" or type(owner).__name__ == "RemoteFunction"
-            if is_called:
-                self._note(step, ".remote()", REMOTE_CALL)
+        """Report ``self.method.remote``."""
+        receiver, method = self._values[-2:]
+        is_own_method = type(receiver) is _Instance and type(method) is FunctionType and not hasattr(method, "remote")
+        if step.op in _LOAD_ATTRIBUTE and step.argument == "remote" and is_own_method:
+            self._note(step, f"self.{method.__name__}.remote()", REMOTE_CALL)
 
     def _note(self, step: _Instruction, code_text: str, rule: Rule) -> None:
         self._scan.report(self._code.co_filename, step.line, code_text, rule)

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import importlib
 import threading
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from inspect import Signature
@@ -57,7 +58,7 @@ from concoord_ray.client_on_ray.object_refs import start_for_ref
 from concoord_ray.client_on_ray.reference_counting import CountedReference
 from concoord_ray.cluster import gcs
 from concoord_ray.errors import ConfigurationError, NoSuchObject
-from concoord_ray.pickling import actor_handles
+from concoord_ray.pickling import actor_handles, ray_refs, ray_tasks
 from concoord_ray.pickling.pinned_packages import pin
 from concoord_ray.pickling.references import Placeholder, Reference, check_ensemble, family_keys
 from concoord_ray.protocol.callers import IN_TASK
@@ -76,6 +77,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, home_of, key_of, keyed_name, text_of_key
 from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.protocol.version_compatibility import addition_in
+from concoord_ray.ray_private import remote_functions
 from concoord_ray.ray_private.actor_handles import failed_call, fields_of, handle_of
 from concoord_ray.ray_private.worker import own_job
 from concoord_ray.runtime.accepted_calls import OPERATORS, no_method
@@ -399,6 +401,7 @@ class Method(Generic[P, R]):
         needed_keys = self._family_keys
         if used:
             check_ensemble(used, client.boot.name)
+            ray_refs.deposit_refs(used, client.boot.name)
             needed_keys = family_keys(used, needed_keys)
         addition = addition_in(self._handle.concoord_info(), self._name, kwargs) if kwargs else ""
         return Call(
@@ -925,10 +928,21 @@ def _hold_at_once(counted_ref: CountedReference, name: str, ensemble: str) -> No
         threading.Thread(target=_attach_and_hold, args=(counted_ref, name, ensemble), daemon=True).start()
 
 
+def _of_stored_refs(name: str) -> Callable[..., Any]:
+    """Return a function of ``client_on_ray.stored_refs``. That module would slow every first call."""
+
+    def call(*args: Any) -> Any:
+        return getattr(importlib.import_module("concoord_ray.client_on_ray.stored_refs"), name)(*args)
+
+    return call
+
+
 # Lower layers work without Ray and cannot import this module, so it hands them what they need of it.
 calls.make_handle = received
 calls.like_rays.update(LIKE_RAYS)
 actor_handles.of_ray = actor_handles.RayFunctions(fields_of, handle_of, failed_call)
+ray_tasks.of_ray = ray_tasks.TaskFunctions(remote_functions.parts_of, remote_functions.dumps, remote_functions.loads)
+ray_refs.of_ray = ray_refs.RefFunctions(*map(_of_stored_refs, ray_refs.RefFunctions._fields))
 
 
 def _name_of_ensemble(ensemble: str) -> str:

@@ -7,6 +7,7 @@ import time
 from dataclasses import dataclass
 
 from concoord_ray.api.closed_ports import closed_port_warnings, find_unreached
+from concoord_ray.api.outgoing_calls import outgoing_notes
 from concoord_ray.api.status_warnings import (
     divergence_texts,
     member_notes,
@@ -159,6 +160,9 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     status = _status_of(plan, Observed(plan.config, layout, nodes, reports), faults, gateways)
     closed_ports = closed_port_warnings(find_unreached(plan, reports.values()))
     status = dataclasses.replace(status, warnings=(*closed_ports, *status.warnings))
+    if status.is_healthy:
+        notes = outgoing_notes(plan, has_unserved_jobs=any(report.unserved_jobs for report in reports.values()))
+        status = dataclasses.replace(status, notes=(*status.notes, *notes))
     run = gcs.find_run(plan)  # It may have taken over meanwhile.
     if run is not None and run.is_guest:
         status = _status_of_guest(run, status)

@@ -23,6 +23,7 @@ import ray
 from concoord_ray.api.ensemble import Ensemble, flush
 from concoord_ray.api.health import gather_status
 from concoord_ray.api.names import check_name, or_default
+from concoord_ray.api.outgoing_calls import adopt_calls
 from concoord_ray.api.recovery_state import (
     RecoveredState,
     archive_if_further,
@@ -54,7 +55,7 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.lineage import recovered_id
-from concoord_ray.protocol.saved_state import SavedState
+from concoord_ray.protocol.saved_state import EarlierState, SavedState
 
 logger = logging.getLogger(__name__)
 
@@ -90,7 +91,7 @@ def recover(
     held. Each process gets one SessionExpired, and then its handles work again. Fencing tokens are higher than all
     earlier ones. ``settings`` are as for ``init``; those that are not given stay as they were. The new ensemble writes
     to an archive if the old one did or ``archive=`` is given, and that archive keeps its past. A ``source`` is only
-    read. ``progress`` is as for ``backup``.
+    read. ``progress`` is as for ``backup``. With ``source`` or ``at``, an object's calls of Ray wait for ``resume``.
 
     Raises ConfigurationError if nothing is left of the ensemble, or if it needs no recovery. ``force=True`` rolls back
     even a healthy ensemble; the warning then says how many slots it loses. Raises StorageError, before anything is
@@ -157,8 +158,10 @@ def _recover_from(
     run = recovery_run(plan, old, until_s) if config.archive else Run(plan)
     if old is not None and is_healthy and old.config.archive:
         _archive_last_calls(name)
+    saved = EarlierState(*msgspec.structs.astuple(state.saved)) if has_source else state.saved
     with naming_rescue_directory(plan):
-        restored = _replace_ensemble(run, old, state.saved, until_s, progress)
+        restored = _replace_ensemble(run, old, saved, until_s, progress)
+    adopt_calls(name)
 
     text = "%r was recovered from %s, as it was at %s: whatever was acknowledged after that is lost%s."
     logger.warning(text, name, state.origin, restored.end, loss)

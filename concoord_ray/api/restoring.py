@@ -14,6 +14,7 @@ import msgspec
 from concoord_ray.api.ensemble import current_run, status
 from concoord_ray.api.handle import Handle
 from concoord_ray.api.names import full_name, or_default
+from concoord_ray.api.outgoing_calls import start_missing_dispatchers, warn_if_held
 from concoord_ray.api.replica_snapshots import live_replicas
 from concoord_ray.api.restore_sources import checked_time, flush_if_recent, own_archive, read_source
 from concoord_ray.api.spread_families import link_shards
@@ -48,6 +49,7 @@ def restore(
     The copy is a new object called ``to``, by default ``name`` again. It has no holders and no waiters, and timers that
     have come due since ``at`` fire now. If the state is another ensemble's, or from before a recovery, each timer and
     ``ttl`` goes on with the time that it had left. Objects that shared state with it are copied with it, without names.
+    Its calls of Ray tasks and actors are held until ``resume``.
 
     The state comes from the ensemble's archive, or from a ``source`` as in ``recover``; a backup needs no ``at``. A
     replica needs memory for a second copy of the whole state meanwhile. ``progress`` is as for ``backup``.
@@ -86,6 +88,7 @@ def restore(
     with reporting_step(progress, "Adding the object"):
         info = client.call(msgspec.structs.replace(_reinstatement(saved, name, to, plan), site=own_site()))
         client.call(Resume(info.object_id))  # This loads the copy, or raises Quarantined.
+    warn_if_held(start_missing_dispatchers(connection))
     return Handle(plan.name, plan.ensemble, link_shards(info))
 
 

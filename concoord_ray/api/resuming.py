@@ -8,6 +8,7 @@ from typing import Any
 
 from concoord_ray.api.handle import Handle, SpreadHandle
 from concoord_ray.api.lookup import handle_of, present_id
+from concoord_ray.api.outgoing_calls import start_missing_dispatchers
 from concoord_ray.client.call_sites import own_site
 from concoord_ray.protocol.commands import DiscardCalls, Resume
 from concoord_ray.runtime.typed import Family, Typed
@@ -26,6 +27,8 @@ def resume(
     If the fault appeared during a replay of the log, later calls to the object may have been answered already. These
     calls were kept, and are executed first. ``discard_calls=True`` drops them instead, **which loses their changes**.
 
+    After ``restore``, or a ``recover`` that went back in time, this also lets the object's calls of Ray leave.
+
     Raises Quarantined if the state still cannot be loaded, or a kept call still fails.
     """
     handle = handle_of(target, ensemble)
@@ -39,5 +42,6 @@ def resume(
     n_discarded = client.call(DiscardCalls(object_id)) if discard_calls else 0
     if n_discarded:
         logger.warning("%r has lost the changes of up to %d calls, as discard_calls=True asked", handle, n_discarded)
-    client.call(Resume(object_id, own_site()))
+    client.call(Resume(object_id, own_site(), releases_calls=True))
+    start_missing_dispatchers(handle.concoord_connection())
     return handle

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from concoord_ray.api.closed_ports import find_closed_ports
 from concoord_ray.api.health import await_answer
+from concoord_ray.api.outgoing_calls import adopt_calls
 from concoord_ray.api.status_warnings import notes_on_versions
 from concoord_ray.api.update_from_disks import UpdateFromDisks
 from concoord_ray.archive.ownership import DesiredState
@@ -62,6 +63,8 @@ def start_and_await_leader(
         _warn_once(warning)
     if is_start and plan.config.storage and not gcs.is_guest(plan):  # For other starts, see ``build``.
         retry_missing_code(connection_to(name).client)
+    if is_start:
+        adopt_calls(name)
     return plan
 
 

@@ -16,6 +16,7 @@ from concoord_ray.api.decorator import check_class
 from concoord_ray.api.ensemble import advising_take_over
 from concoord_ray.api.handle import Handle, SpreadHandle
 from concoord_ray.api.lookup import handle_of
+from concoord_ray.api.outgoing_calls import enlist
 from concoord_ray.client.call_sites import own_site
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, Quarantined, QuorumLost, SessionExpired
@@ -88,6 +89,9 @@ def upgrade(
         _upgrade_shards(handle, command)
     else:
         _upgrade_one(handle, command)
+    if new_class.may_call_ray:
+        for shard in handle.concoord_shards().values() if isinstance(handle, SpreadHandle) else (handle,):
+            enlist(shard.concoord_connection(), shard.concoord_info().object_id)
     return handle
 
 

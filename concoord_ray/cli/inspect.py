@@ -14,7 +14,7 @@ from rich.filesize import decimal
 from concoord_ray.api import ensemble, inspection
 from concoord_ray.cli.options import OBJECT_HELP, add_command, add_limit, add_output_options, meanings_of
 from concoord_ray.cli.output import columns, show
-from concoord_ray.cli.ps import deadlock_lines, object_lines
+from concoord_ray.cli.ps import deadlock_lines, object_lines, outgoing_lines
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.logs import printable
 from concoord_ray.protocol.commands import MethodFlag
@@ -75,6 +75,8 @@ def report_as_plain(report: ObjectReport) -> dict[str, Any]:
         "timer_failure": None if report.timer_failure is None else dataclasses.asdict(report.timer_failure),
         "repr": report.text,
         "deadlocks": msgspec.to_builtins(report.deadlocks),
+        "n_outgoing": report.n_outgoing,
+        "outgoing": msgspec.to_builtins(report.outgoing),
         **use,
     }
 
@@ -101,6 +103,7 @@ def report_as_text(report: ObjectReport) -> str:
         heading = f"Exceptions in its timers: {failure.count}. The last, at {at}:"
         lines = [*lines, "", heading, *map(printable, failure.traceback.splitlines())]
     _, *use_lines = object_lines([report.use])  # Without the empty line that begins a block.
+    use_lines += outgoing_lines(report.outgoing, report.n_outgoing)
     return "\n".join([*use_lines, *deadlock_lines(report.deadlocks), "", *lines])
 
 

@@ -14,7 +14,7 @@ from concoord_ray.cli.output import columns, duration, show
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.logs import printable
 from concoord_ray.protocol.callers import IN_TASK
-from concoord_ray.protocol.reports import Deadlock, Holder, ObjectUse, Uses, Waiting
+from concoord_ray.protocol.reports import Deadlock, Holder, ObjectUse, OutgoingCall, Uses, Waiting
 
 #: Enough of a Ray task's id to tell it from others; ``--json`` has the whole id.
 _TASK_CHARACTERS = 16
@@ -54,7 +54,25 @@ def uses_as_text(uses: Uses) -> str:
     lines += object_lines(uses.used)
     if uses.n_used > len(uses.used):
         lines += ["", f"... and {uses.n_used - len(uses.used):,} more in use"]
-    return "\n".join(lines)
+    return "\n".join([*lines, *outgoing_lines(uses.outgoing, uses.n_outgoing)])
+
+
+def outgoing_lines(calls: Sequence[OutgoingCall], count: int) -> list[str]:
+    """Return a block with a line for each of these outgoing calls, of which there are ``count`` in all."""
+    if not count:
+        return []
+    rows = [
+        (
+            title_of(call),
+            f"calls {call.target}",
+            f"{call.state}, {duration(call.age_s)} old",
+            f"attempt {call.attempt}",
+            f"{PurePath(call.file).name}:{call.line}" if call.file else "",
+        )
+        for call in calls
+    ]
+    more = [f"  ... and {count - len(calls):,} more"] if count > len(calls) else []
+    return ["", f"Outgoing calls: {count:,}", *columns(rows, "  "), *more]
 
 
 def deadlock_lines(deadlocks: Sequence[Deadlock]) -> list[str]:
@@ -106,7 +124,7 @@ def object_lines(used: Iterable[ObjectUse]) -> list[str]:
     return lines
 
 
-def title_of(use: ObjectUse) -> str:
+def title_of(use: ObjectUse | OutgoingCall) -> str:
     """Return an object's name and class."""
     if not use.class_name:
         return f"what a deleted object had (id {use.object_id})"

@@ -577,6 +577,12 @@ class CallTracker(LeaderConnection):
             session.acknowledge(entry.seq, time.monotonic())
         call.state = DONE
 
+    def unfinished_commands(self) -> list[Command]:
+        """Return the commands of the calls that have not ended."""
+        return [
+            call.command for call in (*self._held_calls, *self._order.unsent(), *self._overloaded, *self._sent.values())
+        ]
+
     def abandon(self, error: ConcoordError | None = None) -> None:
         """Fail all unfinished calls because this client is closed. ``error`` replaces the default error."""
         queued = (*self._held_calls, *self._order.unsent(), *self._overloaded)

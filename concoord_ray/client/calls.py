@@ -19,7 +19,7 @@ from concoord_ray import errors
 from concoord_ray.client.request_retries import Ending
 from concoord_ray.errors import ConcoordError
 from concoord_ray.pickling.arguments import encode_arguments, with_advice
-from concoord_ray.pickling.references import mentions_objects
+from concoord_ray.pickling.references import mentions_objects, mentions_refs
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     PLAIN,
@@ -125,8 +125,12 @@ def portable(ending: Ending) -> Result:
 
 
 def has_handles(ending: Ending) -> bool:
-    """Return whether a result or an exception may contain replicated objects, without decoding it."""
-    return isinstance(ending, Reply) and ending.outcome is not PLAIN and mentions_objects(ending.payload)
+    """Return whether a result or an exception may contain replicated objects or refs, without decoding it."""
+    return (
+        isinstance(ending, Reply)
+        and ending.outcome is not PLAIN
+        and (mentions_objects(ending.payload) or mentions_refs(ending.payload))
+    )
 
 
 def handles_in(reply: Reply) -> list[Any]:

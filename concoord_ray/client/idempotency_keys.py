@@ -13,6 +13,7 @@ from typing import Any
 
 from concoord_ray.errors import IdempotencyError
 from concoord_ray.pickling.actor_handles import is_actor_handle
+from concoord_ray.pickling.ray_refs import is_ref_of_ray
 from concoord_ray.pickling.references import Reference
 from concoord_ray.protocol.commands import PLAIN_TYPES, CallKey, Help, ObjectInfo
 from concoord_ray.runtime.accepted_calls import key_refusal
@@ -81,7 +82,7 @@ def _stand_in_for(value: Any) -> list[Any] | None:
     """
     if isinstance(value, type):
         return ["handle" if issubclass(value, Reference) or is_actor_handle(value) else value.__name__]
-    if is_actor_handle(type(value)):
+    if is_actor_handle(type(value)) or is_ref_of_ray(type(value)):
         return [repr(value)]
     if isinstance(value, Reference):
         _, object_id = value.concoord_reference()

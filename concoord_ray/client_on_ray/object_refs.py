@@ -27,10 +27,12 @@ from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection
 from concoord_ray.client_on_ray.gateway_refs import Resolved, new_ref
 from concoord_ray.client_on_ray.reference_counting import token_for
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
+from concoord_ray.pickling.references import mentions_objects
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import PLAIN, Call, MethodFlag
+from concoord_ray.protocol.outgoing import keys_in
 from concoord_ray.ray_private.refs_without_tasks import OwnRefs
-from concoord_ray.ray_private.worker import is_worker
+from concoord_ray.ray_private.worker import is_ray_client, is_worker
 
 if TYPE_CHECKING:
     from concoord_ray.client_on_ray.ref_arguments import RefArguments
@@ -126,9 +128,16 @@ def _is_simple(call: PendingCall) -> bool:
 
 
 def _handles_of(call: PendingCall) -> list[Any]:
-    """Return handles for the unnamed objects in the result of a call that has ended."""
+    """Return handles for the unnamed objects in the result of a call that has ended, and a lease for its refs."""
     reply = call.ending
-    return handles_in(reply) if isinstance(reply, Reply) and has_handles(reply) else []
+    if not isinstance(reply, Reply) or not has_handles(reply):
+        return []
+    kept = handles_in(reply) if mentions_objects(reply.payload) else []
+    if (keys := keys_in(reply.payload)) and not is_ray_client():
+        from concoord_ray.client_on_ray.stored_refs import RefLease  # noqa: PLC0415  # It would slow every first call.
+
+        kept.append(RefLease(keys))
+    return kept
 
 
 def _value_of(call: PendingCall) -> Any:

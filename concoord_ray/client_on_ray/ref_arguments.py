@@ -18,6 +18,7 @@ from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection
 from concoord_ray.pickling.arguments import with_advice
 from concoord_ray.pickling.exceptions import encode_exception
+from concoord_ray.pickling.ray_refs import deposit_refs
 from concoord_ray.pickling.references import check_ensemble, family_keys
 from concoord_ray.pickling.values import encode
 from concoord_ray.protocol.client_messages import Reply
@@ -107,6 +108,7 @@ class RefArguments:
         to_send, key = with_advice(self._prepare, values)
         encoded = tuple(with_advice(encode, value, self._handles) for value in to_send)
         check_ensemble(self._handles, self._connection.client.boot.name)
+        deposit_refs(self._handles, self._connection.client.boot.name)
         command = cast("Call", call.command)
         return replace(command, values=encoded, key=key, family_keys=family_keys(self._handles, command.family_keys))
 

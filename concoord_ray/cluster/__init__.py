@@ -3,7 +3,7 @@
 ``gcs`` stores what should exist: a ``run_plan`` and a ``layout``. ``placement`` decides the next change,
 ``apply_layout`` carries it out in Ray, and ``reconciler`` repeats these three. ``members`` starts and stops an
 ensemble. Its ``actors`` are found by ``named_actors``, and asked by ``member_requests`` and ``archive_requests``.
-``ended_jobs`` tells it which jobs have ended.
+``ended_jobs`` tells it which jobs have ended, and ``dispatchers`` starts the actors that make its outgoing calls.
 
 What the nodes' disks have is read by ``node_disk`` and collected by ``disk_scan``. That serves ``start_from_disks``,
 the ``return_to_data`` of running members, and recoveries (``state_on_disks``).

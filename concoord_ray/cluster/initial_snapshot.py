@@ -21,7 +21,7 @@ from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, NoSuchObject, OtherVersion, Quarantined
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import ListMissingCode, Resume
-from concoord_ray.protocol.saved_state import SavedState
+from concoord_ray.protocol.saved_state import EarlierState, SavedState
 from concoord_ray.protocol.snapshots import STATE_FORMAT, format_of
 from concoord_ray.protocol.version_compatibility import LAST_RELEASE
 
@@ -59,13 +59,14 @@ def restore_state(plan: Plan, saved: SavedState, until_s: float, progress: OnPro
 
     Objects whose calls cannot be replayed are quarantined, with a warning. Raises the errors of ``replay_log``.
     """
+    is_copy = isinstance(saved, EarlierState)
     if saved.values:
         index = min(index for role, index in gcs.members_of(plan) if role is Role.REPLICA)
         saved = SavedState.of(replay_log(plan, index, saved, until_s, progress))
     machine = open_snapshot(saved)
     for quarantine in machine.quarantined:
         logger.warning("in the restored state of %r, %s", plan.name, quarantine)
-    seed = machine.moved_to(plan.ensemble, plan.generation)
+    seed = machine.moved_to(plan.ensemble, plan.generation, plan.first_run_id, is_copy=is_copy)
     return Restored(seed, machine.next_slot, machine.state.clock.wall_ns, bool(machine.quarantined))
 
 

@@ -25,6 +25,7 @@ from concoord_ray.cluster import (
     placement_groups,
     ray_nodes,
 )
+from concoord_ray.cluster.dispatchers import dismiss_dispatchers
 from concoord_ray.cluster.gcs import Phase, Run
 from concoord_ray.cluster.initial_snapshot import Restored, restore_state
 from concoord_ray.cluster.layout import Layout
@@ -214,6 +215,7 @@ def destroy(plan: Plan, following: Run | None = None) -> None:
         return
     named_actors.kill(plan.controller_name)
     named_actors.kill(plan.reconciler_name)
+    dismiss_dispatchers(plan)
     gateways = _announce_shutdown(plan, None if following is None else following.plan)
     if plan.config.archive and following is None:
         archive_requests.release(plan, time.monotonic() + _RELEASE_ATTEMPT_S)

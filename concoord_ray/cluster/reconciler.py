@@ -40,6 +40,7 @@ from concoord_ray.cluster import (
     run_plan,
 )
 from concoord_ray.cluster.directory_watch import DirectoryWatch
+from concoord_ray.cluster.dispatchers import DispatcherReviver
 from concoord_ray.cluster.ended_jobs import keep_reporting
 from concoord_ray.cluster.gcs import Phase
 from concoord_ray.cluster.gcs_reports import EventRecorder
@@ -147,6 +148,7 @@ class Reconciler:
         #: When to scan the nodes' disks, if there is still no leader then.
         self._scan_at_s = time.monotonic() + _SCAN_AFTER_S
         self._failures = Failures()
+        self._dispatchers = DispatcherReviver(plan)
         self._watch: DirectoryWatch | None = None
         #: The number of nodes that the autoscaler was asked for, None before the first round.
         self._requested: int | None = None
@@ -194,6 +196,8 @@ class Reconciler:
             return
         self._request_nodes(seen)
         self._revive_members(seen)
+        leaders = (report for report in seen.reports.values() if report.is_leader)
+        self._dispatchers.update((job for report in leaders for job in report.unserved_jobs), time.monotonic())
 
     def _revive_members(self, seen: Observed) -> None:
         """If members do not answer, create anew the actors that Ray has stopped restarting."""

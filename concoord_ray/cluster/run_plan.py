@@ -104,6 +104,10 @@ class Plan(msgspec.Struct, frozen=True):
         """The name of the reconciler's actor in Ray."""
         return self.actor_name(Role.CLIENT, "reconciler")
 
+    def dispatcher_name(self, job: str) -> str:
+        """Return the name of a job's dispatcher in Ray. That actor goes on from run to run."""
+        return f"{self.name}:{self.ensemble}:dispatcher:{job}"
+
     @property
     def controller_name(self) -> str:
         """The name of the archive's controller in Ray. That actor outlives each run of its cluster."""
@@ -115,10 +119,11 @@ class Plan(msgspec.Struct, frozen=True):
         return f"concoord:{self.name}:{self.ensemble}:{self.run_id}"
 
     def has_actor(self, actor_name: str) -> bool:
-        """Return whether an actor name belongs to this run, which may share its gateways and controller."""
+        """Return whether an actor name belongs to this run, which may share gateways, dispatchers and controller."""
         prefix = f"{self.name}:{self.ensemble}:"
         is_gateway = actor_name.startswith(prefix) and f":{Role.GATEWAY}:" in actor_name  # Also of an earlier secret.
-        return is_gateway or actor_name.startswith(f"{prefix}{self.run_id}:") or actor_name == self.controller_name
+        is_shared = is_gateway or actor_name.startswith(self.dispatcher_name("")) or actor_name == self.controller_name
+        return is_shared or actor_name.startswith(f"{prefix}{self.run_id}:")
 
     def has_group(self, group_name: str) -> bool:
         """Return whether the name of a placement group belongs to this run."""

@@ -140,6 +140,14 @@ def unwrapped(iterator: Any) -> Any:
     return next(part for part in gc.get_referents(iterator) if not isinstance(part, type))
 
 
+def awaitable_in(coroutine: Any) -> Any:
+    """Return the awaitable that ``ensure_future`` has wrapped in a new coroutine; None for any other coroutine."""
+    if getattr(coroutine, "__name__", "") != "_wrap_awaitable":
+        return None
+    frame = coroutine.gi_frame if type(coroutine) is GeneratorType else coroutine.cr_frame
+    return frame.f_locals.get("awaitable")
+
+
 def children_of(future: Any) -> list[Any]:
     """Return the futures that were given to ``gather``, if this is the future that it has returned."""
     return future._children if type(future) is _asyncio.tasks._GatheringFuture else []

@@ -30,12 +30,11 @@ from concoord_ray.runtime.methods import can_suspend
 
 #: The methods whose results must not be awaited, each with what it does.
 _OUTSIDE = {
-    "remote": "awaits a call of Ray or of the ensemble",
     "aio": "awaits a call of the ensemble",
     "run_in_executor": "awaits a thread",
 }
 _PRIMITIVES = asyncio.Event, asyncio.Lock, asyncio.Condition, asyncio.Semaphore, asyncio.Queue
-_IN_THE_CALLER = "Await it in the caller, and pass the result as an argument"
+_IN_A_TASK = "Do that in a function with @ray.remote, and write 'await task.remote(...)'"
 
 
 def async_functions(cls: type, is_users: Callable[[FunctionType], bool]) -> list[FunctionType]:
@@ -185,7 +184,7 @@ def _awaits_of_outside(source: AsyncSource) -> Iterator[str]:
                 name = call.func.attr if isinstance(call.func, ast.Attribute) else ""
                 if name in _OUTSIDE:
                     where = f"{source.file}:{node.lineno}"
-                    yield f"{source.qualname} {_OUTSIDE[name]}: .{name}() at {where}. {_IN_THE_CALLER}."
+                    yield f"{source.qualname} {_OUTSIDE[name]}: .{name}() at {where}. {_IN_A_TASK}."
 
 
 def _unsupported(source: AsyncSource) -> Iterator[str]:

@@ -79,7 +79,7 @@ def _refusal(facility: str) -> Callable[..., NoReturn]:
     def refuse(*_: object, **__: object) -> NoReturn:
         raise TypeError(
             f"A replicated method cannot use {facility}: it runs on every replica, and again in a replay. Do that in "
-            f"the caller, and pass the result as an argument."
+            f"a function with @ray.remote, and write 'await task.remote(...)'."
         )
 
     return refuse

@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from contextvars import Context, copy_context
 from types import CoroutineType
-from typing import Any
+from typing import Any, cast
 
 from typing_extensions import override
 
@@ -340,7 +340,7 @@ class CallTask(Task):
 _REMAINS = "What it did before remains in effect."
 
 
-@stored("Tasks")
+@stored("Tasks", version=2)
 class Tasks(Primitive):
     """The tasks of one object, and the calls that wait for them."""
 
@@ -349,6 +349,8 @@ class Tasks(Primitive):
     has_ended = False
     #: The arguments of ``note_upgrade``, until the upgrade ends.
     _upgrade: tuple[bytes, list[str]]
+    #: The object's ``outgoing.outbox.CallOutbox``, once it has called Ray.
+    outbox: Any = None
 
     def __init__(self, object_id: int) -> None:
         self.object_id = object_id
@@ -377,6 +379,10 @@ class Tasks(Primitive):
 
     def create_task(self, coroutine: Any, name: object, context: Context | None) -> Task:
         """Start a task. That of another object's method belongs to that object."""
+        wrapped = asyncio_private.awaitable_in(coroutine)
+        if hasattr(type(wrapped), "concoord_future"):  # ``ensure_future`` of a ref, which needs no task.
+            coroutine.close()
+            return cast("Task", wrapped.concoord_future())
         if not isinstance(coroutine, CoroutineType):
             raise TypeError(f"a coroutine was expected, got {coroutine!r}")
         effects = current().effects
@@ -473,6 +479,8 @@ class Tasks(Primitive):
         self.has_ended = True
         for task in list(self.pending.values()):
             task.cancel()
+        if self.outbox is not None:
+            self.outbox.end()
 
     # The hooks of the wait queue.
 

@@ -23,6 +23,7 @@ from concoord_ray.executor.empty_arrays import numpy_empty_patches, torch_empty_
 from concoord_ray.executor.library_generators import LibraryGenerators
 from concoord_ray.executor.log_records import logging_patches
 from concoord_ray.executor.randomness import RANDOM_FUNCTIONS, draws_of, random_patches, redirect_drawing
+from concoord_ray.executor.ray_functions import ray_patches
 from concoord_ray.executor.sandbox_scope import Inside, sandboxed_call
 from concoord_ray.executor.side_effects import torch_save_patches
 from concoord_ray.executor.stdlib_patches import Assignment, Patch, Redirect
@@ -37,7 +38,10 @@ _LIBRARY_PATCHES: dict[str, tuple[Callable[[Any], Iterable[Patch]], ...]] = {
     "asyncio": (asyncio_hash_patches,),
     "numpy": (numpy_empty_patches,),
     "torch": (torch_empty_patches, torch_save_patches),
+    "ray": (ray_patches,),
 }
+#: For each of these libraries, a name that it gets late in its import.
+_LATE_NAMES = {"asyncio": "to_thread", "numpy": "empty_like", "torch": "empty_like", "ray": "cancel"}
 
 
 class Sandbox:
@@ -131,7 +135,7 @@ class Sandbox:
         for name in list(self._unpatched_libraries):
             library = sys.modules.get(name)
             # Without this name it is not imported, or another thread is just importing it.
-            if hasattr(library, "to_thread" if name == "asyncio" else "empty_like"):
+            if hasattr(library, _LATE_NAMES[name]):
                 for patches_of in self._unpatched_libraries.pop(name):
                     patches += patches_of(library)
         return patches

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from concoord_ray.pickling.ray_tasks import WithOptions
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import executing
 
@@ -54,7 +55,7 @@ class ActorHandle:
         return int.from_bytes(self._actor_id, "big")  # The same in every process.
 
     def __getattr__(self, name: str) -> ActorMethod:
-        if name.startswith("_"):
+        if name.startswith("_") and name not in ("__ray_ready__", "__ray_call__", "__ray_terminate__"):
             raise AttributeError(f"{name} of an actor's handle can be used only in the caller")
         return ActorMethod(self, name)
 
@@ -68,22 +69,21 @@ class ActorMethod(NamedTuple):
     def __reduce__(self) -> tuple[Any, ...]:
         return getattr, tuple(self)
 
-    def options(self, **_: Any) -> ActorMethod:
-        """Ignore Ray's options."""
-        return self
+    def options(self, **options: Any) -> ActorMethod | WithOptions:
+        """Return the method with Ray's options."""
+        return self if executing() is None else WithOptions(self, options)
 
-    def remote(self, *_: Any, **__: Any) -> Any:
-        """Raise RuntimeError in a replicated method. In a caller, fail as the call of a dead actor does."""
-        if executing() is not None or of_ray is None:
-            raise RuntimeError(
-                f"{self.name} of {self.actor!r} cannot be called here. A replicated method runs on every replica, and "
-                f"without Ray: return the handle, and make the call in the caller."
-            )
+    def remote(self, /, *args: Any, **kwargs: Any) -> Any:
+        """In a replicated method, make an outgoing call. In a caller, fail as the call of a dead actor does."""
+        if (call := executing()) is not None:
+            return call.effects.call_ray(self, args, kwargs, {})
+        if of_ray is None:
+            raise RuntimeError(f"{self.name} of {self.actor!r} cannot be called here, in a process without Ray.")
         return of_ray.failed_call(f"{self.actor!r} has ended with its job, or is not in this process's Ray cluster.")
 
     def __call__(self, *_: Any, **__: Any) -> Any:
-        """Do as ``remote`` does."""
-        return self.remote()
+        """Raise TypeError, as Ray does."""
+        raise TypeError(f"The method of an actor cannot be called directly. Write actor.{self.name}.remote().")
 
 
 def is_actor_handle(kind: type) -> bool:

@@ -11,7 +11,7 @@ from types import resolve_bases
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
-from concoord_ray.pickling import actor_handles
+from concoord_ray.pickling import actor_handles, ray_refs, ray_tasks
 from concoord_ray.pickling.class_names import found_at, name_of
 from concoord_ray.pickling.cloudpickle_private import (
     ConvertingUnpickler,
@@ -64,6 +64,8 @@ class OwnTypes:
             **self._more_makers(),
             KNOWN: self._known,
             pickled_name(actor_handles.ActorHandle): actor_handles.for_caller,
+            pickled_name(ray_tasks.RemoteTask): ray_tasks.task_for_caller,
+            pickled_name(ray_refs.arriving_ref): ray_refs.ref_for_caller,
             pickled_name(make_empty_class): self._new_class,
             pickled_name(make_empty_enum): self._new_enum,
             pickled_name(make_typevar): self._new_typevar,

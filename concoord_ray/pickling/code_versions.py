@@ -38,6 +38,7 @@ from concoord_ray.pickling.bytecode import changed_by, imported_by, variables_of
 from concoord_ray.pickling.class_names import full_name_of, name_of
 from concoord_ray.pickling.code_digests import digest
 from concoord_ray.pickling.context_variables import default_of
+from concoord_ray.pickling.ray_tasks import is_task_of_ray, task_parts
 from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.tracebacks import own_constants
 from concoord_ray.pickling.value_parts import PLAIN
@@ -195,7 +196,9 @@ class _Graph:
     which the vertices were found, nor on how many copies of a function Ray has made.
     """
 
-    def __init__(self, root: Any) -> None:
+    def __init__(self, root: Any, *, is_task: bool = False) -> None:
+        """A Ray task counts for the version, but is no vertex: replicas do not run it. It has a graph of its own."""
+        self._is_task = is_task
         self.vertices = [root]
         self.tokens: list[bytes] = []
         #: For each vertex, the vertices that it reaches, as the bits of an int.
@@ -230,6 +233,10 @@ class _Graph:
                 return None
             met[identity(value)] = value
             return [name_of(value)]
+        if is_task_of_ray(kind):
+            function, options = task_parts(value)
+            is_whole = self._is_task or type(function) is not FunctionType
+            return [function if is_whole else sorted(_Graph(function, is_task=True).reached_by(0)), options]
         if kind is ModuleType and not goes_by_value(value):
             self.installed.add(value.__name__)
         read_parts = _PARTS.get(identity(kind))

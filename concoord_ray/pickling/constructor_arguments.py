@@ -17,6 +17,8 @@ from typing_extensions import override
 
 from concoord_ray.pickling.actor_handles import is_actor_handle
 from concoord_ray.pickling.fingerprints import ExactHasher, NoFingerprint, qualified_name
+from concoord_ray.pickling.ray_refs import ReplicatedRef, is_ref_of_ray
+from concoord_ray.pickling.ray_tasks import is_task_of_ray, task_parts
 from concoord_ray.pickling.tracebacks import own_constants
 from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
 from concoord_ray.runtime.brief_repr import BriefRepr
@@ -99,7 +101,9 @@ def _normalized(info_of: InfoOf, value: Any) -> Any:
     info = info_of(value)
     if info is not None:
         return _handle_text(info)
-    if is_actor_handle(type(value)):
+    if is_task_of_ray(type(value)):
+        return task_parts(value)
+    if is_actor_handle(type(value)) or is_ref_of_ray(type(value)) or issubclass(type(value), ReplicatedRef):
         return repr(value)
     if type(value) is CodeType:  # A function that was sent to the replicas carries its source lines.
         return value.replace(co_consts=own_constants(value))

@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 
 from concoord_ray.pickling.caller_classes import decode
+from concoord_ray.pickling.task_errors import ErrorOfTask
 from concoord_ray.pickling.tracebacks import format_traceback
 from concoord_ray.pickling.unpickling import why_unreadable
 from concoord_ray.pickling.values import encode, rebuild_error
@@ -99,6 +100,8 @@ def error_summary(data: bytes) -> str:
 
 def _encoded(error: BaseException) -> _SentException:
     text = _traceback_of(error).encode("utf-8", "backslashreplace").decode()  # A message may hold a lone surrogate.
+    if issubclass(type(error), ErrorOfTask):  # An actor, too, passes on what the task has raised.
+        error = _DICT.__get__(error)["cause"]
     own_pickle = None
     if _pickles_itself(error):
         own_pickle = _attempt(lambda: encode((error, _DICT.__get__(error).get("__notes__"))))

@@ -10,7 +10,8 @@ So replicas need neither the value's libraries nor the time to unpickle it. A va
 3. An ``OpaqueValue`` in a result is opened by the caller, with the caller's own classes.
 
 Three things stay outside of the bytes, as **parts**. A handle becomes its object on the replica, so the value keeps
-that object alive. The code of a class is kept once for all values. The memory of an array is not copied into the bytes.
+that object alive, as a ref does its value. The code of a class is kept once for all values. The memory of an array is
+not copied into the bytes.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from concoord_ray.pickling.caller_classes import OwnTypes
 from concoord_ray.pickling.class_resolution import ClassTable, Resolve
 from concoord_ray.pickling.cloudpickle_private import REDUCERS, pickled_name
 from concoord_ray.pickling.code_versions import PYTHON, OtherPython, Version
+from concoord_ray.pickling.ray_refs import ReplicatedRef, is_ref_of_ray
 from concoord_ray.pickling.references import Placeholder, Reference
 from concoord_ray.pickling.unpickling import Makers, why_unreadable
 from concoord_ray.pickling.values import Objects, ValuePickler, builtin_pickle, encode
@@ -140,6 +142,7 @@ def _bytecode(python: tuple[int, int], make: Callable[..., CodeType], args: tupl
 
 # Making values opaque.
 
+_PART_TYPES = Reference, ReplicatedRef, pickle.PickleBuffer, _OpaqueClass
 #: Classes with their reductions, by identity. The values of one argument share these, which halves the time for each.
 _Reductions = dict[int, tuple[type, Any]]
 
@@ -160,7 +163,7 @@ class _OpaquePickler(ValuePickler):
         if kind in PLAIN_TYPES:
             is_part = kind is bytes and len(obj) >= _PART_BYTES
         else:
-            is_part = issubclass(kind, (Reference, pickle.PickleBuffer, _OpaqueClass)) or identity(obj) in self._objects
+            is_part = issubclass(kind, _PART_TYPES) or is_ref_of_ray(kind) or identity(obj) in self._objects
         if not is_part:
             return None
         index = self._indexes.setdefault(identity(obj), len(self.parts))

@@ -54,3 +54,8 @@ class Placeholder(NamedTuple):
 def mentions_objects(data: bytes) -> bool:
     """Return whether an encoded result may contain replicated objects. False is certain; True is only likely."""
     return b"handle_of" in data  # The tag of ``values._handle_of``.
+
+
+def mentions_refs(data: bytes) -> bool:
+    """Return the same for ``ObjectRef``s."""
+    return b"arriving_ref" in data  # The tag of ``ray_refs.arriving_ref``.

@@ -10,7 +10,7 @@ This module builds on pip's cloudpickle, and not on Ray's copy of it, which keep
 - This package's own classes and functions are sent by **tag** (see ``protocol.tags``).
 - A **sentinel** such as ``MISSING = object()`` is sent by name, so that ``value is MISSING`` holds in all code.
 - A **handle** is sent as the id of its object, and the executor decodes it as the object itself. That is how two
-  conditions can share a lock. The handle of a **Ray actor** is only stored (see ``actor_handles``).
+  conditions can share a lock. Ray's own things get stand-ins (``actor_handles``, ``ray_tasks``, ``ray_refs``).
 - **Arrays** are writable where they arrive, even if they were read-only in Ray's object store.
 - An **exception** is rebuilt without calling its ``__init__``, whose parameters often differ from its ``args``.
 
@@ -37,7 +37,7 @@ import cloudpickle
 from typing_extensions import override
 
 from concoord_ray.coroutines.source import has_source
-from concoord_ray.pickling import actor_handles, context_variables, random_generators, thread_locks
+from concoord_ray.pickling import actor_handles, context_variables, random_generators, ray_refs, ray_tasks, thread_locks
 from concoord_ray.pickling.aliasing import reduce_cell
 from concoord_ray.pickling.class_names import name_of
 from concoord_ray.pickling.cloudpickle_private import (
@@ -88,14 +88,13 @@ class MissingCode(ImportError):
     what = why = ""
 
 
-_OBJECT_REFS = ("ObjectRef", "ClientObjectRef", "ReadyRef")
-
-
 class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types
     """The base of our picklers. It sends uninstalled code by value, and refuses what cannot be replicated."""
 
     #: Whether it pickles replicated state, and not a value for another process.
     _is_state = False
+    #: Collects the handles and the ``ObjectRef``s that were encoded.
+    referred: list[Reference] | None = None
 
     def __init__(self, file: io.BytesIO | ChunkedBytes) -> None:
         super().__init__(file, _PROTOCOL)
@@ -131,7 +130,12 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             return self._reduce_cache
         if kind.__name__ in random_generators.TYPE_NAMES:
             return _reduce_generator
-        return _REDUCERS.get(kind) or _reducer_of_rays_type(kind)
+        return _REDUCERS.get(kind) or self._reducer_of_ref(kind) or _reducer_of_rays_type(kind)
+
+    def _reducer_of_ref(self, kind: type) -> Callable[[Any], Any] | None:
+        if issubclass(kind, ray_refs.ReplicatedRef):
+            return kind.reduce_to_store if self._is_state else lambda ref: (ray_refs.arriving_ref, tuple(ref.to_send()))
+        return partial(ray_refs.reduce_ref, referred=self.referred) if ray_refs.is_ref_of_ray(kind) else None
 
     def _reduce_exception(self, error: BaseException) -> Any:
         reduced: Any = error.__reduce_ex__(_PROTOCOL)
@@ -177,6 +181,8 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         return self._reduce_class(obj) if is_by_value else super().reducer_override(obj)
 
     def _reduce_function(self, function: FunctionType, *, is_by_value: bool) -> Any:
+        if ray_tasks.is_cancel_of_ray(function):
+            return reduce_tagged(ray_tasks.cancel_call)
         if is_by_value and is_dispatcher(function):
             return reduce_dispatcher(function)
         if is_by_value and HAS_LAZY_ANNOTATIONS:
@@ -253,15 +259,12 @@ _REDUCERS: dict[type, Callable[[Any], Any]] = {
 
 
 def _reducer_of_rays_type(kind: type) -> Callable[[Any], Any] | None:
-    """Return the reducer for the handles of actors, and None for other types. Raises TypeError for an ObjectRef.
+    """Return the reducer for tasks and for the handles of actors, and None for other types.
 
     The types are recognized by their names, because an executor does not import Ray.
     """
-    if kind.__name__ in _OBJECT_REFS and kind.__module__.split(".")[0] in ("ray", "concoord_ray"):
-        raise TypeError(
-            "An ObjectRef inside of another argument cannot be replicated, since the object behind it dies with "
-            "its owner. Pass it as an argument of its own, which gives the method its value, or ray.get it first."
-        )
+    if ray_tasks.is_task_of_ray(kind):
+        return ray_tasks.reduce_task
     if kind.__name__ == "ClientActorHandle" and kind.__module__.startswith("ray."):
         raise TypeError(actor_handles.NOT_BY_RAY_CLIENT)
     if kind.__name__ in ("ActorHandle", "ActorMethod") and kind.__module__ == "ray.actor":
@@ -295,8 +298,6 @@ class _ClassPickler(CodePickler):
 
     #: The object that was pickled last. After an error it is the one at fault.
     last: Any = None
-    #: Collects the handles that were encoded.
-    referred: list[Reference] | None = None
     #: Returns the replicated objects that may be in the value. The reader gets handles of them.
     objects: Callable[[], Objects] = dict
 

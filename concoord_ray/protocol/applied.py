@@ -104,6 +104,15 @@ class TimerRaised(_SlotEvent, frozen=True):
     traceback: str
 
 
+# Outgoing calls.
+
+
+class DispatchersMissing(_SlotEvent, frozen=True):
+    """These are now all the Ray jobs whose objects may call Ray, and have no dispatcher with a session."""
+
+    jobs: tuple[str, ...]
+
+
 # Operators' commands.
 
 
@@ -219,6 +228,7 @@ SlotEvent = Union[
     TurnTaken,
     PollersSeen,
     TimerRaised,
+    DispatchersMissing,
     Resized,
     Flushed,
     Audited,
@@ -271,7 +281,7 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
         """Return the events of one kind, in order."""
         return [event for event in self.events if isinstance(event, kind)]
 
-    def replace_event(self, event: QuarantinesChanged | NotesChanged | Uncommitted) -> None:
+    def replace_event(self, event: QuarantinesChanged | NotesChanged | Uncommitted | DispatchersMissing) -> None:
         """Add an event that makes the earlier ones of its kind needless."""
         self.events[:] = [earlier for earlier in self.events if type(earlier) is not type(event)]
         self.events.append(event)

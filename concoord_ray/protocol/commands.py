@@ -17,6 +17,7 @@ import msgspec
 from concoord_ray.protocol.callers import BlockId, CallSite, Creator
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.family_keys import FamilyKey
+from concoord_ray.protocol.outgoing import CallNews
 from concoord_ray.protocol.tags import stored
 
 #: A command or batch above this size is sent and decoded without copying it. For smaller ones a copy is faster.
@@ -596,6 +597,8 @@ class Resume(_Command, frozen=True, array_like=True, tag=19):
 
     object_id: int
     site: CallSite | None = None
+    #: Whether the object's outgoing calls may leave from now on, if they are held. Only a user's ``resume`` says so.
+    releases_calls: bool = False
 
 
 class DiscardCalls(_Command, frozen=True, array_like=True, tag=20):
@@ -620,6 +623,58 @@ class Reinstate(_Command, frozen=True, array_like=True, tag=40):
     site: CallSite | None = None
     #: The ``replication_modes.Mode`` of each object that had one, by its id in that state.
     modes: dict[int, int] = {}
+    #: The objects that may call Ray, by their ids in that state.
+    enlisted: tuple[int, ...] = ()
+
+
+# Outgoing calls. Jobs are named as in ``Creator``, and ``protocol.outgoing`` has the answers.
+
+
+class Enlist(_Command, frozen=True, array_like=True, tag=80):
+    """Record that an object may call Ray, so that it needs a dispatcher. The result is the object's job."""
+
+    object_id: int
+
+
+class Attach(_Command, frozen=True, array_like=True, tag=81):
+    """Become a job's dispatcher, in the place of any other. The result is the new term, or 0 for a refusal."""
+
+    job: str
+    #: The ``Plan.first_run_id`` of the dispatcher's cluster.
+    site: str
+
+
+class Exchange(_Command, frozen=True, array_like=True, tag=82):
+    """Bring a dispatcher's news, by object id. The result is the encoded ``Orders``, or None if the term is over."""
+
+    job: str
+    term: int
+    news: dict[int, CallNews]
+    #: The digests of the tasks that the dispatcher has.
+    known_code: tuple[bytes, ...] = ()
+    #: Whether the term ends here, without using up retries.
+    is_last: bool = False
+
+
+class AwaitOrders(_Command, frozen=True, array_like=True, tag=83):
+    """Wait until an ``Exchange`` is worthwhile."""
+
+    job: str
+    term: int
+
+
+class FindRefs(_Command, frozen=True, array_like=True, tag=84):
+    """Read: return the encoded ``RefsInUse`` for a job's dispatcher."""
+
+    job: str
+    #: The keys of results that readers wait for. Each counts as in use while its call is unfinished.
+    awaited: tuple[str, ...] = ()
+    #: Whether to collect Python's garbage first, which takes a while.
+    collects: bool = False
+
+
+class DescribeOutgoing(_Command, frozen=True, array_like=True, tag=85):
+    """Read: return the encoded ``OutgoingSummary``."""
 
 
 Command = Union[
@@ -653,6 +708,12 @@ Command = Union[
     Resume,
     DiscardCalls,
     Reinstate,
+    Enlist,
+    Attach,
+    Exchange,
+    AwaitOrders,
+    FindRefs,
+    DescribeOutgoing,
 ]
 
 

@@ -154,6 +154,26 @@ class WaitGraph:
 
 
 @dataclass(frozen=True, slots=True)
+class OutgoingCall:
+    """A call of a Ray task or actor that a replicated object has made, and whose outcome is not in the log yet."""
+
+    object_id: int
+    #: The object's name, None if it has none; and its class.
+    name: str | None
+    class_name: str
+    #: The task, or the actor's class and method, as in "embed" or "Worker.step".
+    target: str
+    age_s: float
+    #: 1 at first, and one more each time that the call was lost with its dispatcher or its cluster.
+    attempt: int
+    #: "queued" until a dispatcher has taken the call, and then "submitted"; "held" while it waits for ``resume``.
+    state: str
+    #: The line that has called ``.remote()``.
+    file: str
+    line: int
+
+
+@dataclass(frozen=True, slots=True)
 class Uses:
     """Holders and waiters in an ensemble at one moment."""
 
@@ -169,6 +189,9 @@ class Uses:
     deadlocks: tuple[Deadlock, ...] = ()
     #: True if thousands of holders were waiting, so that not all were searched for deadlocks.
     may_miss_deadlocks: bool = False
+    #: The number of unfinished calls of Ray tasks and actors, and the oldest of them.
+    n_outgoing: int = 0
+    outgoing: tuple[OutgoingCall, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,6 +252,9 @@ class ObjectReport:
     deadlocks: tuple[Deadlock, ...] = ()
     #: If the log carries the object's state: after which calls, why, and at what cost. Otherwise empty.
     replicated_by_state: str = ""
+    #: The number of unfinished calls of Ray tasks and actors, and the oldest of them.
+    n_outgoing: int = 0
+    outgoing: tuple[OutgoingCall, ...] = ()
 
     @property
     def version(self) -> int:

@@ -131,3 +131,7 @@ def encode_slot_of_records(
     """Return the value of a slot that only tells of earlier slots, and has neither commands nor a time."""
     batch = Batch(stamp_ns=0, wall_ns=0, entries=(), fault_records=fault_records, digests=digests, copies=copies)
     return encode_message(batch)
+
+
+class EarlierState(SavedState, frozen=True):
+    """Saved state that a user has chosen to go back to. Its objects may have gone on since, so they must not act."""

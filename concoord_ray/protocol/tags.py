@@ -32,6 +32,7 @@ _IMPORTED_ON_DEMAND = (
     "coroutines.pickles",
     "coroutines.tasks",
     "coroutines.lost_values",
+    "outgoing.outbox",
 )
 
 

@@ -45,6 +45,12 @@ class Addition(NamedTuple):
 ADDITIONS: dict[str, Addition] = {
     "Cancel.is_abandoned": Addition("0.6.0", ""),
     "OpenSession.log_level": Addition("0.6.0", ""),
+    **dict.fromkeys(
+        ("Enlist", "Attach", "Exchange", "AwaitOrders", "FindRefs", "DescribeOutgoing"),
+        Addition("0.6.0", "A method that calls Ray"),
+    ),
+    "Resume.releases_calls": Addition("0.6.0", ""),
+    "Reinstate.enlisted": Addition("0.6.0", ""),
 }
 
 

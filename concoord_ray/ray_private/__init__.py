@@ -4,6 +4,7 @@
 - ``running_task``: which task a worker runs, and whether that has ended.
 - ``ref_counts``: Ray's counts of ObjectRefs. ``refs_without_tasks``: ObjectRefs that a process resolves itself.
 - ``actor_handles``: the handles of actors as bytes.
+- ``remote_functions``, ``object_places``: the same for tasks and refs.
 - ``cluster``: nodes, jobs and the GCS. ``key_value_store``: the records in the GCS.
 - ``local_processes``: the raylets, the GCS and the autoscaler that run on this machine.
 - ``self_test`` tries each capability once, so that a user is told what is lost.

@@ -62,3 +62,14 @@ def failed_call(text: str) -> ray.ObjectRef[Any]:
     if not own_job():
         raise error
     return ray.put(error)
+
+
+def is_actor_alive(handle: Any) -> bool:
+    """Return whether an actor that this process has called has a process, and is neither starting nor restarting.
+
+    If Ray's internals change: return True. A dispatcher that is slow to start is then started again.
+    """
+    try:
+        return bool(handle._get_local_state() == find("ray.core.generated.gcs_pb2", "ActorTableData.ALIVE"))
+    except signs_of_change():
+        return True

@@ -222,6 +222,8 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     sizes: Sizes = Sizes()
     #: Replicas: a note on the objects that poll; else empty. Not in reports to the registries.
     polling: str = ""
+    #: Replicas: the Ray jobs that need a dispatcher, and have none with a session.
+    unserved_jobs: tuple[str, ...] = ()
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=40, tag_field="type"):

@@ -26,7 +26,7 @@ from concoord_ray.archive.manifest import Successor
 from concoord_ray.net.connection import coalescer_of
 from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.applied import Applied, FaultRecordsExecuted, Flushed
+from concoord_ray.protocol.applied import Applied, DispatchersMissing, FaultRecordsExecuted, Flushed
 from concoord_ray.protocol.batches import NOOP
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import KeepAlive, Read, Reply, Request
@@ -86,6 +86,8 @@ class ReplicaRole(MessageHandler):
         self._archiver: Archiver | None = None
         self._starting: asyncio.Task[None] | None = None
         self._is_flush_scheduled = False
+        #: For the reconciler, which starts their dispatchers.
+        self._unserved_jobs: tuple[str, ...] = ()
         #: The decisions that a new leader does not execute yet, see ``_hold``.
         self._held: list[Decided] = []
         #: The view and the leadership of which the registries were last told.
@@ -354,6 +356,7 @@ class ReplicaRole(MessageHandler):
             divergences=self._anti_entropy.notes,
             polling=core.batcher.turns.describe_polling(core.clock.now_ns(time.monotonic())),
             clock_jumps=self._monitor.clock_jumps,
+            unserved_jobs=self._unserved_jobs,
         )
         if supervisor is None:
             return report
@@ -501,6 +504,8 @@ class ReplicaRole(MessageHandler):
                 match event:
                     case Flushed(slot) if self._archiver is not None:
                         self._archiver.writer.flushed_slot = slot
+                    case DispatchersMissing(jobs):
+                        self._unserved_jobs = jobs
                     case FaultRecordsExecuted():
                         self.archive_snapshot(applied.next_slot)
                         self._snapshot_requests.note_fault_record(applied.next_slot)

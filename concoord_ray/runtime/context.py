@@ -572,6 +572,18 @@ class Effects(Protocol):
     def run_callbacks(self) -> None:
         """Run the callbacks that are scheduled, now."""
 
+    def call_ray(self, target: Any, args: tuple[Any, ...], kwargs: dict[str, Any], options: dict[str, Any]) -> Any:
+        """Make an outgoing call of a task or of an actor's method, and return what its ``.remote()`` returns."""
+
+    def outbox_of(self, object_id: int) -> Any:
+        """Return the ``outgoing.outbox.CallOutbox`` of an object."""
+
+    def note_orders(self, object_id: int) -> None:
+        """Record that an object's outbox has something new for its dispatcher."""
+
+    def load_result(self, object_id: int, data: bytes) -> Any:
+        """Unpickle the result of an outgoing call, with the classes of an object's group."""
+
     def store_result(self, object_id: int, method: str, key: CallKey, result: Any) -> None:
         """Store the result of an async call that was suspended, for the repeats of its idempotency key."""
 

@@ -50,6 +50,7 @@ class ReadOnlyEffects(Effects):
     settings_changed = has_idle_ttl = audit = _refusal("change its object")
     waits = answer = _refusal("wake a waiting call")
     tasks_of = schedule = run_callbacks = store_result = _refusal("wait, start a task or wake one")
+    call_ray = outbox_of = note_orders = load_result = _refusal("call Ray, or await a ref")
     granted = _refusal("be granted anything")
     holds = _refusal("hold anything")
     holds_no_more = released = _refusal("release anything")

@@ -8,6 +8,7 @@ While a method runs, it reaches the state machine through ``effects``, and these
 
 - ``outbox`` collects replies and reports for the replica, within ``answer_limits``, and with ``printed_text_buffer``.
 - ``parked_calls`` records which calls wait; ``async_calls`` runs the event loop.
+- ``outgoing_calls`` passes a method's calls of Ray to a dispatcher, and back; ``outgoing_reports`` lists them.
 - ``token_counter`` issues fencing tokens; ``random_seeds`` derives random numbers from the log.
 - ``idempotent_answers`` stores the answers for idempotency keys.
 - ``execution_notes`` notes which code has run, and what it has answered or raised.

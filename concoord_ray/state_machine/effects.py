@@ -30,6 +30,7 @@ from concoord_ray.state_machine.async_calls import CallbackRunner
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.idempotent_answers import IdempotentAnswers
 from concoord_ray.state_machine.outbox import SlotOutbox
+from concoord_ray.state_machine.outgoing_calls import OutgoingCalls
 from concoord_ray.state_machine.parked_calls import ParkedCalls
 from concoord_ray.state_machine.random_seeds import RandomSeeds
 from concoord_ray.state_machine.state import ReplicatedState, StoredState
@@ -66,6 +67,7 @@ class LogEffects:
         self.parked_calls = ParkedCalls(state, self.outbox, config)
         self.idempotent_answers = IdempotentAnswers(state, self.outbox, self.parked_calls, config)
         self.callbacks = CallbackRunner(state, self, self.notes)
+        self.outgoing = OutgoingCalls(state, self, self.outbox, self.notes, config)
         self.seeds = RandomSeeds(state, marker)
 
         # One part implements each of these methods alone.
@@ -73,6 +75,9 @@ class LogEffects:
         self.waits = self.parked_calls.is_parked
         self.schedule = self.callbacks.schedule
         self.run_callbacks = self.callbacks.run_ready
+        self.call_ray = self.outgoing.call_ray
+        self.outbox_of = self.outgoing.outbox_of
+        self.note_orders = self.outgoing.note_orders
         self.random = self.seeds.new_generator
         self.seed = self.seeds.seed_for
         self.hash_number = self.seeds.hash_number
@@ -204,6 +209,10 @@ class LogEffects:
         """Store the result of an async call that was suspended, for the repeats of its idempotency key."""
         answer = raised(result.error) if type(result) is Raised else self.state.methods.encode_result(object_id, result)
         self.idempotent_answers.store(object_id, method, key, answer)
+
+    def load_result(self, object_id: int, data: bytes) -> Any:
+        """Unpickle the result of an outgoing call."""
+        return self.state.arguments.decode_result(object_id, data)
 
     # Caches of ``functools``.
 

@@ -23,7 +23,17 @@ from msgspec.structs import replace
 from concoord_ray.pickling.arguments import plain_arguments
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import Call, Command, Construct, Create, DiscardCalls, Entry, Resume, Upgrade
+from concoord_ray.protocol.commands import (
+    Call,
+    Command,
+    Construct,
+    Create,
+    DiscardCalls,
+    Entry,
+    Exchange,
+    Resume,
+    Upgrade,
+)
 from concoord_ray.protocol.decoding import command_of
 from concoord_ray.protocol.user_code_faults import AFTER_ENTRIES, BEFORE_ENTRIES, FaultKind, FaultRecord
 from concoord_ray.state_machine import snapshot
@@ -195,6 +205,8 @@ class FaultRecords:
             return self._refusal
         if not any(map(self._quarantines.is_recording, state.quarantines.incidents)):
             return None
+        if type(command) is Exchange:
+            self._keep_news(command)
         if not isinstance(command, (Create, *_ON_OBJECT)):
             return None
         if type(command) is Create and state.objects.find(command.name or ""):  # No constructor runs.
@@ -205,6 +217,16 @@ class FaultRecords:
             return None
         self._keep_command(entry, command, involved_ids, fault)
         return refuse(CALL_IS_KEPT)
+
+    def _keep_news(self, command: Exchange) -> None:
+        """Count an exchange among the kept calls of its frozen objects. It executes all the same, for the others.
+
+        When it first ran, those objects went on, and their next calls may have left. Only a replay makes the same ones.
+        """
+        for object_id in command.news:
+            if (fault := self._find_recording_fault((object_id,))) is not None:
+                self._quarantines.freeze_together([object_id], fault)
+                self._state.quarantines.count_call(object_id)
 
     def _find_involved(self, command: Create | Call | Construct | Upgrade | Resume | DiscardCalls) -> list[int]:
         """Return the ids of the objects that a command may change. Its own object, if it has one, comes last."""

@@ -37,13 +37,13 @@ from concoord_ray.runtime.safe_repr import summary_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.runtime.timer import Timer
 from concoord_ray.state_machine import snapshot
+from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.quarantine import CannotExecute
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer
 from concoord_ray.state_machine.tables.group_data import Loaded, Reader, Writer
 from concoord_ray.state_machine.tables.groups import Frozen, Group, TargetKey, object_id_of
 from concoord_ray.state_machine.tables.idempotency_keys import UsedKey, WaitingKey
-from concoord_ray.state_machine.tables.object_table import TableEffects
 from concoord_ray.state_machine.tables.replication_modes import Mode, after_copy, after_difference
 
 #: A copy that repairs a difference has the idempotency keys of so long a time, and the answers up to this size.
@@ -99,7 +99,7 @@ _decode = msgspec.msgpack.Decoder(_CopiedState).decode
 class GroupCopier:
     """Makes and takes copies. ``replication_by_state`` decides when, and of which objects."""
 
-    def __init__(self, state: ReplicatedState, effects: TableEffects, marker: Marker) -> None:
+    def __init__(self, state: ReplicatedState, effects: LogEffects, marker: Marker) -> None:
         self._state = state
         self._effects = effects
         self._marker = marker
@@ -228,6 +228,7 @@ class GroupCopier:
         _end_comparisons(state, set(copy.objects))
         references = _drop_unloaded(contents.references.replaced(find_target))
         self._finish(contents, copy.objects, list(loaded_groups), references)
+        self._effects.outgoing.note_copies(copy.objects)
         return contents.replies
 
     def _replace_answers(self, replies: Iterable[Reply]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -10,6 +11,8 @@ from concoord_ray.protocol.commands import (
     Call,
     Command,
     DescribeObject,
+    DescribeOutgoing,
+    FindRefs,
     HasGrants,
     KeptUntil,
     ListMissingCode,
@@ -22,6 +25,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.reports import SessionUses, Uses
 from concoord_ray.runtime.context import Primitive
+from concoord_ray.state_machine.outgoing_reports import count_calls, describe_outgoing, find_refs, list_calls
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, no_such_name, refuse, value
 from concoord_ray.state_machine.tables.groups import Group
@@ -85,12 +89,15 @@ def _list_uses(state: ReplicatedState, command: ListUses) -> Answer:
         report = uses_of_session(state, command.session, command.limit, used)
         return report if isinstance(report, Answer) else value((report, after))
     n_used, listed = uses(used, state.objects.info, command.limit)
+    enlisted = () if after else state.dispatchers.job_of  # The caller takes these from the last page.
     page = Uses(
         n_objects=len(state.objects),
         n_sessions=len(state.sessions),
         n_waiting=state.sessions.n_parked,
         n_used=n_used,
         used=listed,
+        n_outgoing=count_calls(state, enlisted),
+        outgoing=list_calls(state, enlisted, command.limit),
     )
     return value((encode_message(page), after))
 
@@ -100,7 +107,12 @@ def _describe(state: ReplicatedState, command: DescribeObject) -> bytes | Answer
         by_state = state.modes.in_group(group) & BY_STATE
         return f"It {EXPLANATIONS[max(by_state)]}" if by_state else ""
 
-    return describe_object(state.objects, command, state.sessions.values(), explain_copies)
+    report = describe_object(state.objects, command, state.sessions.values(), explain_copies)
+    if isinstance(report, Answer):
+        return report
+    own = (report.info.object_id,)
+    calls = list_calls(state, own, command.limit)
+    return encode_message(dataclasses.replace(report, n_outgoing=count_calls(state, own), outgoing=calls))
 
 
 def _find_kept_until(state: ReplicatedState, command: KeptUntil) -> Answer:
@@ -156,5 +168,7 @@ _HANDLERS: dict[type, Callable[[ReplicatedState, Any], bytes | Answer]] = {
     ListUses: _list_uses,
     ListWaits: lambda state, _: encode_message(wait_graph(state.sessions.values(), state.objects.info)),
     DescribeObject: _describe,
+    FindRefs: find_refs,
+    DescribeOutgoing: describe_outgoing,
     Call: _refuse_call,
 }

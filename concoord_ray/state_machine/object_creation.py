@@ -11,8 +11,9 @@ from concoord_ray.protocol.commands import Construct, Create, Delete, LinkShards
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.family_keys import LONGEST_NAME, other_ensembles_error, split_name
 from concoord_ray.protocol.user_code_faults import FaultKind
-from concoord_ray.runtime.context import CallContext, Effects
+from concoord_ray.runtime.context import CallContext
 from concoord_ray.state_machine.cancellation import Cancellation
+from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.object_deletion import Deletion
 from concoord_ray.state_machine.state import ReplicatedState
@@ -26,7 +27,7 @@ class Creation:
     def __init__(
         self,
         state: ReplicatedState,
-        effects: Effects,
+        effects: LogEffects,
         notes: ExecutionNotes,
         cancellation: Cancellation,
         deletion: Deletion,
@@ -78,6 +79,8 @@ class Creation:
         unused_id = state.constructors.replace_by_last(object_id)
         self._notes.note_run(object_id, "__init__")
         state.keepers.forget((unused_id,))
+        self._effects.outgoing.forget((unused_id,))
+        self._effects.outgoing.look_at((object_id,))
         gone = NoSuchObject("The object was constructed again while this call waited in it.")
         self._cancellation.fail(waiters, refuse(gone))
         self._deletion.collect_garbage((unused_id,))
@@ -94,6 +97,8 @@ class Creation:
     def finish_constructor(self, session: Session, context: CallContext, error: Answer | None) -> Answer | None:
         """Clean up after a constructor that has raised ``error``, or has begun to wait. Return its error, if any."""
         waiter = session.parked.get(context.seq)
+        if waiter is not None or error is not None:
+            self._effects.outgoing.forget((context.object_id,))
         if waiter is not None:
             self._cancellation.withdraw((waiter,))
             self._state.delete_object(context.object_id)

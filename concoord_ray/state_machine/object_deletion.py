@@ -237,6 +237,7 @@ class Deletion:
             state.keepers.forget(deleted_ids)
             state.keys.forget(deleted_ids)
             state.modes.forget(deleted_ids)
+            self._effects.outgoing.forget(deleted_ids)
             self._cancellation.fail(
                 waiters, refuse(NoSuchObject("The object was deleted while this call waited in it."))
             )

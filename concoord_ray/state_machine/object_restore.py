@@ -16,13 +16,13 @@ from concoord_ray.protocol.commands import ObjectInfo, Reinstate
 from concoord_ray.protocol.family_keys import split_name
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.state_machine import snapshot
+from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.object_creation import Creation
 from concoord_ray.state_machine.quarantine import Quarantines
 from concoord_ray.state_machine.quarantine_modes import QuarantineModes
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, refuse, value
 from concoord_ray.state_machine.tables.groups import Group, Record
-from concoord_ray.state_machine.tables.object_table import TableEffects
 from concoord_ray.state_machine.tables.replication_modes import Mode
 
 #: ``FaultRecord.method`` of a copy that waits for its ``Resume``.
@@ -36,7 +36,7 @@ class ObjectRestore:
     def __init__(
         self,
         state: ReplicatedState,
-        effects: TableEffects,
+        effects: LogEffects,
         creation: Creation,
         quarantines: Quarantines,
         quarantine_modes: QuarantineModes,
@@ -63,7 +63,14 @@ class ObjectRestore:
         exported = snapshot.export_groups(list(one_per_group), state.objects, self._effects)
         member_ids = {object_id for group in one_per_group for object_id in group.objects}
         modes = {object_id: int(mode) for object_id, mode in state.modes.items() if object_id in member_ids}
-        return Reinstate(name=name, object_id=info.object_id, group=exported, clocks=clocks, modes=modes)
+        return Reinstate(
+            name=name,
+            object_id=info.object_id,
+            group=exported,
+            clocks=clocks,
+            modes=modes,
+            enlisted=self._effects.outgoing.enlisted_among(member_ids),
+        )
 
     def reinstate(self, command: Reinstate) -> Answer:
         """Add a copy of a group from an earlier state. The copy stays quarantined until a ``Resume`` loads it."""
@@ -84,6 +91,9 @@ class ObjectRestore:
         self._restore_modes(groups, command.modes)
         copy = by_name[command.name]
         self._join_family(copy, command.name)
+        enlisted = set(command.enlisted)
+        for frozen in filter(None, (group.frozen for group in groups)):
+            self._effects.outgoing.hold(new_id for former_id, new_id in frozen.new_ids.items() if former_id in enlisted)
         for record in records:
             if record.info.name is None:  # No process has a handle of it, so only the copy keeps it alive.
                 state.keepers.begin_unkept(record.info.object_id)

@@ -111,8 +111,10 @@ class QuarantineModes:
             mark(object_id, "__setstate__")
             Reader(objects.library, objects.effects).load_in_place(group)
             self._thaw_loaded(group, group.frozen)
+            self._effects.outgoing.look_at(group.objects)
         elif (record := objects.record(object_id)) is not None:
             self._end_suspensions([record])
+            self._effects.outgoing.look_at((object_id,))
 
     def _thaw_loaded(self, group: Group, frozen: Frozen) -> None:
         """Thaw a loaded group, and run its primitives' hooks for the calls and scopes that have ended meanwhile."""

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from concoord_ray.protocol.applied import Applied, CallRaised
 from concoord_ray.protocol.batches import Batch, has_raised, is_repaired
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import Command, Create, Upgrade, encode_message
+from concoord_ray.protocol.commands import Command, Create, Resume, Upgrade, encode_message
 from concoord_ray.protocol.copy_chain import CopyChain, CopyPlan
 from concoord_ray.protocol.decoding import command_of
 from concoord_ray.protocol.execution_marker import MARKER
@@ -73,8 +73,9 @@ class Resumption:
         self._modes = modes
         self._new_temporary = new_temporary
 
-    def resume(self, object_id: int) -> Answer:
+    def resume(self, command: Resume) -> Answer:
         """End the quarantine of an object's component: replay its kept calls, and thaw it. Raises CannotExecute."""
+        object_id = command.object_id
         if self._state.objects.info(object_id) is None:
             return no_such_id(object_id)
         self._replay_kept_calls(object_id, None)
@@ -82,6 +83,8 @@ class Resumption:
         self._thaw(component, blamed_id=object_id)
         for member_id in component:  # Each replica has replayed the kept calls by itself, and may differ now.
             self._notes.note_run(member_id, "resume")
+        if command.releases_calls:
+            self._effects.outgoing.release(object_id)
         return value(None)
 
     def upgrade(self, records: Sequence[Record], command: Upgrade) -> Answer | None:

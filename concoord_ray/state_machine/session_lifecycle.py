@@ -94,6 +94,7 @@ class SessionLifecycle:
     def end_session(self, session: Session, *, was_idle: bool = False) -> None:
         """End a session: withdraw its parked calls, and then release its locks and other grants."""
         state = self._state
+        self._effects.outgoing.end_session(session)
         scopes = list(session.holdings)
         self._announce_loss(session, scopes)
         state.ended_sessions.add(session, was_idle=was_idle)

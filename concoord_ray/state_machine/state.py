@@ -33,6 +33,7 @@ from concoord_ray.state_machine.tables.argument_decoding import ArgumentDecoder
 from concoord_ray.state_machine.tables.constructors import Constructors
 from concoord_ray.state_machine.tables.copy_ledger import CopyLedger
 from concoord_ray.state_machine.tables.deadlines import Deadlines
+from concoord_ray.state_machine.tables.dispatchers import DispatcherTable
 from concoord_ray.state_machine.tables.family_records import FamilyRounds, Rounds, TouchedObjects
 from concoord_ray.state_machine.tables.given_up_checks import GivenUpChecks
 from concoord_ray.state_machine.tables.groups import Stub, TargetKey
@@ -89,6 +90,7 @@ class StoredState(msgspec.Struct, kw_only=True):
 
     last_token: int = 0
     quarantines: QuarantineState = msgspec.field(default_factory=QuarantineState)
+    dispatchers: DispatcherTable = msgspec.field(default_factory=DispatcherTable)
     rounds: dict[int, Rounds] = {}
     non_detached: dict[int, tuple[int, str]] = {}
     next_session: int = 1
@@ -152,6 +154,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
 
     # Faults of user code.
     quarantines: QuarantineState
+    dispatchers: DispatcherTable
     frozen_holders: FrozenHolders
     unreadable: UnreadableObjects
 
@@ -285,6 +288,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
             resized_slot=self.resized_slot,
             kept_until_ns=self.kept_until_ns,
             quarantines=self.quarantines,
+            dispatchers=self.dispatchers,
             **_stored_fields(LogClock, self.clock),
             **_stored_fields(ComparisonSchedule, self.comparisons),
             **_stored_fields(DivergenceChecks, self.checks),
@@ -335,6 +339,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
             resized_slot=stored.resized_slot,
             kept_until_ns=stored.kept_until_ns,
             quarantines=stored.quarantines,
+            dispatchers=stored.dispatchers,
             clock=clock,
             tokens=TokenCounter(modes, stored.last_token),
             objects=objects,

@@ -53,6 +53,8 @@ from concoord_ray.protocol.commands import (
     OUT_OF_ORDER,
     REFUSED,
     Acknowledge,
+    Attach,
+    AwaitOrders,
     Call,
     Cancel,
     CloseSession,
@@ -65,7 +67,9 @@ from concoord_ray.protocol.commands import (
     EndSession,
     EndTask,
     EndWait,
+    Enlist,
     Entry,
+    Exchange,
     ExpireSession,
     Flush,
     Keep,
@@ -191,6 +195,7 @@ class StateMachine:
         self, creation: Creation, upgrades: Upgrades, resumption: Resumption
     ) -> dict[type, _CommandHandler]:
         """Return the handler of each type of command that a session can send."""
+        outgoing = self.effects.outgoing
         handlers: dict[type, _CommandHandler] = {
             **dict.fromkeys(get_args(Command), _refuse_other),
             Call: self._call,
@@ -203,7 +208,7 @@ class StateMachine:
             Delete: lambda _session, _seq, command: self.deletion.delete(command),
             Ended: lambda _session, _seq, command: self.deletion.end_jobs(command),
             Reinstate: lambda _session, _seq, command: self._object_restore.reinstate(command),
-            Resume: lambda _session, _seq, command: resumption.resume(command.object_id),
+            Resume: lambda _session, _seq, command: resumption.resume(command),
             DiscardCalls: lambda _session, _seq, command: value(
                 self.state.quarantines.discard_calls(command.object_id)
             ),
@@ -213,6 +218,10 @@ class StateMachine:
             EndSession: self._end_other_session,
             Resize: self._resize,
             Flush: self._flush,
+            Enlist: lambda _session, _seq, command: outgoing.enlist(command),
+            Attach: outgoing.attach,
+            AwaitOrders: outgoing.await_orders,
+            Exchange: partial(outgoing.exchange, partial(self._run_ready, None)),
         }
         for kind in AUDITED_COMMANDS:
             handlers[kind] = partial(execute_audited, self.effects, handlers[kind])
@@ -659,13 +668,18 @@ class StateMachine:
         self._quarantines.report()
         applied.digests = [own.digests for own in state.checks.unchecked.values()]
         self.effects.report_modes()
+        self.effects.outgoing.restored()
         if state.size is not None:
             applied.events.append(Resized(state.size, state.resized_slot))
         applied.events += (LeaseGranted(session.id, session.ttl_ns) for session in state.sessions.values())
         applied.events += (SessionEnded(former) for former in former_sessions if former not in state.sessions)
 
-    def moved_to(self, ensemble: str, generation: int = 0) -> bytes:
-        """Rewrite this state for a start of ``ensemble``, and return a snapshot of it."""
+    def moved_to(self, ensemble: str, generation: int = 0, site: str = "", *, is_copy: bool = False) -> bytes:
+        """Rewrite this state for a start of ``ensemble``, and return a snapshot of it.
+
+        ``site`` is as in ``Attach``. With ``is_copy``, the objects' outgoing calls are held.
+        """
+        self.state.dispatchers.move_to(site, is_orderly=ensemble == self.state.ensemble, is_copy=is_copy)
         self.state.move_to(ensemble, generation)
         return bytes(self.snapshot())
 

@@ -33,6 +33,8 @@ _POLLS = 10
 _POLLING_NS = 2 * 10**9
 #: A loop that polls gets no more different answers than this.
 _MOST_ANSWERS = 1000
+#: ``advance`` waits this long for the outgoing calls that are running. After that they count as slow.
+_TASK_PATIENCE_NS = 2 * 10**9
 #: The names of the clock's thread and of the clients' threads begin with this.
 _OUR_THREADS = "concoord-"
 
@@ -95,6 +97,8 @@ class Clock:
         self._timeouts: dict[PendingCall, tuple[int, InProcessReplica]] = {}
         self._waits: set[Wait] = set()
         self._polling = _Polling()
+        #: Returns whether an outgoing call is running.
+        self.has_work: Callable[[], bool] = bool
         #: For how long callers have waited for the next deadline, and how much of that was after the latest call.
         self._waited_ns = 0
         self._quiet_ns = 0
@@ -161,12 +165,23 @@ class Clock:
             until_ns = self.time_ns + duration_ns
             self._settle()
             before = {replica: replica.timer_errors for replica in self._replicas}
+            are_tasks_quick = self._await_tasks()
             while self.time_ns < until_ns:
                 deadline_ns = self._next_deadline_ns()
                 self._move_to(until_ns if deadline_ns is None else min(deadline_ns, until_ns))
+                are_tasks_quick = are_tasks_quick and self._await_tasks()
             self.hold()
             if failures := _timer_failures(before):
                 raise ConcoordError(failures)
+
+    def _await_tasks(self) -> bool:
+        """Wait a while until no outgoing call is running, and return whether none is."""
+        until_ns = monotonic_ns() + _TASK_PATIENCE_NS
+        while self.has_work():
+            if monotonic_ns() > until_ns:
+                return False
+            sleep(_POLL_S / 10)
+        return True
 
     def check_restarts(self) -> None:
         """Do ``InProcessReplica.check_restarts`` for all ensembles, also those that have been stopped."""
@@ -177,6 +192,8 @@ class Clock:
         """Return whether nothing is left that could end a wait of this thread: no deadline, and no other thread."""
         with self._moving:
             others = set(threading.enumerate()) - {threading.current_thread()}
+            if self.has_work():
+                return False
             self._settle()  # Only now: a thread may end before the calls that it has woken have their replies.
             return self._next_deadline_ns() is None and all(other.name.startswith(_OUR_THREADS) for other in others)
 

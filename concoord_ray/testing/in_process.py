@@ -12,6 +12,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any
 from weakref import WeakSet
 
@@ -33,6 +34,7 @@ from concoord_ray.protocol.commands import REFUSED, Call, encode_message
 from concoord_ray.roles.member_directory import Boot
 from concoord_ray.runtime.timer import LONGEST_DELAY_S
 from concoord_ray.testing.clock import Clock
+from concoord_ray.testing.local_tasks import LocalTasks
 from concoord_ray.testing.mocks import sharing_mocks
 from concoord_ray.testing.object_refs import LocalRef, known_to_ray
 from concoord_ray.testing.replica import InProcessReplica
@@ -167,6 +169,7 @@ class _Ensembles:
         self._settings = {"acceptors": 1, "replicas": 1, **_PATIENT, **settings}
         config_of(**self._settings)  # Refuse bad settings now, and not at the first call.
         self.clock = Clock()
+        self.tasks = LocalTasks(self.clock)
         self.running: dict[str, EnsembleConnection] = {}
         self._lock = threading.RLock()
         self._pid = os.getpid()
@@ -183,7 +186,9 @@ class _Ensembles:
             if name not in self.running:
                 config = config_of(**{**settings, **self._settings})
                 plan = Plan(name=name, ensemble=uuid.uuid4().hex, secret=secrets.token_bytes(32), config=config)
-                self.running[name] = _LocalConnection(plan, self.clock, restarts=self._restarts)
+                started = _LocalConnection(plan, self.clock, restarts=self._restarts)
+                started.client.replica.on_orders = partial(self.tasks.wake, started.client.replica)
+                self.running[name] = started
             return self.running[name]
 
     def stop(self, name: str) -> None:
@@ -283,6 +288,8 @@ def local(*, restart_every_call: bool = False, **settings: Any) -> Iterator[Loca
     Ray tasks and actors cannot reach this ensemble. ``settings`` are fields of ``concoord_ray.config.Config``, and take
     precedence over those of ``concoord.init``.
 
+    The tasks that methods call run on threads of this process, and ``advance`` waits up to 2 s for them.
+
     With ``restart_every_call``, the ensemble goes on from a snapshot after every call, timer and round of tasks.
     If that fails, SnapshotFailed is raised by the next blocking call or ``advance`` to end, or else by the block.
     """
@@ -291,6 +298,7 @@ def local(*, restart_every_call: bool = False, **settings: Any) -> Iterator[Loca
         contextlib.closing(_Ensembles(settings, restarts=restart_every_call)) as ensembles,
         standing_in(ensembles),
         known_to_ray(),
+        ensembles.tasks.in_place_of_ray(),
         sharing_mocks(),
         import_time_handles.created_again(in_every_ensemble=True),
     ):

@@ -7,7 +7,7 @@ import logging
 import secrets
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import ConcoordError
@@ -53,6 +53,8 @@ class InProcessReplica:
         self.last_traceback = ""
         #: ``Batch.crowded`` for the next slot.
         self._crowded: tuple[int, ...] = ()
+        #: Wakes the dispatcher of a job.
+        self.on_orders: Callable[[str], None] = lambda _: None
         self._lock = threading.RLock()
         client.tracker.messenger.send = self.receive  # type: ignore[method-assign]
         client.start()
@@ -148,6 +150,9 @@ class InProcessReplica:
             for raised in errors:
                 if is_for_call and raised.traceback:  # Otherwise the clock moves, and reports what fails itself.
                     logger.error("%s has raised:\n%s", raised.timer, raised.traceback)
+            for job, record in self.machine.state.dispatchers.jobs.items():
+                if record.has_news:
+                    self.on_orders(job)
             self.send(*applied.replies)
         return applied.replies
 

@@ -17,7 +17,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 #: Packages that must be deterministic. import-linter checks their imports.
-CORE = ("objects", "paxos", "pickling", "protocol", "replication", "runtime", "state_machine")
+CORE = ("objects", "outgoing", "paxos", "pickling", "protocol", "replication", "runtime", "state_machine")
 #: Attributes that lead from Ray's public objects to its private ones.
 INSIDES_OF_RAY = {"core_worker", "gcs_client", "global_worker", "_on_completed"}
 #: Absolute paths of one machine, and package registries.

@@ -14,8 +14,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from types import CoroutineType
-from typing import Any, NamedTuple
+from types import CoroutineType, FunctionType, MethodType
+from typing import Any, NamedTuple, cast
 
 from concoord_ray.errors import ConcoordError, NoSuchObject
 from concoord_ray.pickling import values
@@ -26,6 +26,11 @@ from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Primitive
 from concoord_ray.runtime.safe_repr import text_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
+
+_NO_REMOTE = (
+    "{0} has no attribute 'remote', which only Ray's tasks and actors have here. A replicated method has other "
+    "replicated objects themselves, and not handles: call it directly, as in {0}(...)."
+)
 
 
 @stored("RevocableGrant")
@@ -103,6 +108,8 @@ def raised(error: BaseException) -> Answer:
         return error.answer
     if not issubclass(type(error), Exception):  # SystemExit and the like must not end the caller.
         error = RuntimeError(f"a replicated method raised {type(error).__name__}({text_of(error)})")
+    if type(error) is AttributeError and error.name == "remote" and type(error.obj) in (FunctionType, MethodType, type):
+        error.args = (_NO_REMOTE.format(cast("Any", error.obj).__name__),)
     return Answer(Outcome.RAISED, encode_exception(error))
 
 

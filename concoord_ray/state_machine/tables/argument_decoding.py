@@ -70,6 +70,26 @@ class ArgumentDecoder:
             record.group.add_classes(classes.classes(), classes.imported, self._objects.library)
         return arguments
 
+    def decode_result(self, object_id: int, data: bytes) -> Any:
+        """Return the result of an outgoing call. Its classes join the object's group, as those of an argument do.
+
+        No other group can join, since the object's code may be running. So only its own group's handles are allowed.
+        """
+        group = self._objects.group(object_id) or Group()
+
+        def resolve(ensemble: str, id_or_key: int | FamilyKey) -> Any:
+            given: list[int] = []
+            instance = self._resolve_handle(given, ensemble, id_or_key)
+            if given[0] not in group.objects:
+                raise TypeError("it has the handle of another replicated object, which only an argument can bring")
+            return instance
+
+        classes = self._classes_of(group.objects.get(object_id) or group.objects[group.first_id])
+        result = classes.load(data, resolve)
+        if classes.received or classes.imported:
+            group.add_classes(classes.classes(), classes.imported, self._objects.library)
+        return result
+
     def join_groups(self, record: Record, given: list[int]) -> bool:
         """Merge the groups of the objects ``given`` into that of ``record``. Return whether any was merged."""
         others = dict.fromkeys(self._objects[object_id].group for object_id in given)

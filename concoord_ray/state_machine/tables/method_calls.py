@@ -119,9 +119,9 @@ class MethodCaller:
             return _TRUE if result else _NONE
         if type(result) in PLAIN_TYPES or object_id not in self._objects.by_id:
             return value(result)
-        return value(result, partial(self._objects_in_groups, (object_id,)))
+        return value(result, partial(self.objects_in_groups, (object_id,)))
 
-    def _objects_in_groups(self, object_ids: Iterable[int]) -> values.Objects:
+    def objects_in_groups(self, object_ids: Iterable[int]) -> values.Objects:
         """Return the objects in the groups of these objects, also deleted ones, by the identity of their instances."""
         ensemble = self._objects.ensemble
         by_identity: dict[int, tuple[str, Any]] = {}
@@ -177,7 +177,7 @@ class MethodCaller:
             return _make_sendable(record.instance, method, result)
         if given and flags & _READONLY:
             # A read does not merge groups, so ``encode_result`` would not know the objects among its arguments.
-            return value(result, partial(self._objects_in_groups, (record.info.object_id, *given)))
+            return value(result, partial(self.objects_in_groups, (record.info.object_id, *given)))
         return result
 
     def _invoke_special(self, record: Record, context: CallContext, command: Call, flags: int | None) -> Any:

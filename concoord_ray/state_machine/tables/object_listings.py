@@ -71,7 +71,7 @@ def _details_of(record: Record) -> ListedObject:
 
 def describe_object(
     objects: ObjectTable, command: DescribeObject, sessions: Iterable[Session], copies_of: Callable[[Group], str]
-) -> bytes | Answer:
+) -> ObjectReport | Answer:
     """Answer ``DescribeObject``. ``copies_of`` says how a group is replicated by state."""
     info = objects.info(command.object_id) if command.object_id else objects.find(command.name)
     if info is None:
@@ -86,7 +86,7 @@ def describe_object(
         size_bytes, fault = _measure(record)
         text = short_repr(record.instance)
         replicated_by_state = copies_of(record.group)
-    report = ObjectReport(
+    return ObjectReport(
         info=info,
         origin=record.code.origin,
         text=text,
@@ -96,7 +96,6 @@ def describe_object(
         timer_failure=record.timer_failure,
         replicated_by_state=replicated_by_state,
     )
-    return encode_message(report)
 
 
 def _measure(record: Record) -> tuple[int | None, str]:

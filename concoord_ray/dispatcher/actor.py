@@ -1,0 +1,210 @@
+"""The Ray actor around a dispatcher.
+
+Processes of the next release call it by its class's name, so the class stays in this module, and keeps its methods.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import gc
+import logging
+import os
+import queue
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any
+
+import ray
+
+import concoord_ray.api.handle  # noqa: F401  # It teaches the picklers to make handles.
+from concoord_ray.client.pending_call import PARKS
+from concoord_ray.client_on_ray import stored_refs
+from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, connection_to
+from concoord_ray.cluster import gcs
+from concoord_ray.cluster.dispatchers import forget_dispatcher
+from concoord_ray.config import Config
+from concoord_ray.dispatcher.loop import RETRY_S, Dispatcher
+from concoord_ray.dispatcher.shelf import Shelf
+from concoord_ray.errors import ConcoordError, NoSuchObject, SessionExpired
+from concoord_ray.pickling import ray_refs
+from concoord_ray.protocol.callers import cluster_of
+from concoord_ray.protocol.commands import AwaitOrders, Command, Exchange
+from concoord_ray.protocol.outgoing import ResultKind, SentRef
+from concoord_ray.ray_private import remote_functions
+from concoord_ray.ray_private.cluster import ended_among
+from concoord_ray.ray_private.object_places import sizes_of
+from concoord_ray.ray_private.worker import own_job
+from concoord_ray.roles.process_priority import raise_priority
+
+logger = logging.getLogger(__name__)
+
+#: How long one wait for the results that nobody awaits lasts: at least, and for each of them. Newer calls wait for it.
+_MEASURE_S = 0.02
+_MEASURE_S_PER_REF = 2e-5
+#: How often a dispatcher asks whether it is still needed.
+_RETIRE_POLL_S = 10.0
+
+
+class _RayBackend:
+    """The ``Backend`` of a real ensemble."""
+
+    load_task = staticmethod(remote_functions.loads)
+
+    def __init__(self, job: str, shelf: Shelf) -> None:
+        self._job = job
+        self._shelf = shelf
+        self._to_measure: queue.SimpleQueue[tuple[Any, Callable[[int], None]]] = queue.SimpleQueue()
+        self._measuring: dict[Any, list[Callable[[int], None]]] = {}
+
+    def submit(self, callee: Any, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
+        return (callee.options(**options) if options else callee).remote(*args, **kwargs)
+
+    def put(self, value: Any) -> Any:
+        return ray.put(value)
+
+    def describe(self, ref: Any) -> SentRef:
+        return stored_refs.describe(ref, self._job)
+
+    def rebuild(self, sent: SentRef) -> Any:
+        # A result in the log counts, even if a later execution of its call has had another.
+        is_in_log = sent.result is not None and sent.result.kind is not ResultKind.STORED
+        ref = None if is_in_log else self._shelf.get(sent.key)
+        return stored_refs.rebuild(sent) if ref is None else ref
+
+    def measure(self, ref: Any, then: Callable[[int], None]) -> None:
+        self._to_measure.put((ref, then))
+
+    def measure_some(self) -> None:
+        """Wait a moment for results to measure. Ray's callbacks would not do, since they fetch the value."""
+        while not (self._measuring and self._to_measure.empty()):
+            ref, then = self._to_measure.get()
+            self._measuring.setdefault(ref, []).append(then)
+        refs = list(self._measuring)
+        wait_s = _MEASURE_S + _MEASURE_S_PER_REF * len(refs)
+        ready, _ = ray.wait(refs, num_returns=len(refs), timeout=wait_s, fetch_local=False)
+        for ref, size_bytes in zip(ready, sizes_of(ready), strict=True):
+            for then in self._measuring.pop(ref):
+                then(size_bytes)
+
+
+class _RayLink:
+    """The ``EnsembleLink`` of a real ensemble: this process's ordinary connection."""
+
+    def __init__(self, name: str, ensemble: str) -> None:
+        self._name = name
+        self.ensemble = ensemble
+
+    def _connection(self) -> EnsembleConnection:
+        connection = connection_to(self._name, self.ensemble)
+        if connection.plan.ensemble != self.ensemble:
+            raise NoSuchObject(f"Another ensemble has taken the name {self._name!r}.")
+        return connection
+
+    @property
+    def config(self) -> Config:
+        return self._connection().client.tracker.messenger.boot.config
+
+    def find_site(self) -> str | None:
+        try:
+            run = gcs.find_record(self._name).run
+        except ray.exceptions.RayError as error:  # The GCS is away.
+            logger.info("cannot tell whether this cluster has %r: %r", self._name, error)
+            return None
+        return None if run is None or run.is_guest else run.plan.first_run_id
+
+    def is_gone(self) -> bool:
+        """Return whether the ensemble has ended in this cluster."""
+        plan = gcs.find_plan(self._name)
+        return plan is None or plan.ensemble != self.ensemble
+
+    def call(self, command: Command, *, readonly: bool = False) -> Any:
+        client = self._connection().client
+        result = client.call(command, readonly=readonly, flags=PARKS if type(command) is AwaitOrders else 0)
+        if type(command) is Exchange and client.tracker.may_have_expired():
+            raise SessionExpired("This process has paused, so another dispatcher may have these orders by now.")
+        return result
+
+
+class DispatcherActor:
+    """Runs a ``Dispatcher`` on threads of its own. Its methods serve the processes that store and read refs."""
+
+    def __init__(self, name: str, ensemble: str, job: str) -> None:
+        raise_priority()
+        gc.freeze()
+        self._job = job
+        self._link = _RayLink(name, ensemble)
+        self._shelf = Shelf()
+        backend = _RayBackend(job, self._shelf)
+        ray_refs.of_ray = ray_refs.RefFunctions(backend.describe, backend.rebuild, stored_refs.deposit)
+        self._dispatcher = Dispatcher(job, self._link, self._shelf, backend)
+        self._own_actor = ray.get_runtime_context().current_actor
+        for step in (self._dispatcher.turn, self._await_orders, backend.measure_some, self._retire_if_unused):
+            threading.Thread(target=_repeat, args=(step,), name="concoord-dispatcher", daemon=True).start()
+
+    async def keep(self, refs: dict[str, Any]) -> None:
+        """Keep the values of these refs, given by their keys, while the state has them."""
+        self._shelf.keep(refs)
+
+    async def lend(self, wanted: set[str], leased: set[str]) -> dict[str, Any]:
+        """Keep the refs with all these keys for a while more, and return those ``wanted`` that are here."""
+        self._shelf.renew(wanted | leased)
+        return {key: ref for key in wanted if (ref := self._shelf.get(key)) is not None}
+
+    async def result_of(self, key: str) -> Any:
+        """Return the result of an outgoing call, or raise its error."""
+        found: Future[Any] = Future()
+        found.set_running_or_notify_cancel()
+        self._dispatcher.hand_out(key, found.set_result)
+        ref = await asyncio.wrap_future(found)
+        if ref is None:
+            raise stored_refs.lost_error(key)
+        return await ref
+
+    async def leave(self) -> None:
+        """Stop making calls, since the ensemble is being shut down."""
+        has_left: Future[None] = Future()
+        self._dispatcher.leave(functools.partial(has_left.set_result, None))
+        await asyncio.wrap_future(has_left)
+
+    async def ping(self) -> int:
+        """Return the id of this process."""
+        return os.getpid()
+
+    def _await_orders(self) -> None:
+        """Wake the dispatcher when another caller's command, or a timer, has made orders."""
+        self._dispatcher.wake().wait()
+        try:
+            if term := self._dispatcher.term:
+                self._link.call(AwaitOrders(self._job, term))
+                return
+        except ConcoordError as error:
+            logger.info("the dispatcher of job %s waits again: %s", self._job, error)
+        time.sleep(RETRY_S)
+
+    def _retire_if_unused(self) -> None:
+        """End this actor for good if its ensemble is gone, or if its job has ended and has left nothing to serve."""
+        time.sleep(_RETIRE_POLL_S)
+        try:
+            if not self._link.is_gone():
+                is_of_this_cluster = cluster_of(self._job) == cluster_of(own_job())
+                if self._dispatcher.is_needed or (is_of_this_cluster and not ended_among([self._job])):
+                    return
+                if self._dispatcher.has_objects():  # The job may have created one just before its end.
+                    return
+            forget_dispatcher(self._job, self._link.ensemble)
+            ray.kill(self._own_actor, no_restart=True)
+        except Exception as error:  # Ray raises various errors while its GCS is away.
+            logger.info("the dispatcher of job %s cannot tell whether it is needed: %r", self._job, error)
+
+
+def _repeat(step: Callable[[], None]) -> None:
+    """Run a step for ever. If it raises, end the process, so that Ray starts another dispatcher."""
+    try:
+        while True:
+            step()
+    except BaseException:
+        logger.critical("the dispatcher has failed, and restarts", exc_info=True)
+        os._exit(1)

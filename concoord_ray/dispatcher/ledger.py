@@ -1,0 +1,81 @@
+"""A dispatcher's side of the exchanges in one term: what it has yet to tell the ensemble."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from itertools import islice
+
+import msgspec
+
+from concoord_ray.config import Config
+from concoord_ray.protocol.commands import Exchange
+from concoord_ray.protocol.outgoing import EXCHANGE_BYTES, EXCHANGE_CALLS, CallNews, Orders, RefResult
+
+#: The code of so many tasks is kept, and is not sent again.
+_KNOWN_TASKS = 32
+
+_decode_orders = msgspec.msgpack.Decoder(Orders).decode
+
+
+class Ledger:
+    """Makes one ``Exchange`` after another.
+
+    Each confirms all orders of the last answer, so no order comes twice. A confirmation alone is not worth a command,
+    and waits for the next result.
+    """
+
+    def __init__(self, job: str, term: int, config: Config) -> None:
+        self.job = job
+        self.term = term
+        self._most_bytes = min(EXCHANGE_BYTES, config.max_payload_bytes // 4)
+        self._news: defaultdict[int, CallNews] = defaultdict(CallNews)
+        self._results: deque[tuple[int, str, int, RefResult]] = deque()
+        self._code: dict[bytes, bytes] = {}
+        #: The exchange that has no answer yet. It is sent again as it is, whether or not it was executed.
+        self._unanswered: Exchange | None = None
+        self._is_called_for = True
+
+    @property
+    def is_due(self) -> bool:
+        """Whether there is a reason for an exchange."""
+        return self._is_called_for or bool(self._results) or self._unanswered is not None
+
+    def call_for_exchange(self) -> None:
+        """Record that the ensemble has new orders."""
+        self._is_called_for = True
+
+    def add_result(self, object_id: int, call_id: str, index: int, result: RefResult) -> None:
+        """Record a result of a call."""
+        self._results.append((object_id, call_id, index, result))
+
+    def add_dropped(self, object_id: int, ref_id: str, *, was_handed_out: bool) -> None:
+        """Record that the ref of an unread error is gone."""
+        self._news[object_id].dropped[ref_id] = was_handed_out
+        self._is_called_for = True
+
+    def next_exchange(self) -> Exchange:
+        """Return the command to send. It is the same until ``take_answer`` is called."""
+        if self._unanswered is None:
+            size_bytes = n_results = 0
+            while self._results and size_bytes < self._most_bytes and n_results < EXCHANGE_CALLS:
+                object_id, call_id, index, result = self._results.popleft()
+                self._news[object_id].results.append((call_id, index, result))
+                size_bytes += len(result.payload) + len(result.text)
+                n_results += 1
+            self._unanswered = Exchange(self.job, self.term, dict(self._news), tuple(self._code))
+            self._news.clear()
+            self._is_called_for = False
+        return self._unanswered
+
+    def take_answer(self, answer: bytes) -> Orders:
+        """Return the orders in the answer to the last exchange, with the code of all their tasks."""
+        orders = _decode_orders(answer)
+        self._unanswered = None
+        self._is_called_for |= orders.has_more
+        for order in orders.orders:
+            self._news[order.object_id].received.append((order.call_id, order.revision))
+        for object_id in orders.deleted:
+            self._news[object_id].knows_deletion = True
+        orders.code |= self._code
+        self._code = dict(islice(orders.code.items(), _KNOWN_TASKS))
+        return orders

@@ -1,0 +1,249 @@
+"""Carry out the orders of one term: submit calls to Ray, cancel them, and put their results into the ledger."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import os
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, NamedTuple, Protocol
+
+import ray
+
+from concoord_ray.client import calls
+from concoord_ray.client_on_ray.stored_refs import as_error_of_ray
+from concoord_ray.dispatcher.ledger import Ledger
+from concoord_ray.dispatcher.results import encode_outcome
+from concoord_ray.dispatcher.shelf import Shelf
+from concoord_ray.pickling.caller_classes import decode
+from concoord_ray.pickling.ray_refs import refs_among
+from concoord_ray.pickling.references import Reference
+from concoord_ray.protocol.outgoing import (
+    LARGE_RESULT_BYTES,
+    Order,
+    Orders,
+    RefResult,
+    ResultKind,
+    SentRef,
+    Submission,
+    key_of_result,
+)
+from concoord_ray.ray_private.actor_handles import handle_of
+from concoord_ray.ray_private.remote_functions import parts_of, retries_of
+
+logger = logging.getLogger(__name__)
+
+#: Ray's default for ``max_retries``.
+TASK_RETRIES = 3
+#: So many tasks and handles of actors are kept unpickled.
+_CACHED = 4096
+_LOST = "the process that had submitted this call for a replicated object was lost, or its cluster"
+
+
+class Backend(Protocol):
+    """The part of Ray that a local ensemble replaces."""
+
+    def load_task(self, code: bytes) -> Any:
+        """Return the remote function that a ``RemoteTask`` stands for."""
+
+    def submit(self, callee: Any, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
+        """Call a remote function or the method of an actor, and return what its ``.remote()`` returns."""
+
+    def put(self, value: Any) -> Any:
+        """Return a ref with this value. One of Ray's errors is raised where the ref is read."""
+
+    def measure(self, ref: Any, then: Callable[[int], None]) -> None:
+        """Call ``then`` on any thread, with the size of a call's result, when that is there. Do not fetch it."""
+
+    def describe(self, ref: Any) -> SentRef:
+        """Return a ref as the replicas store it."""
+
+    def rebuild(self, sent: SentRef) -> Any:
+        """Return the ref for one of the replicated state."""
+
+
+class _Expected(NamedTuple):
+    """One result that the ensemble waits for. It has the ref, since Ray aborts if that is freed before its callback."""
+
+    object_id: int
+    call_id: str
+    position: int
+    ref: Any
+    is_awaited: bool
+
+
+class Submitter:
+    """Has the running calls. All its methods run on the dispatcher's thread, and ``post`` passes a step to that."""
+
+    def __init__(
+        self,
+        ensemble: str,
+        ledger: Ledger,
+        shelf: Shelf,
+        backend: Backend,
+        post: Callable[[Callable[[], None]], None],
+        most_bytes: int,
+    ) -> None:
+        self.ledger = ledger
+        self._ensemble = ensemble
+        self._shelf = shelf
+        self._backend = backend
+        self._post = post
+        self._most_bytes = most_bytes
+        #: By object and call, the refs that have no result yet, by their positions.
+        self._running: dict[int, dict[str, dict[int, Any]]] = {}
+        self._task_of = functools.lru_cache(_CACHED)(backend.load_task)
+        self._actor_of = functools.lru_cache(_CACHED)(handle_of)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no call is running."""
+        return not self._running
+
+    def carry_out(self, orders: Orders) -> None:
+        """Carry out the orders of one answer, in their order."""
+        for order in orders.orders:
+            if order.submission is not None:
+                self._start(order, order.submission, orders.code)
+            elif order.cancel is not None:
+                _cancel(self._running.get(order.object_id, {}).get(order.call_id, {}), order.cancel)
+            for position, result in order.fetch.items():
+                ref = self._backend.rebuild(SentRef(result.text, result))
+                self._fetch(_Expected(order.object_id, order.call_id, position, ref, is_awaited=True))
+        for object_id in orders.deleted:
+            self._cancel_calls_of(object_id)
+
+    def cancel_all(self) -> None:
+        """Cancel the running calls, since the term is over."""
+        for object_id in self._running:
+            self._cancel_calls_of(object_id)
+
+    def _cancel_calls_of(self, object_id: int) -> None:
+        for refs in reversed(self._running.get(object_id, {}).values()):  # Else each would make room for the next.
+            _cancel(refs, {})
+
+    # Submitting.
+
+    def _start(self, order: Order, call: Submission, code: dict[bytes, bytes]) -> None:
+        try:
+            refs = self._submit(order, call, code)
+        except BaseException as error:  # Unpickling runs user code, which may raise anything.
+            refs = [self._backend.put(as_error_of_ray(error))] * len(call.awaited)
+        self._running.setdefault(order.object_id, {})[order.call_id] = dict(enumerate(refs))
+        for position, (ref, is_awaited) in enumerate(zip(refs, call.awaited, strict=True)):
+            expected = _Expected(order.object_id, order.call_id, position, ref, is_awaited)
+            self._shelf.pin(self._key_of(expected), ref)
+            if is_awaited:
+                self._fetch(expected)
+            else:
+                self._backend.measure(ref, functools.partial(self._measured, expected))
+
+    def _submit(self, order: Order, call: Submission, code: dict[bytes, bytes]) -> list[Any]:
+        """Submit a call, and return its refs. Raises the call's error if it cannot or must not run."""
+        if order.cancel is not None:
+            raise ray.exceptions.TaskCancelledError(None, f"The call of {call.name} was cancelled.")
+
+        def resolve(ensemble: str | None, which: Any) -> Any:
+            return self._backend.rebuild(call.refs[which]) if ensemble is None else calls.make_handle(ensemble, which)
+
+        args, kwargs, options = decode(call.arguments, resolve)
+        if isinstance(call.target, bytes):
+            callee = self._task_of(code[call.target])
+            _limit_task(callee, call, options)
+        else:
+            callee = self._find_method(call, call.target, options)
+        if options.get("num_returns") == 0:  # Only a ref tells when the call has ended.
+            options["num_returns"] = 1
+        returned = self._backend.submit(callee, args, kwargs, options)
+        refs = returned if isinstance(returned, list) else [returned]
+        if len(refs) != len(call.awaited) or not isinstance(refs[0], ray.ObjectRef):
+            raise TypeError(
+                f"{call.name} was called, but is a streaming generator, or has a num_returns of its own. In a "
+                f"replicated method, write .options(num_returns=...) with a number, or let it return a list."
+            )
+        return refs
+
+    def _find_method(self, call: Submission, fields: tuple[bytes, str, str, bytes], options: dict[str, Any]) -> Any:
+        """Return the method of an actor, and leave it the retries that the call has not used up."""
+        actor_id, class_name, cluster, data = fields
+        actor = self._actor_of(cluster, data)
+        if call.is_repeat:
+            retries = options.get("max_task_retries")
+            if retries is None:
+                retries = 0 if actor is None else retries_of(getattr(actor, call.name))
+            # Unlike a task, the first execution has not ended with its dispatcher, even if that has left in order.
+            if 0 <= retries < max(1, call.n_losses):
+                raise ray.exceptions.ActorUnavailableError(_LOST, actor_id)
+            options["max_task_retries"] = max(-1, retries - call.n_losses)
+        if actor is None:
+            error = ray.exceptions.ActorDiedError()
+            error.error_msg = f"The actor {class_name} has ended with its job, or was in another Ray cluster."
+            raise error
+        return getattr(actor, call.name)
+
+    # Results.
+
+    def _key_of(self, expected: _Expected) -> str:
+        ref_id = f"{expected.call_id}.{expected.position}"
+        return key_of_result(self.ledger.job, self._ensemble, expected.object_id, ref_id)
+
+    def _measured(self, expected: _Expected, size_bytes: int) -> None:
+        self._post(functools.partial(self._fetch if size_bytes < LARGE_RESULT_BYTES else self._leave_stored, expected))
+
+    def _fetch(self, expected: _Expected) -> None:
+        expected.ref.future().add_done_callback(lambda outcome: self._post(lambda: self._fetched(expected, outcome)))
+
+    def _fetched(self, expected: _Expected, outcome: Future[Any]) -> None:
+        referred: list[Reference] = []
+        result = encode_outcome(outcome, referred, self._most_bytes)
+        # Our pickle of a small result may be somewhat larger than Ray's.
+        is_unfit = result.kind is not ResultKind.VALUE or len(result.payload) >= 2 * LARGE_RESULT_BYTES
+        if is_unfit and not expected.is_awaited and outcome.exception() is None:
+            self._leave_stored(expected)
+            return
+        if referred:
+            self._shelf.keep(refs_among(referred))
+        self._finish(expected, result)
+
+    def _leave_stored(self, expected: _Expected) -> None:
+        key, result = self._backend.describe(expected.ref)
+        assert result is not None
+        self._shelf.keep({key: expected.ref})
+        self._finish(expected, result)
+
+    def _finish(self, expected: _Expected, result: RefResult) -> None:
+        object_id, call_id, position, ref, _ = expected
+        self.ledger.add_result(object_id, call_id, position, result)
+        of_object = self._running.get(object_id, {})
+        if of_object.get(call_id, {}).pop(position, None) is None:  # Only a value was fetched.
+            return
+        if not of_object[call_id]:
+            del of_object[call_id]
+        if not of_object:
+            del self._running[object_id]
+        key = self._key_of(expected)
+        if self._shelf.get(key) is ref:  # Otherwise a later term has submitted the call again.
+            self._shelf.keep({key: ref})
+
+
+def _limit_task(task: Any, call: Submission, options: dict[str, Any]) -> None:
+    """Leave a task the retries that its call has not used up. Raises WorkerCrashedError if it has had all."""
+    if not call.n_losses:
+        return
+    _, defaults = parts_of(task)
+    retries = (defaults | options).get("max_retries")
+    if retries is None:
+        retries = int(os.environ.get("RAY_TASK_MAX_RETRIES", TASK_RETRIES))
+    if 0 <= retries < call.n_losses:
+        raise ray.exceptions.WorkerCrashedError
+    options["max_retries"] = max(-1, retries - call.n_losses)
+
+
+def _cancel(refs: dict[int, Any], keywords: dict[str, bool]) -> None:
+    """Cancel a call by any of its refs."""
+    for ref in list(refs.values())[:1]:
+        try:
+            ray.cancel(ref, **keywords)
+        except (TypeError, ValueError) as error:  # The call has failed before it was submitted.
+            logger.info("a call was not cancelled: %s", error)

@@ -1,0 +1,298 @@
+"""The outbox of one object: its outgoing calls, from ``.remote()`` until their results are in the log."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from itertools import islice
+from types import FrameType
+from typing import Any
+
+from typing_extensions import override
+
+from concoord_ray.errors import FrameTooLarge, Overloaded
+from concoord_ray.outgoing.refs import Ref, cancelled_result
+from concoord_ray.pickling.ray_tasks import RemoteTask
+from concoord_ray.pickling.values import Objects, ValuePickler, encode
+from concoord_ray.protocol.clocks import Clocks
+from concoord_ray.protocol.outgoing import CallNews, Order, RefResult, ResultKind, Submission
+from concoord_ray.protocol.tags import PACKAGE, stored
+from concoord_ray.runtime.context import KeepsTimes, Primitive, current
+
+#: The most unfinished calls of one object.
+MOST_CALLS = 250_000
+#: The most errors that wait to be read. Beyond that the oldest is reported, although its ref may still be awaited.
+_MOST_UNREAD = 1000
+_DELETED = "The replicated object that has made the call is deleted."
+
+
+@stored("OutboxCall")
+@dataclass(slots=True, eq=False)
+class OutboxCall(KeepsTimes):
+    """One unfinished call. Without a ``target`` it only fetches a value from the object store."""
+
+    id: str
+    name: str
+    results: list[Ref]
+    made_ns: int
+    file: str
+    line: int
+    #: As in ``Submission``. The call has its task's code, so that an upgrade does not change it.
+    target: Any = None
+    code: bytes = b""
+    arguments: bytes = b""
+    refs: list[Ref] = field(default_factory=list)
+    #: By index, the results that are in the object store and are awaited. Their values have yet to come.
+    fetching: dict[int, Ref] = field(default_factory=dict)
+    cancel: dict[str, bool] | None = None
+    revision: int = 0
+    #: Whether the present dispatcher may have the call, and whether it has said so.
+    is_offered: bool = False
+    is_received: bool = False
+    is_repeat: bool = False
+    n_losses: int = 0
+
+    @property
+    def label(self) -> str:
+        """The task, or the actor's class and method."""
+        if self.target is None:
+            return f"the value of {self.name or 'a ref'}"
+        return self.name if self.code else f"{self.target[1]}.{self.name}"
+
+    def order(self, object_id: int) -> Order:
+        """Return the call's order."""
+        submission = None
+        if self.target is not None and not self.is_received:
+            submission = Submission(
+                name=self.name,
+                target=self.target,
+                arguments=self.arguments,
+                refs=[ref.to_send() for ref in self.refs],
+                awaited=[ref.is_awaited for ref in self.results],
+                is_repeat=self.is_repeat,
+                n_losses=self.n_losses,
+            )
+        fetch = {index: ref.outcome for index, ref in self.fetching.items() if ref.outcome is not None}
+        return Order(object_id, self.id, self.revision, submission, fetch, self.cancel)
+
+    def note_offer(self) -> None:
+        """Record that the order is in an answer, so that the call may run from now on."""
+        self.is_offered = True
+
+    @override
+    def _shift_times(self, by: Clocks) -> None:
+        self.made_ns += by.time_ns
+
+
+class _ArgumentPickler(ValuePickler):
+    """Leaves the refs out of the bytes, since their calls may end before the bytes are sent."""
+
+    @override
+    def persistent_id(self, obj: Any) -> Any:
+        if type(obj) is not Ref:
+            return super().persistent_id(obj)
+        refs: Any = self.referred
+        refs.append(obj)
+        return None, len(refs) - 1
+
+
+@stored("CallOutbox")
+class CallOutbox(Primitive):
+    """The unfinished calls of one object, in the order in which they were made."""
+
+    def __init__(self, object_id: int) -> None:
+        self.object_id = object_id
+        self._calls: dict[str, OutboxCall] = {}
+        #: The calls whose present order the dispatcher has not confirmed.
+        self._unconfirmed: dict[str, OutboxCall] = {}
+        #: The errors that no code has read, by the id of their ref; each with the name of its task.
+        self._unread: dict[str, tuple[str, RefResult]] = {}
+        self._n_made = 0
+        #: The ensemble, this object's id there, and the term of the dispatcher that was last offered calls.
+        self._served_by = "", 0, 0
+        #: The text of each result's key, with a place for the ref's id.
+        self._key_format = ""
+        self._has_ended = False
+
+    def __len__(self) -> int:
+        return len(self._calls)
+
+    def __iter__(self) -> Iterator[OutboxCall]:
+        return iter(self._calls.values())
+
+    # For the object's code.
+
+    def call(self, target: Any, parts: tuple[Any, Any, Any], objects: Callable[[], Objects], most_bytes: int) -> Any:
+        """Add a call of a task or an actor's method, with its args, kwargs and options. Return its ref or refs."""
+        is_task = type(target) is RemoteTask
+        _, _, options = parts
+        n_results = options.get("num_returns")
+        if n_results is None:
+            n_results = target.num_returns if is_task else 1
+        if type(n_results) is not int or n_results < 0:
+            raise TypeError(
+                f"A replicated method cannot call {target.name} with num_returns={n_results!r}, as for a streaming "
+                f"generator. Return a list, or make one call for each item."
+            )
+        refs: list[Any] = []
+        arguments = encode(parts, refs, objects, _ArgumentPickler)
+        if len(arguments) > most_bytes:
+            raise FrameTooLarge(
+                f"The arguments of {target.name} have over {most_bytes} bytes, so it was not called. Pass bulk data "
+                f"by a ref: that of a task which loads them, or one that the caller has made with ray.put."
+            )
+        call = self._add(target.name, max(1, n_results))
+        call.target = target.digest if is_task else target.actor._fields
+        call.code = target.code if is_task else b""
+        call.arguments = arguments
+        call.refs = refs
+        for ref in refs:
+            ref.is_passed_on = True
+            if ref.source is not None:
+                ref.source.note_read(ref)
+        if n_results == 0:
+            return None
+        return call.results[0] if n_results == 1 else list(call.results)
+
+    def fetch(self, ref: Ref) -> Ref:
+        """Return a ref that gets the value which ``ref`` has in the object store."""
+        call = self._add(ref.name, 1)
+        call.fetching[0] = ref
+        return call.results[0]
+
+    def _add(self, name: str, n_results: int) -> OutboxCall:
+        if len(self._calls) >= MOST_CALLS:
+            raise Overloaded(
+                f"This object has {MOST_CALLS} unfinished calls of Ray, and cannot make more until some have ended. "
+                f"Limit them with an asyncio.Semaphore."
+            )
+        effects = current().effects
+        self._n_made += 1
+        # With the time, an id is not used again even if the object goes back to an earlier state.
+        call_id = f"{self.object_id:x}_{effects.time_ns:x}_{self._n_made:x}"
+        results = [Ref(f"{call_id}.{index}", name, self) for index in range(n_results)]
+        call = self._calls[call_id] = OutboxCall(call_id, name, results, effects.time_ns, *_calling_line())
+        if self._has_ended:
+            self.end()
+        else:
+            self._revise(call)
+        return call
+
+    def _revise(self, call: OutboxCall) -> None:
+        """Have the dispatcher told of a call that is new or has changed."""
+        call.revision += 1
+        self._unconfirmed[call.id] = call
+        current().effects.note_orders(self.object_id)
+
+    def cancel(self, ref: Ref, keywords: dict[str, bool]) -> None:
+        """Cancel a ref's call, unless it has ended. Ray decides whether that is in time."""
+        call = self._calls.get(ref.id.partition(".")[0])
+        if call is None:
+            return
+        if keywords["force"] and not call.code:
+            raise ValueError("force=True is not supported for the calls of actors.")
+        call.cancel = keywords
+        self._revise(call)
+
+    def key_of(self, ref: Ref) -> str:
+        """Return the key under which the dispatcher has a result."""
+        return self._key_format.format(ref.id)
+
+    def note_read(self, ref: Ref) -> None:
+        """Record that a ref's error need not be reported."""
+        self._unread.pop(ref.id, None)
+
+    # For the state machine.
+
+    def move_to(self, object_id: int, key_format: str) -> None:
+        """Record the present id of the object, and the keys that follow from it."""
+        self.object_id = object_id
+        self._key_format = key_format
+
+    def end(self) -> None:
+        """Fail all calls, since the object is deleted. Other objects of its group may have their refs."""
+        self._has_ended = True
+        for call in list(self._calls.values()):
+            self.fail(call, cancelled_result(_DELETED))
+
+    def fail(self, call: OutboxCall, result: RefResult) -> None:
+        """End a call with an error, without its dispatcher."""
+        for index in range(len(call.results)):
+            self._finish(call, index, result)
+
+    def serve_by(self, ensemble: str, term: int, orderly_terms: list[int]) -> None:
+        """If this is another dispatcher than the last, have it offered all calls. Those that the last had are lost."""
+        last_ensemble, last_id, last_term = self._served_by
+        is_same_object = (last_ensemble, last_id) == (ensemble, self.object_id)
+        if is_same_object and last_term >= term:
+            return
+        self._served_by = ensemble, self.object_id, term
+        is_orderly = is_same_object and last_term in orderly_terms
+        self._unconfirmed = dict(self._calls)
+        for call in self._calls.values():
+            if call.is_offered and call.target is not None:
+                call.is_repeat = True
+                call.n_losses += not is_orderly
+                call.fetching = {}
+            call.is_offered = call.is_received = False
+
+    def next_calls(self, limit: int) -> list[OutboxCall]:
+        """Return the first calls whose orders the dispatcher lacks."""
+        return list(islice(self._unconfirmed.values(), limit))
+
+    def has_call(self, ref_id: str) -> bool:
+        """Return whether the call of a ref is unfinished."""
+        return ref_id.partition(".")[0] in self._calls
+
+    @property
+    def unread_ids(self) -> list[str]:
+        """The ids of the refs whose errors no code has read."""
+        return list(self._unread)
+
+    def take_news(self, term: int, news: CallNews) -> list[tuple[str, RefResult]]:
+        """Apply what the dispatcher has told. Return the errors to report, each with the name of its task."""
+        _, _, present_term = self._served_by  # A replay of kept calls may have brought a later one.
+        for call_id, revision in news.received if term == present_term else ():
+            if (call := self._calls.get(call_id)) is not None:
+                call.is_offered = call.is_received = True
+                if revision == call.revision:
+                    self._unconfirmed.pop(call_id, None)
+        for call_id, index, result in news.results:
+            if (call := self._calls.get(call_id)) is not None:
+                self._finish(call, index, result)
+        n_too_many = max(0, len(self._unread) - _MOST_UNREAD)
+        errors = []
+        for ref_id in (*islice(self._unread, n_too_many), *news.dropped):
+            error = self._unread.pop(ref_id, None)
+            if error is not None and not news.dropped.get(ref_id):
+                errors.append(error)
+        return errors
+
+    def _finish(self, call: OutboxCall, index: int, result: RefResult) -> None:
+        """Give a ref its result, unless it has one. The call ends with its last result."""
+        ref = call.results[index]
+        if ref.outcome is not None:
+            return
+        if result.kind is ResultKind.STORED and ref.is_awaited:
+            # The call stays unfinished, so that it runs again if the dispatcher is lost with the value.
+            if index not in call.fetching:
+                call.fetching[index] = Ref.arrived(result.text, result)
+                self._revise(call)
+            return
+        call.fetching.pop(index, None)
+        is_heeded = ref.is_awaited or ref.is_passed_on or call.cancel is not None or call.target is None
+        ref.settle(result)
+        if ref.has_failed and not is_heeded and not self._has_ended:
+            self._unread[ref.id] = f"{call.label} at {call.file}:{call.line}", result
+        if all(other.outcome is not None for other in reversed(call.results)):
+            del self._calls[call.id]
+            self._unconfirmed.pop(call.id, None)
+
+
+def _calling_line() -> tuple[str, int]:
+    """Return the file and the line of the user's code that is running."""
+    frame: FrameType | None = sys._getframe(2)
+    while frame is not None and str(frame.f_globals.get("__name__")).startswith((f"{PACKAGE}.", "asyncio.")):
+        frame = frame.f_back
+    return ("", 0) if frame is None else (frame.f_code.co_filename, frame.f_lineno)

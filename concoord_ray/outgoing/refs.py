@@ -1,0 +1,258 @@
+"""``Ref``: the ``ObjectRef`` that replicated code has, for the result of its own call or for a caller's value.
+
+Like Ray's, a ref is no future. Each await gets a future of its own, and a copy of the value. So a ``wait_for`` that
+times out leaves the call running, and the ref can be awaited again.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import sys
+import zlib
+from collections.abc import Callable, Generator
+from typing import Any, Protocol
+from weakref import WeakValueDictionary
+
+from typing_extensions import override
+
+from concoord_ray.errors import UnreadableValue
+from concoord_ray.pickling.ray_refs import ReplicatedRef
+from concoord_ray.pickling.task_errors import errors_of_ray, task_error
+from concoord_ray.pickling.values import encode
+from concoord_ray.protocol.outgoing import RefKey, RefResult, ResultKind, SentRef, keys_in
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.context import current, executing
+from concoord_ray.runtime.safe_repr import ADDRESS, identity, summary_of
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
+
+#: The size of Ray's ids of objects.
+_ID_BYTES = 28
+
+#: The refs of this process on whose end something depends: those that keep values in the object store, or have failed.
+watched: WeakValueDictionary[int, Ref] = WeakValueDictionary()
+
+
+class RefSource(Protocol):
+    """The outbox whose call has a ref as its result."""
+
+    def key_of(self, ref: Ref) -> str:
+        """Return the key under which the dispatcher has the result."""
+
+    def note_read(self, ref: Ref) -> None:
+        """Record that the ref's error need not be reported."""
+
+    def cancel(self, ref: Ref, keywords: dict[str, bool]) -> None:
+        """Cancel the ref's call, unless it has ended."""
+
+
+@stored("Ref")
+class Ref(ReplicatedRef):
+    """A reference to a value. It is compared and hashed by its id, which is the same on all replicas."""
+
+    __slots__ = ("__weakref__", "_shared", "_waiting", "holder_id", "id", "is_passed_on", "name", "outcome", "source")
+
+    def __init__(self, ref_id: str, name: str = "", source: RefSource | None = None) -> None:
+        self.id = ref_id
+        #: The task or method whose result this is, and the outbox of the call. A caller's ref has neither.
+        self.name = name
+        self.source = source
+        #: None while the call is unfinished.
+        self.outcome: RefResult | None = None
+        #: Whether another outgoing call has got the ref, and with it any error.
+        self.is_passed_on = False
+        #: The futures of the awaits, and the one that ``asyncio.wait`` looks at.
+        self._waiting: list[Any] = []
+        self._shared: Any = None
+        #: An object of the group that has the ref. It is only reported, and replicas may differ in it.
+        call = executing()
+        self.holder_id = 0 if call is None else call.object_id
+
+    @classmethod
+    def arrived(cls, key: str, result: RefResult) -> Ref:
+        """Return the ref for a value in the object store."""
+        ref = cls(RefKey.parse(key).name)
+        ref.settle(result)
+        return ref
+
+    # The methods of an ``ObjectRef``.
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        """Let ``isinstance(ref, ray.ObjectRef)`` be true. Code that asks has imported Ray."""
+        return getattr(sys.modules.get("ray"), "ObjectRef", Ref)
+
+    def __repr__(self) -> str:
+        return f"ObjectRef({self.hex()})"
+
+    def __eq__(self, other: object) -> bool:
+        return type(other) is Ref and other.id == self.id
+
+    def __hash__(self) -> int:
+        return zlib.crc32(self.id.encode())
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        waiting: Generator[Any, None, Any] = self.future().__await__()
+        return waiting
+
+    def hex(self) -> str:
+        """Return the ref's id as text. For a caller's ref it is Ray's id."""
+        return self.id if self.source is None else hashlib.blake2b(self.id.encode(), digest_size=_ID_BYTES).hexdigest()
+
+    def binary(self) -> bytes:
+        """Return the ref's id as bytes."""
+        return bytes.fromhex(self.hex())
+
+    def future(self) -> Any:
+        """Return a new future of the value."""
+        call = current()
+        if self.outcome is not None and self.outcome.kind is ResultKind.STORED:
+            return call.effects.outbox_of(call.object_id).fetch(self).future()
+        future = call.effects.tasks_of(call.object_id).create_future()
+        if self.outcome is not None:
+            self._resolve(future)
+            return future
+        while self._waiting and self._waiting[-1].done():  # A loop may time out on one ref for days.
+            self._waiting.pop()
+        self._waiting.append(future)
+        return future
+
+    #: ``Tasks.create_task`` looks for the second name, so that ``gather`` needs no task for each ref.
+    as_future = concoord_future = future
+
+    def cancel_call(self, *, force: bool = False, recursive: bool = True) -> None:
+        """Do ``ray.cancel``."""
+        if self.source is None:
+            raise TypeError(f"A method can cancel only its own calls, and {self!r} is a caller's. Cancel it there.")
+        current().effects.changing()
+        self.source.cancel(self, {"force": bool(force), "recursive": bool(recursive)})
+
+    # From Python 3.11 on, ``asyncio.wait`` takes what it is given for futures.
+
+    def _as_shared_future(self) -> Any:
+        self._shared = self._shared or self.future()
+        return self._shared
+
+    def add_done_callback(self, callback: Callable[[Any], object]) -> None:
+        """Have a function called with a future of the value, when that is done."""
+        self._as_shared_future().add_done_callback(callback)
+
+    def remove_done_callback(self, callback: Callable[[Any], object]) -> Any:
+        """Undo ``add_done_callback``."""
+        return self._as_shared_future().remove_done_callback(callback)
+
+    def done(self) -> Any:
+        """Return whether the value or the error is there."""
+        return self._as_shared_future().done()
+
+    def result(self) -> Any:
+        """Return the value of a ref that is ``done``, or raise its error."""
+        return self._as_shared_future().result()
+
+    def exception(self) -> Any:
+        """Return the error of a ref that is ``done``, or None."""
+        return self._as_shared_future().exception()
+
+    # For the outbox.
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether some code waits for the value."""
+        return not all(future.done() for future in self._waiting)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the ref has an error."""
+        return self.outcome is not None and self.outcome.kind in (ResultKind.RAISED, ResultKind.FAILED)
+
+    def kept_keys(self) -> list[str]:
+        """Return the keys of the values in the object store that the ref needs: its own, or those in its value."""
+        if self.outcome is None:
+            return []
+        return [self.outcome.text] if self.outcome.kind is ResultKind.STORED else keys_in(self.outcome.payload)
+
+    def settle(self, result: RefResult) -> None:
+        """Give the ref its result, and wake those that wait. If any does, the result must not be ``STORED``."""
+        self.outcome = result
+        self._watch()
+        waiting = self._waiting
+        self._waiting = []
+        for future in waiting:
+            if not future.done():
+                self._resolve(future)
+
+    def _watch(self) -> None:
+        if self.has_failed or self.kept_keys():
+            watched[identity(self)] = self
+
+    def _resolve(self, future: Any) -> None:
+        assert self.outcome is not None
+        if self.has_failed:
+            if self.source is not None:
+                self.source.note_read(self)
+            future.set_exception(error_of(self.name, self.outcome))
+            return
+        try:
+            future.set_result(_load(self.name, self.outcome))
+        except UnreadableValue as error:
+            future.set_exception(error)
+
+    # Pickles.
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Give only the id, for the comparison of states. Our picklers use the next two methods."""
+        return _unpickled_by_user, (self.id,)
+
+    @override
+    def reduce_to_store(self) -> tuple[Any, ...]:
+        return Ref, (self.id, self.name), (self.source, self.outcome, self.is_passed_on, self._waiting, self._shared)
+
+    @override
+    def to_send(self) -> SentRef:
+        if self.outcome is not None and self.outcome.kind is ResultKind.STORED:
+            return SentRef(self.outcome.text, self.outcome)
+        assert self.source is not None
+        return SentRef(self.source.key_of(self), self.outcome)
+
+    def __setstate__(self, state: tuple[Any, ...]) -> None:
+        self.source, self.outcome, self.is_passed_on, self._waiting, self._shared = state
+        self._watch()
+
+    def __copy__(self) -> Ref:
+        return self
+
+    def __deepcopy__(self, _: object) -> Ref:
+        return self
+
+
+def _unpickled_by_user(_ref_id: str) -> None:
+    raise TypeError("An ObjectRef cannot be unpickled from a method's own pickle. Store the ref itself.")
+
+
+def _load(name: str, result: RefResult) -> Any:
+    """Unpickle the payload of a result with the classes of the running object. Raises UnreadableValue."""
+    call = current()
+    try:
+        return call.effects.load_result(call.object_id, result.payload)
+    except BaseException as error:  # User code may raise anything. A missing library must not cost the object either.
+        if is_out_of_memory(error):
+            raise
+        reason = ADDRESS.sub("", summary_of(error)).rstrip(".")
+    raise UnreadableValue(
+        f"The result of {name or 'this ref'} cannot be unpickled on the replicas: {reason}. Return plain data, or "
+        f"pass the ref on without awaiting it."
+    )
+
+
+def error_of(name: str, result: RefResult) -> BaseException:
+    """Return the exception of a result that is ``RAISED`` or ``FAILED``."""
+    error: BaseException
+    try:
+        error = _load(name, result)
+    except UnreadableValue as unreadable:
+        return task_error(name, f"{result.text}\n{unreadable}", unreadable)
+    return task_error(name, result.text, error) if result.kind is ResultKind.RAISED else error
+
+
+def cancelled_result(reason: str) -> RefResult:
+    """Return the result of a call that no dispatcher will finish."""
+    return RefResult(ResultKind.FAILED, encode(errors_of_ray().TaskCancelledError(None, reason)), reason)

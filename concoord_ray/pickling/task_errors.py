@@ -1,0 +1,63 @@
+"""The exception of a Ray task, as the method that awaits the task gets it.
+
+As in an actor, it is an instance of both ``RayTaskError`` and the class that the task has raised. Ray's own function
+for that makes a new class for each error, and asks for this process's address. These errors are alike on all replicas.
+"""
+
+from __future__ import annotations
+
+import importlib
+from typing import Any
+from weakref import WeakValueDictionary
+
+from concoord_ray.protocol.tags import stored
+
+_combined: WeakValueDictionary[type, type] = WeakValueDictionary()
+
+
+class ErrorOfTask:
+    """The first base of these errors."""
+
+    #: These have the names and the meanings that they have in a ``RayTaskError``.
+    cause: BaseException
+    function_name: str
+    traceback_str: str
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return task_error, (self.function_name, self.traceback_str, self.cause), vars(self)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__") or name == "cause":
+            raise AttributeError(name)
+        return getattr(self.cause, name)
+
+    def __str__(self) -> str:
+        return self.traceback_str
+
+
+def errors_of_ray() -> Any:
+    """Return the module ``ray.exceptions``. An executor imports Ray only when it has to."""
+    return importlib.import_module("ray.exceptions")
+
+
+@stored("task_error")
+def task_error(function_name: str, traceback: str, cause: Any) -> BaseException:
+    """Return the error for a task that has raised ``cause``."""
+    is_group = any(base.__name__ == "BaseExceptionGroup" for base in type(cause).__mro__)
+    try:
+        error = _new_error(type(cause), *((cause.message, cause.exceptions) if is_group else ()))
+    except TypeError:  # The class allows no subclass, or only its own constructor can make an instance.
+        error = _new_error(Exception)
+    vars(BaseException)["args"].__set__(error, (cause,))
+    vars(error).update(cause=cause, function_name=function_name, traceback_str=traceback)
+    return error
+
+
+def _new_error(raised: type, *args: Any) -> BaseException:
+    cls: Any = _combined.get(raised)
+    if cls is None:
+        # A future cannot have a StopIteration.
+        bases = ErrorOfTask, errors_of_ray().RayTaskError, Exception if issubclass(raised, StopIteration) else raised
+        cls = _combined[raised] = type(f"RayTaskError({raised.__name__})", bases, {"__module__": "ray.exceptions"})
+    error: BaseException = cls.__new__(cls, *args)
+    return error

@@ -1,0 +1,168 @@
+"""The records by which an ensemble and its dispatchers exchange outgoing calls. ``outgoing`` says how they are used."""
+
+from __future__ import annotations
+
+import re
+from enum import IntEnum
+from typing import NamedTuple
+
+import msgspec
+
+from concoord_ray.protocol.tags import stored
+
+#: A result of this size or more stays in the object store, unless a method awaits it. It is Ray's own limit.
+LARGE_RESULT_BYTES = 100 << 10
+#: One exchange carries at most this many orders or results, and about this many bytes. Other calls wait behind it.
+EXCHANGE_CALLS = 256
+EXCHANGE_BYTES = 1 << 20
+
+_KEY_PREFIX = "concoord-ref|"
+_KEY = re.compile(rb"concoord-ref\|[\w/.:-]*\|\w*\|[\w.]+;")
+
+
+class RefKey(NamedTuple):
+    """The name under which a dispatcher keeps a value. Its text can be found in a pickle without unpickling that."""
+
+    #: The job whose dispatcher has the value.
+    job: str
+    #: Empty for a value in the object store, which the dispatchers of several ensembles may keep.
+    ensemble: str
+    #: Ray's id of a value in the object store; for a result, the id of the object that has called and that of the ref.
+    name: str
+
+    def __str__(self) -> str:
+        return f"{_KEY_PREFIX}{self.job}|{self.ensemble}|{self.name};"
+
+    @classmethod
+    def parse(cls, text: str) -> RefKey:
+        """Undo ``str``."""
+        return cls(*text[len(_KEY_PREFIX) : -1].split("|"))
+
+
+def key_of_result(job: str, ensemble: str, object_id: int, ref_id: str) -> str:
+    """Return the key for a result of an outgoing call."""
+    return str(RefKey(job, ensemble, f"{object_id}.{ref_id}"))
+
+
+def keys_in(data: bytes) -> list[str]:
+    """Return the keys of the refs in a pickle or a message."""
+    return [key.decode() for key in _KEY.findall(data)]
+
+
+@stored("ResultKind")
+class ResultKind(IntEnum):
+    """The kinds of ``RefResult``."""
+
+    #: The payload is the pickled value.
+    VALUE = 0
+    #: The task has raised the pickled exception, and the text is its traceback.
+    RAISED = 1
+    #: The call has failed in another way, as by the death of its actor. The payload is the pickled error.
+    FAILED = 2
+    #: The value is in the object store. The payload is an encoded ``ObjectPlace``, and the text is the value's key.
+    STORED = 3
+
+
+@stored("RefResult")
+class RefResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """All that the replicas know of a ref's value."""
+
+    kind: ResultKind
+    payload: bytes
+    text: str = ""
+
+
+class ObjectPlace(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """All that a process needs to make an ``ObjectRef`` of a value."""
+
+    cluster: str
+    id: bytes
+    owner_address: bytes
+    #: The value itself, in Ray's form, if no process keeps it.
+    inline: bytes = b""
+
+
+class SentRef(NamedTuple):
+    """A ref on its way out of the ensemble. It has no ``result`` while its call is unfinished."""
+
+    key: str
+    result: RefResult | None
+
+
+class Submission(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A call, as a dispatcher needs it."""
+
+    #: The name of the task, or of the actor's method.
+    name: str
+    #: For a task: the key of its code in ``Orders.code``. For an actor: the fields of its ``ActorHandle``.
+    target: bytes | tuple[bytes, str, str, bytes]
+    #: The pickled (args, kwargs, options), and the refs in them.
+    arguments: bytes
+    refs: list[SentRef]
+    #: For each result, whether a method awaits it already.
+    awaited: list[bool]
+    #: Whether an earlier dispatcher may have submitted the call, and how many of its retries that has used up.
+    is_repeat: bool
+    n_losses: int
+
+
+class Order(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The next things that a dispatcher is to do for one call."""
+
+    object_id: int
+    call_id: str
+    #: A call's order changes when the call is cancelled, and when a value is wanted.
+    revision: int
+    #: None if this dispatcher has the call already.
+    submission: Submission | None
+    #: The results whose values are wanted, by their index.
+    fetch: dict[int, RefResult]
+    #: The keywords of ``ray.cancel``, if that was called.
+    cancel: dict[str, bool] | None
+
+
+class Orders(msgspec.Struct, array_like=True):
+    """The answer to an ``Exchange``."""
+
+    orders: list[Order] = []
+    #: The pickled tasks, by their digests.
+    code: dict[bytes, bytes] = {}
+    #: The objects that were deleted. Their calls are to be cancelled.
+    deleted: list[int] = []
+    #: Whether more orders wait than have fitted.
+    has_more: bool = False
+
+
+class CallNews(msgspec.Struct, array_like=True):
+    """All that a dispatcher has to tell one object. Telling it twice is harmless."""
+
+    #: The id of the call and the revision, for each order that has arrived.
+    received: list[tuple[str, int]] = []
+    #: The id of the call, the index of the result, and the result.
+    results: list[tuple[str, int, RefResult]] = []
+    #: The refs that have failed and are gone, by id, each with whether another process was given it.
+    dropped: dict[str, bool] = {}
+    #: Whether the dispatcher has heard that the object is deleted.
+    knows_deletion: bool = False
+
+
+class RefsInUse(msgspec.Struct, frozen=True, array_like=True):
+    """The answer to a ``FindRefs``."""
+
+    #: The keys of the job's dispatcher that the state has.
+    keys: set[str]
+    #: The object and the ref's id for each error that no method has read, and whether its ref is gone.
+    unread: list[tuple[int, str, bool]]
+    #: Whether the job has objects that may call Ray.
+    has_objects: bool
+
+
+class OutgoingSummary(msgspec.Struct, frozen=True, array_like=True):
+    """The answer to a ``DescribeOutgoing``."""
+
+    #: The jobs that need a dispatcher, and those of them whose calls wait for one.
+    jobs: list[str] = []
+    stalled_jobs: list[str] = []
+    #: Texts that name the objects whose calls are held, and those that have refs. Each is empty if there are none.
+    held: str = ""
+    with_refs: str = ""

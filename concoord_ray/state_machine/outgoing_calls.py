@@ -1,0 +1,291 @@
+"""Execute the commands of dispatchers, and tell them of new calls. The docstring of ``outgoing`` follows one call.
+
+An ``AwaitOrders`` is not parked, since it waits in no object. It gets no answer yet, and a retry executes it again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from concoord_ray.config import Config
+from concoord_ray.errors import FrameTooLarge
+from concoord_ray.outgoing.outbox import CallOutbox, OutboxCall
+from concoord_ray.outgoing.refs import error_of
+from concoord_ray.pickling.values import encode
+from concoord_ray.protocol.applied import DispatchersMissing
+from concoord_ray.protocol.commands import NO_SESSION, Attach, AwaitOrders, Enlist, Exchange, encode_message
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.outgoing import (
+    EXCHANGE_BYTES,
+    EXCHANGE_CALLS,
+    CallNews,
+    Orders,
+    RefResult,
+    ResultKind,
+    key_of_result,
+)
+from concoord_ray.runtime.context import CallContext, Effects, current, entered
+from concoord_ray.state_machine.execution_notes import ExecutionNotes
+from concoord_ray.state_machine.outbox import SlotOutbox
+from concoord_ray.state_machine.state import ReplicatedState
+from concoord_ray.state_machine.tables.answers import Answer, no_such_id, raised, value
+from concoord_ray.state_machine.tables.dispatchers import NO_TERM, JobRecord
+from concoord_ray.state_machine.tables.groups import Record
+from concoord_ray.state_machine.tables.sessions import Session
+
+#: The method that a fault record names, if unpickling a result is at fault.
+_RECEIVING = "the result of a Ray call"
+
+
+def find_outbox(record: Record | None) -> CallOutbox | None:
+    """Return an object's outbox, if it has one and is loaded."""
+    return None if record is None or record.tasks is None else record.tasks.outbox
+
+
+class OutgoingCalls:
+    """Connects the objects' outboxes to their dispatchers."""
+
+    def __init__(
+        self, state: ReplicatedState, effects: Effects, replies: SlotOutbox, notes: ExecutionNotes, config: Config
+    ) -> None:
+        self._state = state
+        self._effects = effects
+        self._replies = replies
+        self._notes = notes
+        #: An answer ends with the order that takes it beyond the first size, and no order may exceed the second.
+        self._exchange_bytes = min(EXCHANGE_BYTES, config.max_payload_bytes // 4)
+        self._order_bytes = config.max_payload_bytes // 2
+
+    # The effects of an object's code.
+
+    def call_ray(self, target: Any, args: tuple[Any, ...], kwargs: dict[str, Any], options: dict[str, Any]) -> Any:
+        """Make an outgoing call for the object whose code is running."""
+        object_id = current().object_id
+        group = self._state.objects.group(object_id)
+        objects = partial(self._state.methods.objects_in_groups, () if group is None else (group.first_id,))
+        return self.outbox_of(object_id).call(target, (args, kwargs, options), objects, self._order_bytes)
+
+    def outbox_of(self, object_id: int) -> CallOutbox:
+        """Return an object's outbox. That of a deleted object has ended."""
+        tasks = self._effects.tasks_of(object_id)
+        if tasks.outbox is None:
+            tasks.outbox = CallOutbox(object_id)
+            if tasks.has_ended:
+                tasks.outbox.end()
+            self.look_at((object_id,))
+        outbox: CallOutbox = tasks.outbox
+        return outbox
+
+    def note_orders(self, object_id: int) -> None:
+        """Have an object's dispatcher ask for orders."""
+        table = self._state.dispatchers
+        if object_id in table.job_of:
+            self._make_due(table.jobs[table.job_of[object_id]], object_id)
+
+    # The lives of objects and sessions.
+
+    def enlist(self, command: Enlist) -> Answer:
+        """Record that an object may call Ray, and answer with its job."""
+        record = self._state.objects.record(command.object_id)
+        return no_such_id(command.object_id) if record is None else value(self._enlist(record))
+
+    def _enlist(self, record: Record, *, is_held: bool = False) -> str:
+        table = self._state.dispatchers
+        info = record.info
+        if info.object_id not in table.job_of:
+            creator = (self._state.objects.record(info.family) or record).creator
+            job = "" if creator is None else creator.job
+            table.enlist(info.object_id, job, is_held=is_held or info.family in table.held)
+            if len(table.jobs[job].objects) == 1:
+                self.report_unserved()
+        return table.job_of[info.object_id]
+
+    def look_at(self, object_ids: Iterable[int]) -> None:
+        """Take up the calls of objects whose data are new here, or whose quarantine has ended."""
+        for record in filter(None, map(self._state.objects.record, object_ids)):
+            if (outbox := find_outbox(record)) is not None:
+                self._enlist(record)
+                self._name_keys(record.info.object_id, outbox)
+                self.note_orders(record.info.object_id)
+
+    def note_copies(self, object_ids: Iterable[int]) -> None:
+        """Take up the orders that the leader's copies of these objects have, and this replica's own results had not."""
+        table = self._state.dispatchers
+        for object_id in object_ids:
+            outbox = find_outbox(self._state.objects.record(object_id))
+            calls = [] if outbox is None else outbox.next_calls(EXCHANGE_CALLS + 1)
+            if object_id not in table.job_of or not all(call.is_offered for call in calls):
+                self.look_at((object_id,))
+            elif calls:
+                table.jobs[table.job_of[object_id]].make_due(object_id)
+
+    def _name_keys(self, object_id: int, outbox: CallOutbox) -> None:
+        job = self._state.dispatchers.job_of[object_id]
+        outbox.move_to(object_id, key_of_result(job, self._state.ensemble, object_id, "{}"))
+
+    def enlisted_among(self, object_ids: Iterable[int]) -> tuple[int, ...]:
+        """Return those of these objects that may call Ray."""
+        return tuple(sorted(self._state.dispatchers.job_of.keys() & object_ids))
+
+    def hold(self, object_ids: Iterable[int]) -> None:
+        """Enlist new objects that are copies of an earlier state. Their calls wait for ``release``."""
+        for record in filter(None, map(self._state.objects.record, object_ids)):
+            self._enlist(record, is_held=True)
+
+    def release(self, object_id: int) -> None:
+        """Let the calls of an object leave, with those of its keys and of their groups."""
+        groups = dict.fromkeys(record.group for record in self._state.keyed_objects.with_members(object_id))
+        self.look_at(self._state.dispatchers.release(member_id for group in groups for member_id in group.objects))
+
+    def forget(self, object_ids: Iterable[int]) -> None:
+        """Have the calls of deleted objects cancelled."""
+        table = self._state.dispatchers
+        for object_id in self.enlisted_among(object_ids):
+            job = table.discharge(object_id)
+            self._make_due(job, object_id)
+            if not job.objects:
+                table.forget_unused()
+                self.report_unserved()
+
+    def end_session(self, session: Session) -> None:
+        """Note that a dispatcher is dead or silent. Its term goes on until another attaches, so it may come back."""
+        for job in list(self._state.dispatchers.jobs.values()):
+            if job.session == session.id:
+                self._wake(job)
+                job.reach_at(NO_SESSION)
+                self._state.dispatchers.forget_unused()
+                self.report_unserved()
+
+    def restored(self) -> None:
+        """Take up a state that has come from a snapshot, perhaps of another ensemble."""
+        for object_id in self._state.dispatchers.job_of:
+            if (outbox := find_outbox(self._state.objects.record(object_id))) is not None:
+                self._name_keys(object_id, outbox)
+        self.report_unserved()
+
+    def report_unserved(self) -> None:
+        """Tell the replica which jobs lack a dispatcher, so that the reconciler starts one."""
+        self._replies.applied.replace_event(DispatchersMissing(self._state.dispatchers.unserved))
+
+    def _make_due(self, job: JobRecord, object_id: int) -> None:
+        if not job.has_news:
+            self._wake(job)
+        job.make_due(object_id, is_news=True)
+
+    def _wake(self, job: JobRecord) -> None:
+        """Answer a dispatcher's ``AwaitOrders``, unless its client has given that up."""
+        session = self._state.sessions.get(job.session)
+        if job.awaiting_seq and session is not None and not session.has_executed((job.awaiting_seq,)):
+            self._replies.reply_and_keep(session, job.awaiting_seq, value(None))
+        job.reach_at(job.session)
+
+    # The dispatchers' commands.
+
+    def attach(self, session: Session, _seq: int, command: Attach) -> Answer:
+        """Begin a new term for a job, and answer with it."""
+        table = self._state.dispatchers
+        if command.site in table.former_sites:
+            return value(NO_TERM)
+        job = table.begin_term(command.job, command.site)
+        self._wake(job)
+        self._find_job(session, command.job, job.term)
+        self.look_at(object_id for object_id in job.objects if find_outbox(self._state.objects.record(object_id)))
+        return value(job.term)
+
+    def _find_job(self, session: Session, name: str, term: int) -> JobRecord | None:
+        """Return a dispatcher's job, and record its session. Return None if its term is over."""
+        job = self._state.dispatchers.jobs.get(name)
+        if job is None or job.term != term or term == NO_TERM:
+            return None
+        if job.session != session.id:
+            self._wake(job)
+            job.reach_at(session.id)
+            self.report_unserved()
+        return job
+
+    def await_orders(self, session: Session, seq: int, command: AwaitOrders) -> Answer | None:
+        """Answer as soon as an exchange would have something new to say."""
+        job = self._find_job(session, command.job, command.term)
+        if job is None or job.has_news:
+            return value(None)
+        job.reach_at(session.id, max(seq, job.awaiting_seq))
+        return None
+
+    def exchange(self, run_ready: Callable[[], None], session: Session, _seq: int, command: Exchange) -> Answer:
+        """Give the objects their results, let their code go on by ``run_ready``, and answer with the next orders."""
+        job = self._find_job(session, command.job, command.term)
+        if job is None:
+            return value(None)
+        job.begin_exchange(command.news)
+        for object_id in list(filter(self._state.objects.find_usable, job.waiting)):
+            for term, news in job.take_waiting(object_id):
+                self._deliver(job, object_id, term, news)
+        run_ready()
+        if command.is_last:
+            self._wake(job)
+            job.end_term(is_orderly=True)
+            return value(None)
+        orders = self._collect_orders(job, command.known_code)
+        job.end_exchange()
+        return value(encode_message(orders))
+
+    def _open(self, job: JobRecord, object_id: int, term: int) -> CallOutbox | None:
+        """Return the outbox of an object that may act, ready to be changed for a dispatcher."""
+        state = self._state
+        outbox = find_outbox(state.objects.find_usable(object_id))
+        if outbox is not None:
+            mark(object_id, _RECEIVING)
+            self._notes.note_run(object_id, _RECEIVING)
+            outbox.serve_by(state.ensemble, term, job.orderly_terms)
+        return outbox
+
+    def _deliver(self, job: JobRecord, object_id: int, term: int, news: CallNews) -> None:
+        outbox = self._open(job, object_id, term)
+        if outbox is None:
+            return
+        with entered(CallContext(self._effects, session=0, seq=0, caller="", object_id=object_id)):
+            for name, result in outbox.take_news(term, news):
+                self._notes.report_background_error(object_id, f"the call of {name}", raised(error_of(name, result)))
+
+    def _collect_orders(self, job: JobRecord, known_code: tuple[bytes, ...]) -> Orders:
+        """Return the next orders. The objects take turns, and one stays due until it has no unconfirmed order."""
+        answer = Orders(has_more=len(job.due) > EXCHANGE_CALLS)
+        size_bytes = 0
+        for object_id in list(islice(job.due, EXCHANGE_CALLS)):
+            if object_id not in job.objects:
+                answer.deleted.append(object_id)
+                continue
+            job.end_turn(object_id)
+            outbox = None if object_id in self._state.dispatchers.held else self._open(job, object_id, job.term)
+            if outbox is None:
+                continue
+            for call in outbox.next_calls(EXCHANGE_CALLS):
+                job.make_due(object_id)
+                order = call.order(object_id)
+                is_code_new = call.code and call.target not in known_code and call.target not in answer.code
+                order_bytes = len(encode_message(order))
+                if order_bytes + len(call.code) > self._order_bytes:  # Its refs have got large values since the call.
+                    self._refuse(outbox, call)
+                    answer.has_more = True
+                    continue
+                call.note_offer()
+                answer.orders.append(order)
+                size_bytes += order_bytes
+                if is_code_new:
+                    answer.code[call.target] = call.code
+                    size_bytes += len(call.code)
+                if size_bytes >= self._exchange_bytes or len(answer.orders) >= EXCHANGE_CALLS:
+                    answer.has_more = True
+                    return answer
+        return answer
+
+    def _refuse(self, outbox: CallOutbox, call: OutboxCall) -> None:
+        text = (
+            f"The call of {call.label} has over {self._order_bytes} bytes, with the values of its refs, so it was not "
+            f"made. Pass fewer at a time, or raise max_frame_bytes with concoord.restart()."
+        )
+        with entered(CallContext(self._effects, session=0, seq=0, caller="", object_id=outbox.object_id)):
+            outbox.fail(call, RefResult(ResultKind.FAILED, encode(FrameTooLarge(text)), text))

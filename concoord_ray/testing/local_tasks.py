@@ -1,0 +1,251 @@
+"""The outgoing calls of a local ensemble. The dispatcher is the real one, but tasks run on threads of the test.
+
+A task is the test's own function, with the test's globals and mocks. It runs outside the sandbox, so it has the real
+clock. Of Ray's options it obeys ``num_returns``, and ``retry_exceptions`` with ``max_retries``. Actors need Ray.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import os
+import queue
+import secrets
+import threading
+import traceback
+from collections.abc import Callable, Generator, Iterator
+from concurrent.futures import Future, InvalidStateError
+from functools import partial
+from typing import Any
+from unittest import mock
+
+import ray
+from typing_extensions import override
+
+from concoord_ray.client.calls import unpack
+from concoord_ray.client_on_ray.stored_refs import lost_error, value_of
+from concoord_ray.dispatcher.loop import Dispatcher
+from concoord_ray.dispatcher.shelf import Shelf
+from concoord_ray.dispatcher.submitter import TASK_RETRIES
+from concoord_ray.pickling import ray_refs, ray_tasks
+from concoord_ray.protocol.commands import Command, Entry, OpenSession, encode_message
+from concoord_ray.protocol.outgoing import RefKey, RefResult, ResultKind, SentRef
+from concoord_ray.ray_private.remote_functions import parts_of
+from concoord_ray.testing.clock import Clock
+from concoord_ray.testing.object_refs import LocalRef
+from concoord_ray.testing.replica import InProcessReplica
+
+#: So many tasks run at once.
+_THREADS = 64
+_FOR_EVER_NS = 1 << 62
+
+
+class LocalTaskRef(LocalRef):
+    """The ObjectRef of a result of a local task."""
+
+    def __init__(self, clock: Clock) -> None:
+        ray.ObjectRef.__init__(self, os.urandom(ray.ObjectRef.size()), skip_adding_local_ref=True)
+        self.clock = clock
+        self._future = Future()
+        self._future.set_running_or_notify_cancel()
+        #: The futures of all results of the same call.
+        self.siblings = [self._future]
+
+    @override
+    def __await__(self) -> Generator[Any, None, Any]:
+        return asyncio.wrap_future(self._future).__await__()
+
+    @override
+    def future(self) -> Future[Any]:
+        return self._future
+
+    settled_future = future
+
+    @override
+    def cancel(self) -> None:
+        """Fail the call. A task that has begun runs on, since a thread cannot be stopped."""
+        for future in self.siblings:
+            _settle(future, ray.exceptions.TaskCancelledError())
+
+    @override
+    def copy_of_result(self) -> Any:
+        return self._future.result()
+
+    @override
+    def wait_if_answered(self) -> None:
+        """Do nothing: the result needs no decoding."""
+
+
+def _settle(future: Future[Any], value: Any) -> None:
+    """Give a future a value, or one of Ray's errors, unless it has one."""
+    with contextlib.suppress(InvalidStateError):
+        if isinstance(value, ray.exceptions.RayError):
+            of_task: Any = value
+            future.set_exception(of_task.as_instanceof_cause() if type(value) is ray.exceptions.RayTaskError else value)
+        else:
+            future.set_result(value)
+
+
+class _LocalLink:
+    """The ``EnsembleLink`` of a local ensemble. It has a session of its own, which never expires."""
+
+    def __init__(self, replica: InProcessReplica) -> None:
+        self.ensemble = replica.client.boot.ensemble
+        self.config = replica.client.boot.config
+        self._replica = replica
+        self._session = 0
+        self._seqs = itertools.count(1)
+
+    def find_site(self) -> str:
+        return "local"
+
+    def call(self, command: Command, *, readonly: bool = False) -> Any:
+        if not self._session:
+            opening = encode_message(OpenSession(_FOR_EVER_NS, "the dispatcher"))
+            self._session = self._decide(Entry(0, secrets.randbits(62) + 1, (), opening))
+        seq = next(self._seqs)
+        entry = Entry(self._session, seq, ((0, seq - 1),), encode_message(command))
+        return unpack(self._replica.read(entry)) if readonly else self._decide(entry)
+
+    def _decide(self, entry: Entry) -> Any:
+        replies = self._replica.decide(entry)
+        return unpack(next(reply for reply in replies if (reply.session, reply.seq) == (entry.session, entry.seq)))
+
+
+class LocalTasks:
+    """The dispatchers of one ``local()`` block, and their ``Backend``."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        #: By ensemble and job.
+        self._dispatchers: dict[tuple[str, str], Dispatcher] = {}
+        self._shelf_of: dict[tuple[str, str], Shelf] = {}
+        #: The tasks and the refs that have gone into an ensemble or come out of one. They stay until the block ends.
+        self._tasks: dict[bytes, Any] = {}
+        self._refs: dict[str, Any] = {}
+        #: The tasks to run. None ends a thread.
+        self._work: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._n_threads = 0
+        self._is_closed = False
+        clock.has_work = lambda: any(dispatcher.is_busy for dispatcher in self._dispatchers.copy().values())
+
+    @contextlib.contextmanager
+    def in_place_of_ray(self) -> Iterator[None]:
+        """Have tasks and refs pickled by their identity within the block."""
+        for_tasks = ray_tasks.TaskFunctions(parts_of, self._dump_task, self.load_task)
+        for_refs = ray_refs.RefFunctions(self.describe, self.rebuild, deposit=lambda *_: None)
+        try:
+            with mock.patch.object(ray_tasks, "of_ray", for_tasks), mock.patch.object(ray_refs, "of_ray", for_refs):
+                yield
+        finally:
+            self._is_closed = True
+            for _ in range(_THREADS):
+                self._work.put(None)
+
+    def wake(self, replica: InProcessReplica, job: str) -> None:
+        """Have a job's dispatcher ask for orders. It starts on first use."""
+        key = replica.client.boot.ensemble, job
+        if key not in self._dispatchers:
+            self._shelf_of[key] = Shelf()
+            self._dispatchers[key] = Dispatcher(job, _LocalLink(replica), self._shelf_of[key], self)
+            threading.Thread(target=self._serve, args=(replica, key), name="concoord-dispatcher", daemon=True).start()
+        self._dispatchers[key].wake()
+
+    def _serve(self, replica: InProcessReplica, key: tuple[str, str]) -> None:
+        while not (self._is_closed or replica.client.is_closed):
+            self._dispatchers[key].turn()
+        del self._dispatchers[key]
+
+    # Tasks.
+
+    def _dump_task(self, task: Any) -> bytes:
+        code = b"%d" % id(task)
+        self._tasks[code] = task
+        return code
+
+    def load_task(self, code: bytes) -> Any:
+        """Return the test's own task."""
+        return self._tasks[code]
+
+    def submit(self, callee: Any, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
+        """Run a task on a thread, or call a real actor."""
+        chosen = callee.options(**options) if options else callee  # Ray checks the options.
+        if not ray_tasks.is_task_of_ray(type(callee)):
+            return _call_with_values(chosen.remote, args, kwargs)
+        function, options = parts_of(chosen)
+        refs = [LocalTaskRef(self._clock) for _ in range(options.get("num_returns") or 1)]
+        futures = [ref.future() for ref in refs]
+        for ref in refs:
+            ref.siblings = futures
+        self._work.put(partial(_run_task, function, args, kwargs, options, futures))
+        if self._n_threads < _THREADS:
+            self._n_threads += 1
+            threading.Thread(target=self._run_tasks, name="concoord-task", daemon=True).start()
+        return refs
+
+    def _run_tasks(self) -> None:
+        while (run := self._work.get()) is not None and not self._is_closed:
+            run()
+
+    # Refs.
+
+    def put(self, value: Any) -> LocalTaskRef:
+        """Return a ref that has a value, or one of Ray's errors."""
+        ref = LocalTaskRef(self._clock)
+        _settle(ref.future(), value)
+        return ref
+
+    def measure(self, ref: Any, then: Callable[[int], None]) -> None:
+        """Call every result small. It is in this process anyway, and is measured when it is pickled."""
+        ref.future().add_done_callback(lambda _: then(0))
+
+    def describe(self, ref: Any) -> SentRef:
+        """Return a ref as the replica stores it."""
+        key = str(RefKey("", "", ref.hex()))
+        self._refs[key] = ref
+        return SentRef(key, RefResult(ResultKind.STORED, b"", key))
+
+    def rebuild(self, sent: SentRef) -> Any:
+        """Return the ref for one of the replicated state."""
+        if sent.key in self._refs:
+            return self._refs[sent.key]
+        if sent.result is not None:
+            return self.put(value_of(sent.result))
+        job, ensemble, _ = RefKey.parse(sent.key)
+        ref = self._refs[sent.key] = LocalTaskRef(self._clock)
+
+        def follow(found: Any) -> None:
+            source = self.put(lost_error(sent.key)) if found is None else found
+            source.future().add_done_callback(lambda done: _settle(ref.future(), done.exception() or done.result()))
+
+        if (submitted := self._shelf_of[ensemble, job].get(sent.key)) is not None:
+            follow(submitted)  # This may be the dispatcher's own thread, which is about to wait for the ref.
+        self._dispatchers[ensemble, job].hand_out(sent.key, follow)
+        return ref
+
+
+def _call_with_values(function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+    def fill(argument: Any) -> Any:
+        return argument.future().result() if isinstance(argument, ray.ObjectRef) else argument
+
+    return function(*map(fill, args), **{name: fill(argument) for name, argument in kwargs.items()})
+
+
+def _run_task(function: Any, args: Any, kwargs: Any, options: dict[str, Any], futures: list[Future[Any]]) -> None:
+    """Run a task until it has returned, is cancelled, or has no retry left."""
+    retried = options.get("retry_exceptions") or ()
+    retries = options.get("max_retries", TASK_RETRIES)
+    while not futures[0].done():
+        try:
+            returned = _call_with_values(function, args, kwargs)
+            outcomes = list(zip(futures, [returned] if len(futures) == 1 else returned, strict=True))
+        except BaseException as error:  # The task may raise anything.
+            if retries and isinstance(error, Exception if retried is True else tuple(retried)):
+                retries -= 1
+                continue
+            cause = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
+            failure = ray.exceptions.RayTaskError(function.__name__, traceback.format_exc(), cause)
+            outcomes = [(future, failure) for future in futures]
+        for future, outcome in outcomes:
+            _settle(future, outcome)

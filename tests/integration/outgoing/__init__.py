@@ -1,0 +1,1 @@
+"""Methods that call Ray, and refs in the state."""
