@@ -63,7 +63,7 @@ REFERENCE = {
         protocol.executor_results.MethodTime protocol.reports.Uses protocol.reports.ObjectUse
         protocol.reports.ObjectReport
         protocol.reports.SessionUses protocol.reports.Inspection protocol.reports.Holder protocol.reports.Waiting
-        protocol.reports.Deadlock protocol.reports.TimerFailure""",
+        protocol.reports.Deadlock protocol.reports.TimerFailure protocol.reports.OutgoingCall""",
     ),
     "testing": (
         "Fixtures for your tests",

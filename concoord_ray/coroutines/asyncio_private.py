@@ -144,7 +144,7 @@ def awaitable_in(coroutine: Any) -> Any:
     """Return the awaitable that ``ensure_future`` has wrapped in a new coroutine; None for any other coroutine."""
     if getattr(coroutine, "__name__", "") != "_wrap_awaitable":
         return None
-    frame = coroutine.gi_frame if type(coroutine) is GeneratorType else coroutine.cr_frame
+    frame: Any = coroutine.gi_frame if type(coroutine) is GeneratorType else coroutine.cr_frame
     return frame.f_locals.get("awaitable")
 
 

@@ -47,7 +47,8 @@ def ref_at(place: ObjectPlace) -> ray.ObjectRef[Any] | None:
         return None
     if place.inline:
         return ReadyRef(place.id, place.owner_address, place.inline)
-    ref: ray.ObjectRef[Any] = ray.ObjectRef(place.id, place.owner_address, "", skip_adding_local_ref=False)
+    address: Any = place.owner_address  # Ray's stubs take it for a text.
+    ref: ray.ObjectRef[Any] = ray.ObjectRef(place.id, address, "", skip_adding_local_ref=False)
     core.deserialize_and_register_object_ref(place.id, ray.ObjectRef.nil(), place.owner_address, b"")
     return ref
 

@@ -71,7 +71,7 @@ def test_several_such_options_of_the_decorator_share_one_warning() -> None:
 
 
 async def fetch(self: Any, ref: Any) -> Any:
-    return await ref.get.remote()
+    return await ref.get.aio()
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ async def fetch(self: Any, ref: Any) -> Any:
     [
         ({"stream": lambda self: (yield)}, "Return a list"),
         ({"__init__": fetch}, "Write def __init__"),
-        ({"fetch": fetch}, "Await it in the caller"),
+        ({"fetch": fetch}, "await task.remote"),
         ({"__ray_shutdown__": lambda self: None}, "concoord.delete"),
         ({"__init__": lambda self: threading.Semaphore(2)}, r"DSemaphore.*\.acquire\(\).*concoord.Semaphore.remote"),
         ({"quit": lambda self: ray.actor.exit_actor()}, "concoord.delete"),  # type: ignore[no-untyped-call]

@@ -34,6 +34,7 @@ from tests.bench.async_methods import async_methods
 from tests.bench.floor import DIRECT_CALL_TARGET, next_to_the_floor
 from tests.bench.measure import Row, Samples, latencies, rows, throughput_rows, throughputs
 from tests.bench.others import Etcd, others
+from tests.bench.outgoing_calls import outgoing_calls
 from tests.bench.pollers import beside_pollers
 from tests.bench.refs import awaited_calls, first_calls, remote_calls
 from tests.bench.rest import at_rest
@@ -369,10 +370,12 @@ def main() -> None:
                 found += _queues(rounds)
                 found += async_methods("bench", rounds)
                 found += beside_pollers("bench", rounds)
+                found += outgoing_calls("bench", rounds, is_durable=False)
                 found += _sizes(rounds)  # Last: the replicas are busy with its 10,000 cancellations afterwards.
         if not options.quick:
             with _ensemble("bench-stored", storage=str(disk / "data")):
                 found += _next_to_others(rounds, disk, is_durable=True)
+                found += outgoing_calls("bench-stored", rounds, is_durable=True)
             found += _starts(rounds)
     finally:
         ray.shutdown()

@@ -171,12 +171,12 @@ def test_a_function_without_source_runs_until_it_has_to_wait(client: Client) -> 
     assert client.log.applied.next_deadline_ns is None
 
 
-class AwaitsRay:
+class AwaitsEnsemble:
     async def ask(self, other: Any) -> Any:
         return await self._ask(other)
 
     async def _ask(self, other: Any) -> Any:
-        return await other.get.remote()
+        return await other.get.aio()
 
 
 class AwaitsThread:
@@ -194,7 +194,7 @@ class AwaitsInGuard:
 @pytest.mark.parametrize(
     ("cls", "text"),
     [
-        (AwaitsRay, "AwaitsRay._ask awaits a call of Ray"),
+        (AwaitsEnsemble, "AwaitsEnsemble._ask awaits a call of the ensemble"),
         (AwaitsThread, r"asyncio.to_thread\(\)"),
         (AwaitsInGuard, "has an await in the guard of a case"),
     ],

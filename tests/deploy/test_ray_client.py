@@ -125,7 +125,7 @@ def all_ways_to_call_work(_: Host) -> None:
     large, values = os.urandom(3 << 20), concoord.Map.remote()
     values["large"] = large
     assert values["large"] == get(values.get.remote("large")) == large
-    with pytest.raises(TypeError, match="ObjectRef inside"):
+    with pytest.raises(TypeError, match="Do that in a task"):
         values["ref"] = [ray.put(1)]
 
 

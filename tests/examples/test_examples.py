@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import shutil
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -12,8 +13,10 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.testing import Faults
-from tests.integration.drivers import ROOT, Drivers
+from tests.integration.drivers import ROOT, Driver, Drivers
 
+#: It starts clusters of its own.
+INGEST = ROOT / "examples" / "durable_ingest.py"
 EXPECTED = {
     "data_connection_cap": "1000 rows stored over at most [12] connections",
     "feature_flags": "price: 70.*price: 100",
@@ -27,7 +30,7 @@ EXPECTED = {
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("example", sorted((ROOT / "examples").glob("*.py")), ids=lambda path: path.stem)
+@pytest.mark.parametrize("example", sorted({*(ROOT / "examples").glob("*.py")} - {INGEST}), ids=lambda path: path.stem)
 def test_an_example_survives_killed_leaders(example: Path, concoord_faults: Faults, tmp_path: Path) -> None:
     assert f"(examples/{example.name})" in (ROOT / "README.md").read_text(encoding="utf-8")
     shutil.copy(example, tmp_path)
@@ -42,3 +45,9 @@ def test_an_example_survives_killed_leaders(example: Path, concoord_faults: Faul
         running.result()
         assert re.search(EXPECTED[example.stem], "".join(driver.printed), re.DOTALL)
     assert kills
+
+
+@pytest.mark.timeout(600)
+def test_a_job_is_finished_by_the_next_cluster(tmp_path: Path) -> None:
+    with contextlib.closing(Driver(str(INGEST), cwd=tmp_path)) as driver:
+        assert re.search("killed half-way.*24 of 24 shards.*under way: [012]$", " ".join(driver.finish(500)))

@@ -1,5 +1,6 @@
 """Methods that call Ray tasks, in a local ensemble."""
 
+# mypy: disable-error-code="untyped-decorator"
 from __future__ import annotations
 
 import asyncio
@@ -135,7 +136,7 @@ def test_an_upgrade_replaces_the_task_for_later_calls(ensemble: LocalEnsemble) -
         assert "calls work  submitted, 0.0 s old  attempt 1  test_local.py:" in text
     concoord.upgrade(handle, _version(2, gate.wait), migrate=lambda _: None)
     gate.set()
-    assert ray.get(ref, timeout=60) == (1, 2)
+    assert ray.get([ref, handle.run.remote()], timeout=60) == [(1, 1), (2, 2)]  # A suspended call keeps its code.
 
 
 @remote

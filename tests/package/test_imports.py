@@ -129,6 +129,7 @@ def test_an_executor_loads_neither_ray_nor_connections() -> None:
         "coroutines",
         "executor",
         "net",
+        "outgoing",
         "paxos",
         "pickling",
         "protocol",

@@ -40,8 +40,8 @@ def test_a_handle_of_a_former_cluster_fails_only_when_it_is_called() -> None:
     assert found == {"old": handle(1), "method": handle(1).ping, "beside": 1}
     with pytest.raises(ray.exceptions.ActorDiedError, match=r"Actor\(Server, 0101.*not in this process's Ray cluster"):
         ray.get(found["old"].ping.options(name="call").remote())
-    with pytest.raises(RuntimeError, match="make the call in the caller"):
-        servers.alter_and_get("old", lambda server: server.ping.remote())
+    with pytest.raises(ray.exceptions.ActorDiedError, match="another Ray cluster"):
+        ray.get(servers.alter_and_get("old", lambda server: server.ping.remote()), timeout=60)
 
 
 @pytest.mark.usefixtures("concoord_local")

@@ -31,6 +31,7 @@ from tests.sim.locks_workload import LockScripts
 from tests.sim.members import WATCHED, AcceptorFiles, Discovery, Life, NodeDisk, ReplicaFiles
 from tests.sim.network import size_and_checksum
 from tests.sim.order_workload import OrderScripts, ReadingScripts
+from tests.sim.outbox_workload import OutboxScripts
 from tests.sim.process import Process, simulated
 from tests.sim.scenario import Kind, Scenario
 from tests.sim.stalls import stall
@@ -57,7 +58,7 @@ class FullStack(Cluster[Life]):
         self.network = self._tcp
         self.record = Record()
         self.watch.is_flaky = scenario.kind in (Kind.FLAKY, Kind.FICKLE)
-        self.watch.is_random = scenario.kind in (Kind.FICKLE, Kind.STATE)
+        self.watch.is_random = scenario.kind in (Kind.FICKLE, Kind.STATE, Kind.OUTBOX)
         self.watch.compared.replicas = scenario.config.replicas if scenario.is_calm else 0
         self.is_winding_down = False
         self._registry_hosts = [self.world.host(f"registry{index}") for index in range(scenario.config.registries)]
@@ -322,6 +323,7 @@ class FullStack(Cluster[Life]):
             Kind.ORDER: OrderScripts,
             Kind.DEPOSED: ReadingScripts,
             Kind.ASYNC: AsyncScripts,
+            Kind.OUTBOX: OutboxScripts,
         }
         kind = kinds.get(self.scenario.kind, Scripts)
         scripts = kind(run_id, client, self, self.record, rng, self.scenario.think_max_s)

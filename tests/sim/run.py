@@ -33,6 +33,7 @@ from tests.sim.final_checks import (
 )
 from tests.sim.full_stack import FullStack
 from tests.sim.invariants import AnyDiskRestoresAPrefix, Broken
+from tests.sim.outbox_workload import CallsLeaveOnce
 from tests.sim.protocol import ProtocolOnly
 from tests.sim.scenario import Kind, Scenario, draw
 from tests.sim.wrong_clocks import WrongClocksStack
@@ -170,6 +171,8 @@ def _check_full(cluster: FullStack, scenario: Scenario, outcome: Outcome) -> Non
     ItemsExpireOnTime().check(operations)
     KeysEndOnlyWhenIdle().check(operations)
     CallersOrder().check(operations)
+    CallsLeaveOnce().check(operations, record.executions)
+    outcome.counts["outgoing_calls"] = len(record.executions)
     linearizable = Linearizable()
     linearizable.check(operations)
     outcome.counts["undecided"] = linearizable.undecided.total()

@@ -66,6 +66,8 @@ class Kind(Enum):
     DEPOSED = "deposed"
     #: FULL with objects whose async methods wait in asyncio's primitives.
     ASYNC = "async"
+    #: Objects that call Ray, and clients that take turns as their dispatcher.
+    OUTBOX = "outbox"
 
     @property
     def has_clients(self) -> bool:
@@ -206,7 +208,8 @@ def _with_long_log(scenario: Scenario) -> Scenario:
 
 def _full(seed: int, kind: Kind, rng: random.Random) -> Scenario:
     is_synced = rng.random() < 0.5
-    calm = rng.random() < 0.04 and kind not in (Kind.BUGS, Kind.FLAKY, Kind.FICKLE, Kind.STATE, Kind.KEYS, Kind.STALLS)
+    has_bugs = kind in (Kind.BUGS, Kind.FLAKY, Kind.FICKLE, Kind.STATE, Kind.KEYS, Kind.STALLS, Kind.OUTBOX)
+    calm = rng.random() < 0.04 and not has_bugs
     spares = 0 if calm else rng.choice((0, 0, 1))
     config = _whole(_config(rng, is_synced), rng)
     if calm or seed % 8 == 7:  # Only the time since a call then leads to a comparison.

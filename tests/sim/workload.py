@@ -133,6 +133,14 @@ class Acquisition:
         return 0 if self.call.entry is None else self.call.entry.session
 
 
+class Execution(NamedTuple):
+    """One execution of an outgoing call, with the term of its dispatcher and its ``Submission.n_losses``."""
+
+    argument: str
+    term: int
+    n_losses: int
+
+
 @dataclass(slots=True)
 class Record:
     """The calls that clients made, and their results."""
@@ -144,6 +152,7 @@ class Record:
     times: list[tuple[int, int, int, str]] = field(default_factory=list)
     #: The flags of each object's methods.
     methods: dict[int, dict[str, int]] = field(default_factory=dict)
+    executions: list[Execution] = field(default_factory=list)
     calls: int = 0
     lost: dict[str, int] = field(default_factory=dict)
 

@@ -57,8 +57,8 @@ def test_the_ref_of_a_call_that_is_answered_at_once_needs_no_process_to_keep_it(
     assert ray.get(pass_on.remote(plain, [pickled]), timeout=60) == (b"x", pickled, {1})
     with pytest.raises(KeyError, match="missing"):
         ray.get(failed, timeout=60)
-    with pytest.raises(TypeError, match="ObjectRef inside of another argument"):
-        values["ref"] = [plain]
+    values["ref"] = [plain]
+    assert ray.get(values["ref"], timeout=60) == [b"x"]
 
 
 def test_every_permit_is_accounted_for_when_releases_race_cancels() -> None:

@@ -1,5 +1,6 @@
 """Methods call tasks and actors of a real cluster, and the state keeps refs."""
 
+# mypy: disable-error-code="untyped-decorator"
 from __future__ import annotations
 
 import asyncio
@@ -21,7 +22,7 @@ from tests.integration.waiting import until
 from tests.outgoing import programs
 from tests.outgoing.programs import EXPECTED, Refused, await_file, echo, refuse, remote, zeros
 
-pytestmark = pytest.mark.usefixtures("ensemble")
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixtures("ensemble")]
 
 
 @pytest.mark.parametrize("decorate", [remote(num_cpus=0), replicated], ids=["actor", "replicated"])

@@ -1,0 +1,34 @@
+"""Mistakes in making outgoing calls. ``mutants`` says what a mutant is."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from concoord_ray.outgoing.outbox import OutboxCall
+from concoord_ray.protocol.commands import Exchange
+from concoord_ray.state_machine.outgoing_calls import OutgoingCalls
+from concoord_ray.state_machine.replication_by_state import StateCopies
+from tests.sim.mutants import mutant
+from tests.sim.scenario import Kind
+
+
+@mutant(OutgoingCalls, "_find_job", Kind.OUTBOX, "CallsLeaveOnce", seeds=10, weekly=False)
+def _takes_any_term(original: Any, calls: Any, session: Any, name: str, term: int) -> Any:
+    """A dispatcher that was replaced is not fenced off."""
+    return original(calls, session, name, calls._state.dispatchers.last_term)
+
+
+@mutant(OutboxCall, "note_offer", Kind.OUTBOX, "CallsLeaveOnce", seeds=10)
+def _forgets_offer(call: Any) -> None:
+    """An outgoing call counts as lost only if its dispatcher had confirmed it."""
+
+
+@mutant(OutgoingCalls, "_wake", Kind.OUTBOX, "Liveness", seeds=10)
+def _never_wakes(calls: Any, job: Any) -> None:
+    """A dispatcher is not told of a timer's outgoing call."""
+
+
+@mutant(StateCopies, "is_independent", Kind.OUTBOX, "CallsLeaveOnce", seeds=100)
+def _orders_before_commit(original: Any, copies: Any, command: Any, uncommitted: Any) -> bool:
+    """An outgoing call leaves before the copy of its object is committed."""
+    return type(command) is Exchange or bool(original(copies, command, uncommitted))

@@ -1,0 +1,160 @@
+"""Clients of objects that call Ray. The same clients take turns as the dispatcher, with the real ``Ledger``.
+
+So dispatchers die, pause, lose answers and sessions, and go on after they were replaced. One object is replicated by
+state, and chance decides its calls. Both are quarantined now and then.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from concoord_ray.dispatcher.ledger import Ledger
+from concoord_ray.pickling.ray_tasks import RemoteTask
+from concoord_ray.protocol.commands import About, Attach, AwaitOrders, Command, Resume
+from concoord_ray.protocol.outgoing import RefResult, ResultKind
+from concoord_ray.runtime.methods import readonly
+from tests.sim.call_history import Operation, Raised
+from tests.sim.fickle_workload import chance
+from tests.sim.invariants import Broken
+from tests.sim.workload import Ask, Execution, Script, Scripts, Sleep, creation
+
+SENDERS = ("sender", "gambler")
+
+
+class Sender:
+    """Makes a few calls in a row for each entry, and keeps a journal of them and of their outcomes."""
+
+    def __init__(self, odds: int) -> None:
+        self._odds = odds
+        self._made: list[str] = []
+        self._outcomes: list[tuple[str, int]] = []
+        self._chains: list[Any] = []
+
+    async def start(self, entry: str, delay_s: float) -> None:
+        self._chains = [chain for chain in self._chains if not chain.done()]
+        self._chains.append(asyncio.create_task(self._run_chain(entry, delay_s)))
+
+    async def _run_chain(self, entry: str, delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
+        for step in range(2 - chance(self._odds)):
+            argument = f"{entry}/{step}~{chance(self._odds)}"
+            self._made.append(argument)
+            self._outcomes.append((argument, await RemoteTask("work", b"code", 1).remote(argument)))
+
+    def crash(self) -> None:
+        from tests.sim.executors import strike  # As a global it would be in snapshots, with the whole simulator.
+
+        RemoteTask("work", b"code", 1).remote("undone")
+        strike("crash", 1.0)
+
+    @readonly
+    def journal(self) -> tuple[list[str], list[tuple[str, int]]] | None:
+        return (self._made, self._outcomes) if all(chain.done() for chain in self._chains) else None
+
+
+class OutboxScripts(Scripts):
+    """Threads that start chains of calls, and that serve as the dispatcher."""
+
+    readers = 0.0
+
+    def _uses(self) -> list[tuple[Callable[[str], Script], int]]:
+        return [(self._start_chain, 10), (self._dispatch, 2), (self._count, 2)]
+
+    def _open(self, name: str, what: str) -> Script:
+        is_random = what == "gambler"
+        create = creation(Sender, what, True, 3 if is_random else 1)
+        create = replace(create, about=About(b"Sender"), by_state=is_random)
+        while what not in self._ids:
+            if isinstance(found := (yield Ask(name, f"name {what}", "create", (True,), create)), int):
+                self._ids[what] = found
+            else:
+                yield Sleep(0.1)
+
+    def _start_chain(self, name: str) -> Script:
+        yield from self._open(name, what := self._rng.choice(SENDERS))
+        self._writes += 1
+        if self._rng.random() < 0.02:
+            yield self._call(name, what, "crash")
+            return
+        result = yield self._call(name, what, "start", f"{self._run_id}-{self._writes}", self._rng.choice((0, 0.02)))
+        if result == Raised("Quarantined"):
+            yield _asking(name, Resume(self._ids[what]))
+
+    def _dispatch(self, name: str) -> Script:
+        term = yield _asking(name, Attach("", "here"))
+        if not isinstance(term, int):
+            return
+        ledger = Ledger("", term, self._client.config)
+        for _ in range(self._rng.randrange(1, 12)):
+            if not ledger.is_due:
+                yield _asking(name, AwaitOrders("", term), timeout_s=0.1)
+            yield from self._exchange(name, ledger)
+            yield Sleep(self._rng.choice((0.0, 0.0, 0.05)))
+
+    def _exchange(self, name: str, ledger: Ledger) -> Script:
+        """Make one exchange, and execute its orders. A result is the number of its execution."""
+        answer = yield _asking(name, ledger.next_exchange())
+        if not isinstance(answer, bytes) or self._rng.random() < 0.1:  # A dispatcher that has paused drops the answer.
+            return
+        executions = self._record.executions
+        for order in ledger.take_answer(answer).orders:
+            assert order.submission is not None
+            (argument,), _, _ = pickle.loads(order.submission.arguments)
+            if self._environment.is_winding_down or self._rng.random() < 0.8:  # Otherwise it outlasts the term.
+                result = RefResult(ResultKind.VALUE, pickle.dumps(len(executions)))
+                ledger.add_result(order.object_id, order.call_id, 0, result)
+            executions.append(Execution(argument, ledger.term, order.submission.n_losses))
+
+    def _final_state(self, name: str) -> Script:
+        """Finish all calls. This dispatcher waits without a timeout, so it hangs if it is not woken."""
+        yield from super()._final_state(name)
+        while not isinstance(term := (yield _asking(name, Attach("", "here"))), int):
+            yield Sleep(0.1)
+        ledger = Ledger("", term, self._client.config)
+        for what in SENDERS:
+            yield from self._open(name, what)
+            yield _asking(name, Resume(self._ids[what]))
+            if what == "sender":
+                yield self._call(name, what, "start", "last", 0.5)
+            while not isinstance((yield self._call(name, what, "journal", readonly=True)), tuple):
+                if not ledger.is_due:  # A gambler's last chain may end without a call.
+                    yield _asking(name, AwaitOrders("", term), timeout_s=None if what == "sender" else 0.1)
+                yield from self._exchange(name, ledger)
+
+
+def _asking(name: str, command: Command, timeout_s: float | None = None) -> Ask:
+    return Ask(name, "dispatcher", type(command).__name__, (), command, timeout_s=timeout_s)
+
+
+class CallsLeaveOnce:
+    """Only calls that the final state has made were executed: once in a term, in order, and again only as a retry.
+
+    Each has one outcome, which is that of its last execution.
+    """
+
+    def check(self, operations: list[Operation], executions: list[Execution]) -> None:
+        journals = {each.object: each.result for each in operations if each.object in SENDERS and each.op == "journal"}
+        all_made = {argument for made, _ in journals.values() for argument in made}
+        if undone := [each for each in executions if each.argument not in all_made]:
+            raise Broken(self, f"calls have left, and were undone: {undone}")
+        by_term = sorted(executions, key=lambda each: each.term)
+        n_runs = Counter[str]()
+        for each in by_term:
+            if each.n_losses < n_runs[each.argument]:
+                raise Broken(self, f"a call has run again without using up a retry: {each}")
+            n_runs[each.argument] += 1
+        last = {each.argument: each for each in by_term}
+        for made, outcomes in journals.values():
+            places = [(each.term, made.index(each.argument)) for each in by_term if each.argument in made]
+            if places != sorted(set(places)):
+                raise Broken(self, f"calls have left twice in a term, or out of order: {places}")
+            if sorted(argument for argument, _ in outcomes) != sorted(made):
+                raise Broken(self, f"the calls {made} have the outcomes {outcomes}")
+            if stale := [argument for argument, number in outcomes if executions[number] != last[argument]]:
+                raise Broken(self, f"a dispatcher that was replaced has given these their outcomes: {stale}")
