@@ -21,12 +21,12 @@ from concoord_ray.pickling.ray_refs import refs_among
 from concoord_ray.pickling.references import Reference
 from concoord_ray.protocol.outgoing import (
     LARGE_RESULT_BYTES,
+    CallSpec,
     Order,
     Orders,
     RefResult,
     ResultKind,
     SentRef,
-    Submission,
     key_of_result,
 )
 from concoord_ray.ray_private.actor_handles import handle_of
@@ -125,7 +125,7 @@ class Submitter:
 
     # Submitting.
 
-    def _start(self, order: Order, call: Submission, code: dict[bytes, bytes]) -> None:
+    def _start(self, order: Order, call: CallSpec, code: dict[bytes, bytes]) -> None:
         try:
             refs = self._submit(order, call, code)
         except BaseException as error:  # Unpickling runs user code, which may raise anything.
@@ -139,7 +139,7 @@ class Submitter:
             else:
                 self._backend.measure(ref, functools.partial(self._measured, expected))
 
-    def _submit(self, order: Order, call: Submission, code: dict[bytes, bytes]) -> list[Any]:
+    def _submit(self, order: Order, call: CallSpec, code: dict[bytes, bytes]) -> list[Any]:
         """Submit a call, and return its refs. Raises the call's error if it cannot or must not run."""
         if order.cancel is not None:
             raise ray.exceptions.TaskCancelledError(None, f"The call of {call.name} was cancelled.")
@@ -164,7 +164,7 @@ class Submitter:
             )
         return refs
 
-    def _find_method(self, call: Submission, fields: tuple[bytes, str, str, bytes], options: dict[str, Any]) -> Any:
+    def _find_method(self, call: CallSpec, fields: tuple[bytes, str, str, bytes], options: dict[str, Any]) -> Any:
         """Return the method of an actor, and leave it the retries that the call has not used up."""
         actor_id, class_name, cluster, data = fields
         actor = self._actor_of(cluster, data)
@@ -227,7 +227,7 @@ class Submitter:
             self._shelf.keep({key: ref})
 
 
-def _limit_task(task: Any, call: Submission, options: dict[str, Any]) -> None:
+def _limit_task(task: Any, call: CallSpec, options: dict[str, Any]) -> None:
     """Leave a task the retries that its call has not used up. Raises WorkerCrashedError if it has had all."""
     if not call.n_losses:
         return

@@ -16,7 +16,7 @@ from concoord_ray.outgoing.refs import Ref, cancelled_result
 from concoord_ray.pickling.ray_tasks import RemoteTask
 from concoord_ray.pickling.values import Objects, ValuePickler, encode
 from concoord_ray.protocol.clocks import Clocks
-from concoord_ray.protocol.outgoing import CallNews, Order, RefResult, ResultKind, Submission
+from concoord_ray.protocol.outgoing import CallNews, CallSpec, Order, RefResult, ResultKind
 from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.context import KeepsTimes, Primitive, current
 
@@ -38,7 +38,7 @@ class OutboxCall(KeepsTimes):
     made_ns: int
     file: str
     line: int
-    #: As in ``Submission``. The call has its task's code, so that an upgrade does not change it.
+    #: As in ``CallSpec``. The call has its task's code, so that an upgrade does not change it.
     target: Any = None
     code: bytes = b""
     arguments: bytes = b""
@@ -64,7 +64,7 @@ class OutboxCall(KeepsTimes):
         """Return the call's order."""
         submission = None
         if self.target is not None and not self.is_received:
-            submission = Submission(
+            submission = CallSpec(
                 name=self.name,
                 target=self.target,
                 arguments=self.arguments,

@@ -89,7 +89,7 @@ class SentRef(NamedTuple):
     result: RefResult | None
 
 
-class Submission(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class CallSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A call, as a dispatcher needs it."""
 
     #: The name of the task, or of the actor's method.
@@ -114,7 +114,7 @@ class Order(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: A call's order changes when the call is cancelled, and when a value is wanted.
     revision: int
     #: None if this dispatcher has the call already.
-    submission: Submission | None
+    submission: CallSpec | None
     #: The results whose values are wanted, by their index.
     fetch: dict[int, RefResult]
     #: The keywords of ``ray.cancel``, if that was called.

@@ -13,6 +13,7 @@ from concoord_ray.api import backups
 from concoord_ray.api.health import EnsembleStatus, MemberStatus
 from concoord_ray.cluster import gcs, member_requests
 from concoord_ray.errors import CallTimeout, ConfigurationError, QuorumLost
+from concoord_ray.protocol.outgoing import OutgoingSummary
 from concoord_ray.state_machine.state_machine import StateMachine
 
 
@@ -33,6 +34,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
     connection = SimpleNamespace(client=client, plan=SimpleNamespace(name="here", ensemble="e"))
     monkeypatch.setattr(backups, "connection_to", lambda _: connection)
     monkeypatch.setattr(backups, "current_run", lambda _: connection)
+    monkeypatch.setattr(backups, "read_summary", lambda _: OutgoingSummary())
     monkeypatch.setattr(gcs, "check_is_owner", lambda *_: None)
     monkeypatch.setattr(member_requests, "snapshot_of", snapshot_of)
     return caught

@@ -225,9 +225,6 @@ def changes_setting(self: Any) -> None:
 
 UNCERTAIN: list[tuple[Callable[..., Any], str]] = [
     (lambda self, x, seen: id(x) in seen, "id()"),
-    (lambda self, other: other.work.remote(1), ".remote()"),
-    (lambda self: work.remote(), ".remote()"),
-    (lambda self: concoord.Counter.remote(), ".remote()"),
     (stores_global, "global TOTAL"),
     (changes_setting, ".level = ..."),
 ]
@@ -322,6 +319,7 @@ FINE: list[Callable[..., Any]] = [
     lambda self, x: (x.exists(), x.rename(pathlib.Path(x).stem), x.open()),
     lambda self, x: x.read_text(),
     lambda self, x: x.remote,
+    lambda self, other: (other.work.remote(1), work.remote()),
     lambda self, x: (hash(x), list(set(x)), {1, 2}.pop()),
     lambda self, at=time.process_time: at,
     lambda self, x: [y for y in dict.fromkeys(x)],

@@ -53,7 +53,7 @@ def test_a_timer_calls_a_task_which_has_the_tests_variables_and_the_real_clock(e
         def __init__(self) -> None:
             concoord.call_later(1e6, note.remote)
 
-    Ticking.options(name="ticking").remote()
+    Ticking.options(name="ticking").remote()  # type: ignore[attr-defined]
     ensemble.advance(1e6)
     assert until(lambda: times)[0] < ensemble.now - 1e5
 
@@ -177,7 +177,7 @@ def test_what_the_decorator_cannot_see_is_refused_at_the_call(ensemble: LocalEns
         def read(self) -> None:
             echo.remote(1)
 
-    hidden = Hidden.remote()
+    hidden = Hidden.remote()  # type: ignore[attr-defined]
     with pytest.raises(TypeError, match="await ref"):
         hidden.use_ray("get")
     with pytest.raises(TypeError, match="in a task"):

@@ -211,7 +211,8 @@ class OnlyTheBugIsQuarantined:
         refused = [each for each in operations if each.result == Raised("Quarantined")]
         keeps_calls = watch.is_flaky and any(each.keeps_calls for each in watch.fault_records)
         at_fault = ("buggy", "spoilt", "neighbour") if keeps_calls else ("buggy", "spoilt")
-        if others := [each for each in refused if not each.object.startswith((*at_fault, "fickle", "bulky"))]:
+        expected = (*at_fault, "fickle", "bulky", "sender", "gambler")
+        if others := [each for each in refused if not each.object.startswith(expected)]:
             raise Broken(self, f"another object was quarantined: {others[0]}")
         is_declared = watch.is_flaky and any(
             each.answered_below and not each.keeps_calls for each in watch.fault_records

@@ -17,6 +17,7 @@ import ray
 from concoord_ray.api import ensemble, recovery, recovery_state, starting
 from concoord_ray.cluster import (
     apply_layout,
+    dispatchers,
     environment,
     gcs,
     gcs_notes,
@@ -149,6 +150,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(gcs, "records", lambda: fake.store)
     monkeypatch.setattr(gcs_notes, "records", lambda: fake.store)
     monkeypatch.setattr(gcs_register, "records", lambda: fake.store)
+    monkeypatch.setattr(dispatchers, "records", lambda: fake.store)
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(apply_layout, "realize", fake.realize)
     monkeypatch.setattr(ray_nodes, "find_nodes", lambda *_: {"n": Node("n")})
@@ -162,6 +164,8 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     )
     monkeypatch.setattr(members, "_announce_shutdown", fake.take_leave)
     monkeypatch.setattr(starting, "retry_missing_code", lambda _: None)
+    monkeypatch.setattr(starting, "adopt_calls", lambda _: None)
+    monkeypatch.setattr(recovery, "adopt_calls", lambda _: None)
     monkeypatch.setattr(member_requests, "describe", fake.describe)
     monkeypatch.setattr(member_requests, "find_leader", lambda *_: {})
     monkeypatch.setattr(member_requests, "snapshot_of", fake.snapshot_of)

@@ -382,7 +382,7 @@ def the_handle_of_a_dead_actor_fails_only_when_it_is_called(kind: Kind) -> Any:
     return outcome(found.all.remote()), beside
 
 
-@differs(actor=None, replicated="RuntimeError", documented_as="call it in the caller")
+@alike(None)
 def a_method_calls_an_actor(kind: Kind) -> Any:
     server = ACTORS.plain.remote()
     return outcome(kind.plain.remote(server).ask_last.remote())
