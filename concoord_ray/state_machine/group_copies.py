@@ -4,7 +4,7 @@ A copy has all that the code of these groups can change:
 
 - the data of the groups, and the cached results that these refer to;
 - the references into them: parked calls, timers, held primitives, and grants that a cancellation could undo;
-- the answers and idempotency keys of the slot;
+- the answers and idempotency keys of the slot, and which objects have orders for a dispatcher;
 - the counter of fencing tokens, and the tokens that other objects have got from it meanwhile.
 
 Making and taking a copy both detach the references and attach them again, so that they end up in the same order.
@@ -41,6 +41,7 @@ from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.quarantine import CannotExecute
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer
+from concoord_ray.state_machine.tables.dispatchers import CopiedOrders
 from concoord_ray.state_machine.tables.group_data import Loaded, Reader, Writer
 from concoord_ray.state_machine.tables.groups import Frozen, Group, TargetKey, object_id_of
 from concoord_ray.state_machine.tables.idempotency_keys import UsedKey, WaitingKey
@@ -91,6 +92,7 @@ class _CopiedState(msgspec.Struct, array_like=True):
     group_leads_ns: dict[int, int]
     modes: dict[int, Mode]
     timers_paused_until_ns: int
+    orders: CopiedOrders = msgspec.field(default_factory=CopiedOrders)
 
 
 _decode = msgspec.msgpack.Decoder(_CopiedState).decode
@@ -139,6 +141,7 @@ class GroupCopier:
             group_leads_ns=state.clock.group_leads_ns,
             modes=modes,
             timers_paused_until_ns=state.copies.timers_paused_until_ns,
+            orders=state.dispatchers.copy_for(object_ids),
         )
         data = encode_message(contents)
         # A contradiction stays: only another replica's state repairs that.
@@ -228,7 +231,7 @@ class GroupCopier:
         _end_comparisons(state, set(copy.objects))
         references = _drop_unloaded(contents.references.replaced(find_target))
         self._finish(contents, copy.objects, list(loaded_groups), references)
-        self._effects.outgoing.note_copies(copy.objects)
+        self._effects.outgoing.take_copy(copy.objects, contents.orders)
         return contents.replies
 
     def _replace_answers(self, replies: Iterable[Reply]) -> None:

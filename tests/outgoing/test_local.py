@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import asyncio
+import runpy
 import threading
 import time
 from collections.abc import Iterator
@@ -18,12 +19,13 @@ from concoord_ray.cli.inspect import report_as_text
 from concoord_ray.cli.ps import uses_as_text
 from concoord_ray.dispatcher import loop, shelf
 from concoord_ray.errors import ResultTooLarge, UnreadableValue
+from concoord_ray.outgoing import outbox
 from concoord_ray.pickling.code_versions import required_packages
 from concoord_ray.runtime.context import executing
 from concoord_ray.testing import LocalEnsemble, local
 from tests.integration.waiting import until
 from tests.outgoing import programs
-from tests.outgoing.programs import EXPECTED, Refused, echo, refuse, remote, zeros
+from tests.outgoing.programs import EXPECTED, Refused, await_file, echo, refuse, remote, zeros
 
 replicated: Any = concoord.replicated
 Programs = replicated(type("Programs", (programs.Programs,), {}))
@@ -136,7 +138,76 @@ def test_an_upgrade_replaces_the_task_for_later_calls(ensemble: LocalEnsemble) -
         assert "calls work  submitted, 0.0 s old  attempt 1  test_local.py:" in text
     concoord.upgrade(handle, _version(2, gate.wait), migrate=lambda _: None)
     gate.set()
-    assert ray.get([ref, handle.run.remote()], timeout=60) == [(1, 1), (2, 2)]  # A suspended call keeps its code.
+    assert ray.get([ref, handle.run.remote()], timeout=60) == [(1, 1), (2, 2)]  # A frame keeps its closure.
+
+
+_SCRIPT = """
+import asyncio, ray, concoord_ray as concoord
+from tests.outgoing.programs import await_file
+
+@ray.remote
+def version():
+    return {0}
+
+@concoord.replicated
+class Job:
+    def __init__(self, path):
+        self.ref = await_file.remote(path)
+        self.tasks = [asyncio.create_task(self.unchanged()), asyncio.create_task(self.changed())]
+    async def unchanged(self):
+        return await self.ref, await version.remote()
+    async def changed(self):
+        return await self.ref, {0}
+    async def result(self):
+        return await asyncio.gather(*self.tasks)
+
+def restart(self):
+    assert self.tasks[1].done()
+    self.tasks[1] = asyncio.create_task(self.changed())
+"""
+
+
+@pytest.mark.filterwarnings("ignore:.*cancelled")
+def test_a_running_job_gets_the_upgraded_task_and_keeps_its_refs(ensemble: LocalEnsemble, tmp_path: Path) -> None:
+    def load(version: int) -> Any:
+        (file := tmp_path / f"job{version}.py").write_text(_SCRIPT.format(version))
+        return runpy.run_path(str(file), run_name="__main__")
+
+    job = load(1)["Job"].options(name="job").remote(str(tmp_path / "open"))
+    new = load(2)
+    concoord.upgrade(job, new["Job"], migrate=new["restart"])
+    (tmp_path / "open").touch()
+    assert ray.get(job.result.remote(), timeout=60) == [("opened", 2)] * 2
+
+
+def test_keys_make_calls_and_a_failed_constructor_makes_none(ensemble: LocalEnsemble) -> None:
+    seen: list[int] = []
+    note = remote(lambda *numbers: seen.extend(numbers))
+
+    class Starting:
+        def __init__(self, number: int) -> None:
+            self.ref = note.remote(number)
+            self.share = 1 / number
+
+        async def finish(self) -> None:
+            await self.ref
+
+    starting = replicated(Starting)
+    with pytest.raises(ZeroDivisionError):
+        starting.options(name="failed").remote(0)
+    family = starting.options(name="family").keyed(1)
+    ray.get([family[key].finish.remote() for key in "ab"], timeout=60)
+    assert seen == [1, 1]
+
+
+def test_an_objects_calls_are_bounded(ensemble: LocalEnsemble, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(outbox, "MOST_CALLS", 1)
+    runner = Runner.remote()
+    runner.start(await_file, str(tmp_path / "open"))
+    with pytest.raises(concoord.Overloaded, match="Semaphore"):
+        runner.drop(echo, 1)
+    (tmp_path / "open").touch()
+    assert (runner.finish(), runner.call(echo, 2)) == ("opened", 2)
 
 
 @remote

@@ -1,4 +1,4 @@
-"""Generated controllers go on while processes and whole clusters are killed or paused. Each has its own cluster."""
+"""Generated controllers go on while processes and whole clusters are killed or paused."""
 
 from __future__ import annotations
 
