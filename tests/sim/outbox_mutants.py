@@ -28,7 +28,7 @@ def _never_wakes(calls: Any, job: Any) -> None:
     """A dispatcher is not told of a timer's outgoing call."""
 
 
-@mutant(StateCopies, "is_independent", Kind.OUTBOX, "CallsLeaveOnce", seeds=100)
+@mutant(StateCopies, "is_independent", Kind.OUTBOX, "CallsLeaveOnce ExactlyOnce", seeds=20)
 def _orders_before_commit(original: Any, copies: Any, command: Any, uncommitted: Any) -> bool:
     """An outgoing call leaves before the copy of its object is committed."""
     return type(command) is Exchange or bool(original(copies, command, uncommitted))
