@@ -126,7 +126,7 @@ def _warn_once(machine: StateMachine, call: CallContext, action: str, warned: se
         return
     method = MARKER.position().method
     is_readonly = record.info.methods.get(call.method, 0) & MethodFlag.READONLY  # It may go through the log.
-    advice = "Return the data, and do it in the caller"
+    advice = "Do it in a Ray task, or in the caller"
     if action.startswith(_READS):
         advice = "If the file is gone by then, the object is quarantined. Read it in the caller, and pass the data"
     if is_readonly or (record.code.id, method, advice) in warned:
