@@ -160,7 +160,7 @@ def gather_status(plan: Plan) -> EnsembleStatus:
     status = _status_of(plan, Observed(plan.config, layout, nodes, reports), faults, gateways)
     closed_ports = closed_port_warnings(find_unreached(plan, reports.values()))
     status = dataclasses.replace(status, warnings=(*closed_ports, *status.warnings))
-    if status.is_healthy:
+    if status.leader is not None and status.has_quorum:
         notes = outgoing_notes(plan, has_unserved_jobs=any(report.unserved_jobs for report in reports.values()))
         status = dataclasses.replace(status, notes=(*status.notes, *notes))
     run = gcs.find_run(plan)  # It may have taken over meanwhile.
