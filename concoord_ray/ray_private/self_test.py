@@ -22,8 +22,10 @@ from concoord_ray.ray_private import (
     cluster,
     find,
     local_processes,
+    object_places,
     ref_counts,
     refs_without_tasks,
+    remote_functions,
     running_task,
     worker,
 )
@@ -149,6 +151,17 @@ def _stores_values() -> bool:
     return bool(core.get_current_node_id().binary() and find("ray.core.generated.common_pb2", "OBJECT_IN_PLASMA"))
 
 
+def _takes_tasks_apart() -> bool:
+    task = remote_functions.task_of(lambda: True, {"max_retries": 7}).options(num_cpus=0)
+    function, options = remote_functions.parts_of(task)
+    return bool(function()) and (options["max_retries"], options["num_cpus"]) == (7, 0)
+
+
+def _takes_refs_apart() -> bool:
+    ref = ray.put("value")
+    return object_places.ref_at(object_places.place_of(ref)) == ref and object_places.sizes_of([ref]) != [0]
+
+
 def _finds_clusters() -> bool:
     address = ray.get_runtime_context().gcs_address
     return bool(local_processes.own_clusters() and cluster.cluster_address(address))
@@ -184,6 +197,8 @@ _TRIALS: dict[Callable[[], object], str] = {
     _hears_of_drops: "an acquire whose ObjectRef is dropped stays held, and unnamed objects that were passed on stay",
     _counts_handles: "an unnamed object whose handle was passed to another process exists until it is deleted",
     _sees_ends: "an object that should end with its job exists until it is deleted",
+    _takes_tasks_apart: "a replicated method cannot call a task",
+    _takes_refs_apart: "an object may fail to store an ObjectRef, or to leave a large result in the object store",
     _makes_refs: "a task keeps its CPU while it waits in a call, and .remote() takes twice as long",
     _stores_values: "a large result of .remote() is copied into every task that gets its ObjectRef",
     lambda: cluster.draining_nodes() is not None: "members leave a node in advance only after 'concoord drain'",

@@ -16,6 +16,7 @@ from concoord_ray.client_on_ray.ensemble_connection import detach
 from concoord_ray.ray_private import cluster as of_cluster
 from concoord_ray.ray_private import (
     key_value_store,
+    object_places,
     ref_counts,
     refs_without_tasks,
     running_task,
@@ -41,7 +42,7 @@ import ray
 
 from concoord_ray import ray_private
 from concoord_ray.ray_private import cluster, key_value_store, ref_counts, refs_without_tasks, running_task
-from concoord_ray.ray_private import self_test, shutdown, worker
+from concoord_ray.ray_private import object_places, self_test, shutdown, worker
 
 
 class Changed:
@@ -75,6 +76,7 @@ def find(module, path):
 worker.ray = refs_without_tasks.ray = Public()
 for changed in (cluster, key_value_store, ref_counts, refs_without_tasks, running_task, self_test, shutdown, worker):
     changed.find = find
+object_places.find = find
 if how == "removed":
     running_task._LOOP = None
 '''
@@ -139,7 +141,7 @@ def test_an_ensemble_works_without_the_private_names_of_ray(drivers: Drivers, tm
 def change(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Callable[[], None]:
     """A function that changes Ray's private names in this process, until the test ends."""
     finding = (of_cluster, key_value_store, ref_counts, refs_without_tasks, running_task, self_test, shutdown, worker)
-    others = ((worker, "ray"), (refs_without_tasks, "ray"), (running_task, "_LOOP"))
+    others = ((worker, "ray"), (refs_without_tasks, "ray"), (running_task, "_LOOP"), (object_places, "find"))
     for module, name in (*others, *((module, "find") for module in finding)):
         monkeypatch.setattr(module, name, getattr(module, name))
     return lambda: exec(CHANGE, {"how": request.param})
@@ -161,6 +163,7 @@ def test_the_trial_passes_on_this_ray_and_reports_each_change() -> None:
         "another process",
         "keeps its CPU",
     )
+    of_signatures += ("store an ObjectRef",)
     of_signatures += ("compiled to C", "is copied", "concoord drain", "--address", "Ray Client", "with its job")
     of_names: tuple[str, ...] = (*of_signatures, "keeps its locks", "runtime_env", "calls are slower", "concoord ps")
     of_names += ("log files", "log_to_driver")
