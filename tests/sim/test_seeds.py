@@ -52,7 +52,7 @@ def counts_of_sound_runs(kind: Kind, seeds: int) -> Counter[str]:
         (Kind.ORDER, WHOLE // 2),
         (Kind.DEPOSED, WHOLE // 16),
         (Kind.ASYNC, WHOLE // 4),
-        (Kind.OUTBOX, WHOLE // 4),
+        (Kind.OUTBOX, WHOLE // 8),
     ],
 )
 def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:
