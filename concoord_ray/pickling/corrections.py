@@ -19,10 +19,12 @@ import ctypes
 import pickletools
 import sys
 from collections import Counter, deque
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
+from itertools import chain, compress
 from types import GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any
 
+from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.class_members import find_definition
 from concoord_ray.runtime.safe_repr import identity
@@ -220,6 +222,41 @@ def _aim_at_deque(iterator: Any, items: deque[Any], n_left: int, n_missed: int) 
         fields = _DequeIterator.of(iterator)
         fields.n_changes -= n_missed
         fields.n_left = n_left
+
+
+# Keys. One that is hashed while it is half-loaded cannot be corrected, so its state must be written in another order.
+
+
+def count_keys(values: Collection[Any]) -> int:
+    """Return how many keys the dicts and sets among these values have, not counting numbers and strings."""
+    n_keys = 0
+    for base, tables in _tables_among(values):
+        by_type = Counter(map(type, chain.from_iterable(map(base.__iter__, tables))))
+        n_keys += sum(number for kind, number in by_type.items() if kind not in PLAIN_TYPES)
+    return n_keys
+
+
+def check_keys(loaded: Collection[Any], n_written: int) -> None:
+    """Raise KeyError if a dict or set cannot find one of its keys, or has taken two for one.
+
+    The hash of a half-loaded key mostly raises by itself. But it does not if the class has defaults.
+    """
+    are_found = all(
+        all(map(base.__contains__.__get__(table), base.__iter__(table)))
+        for base, tables in _tables_among(loaded)
+        for table in tables
+    )
+    if not are_found or count_keys(loaded) < n_written:
+        raise KeyError("a key was hashed before it had its attributes")
+
+
+def _tables_among(values: Collection[Any]) -> Iterator[tuple[Any, Iterable[Any]]]:
+    """Yield dict, set and frozenset, each with its instances. No Python code runs for a value."""
+    kinds = list(map(type, values))
+    for base in (dict, set, frozenset):
+        derived = {kind for kind in set(kinds) if issubclass(kind, base)}
+        tables = list(compress(values, map(derived.__contains__, kinds))) if derived else []
+        yield base, dict(zip(map(id, tables), tables, strict=True)).values()
 
 
 # Release 0.5.0 wrote no corrections.

@@ -77,7 +77,7 @@ class Generated:
         rows = []
 """
 _ATTRIBUTES = [
-    "self.trace = []",
+    "self.trace = [0]",
     "self.peeks = []",
     "self.x = 0",
     "self.queues = queues",

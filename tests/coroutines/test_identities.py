@@ -118,8 +118,8 @@ class Frames:
     async def wraps(self) -> list[Any]:
         return [await nap(item) for item in enumerate(zip(Rewinding(), dict.fromkeys("abc"), strict=True))]
 
-    async def hashes(self) -> Any:
-        self.keys = [Key(asyncio.current_task(), [], name) for name in "ab"]
+    async def hashes(self, names: list[str]) -> Any:
+        self.keys = [Key(name and asyncio.current_task(), [], name) for name in names]
         table, members = dict.fromkeys(self.keys), set(self.keys)
         await nap()
         return [(key in table, key in members, list(vars(key))) for key in self.keys]
@@ -166,8 +166,9 @@ def test_a_wrapped_iterator_is_not_started_again() -> None:
     check(Frames, "wraps")
 
 
-def test_a_key_is_not_hashed_by_the_defaults_of_its_class() -> None:
-    check(Frames, "hashes")
+@pytest.mark.parametrize("names", [["a", "b"], ["", "b"]])
+def test_a_key_is_not_hashed_by_the_defaults_of_its_class(names: list[str]) -> None:
+    check(Frames, "hashes", names)
 
 
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="It has no exception groups.")

@@ -66,6 +66,10 @@ class Spawner:
         global latest  # noqa: PLW0603
         latest = "task", asyncio.create_task(self._work())
 
+    async def enrol(self) -> None:
+        self.future: asyncio.Future[None] = asyncio.Future()
+        running.add((self, 1))
+
     async def register(self) -> None:
         self.waiting["key"] = asyncio.Future()
         try:
@@ -99,6 +103,7 @@ def _no_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
         ("spawn_and_return", "self.running"),
         ("spawn_and_wait", "self.running"),
         ("spawn_and_raise", "KeyError"),
+        ("enrol", "self.running"),
         ("assign", "self.latest"),
         ("register", "the class attribute 'waiting'"),
     ],

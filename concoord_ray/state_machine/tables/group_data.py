@@ -23,9 +23,8 @@ way are the **exports** of the ``Code``. A reference is one of:
 from __future__ import annotations
 
 import marshal
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
-from itertools import compress
 from types import CellType, CodeType
 from typing import Any, NamedTuple, TypeVar
 
@@ -37,7 +36,7 @@ from concoord_ray.errors import StorageError
 from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.cloudpickle_private import pickled_name
 from concoord_ray.pickling.code_versions import PYTHON, OtherPython
-from concoord_ray.pickling.corrections import correct, recover_corrections
+from concoord_ray.pickling.corrections import check_keys, correct, recover_corrections
 from concoord_ray.pickling.set_layouts import load_layouts
 from concoord_ray.pickling.trial_pickling import is_too_deep, size_of, snapshot_failure
 from concoord_ray.pickling.unpickling import Makers, Unpickler
@@ -70,7 +69,6 @@ from concoord_ray.state_machine.tables.groups import Group, Record, object_id_of
 from concoord_ray.state_machine.tables.user_code import Code, Library, StoredCode
 
 _T = TypeVar("_T")
-_HASHING: tuple[Any, ...] = dict, set, frozenset
 
 
 class Loaded(NamedTuple):
@@ -173,7 +171,7 @@ class Writer:
         try:
             data = pickler.write_apart_from_code(group, value)
             if pickler.restores_itself:
-                self._reader.load(group, data, checks_keys=True)
+                self._reader.load(group, data, n_keys=pickler.n_keys)
         except Exception as error:
             order_may_help = data is not None or is_too_deep(error)
             if isinstance(error, MemoryError) or not order_may_help:
@@ -312,19 +310,6 @@ def _made_by(unpickler: Any) -> Iterable[Any]:
     return {identity(obj): obj for obj in unpickler.memo.copy().values()}.values()
 
 
-def _check_keys(loaded: Collection[Any]) -> None:
-    """Raise KeyError if a dict or set cannot find one of its keys, because that was hashed while it was half-loaded.
-
-    Such a hash mostly raises by itself. But it does not if the class has defaults, as a dataclass may.
-    """
-    kinds = list(map(type, loaded))
-    for base in _HASHING:
-        derived = {kind for kind in set(kinds) if issubclass(kind, base)}
-        for value in compress(loaded, map(derived.__contains__, kinds)):
-            if not all(map(base.__contains__.__get__(value), base.__iter__(value))):
-                raise KeyError("a key was hashed before it had its attributes")
-
-
 class Reader:
     """Loads the data of groups with the code that they were written with."""
 
@@ -365,7 +350,7 @@ class Reader:
         with loading(self._effects, object_id):
             self._library.load(code)
 
-    def load(self, group: Group, data: ChunkedBytes, *, checks_keys: bool = False) -> Loaded:
+    def load(self, group: Group, data: ChunkedBytes, *, n_keys: int = 0) -> Loaded:
         """Unpickle data of a group and return them, without changing the group. Raises whatever unpickling raises."""
         if not len(data):
             raise StorageError("its data are missing: they could not be written, or its constructor did not finish")
@@ -377,7 +362,7 @@ class Reader:
         mark(self._object_id, "__setstate__")
         with loading(self._effects, self._object_id), numbering(f"{self._object_id}/{self._effects.wall_ns}"):
             self._prepare(group)
-            (instances, guards, targets, *rest), deleted = self._unpickle(data, checks_keys=checks_keys)
+            (instances, guards, targets, *rest), deleted = self._unpickle(data, n_keys=n_keys)
         caches = rest[0] if rest else {}
         tasks = rest[1] if len(rest) > 1 else {}  # Release 0.4.0 has written none.
         return Loaded(
@@ -430,7 +415,7 @@ class Reader:
             if code.is_runnable:  # Code for another Python is an error only if the data refer to it.
                 self._library.load(code)
 
-    def _unpickle(self, data: ChunkedBytes, *, checks_keys: bool = False) -> tuple[Any, dict[int, Any]]:
+    def _unpickle(self, data: ChunkedBytes, *, n_keys: int = 0) -> tuple[Any, dict[int, Any]]:
         """Read a series of pickles. Return its first value, and the instances of deleted objects by their ids."""
         unpickler = self._unpickler(self._input(data), self._makers)
         value = unpickler.load()
@@ -441,8 +426,8 @@ class Reader:
             following = unpickler.load()
         else:
             correct(recover_corrections(self._input(data), unpickler.memo.copy()))
-        if checks_keys:
-            _check_keys(unpickler.memo.copy().values())
+        if n_keys:  # This is a trial, and that is ``DataPickler.n_keys``.
+            check_keys(unpickler.memo.copy().values(), n_keys)
         load_layouts(unpickler)
         if self._new_ids:
             self._renumber(_made_by(unpickler))

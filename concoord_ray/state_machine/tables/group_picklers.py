@@ -21,7 +21,7 @@ from typing_extensions import override
 
 from concoord_ray.pickling.cloudpickle_private import copies_function, with_globals
 from concoord_ray.pickling.code_versions import PYTHON
-from concoord_ray.pickling.corrections import Corrections
+from concoord_ray.pickling.corrections import Corrections, count_keys
 from concoord_ray.pickling.set_layouts import SetRecorder
 from concoord_ray.pickling.state import DroppingPickler, StatePickler, runs_to_restore
 from concoord_ray.protocol.chunks import ChunkedBytes
@@ -157,6 +157,8 @@ class DataPickler(StatePickler):
         self.through_primitives: set[int] = set()
         #: The number of values in the most recently written data. Many small ones take longer than their size suggests.
         self.n_values = 0
+        #: The ``count_keys`` of those data, if they have ``restores_itself``.
+        self.n_keys = 0
 
     def _hook_for_every_value(self) -> Callable[[Any], Any]:
         """Return the ``persistent_id``, which pickle calls even for lists, dicts and sets."""
@@ -184,6 +186,7 @@ class DataPickler(StatePickler):
             self.dump(self._corrections.of(self._sets.met, self.exports))
             self.dump({object_id: self.reached[object_id] for object_id in alive if object_id in self.reached})
             self.n_values = len(self._sets.met)
+            self.n_keys = count_keys(self._sets.met) if self.restores_itself else 0
             self._sets.dump_layouts(self)
         finally:
             self._sets.clear()

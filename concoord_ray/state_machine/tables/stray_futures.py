@@ -45,13 +45,10 @@ class _AssignableVariable(NamedTuple):
 class Stray(NamedTuple):
     """A task, a pending future or a callback's handle in a variable of the code."""
 
+    value: Any
     variable: _AssignableVariable
+    #: What has to leave the variable: the value, or the replicated object that holds it and must stay whole.
     place: Place
-
-    @property
-    def value(self) -> Any:
-        """The task, future or handle."""
-        return self.place.value
 
     @property
     def text(self) -> str:
@@ -76,7 +73,8 @@ class Stray(NamedTuple):
 class StraySearch:
     """Searches the variables of one ``Code``, also those that a method has defined since it was loaded."""
 
-    def __init__(self, classes: Iterable[Any], parts: Parts) -> None:
+    def __init__(self, main_class: type | None, classes: Iterable[Any], parts: Parts) -> None:
+        self._main_class = main_class
         modules = [value for value in parts.values.values() if type(value) is ModuleType and goes_by_value(value)]
         #: Mappings of variables, each with the ``description`` and ``assign`` of those.
         self._namespaces: list[tuple[Mapping[str, Any], str, Callable[[str, Any], object]]] = []
@@ -106,7 +104,13 @@ class StraySearch:
                 continue
             for place in places_in(variable.value, limit):
                 if coroutines.is_of_one_object(place.value):
-                    yield Stray(variable, place)
+                    yield Stray(place.value, variable, self._object_around(place) or place)
+
+    def _object_around(self, place: Place) -> Place | None:
+        outer = place.parent
+        while outer is not None and type(outer.value) is not self._main_class:
+            outer = outer.parent
+        return outer
 
     def _variables(self) -> Iterator[_AssignableVariable]:
         for namespace, description, assign in self._namespaces:

@@ -110,7 +110,7 @@ class Code:
         self.exports: Exports | None = None
         self._variables: CodeVariables | None = None
         self.shared = SharedValues({})
-        self.strays = StraySearch((), Parts(()))
+        self.strays = StraySearch(None, (), Parts(()))
         #: The reference count, which ``Library.retain`` and ``Library.release`` maintain.
         self.users = 0
 
@@ -190,7 +190,7 @@ class Code:
         self.names = {version_of(sent).full_name: sent for sent in reversed(self.classes.values())}
         self.names.pop("", None)
         parts = Parts(self.classes.values(), has_items=False)
-        self.strays = StraySearch(self.classes.values(), parts)
+        self.strays = StraySearch(cls, self.classes.values(), parts)
         # A name with a slash is a cache's. A variable that had changed before a snapshot has had its warning.
         watched = (name for name in parts.setters if "/" not in name and name not in self.stored.changed)
         self.shared = SharedValues({name: parts.values[name] for name in watched})
