@@ -58,7 +58,8 @@ def _library_variables(_n_modules: int) -> dict[ContextVar[Any], str]:
     """Return "module:name" for the variables among the globals of libraries. An import makes the result stale."""
     places = {}
     for module_name, module in list(sys.modules.items()):
-        if type(module) is ModuleType:  # A lazy module would begin to import.
+        # A lazy module would begin to import. The script is no library, under any of its names.
+        if type(module) is ModuleType and module is not sys.modules.get("__main__"):
             for name, value in list(vars(module).items()):
                 if type(value) is ContextVar and not goes_by_value(module):
                     places[value] = f"{module_name}:{name}"

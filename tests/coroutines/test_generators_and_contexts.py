@@ -17,6 +17,8 @@ from typing import Any
 import pytest
 
 import concoord_ray as concoord
+from concoord_ray.pickling import context_variables
+from concoord_ray.pickling.values import encode
 from tests.coroutines.restored import RebornLog
 from tests.coroutines.test_differential import Step, on_asyncio, on_replicas
 from tests.state_machine.log import calling, error, result
@@ -263,6 +265,12 @@ def test_a_generator_in_a_discarded_copy_is_not_closed() -> None:
     client.log.pass_time(1)
     client.call(holding, "collect_garbage")  # The log compares the replicas, of which only one finds garbage.
     assert client.call(holding, "seen") == ([], True)
+
+
+def test_a_context_variable_of_the_script_goes_by_value(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys.modules["__main__"], "REQUEST", REQUEST, raising=False)
+    context_variables._library_variables.cache_clear()
+    assert b"nobody" in encode(REQUEST)
 
 
 def test_a_generator_cannot_be_a_result() -> None:

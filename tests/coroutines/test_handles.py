@@ -105,7 +105,7 @@ def test_an_upgrade_cancels_only_the_changed_functions(ensemble: LocalEnsemble, 
     held = meeting.hold.remote(1000)
     ensemble.wait_for_waiters(2)
     place = f"test_handles.py:{line_of('await asyncio.sleep(seconds)')}"
-    with pytest.warns(EditedClassWarning, match=rf"changed code: 1 in Rendezvous.hold at .*{place}\. To"):
+    with pytest.warns(EditedClassWarning, match=rf"changed code: 1 in Rendezvous.hold at .*{place}\. Start"):
         concoord.upgrade(meeting, EditedRendezvous)
     with pytest.raises(concoord.CallCancelled, match="an upgrade has changed that function"):
         ray.get(held)
