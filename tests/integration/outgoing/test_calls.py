@@ -98,9 +98,10 @@ def test_a_value_lives_while_the_state_or_a_reader_has_its_ref(
     ray.kill(reader)
     del read_later
     until(lambda: all(map(_is_freed, ids)))
-    for read in (runner.finish.remote, runner.give):
-        with pytest.raises(ray.exceptions.ObjectLostError):
-            get(read())
+    with pytest.raises(ray.exceptions.ObjectLostError):
+        until(lambda: not get(runner.finish.remote()))  # The node drops its copy a moment after the owner's end.
+    with pytest.raises(ray.exceptions.ObjectLostError):
+        get(runner.give())
     concoord.delete(runner)
     concoord.delete(queue)
 
@@ -162,8 +163,8 @@ def test_tasks_have_the_environment_of_their_job_after_its_end(cluster: str, dri
 
         @concoord.replicated
         class Looking:
-            async def look(self):
-                return await look.remote()
+            def look(self):
+                return look.remote()
 
         Looking.options(name="looking").remote()
         """,
@@ -173,5 +174,5 @@ def test_tasks_have_the_environment_of_their_job_after_its_end(cluster: str, dri
     )
     concoord.backup(tmp_path / "backup")
     assert b"of the job" not in (tmp_path / "backup").read_bytes()
-    assert get(concoord.get("looking").look.remote()) == ("library", "of the job")
+    assert get(concoord.get("looking").look()) == ("library", "of the job")
     concoord.delete("looking")
