@@ -51,8 +51,6 @@ class OrderScripts(Scripts):
 
     objects = (*OBJECTS, ("turns", Turns, ()), ("never set", Event, ()))
     readers = 0.0
-    #: The weights of ``take``, ``look``, ``look_late`` and ``wait`` in a burst.
-    weights = (8, 5, 1, 1)
     _numbers: Iterator[int]
 
     def thread(self, name: str) -> Script:
@@ -69,8 +67,12 @@ class OrderScripts(Scripts):
         last = replace(last, is_pipelined=self._rng.random() < 0.5)
         yield Burst((*pipelined, last), self._rng.choice((1e-6, 0.001, 0.01)))
 
+    def _weights(self, name: str) -> tuple[int, ...]:
+        """Return the weights of ``take``, ``look``, ``look_late`` and ``wait`` in a thread's bursts."""
+        return 8, 5, 1, 1
+
     def _any_call(self, name: str) -> Ask:
-        op = self._rng.choices(("take", "look", "look_late", "wait"), self.weights)[0]
+        op = self._rng.choices(("take", "look", "look_late", "wait"), self._weights(name))[0]
         if op == "wait":
             command = Call(self._ids["never set"], "wait", name, encode_arguments((0.3,), {}))
             return Ask(name, "never set", "wait", (), command)
@@ -83,6 +85,7 @@ class OrderScripts(Scripts):
 
 
 class ReadingScripts(OrderScripts):
-    """Bursts in which several reads are often under way together, and are answered at different times."""
+    """The client whose replies come late only reads in its bursts, so that several reads are under way together."""
 
-    weights = (1, 4, 3, 0)
+    def _weights(self, name: str) -> tuple[int, ...]:
+        return (0, 1, 1, 0) if name.startswith("client0.") else super()._weights(name)
