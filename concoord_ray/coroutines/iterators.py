@@ -12,7 +12,9 @@ import re
 import sys
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
+from enum import EnumMeta
 from itertools import count
+from types import GeneratorType
 from typing import Any, Literal
 
 from concoord_ray.coroutines import asyncio_private
@@ -31,6 +33,8 @@ _ORDERED: type = type(iter(OrderedDict()))
 _OF_SETS: type = type(iter(set()))
 #: Python's iterators that notice a change of their container.
 _FOLLOWING = frozenset({*_VIEW_OF_FORWARD, *_VIEW_OF_BACKWARD, _ORDERED, _OF_SETS})
+#: Among these is the bytecode of the generator expressions that give the members of an enum.
+_OF_ENUMS = EnumMeta.__iter__.__code__.co_consts + EnumMeta.__reversed__.__code__.co_consts
 
 #: The iterators around other iterators, which their ``__reduce__`` gives.
 WRAPPERS = frozenset({enumerate, zip, map, filter})
@@ -55,6 +59,8 @@ def picklable(value: Any, replacements: Replacements) -> Any:
         replacement = _rewrapped(value, replacements)
     elif asyncio_private.is_as_completed(value):
         replacement = _completions(value)
+    elif kind is GeneratorType and value.gi_code in _OF_ENUMS:
+        replacement = iter(list(value))
     elif kind is count and sys.version_info >= (3, 12) and (match := re.fullmatch(r"count\((-?\d+)\)", repr(value))):
         replacement = iter(range(int(match[1]), sys.maxsize))  # Python has stopped pickling ``itertools``.
     else:

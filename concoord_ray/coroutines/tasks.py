@@ -265,7 +265,9 @@ class Task(Future, Owned):
     def _note_strays(self) -> str:
         """Add to ``_strays``. Return the text of the error if there is a new one, and else ""."""
         new = [
-            stray for stray in current().effects.find_strays(self.owner.object_id) if stray.value not in self._strays
+            stray
+            for stray in current().effects.find_strays(self.owner.object_id)
+            if all(stray.value is not old for old in self._strays)
         ]
         if not new:
             return ""

@@ -12,6 +12,7 @@ that is not possible, pickling the array view raises TypeError.
   optimizer keeps its hooks too. A tensor that shares its storage with a NumPy array is refused.
 - **pandas tables** share memory only until they are written to, so they are written as copies.
 - **Nested functions** keep sharing their variables, and a ``MappingProxyType`` keeps following its mapping.
+  So does a ``weakref.proxy`` its object.
 - A **memoryview**, a **view of a dict**, and an **iterator of a dict or set** are refused. Iterators of sequences are
   kept, with ``corrections``.
 
@@ -29,9 +30,17 @@ import gc
 import pickle
 import sys
 import warnings
+import weakref
 from collections import OrderedDict
 from collections.abc import Callable
-from types import CellType, MappingProxyType
+from types import (
+    BuiltinMethodType,
+    CellType,
+    MappingProxyType,
+    MethodDescriptorType,
+    MethodWrapperType,
+    WrapperDescriptorType,
+)
 from typing import Any, NoReturn
 
 from concoord_ray.pickling.dropped_attributes import Reducer, faithful_reducer, set_attributes, with_attributes
@@ -61,7 +70,26 @@ def reducers() -> dict[Any, Reducer]:
         **dict.fromkeys(_REFUSED, _refuse),
         **dict.fromkeys(REWINDING, reduce_wrapper),
         MappingProxyType: lambda proxy: (MappingProxyType, tuple(gc.get_referents(proxy))),
+        **dict.fromkeys(weakref.ProxyTypes, _reduce_weak_proxy),
+        **dict.fromkeys((BuiltinMethodType, MethodWrapperType), _reduce_builtin_method),
     }
+
+
+def _reduce_weak_proxy(proxy: Any) -> Any:
+    return weakref.proxy, (proxy.__reduce_ex__.__self__,)  # Only a bound method gives the object away.
+
+
+def _reduce_builtin_method(method: Any) -> Any:
+    """Reduce a method such as ``super().append``. Pickle would look its name up, and find that of the subclass."""
+    owner = method.__self__
+    definitions = [vars(base)[method.__name__] for base in type(owner).__mro__ if method.__name__ in vars(base)]
+    for hidden in definitions[1:]:
+        if (
+            type(hidden) in (MethodDescriptorType, WrapperDescriptorType)
+            and hidden.__get__(owner, type(owner)) == method
+        ):
+            return hidden.__get__, (owner,)
+    return method.__reduce__()
 
 
 def _refuse(view: Any) -> NoReturn:

@@ -63,6 +63,8 @@ def faithful_reducer(kind: type) -> Reducer | None:
         return partial(_reduce_whole, _FORGETFUL[pickled_by])
     if pickled_by == "tenacity.BaseRetrying":
         return _reduce_retrying
+    if type_name(kind) == "functools._HashedSeq":  # The key of a cache. Its stored hash may come from an address.
+        return lambda key: (kind, (tuple(key),))
     return _reduce_exactly if _has_own_new(kind) else None
 
 

@@ -21,7 +21,7 @@ from typing_extensions import override
 
 from concoord_ray import coroutines
 from concoord_ray.coroutines.source import is_imported, needs_source
-from concoord_ray.pickling import thread_locks
+from concoord_ray.pickling import library_sentinels, thread_locks
 from concoord_ray.pickling.aliasing import Memories, reducers
 from concoord_ray.pickling.cloudpickle_private import REDUCERS, copies_function, with_bytecode
 from concoord_ray.pickling.code_versions import Version, fields_of, sent_version
@@ -111,10 +111,17 @@ class StatePickler(CodePickler):
         reduced = super().reducer_override(obj)
         # If ``reduced`` is NotImplemented, pickle asks the table next, also for all later instances of this type.
         if kind not in self.dispatch_table:
-            reducer = self._memories.reducer_of(kind) or coroutines.reducer_of(obj)
+            reducer = (
+                self._memories.reducer_of(kind) or coroutines.reducer_of(obj) or library_sentinels.reducer_of(kind)
+            )
             if reducer is not None:
                 self.dispatch_table[kind] = reducer
         return reduced
+
+    @override
+    def _reduce_sentinel(self, sentinel: object) -> Any:
+        reduced = super()._reduce_sentinel(sentinel)
+        return library_sentinels.reduce_object(sentinel) if reduced is NotImplemented else reduced
 
     @override
     def _reduce_code(self, obj: Any) -> Any:

@@ -115,6 +115,34 @@ def test_the_first_such_call_raises_and_leaves_nothing(method: str, text: str) -
     assert client.call(spawner, "left") == NOTHING
 
 
+def memoized(method: Any) -> Any:
+    cache: dict[Any, Any] = {}
+
+    async def wrapper(*args: Any) -> Any:
+        return cache.setdefault(args, await method(*args))
+
+    return wrapper
+
+
+class Memoizing:
+    def __init__(self) -> None:
+        self.task = asyncio.create_task(asyncio.sleep(100))
+
+    @memoized
+    async def one(self) -> int:
+        return 1
+
+    def is_running(self) -> bool:
+        return not self.task.done()
+
+
+def test_the_object_in_a_decorators_cache_is_refused_and_keeps_its_tasks() -> None:
+    client = RebornLog().open()
+    memoizing = client.create(Memoizing)
+    assert "cannot keep self in the variable 'cache'" in str(error(client.ask(calling(memoizing, "one"))))
+    assert client.call(memoizing, "is_running")
+
+
 def test_constructors_migrations_and_timers_leave_nothing_either() -> None:
     client = RebornLog().open()
     spawner = client.create(Spawner)

@@ -2,6 +2,7 @@
 
 Such a variable is stored with the code, which all objects of a class share. A task is stored with its own object. So a
 snapshot could not hold ``running.add(asyncio.create_task(...))``, and would quarantine the object, long after the call.
+The same goes for the object itself, as in the keys of a decorator's cache.
 
 Therefore the variables are searched after each step of an object that uses the event loop. If they have a **stray**,
 the step gets a TypeError that names the variable, and the stray is taken out. The search looks only at the newest
@@ -23,6 +24,7 @@ from concoord_ray.pickling.bytecode import variables_of
 from concoord_ray.pickling.paths import attributes_of
 from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.protocol.commands import PLAIN_TYPES
+from concoord_ray.runtime.context import current
 from concoord_ray.state_machine.tables.code_parts import Parts
 from concoord_ray.state_machine.tables.inner_values import Place, is_plain_table, places_in
 
@@ -43,7 +45,7 @@ class _AssignableVariable(NamedTuple):
 
 
 class Stray(NamedTuple):
-    """A task, a pending future or a callback's handle in a variable of the code."""
+    """A task, a pending future, a callback's handle or the replicated object in a variable of the code."""
 
     value: Any
     variable: _AssignableVariable
@@ -54,6 +56,11 @@ class Stray(NamedTuple):
     def text(self) -> str:
         """The text of the TypeError."""
         name = self.variable.name
+        if not coroutines.is_of_one_object(self.value):
+            return (
+                f"A replicated method cannot keep self in {self.variable.description.format(name)}: that is stored "
+                f"with the code, which all objects of the class share. Create it in __init__, as self.{name.lower()}."
+            )
         return (
             f"A replicated method cannot wait in {self.variable.description.format(name)}, or keep a task or a future "
             f"there: all objects of the class share that variable, and a task belongs to one. Create it in __init__, "
@@ -103,8 +110,11 @@ class StraySearch:
             if is_plain_table(variable.value, _SKIMMED_ITEMS):
                 continue
             for place in places_in(variable.value, limit):
-                if coroutines.is_of_one_object(place.value):
+                if coroutines.is_of_one_object(place.value) or self._is_called(place.value):
                     yield Stray(place.value, variable, self._object_around(place) or place)
+
+    def _is_called(self, value: Any) -> bool:
+        return type(value) is self._main_class and current().effects.is_object(current().object_id, value)
 
     def _object_around(self, place: Place) -> Place | None:
         outer = place.parent

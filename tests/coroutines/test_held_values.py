@@ -1,0 +1,99 @@
+"""Values that pickle alone would change are after an await, and a snapshot, what they were before."""
+
+from __future__ import annotations
+
+import asyncio
+import configparser
+import dataclasses
+import enum
+import functools
+import weakref
+from collections import OrderedDict
+from typing import Any
+
+import pytest
+
+from tests.coroutines.restored import RebornLog
+from tests.state_machine.log import result
+
+
+class Recent(OrderedDict[int, int]):
+    def __init__(self, size: int = 1) -> None:
+        super().__init__()
+        self.size = size
+
+    def __setitem__(self, key: int, value: int) -> None:
+        super().__setitem__(key, value)
+        if len(self) > self.size:
+            self.popitem(last=False)
+
+
+class Cents(list[int]):
+    def append(self, euros: int) -> None:
+        super().append(100 * euros)
+
+    def extend(self, amounts: Any) -> None:
+        super().extend(100 * euros for euros in amounts)
+
+    async def append_cent(self) -> None:
+        super().append(await asyncio.sleep(1, 1))
+
+
+class Priority(enum.Enum):
+    HIGH = 1
+    LOW = 2
+
+
+class Holder:
+    def __init__(self) -> None:
+        self.n = 0
+        self.proxy = weakref.proxy(self)
+
+    async def bounded(self) -> Any:
+        recent = Recent(3)
+        recent.update({1: 1, 2: 2, 3: 3})
+        recent.move_to_end(1)
+        await asyncio.sleep(1)
+        return list(recent)
+
+    async def converting(self) -> Any:
+        cents = Cents([5])
+        await cents.append_cent()
+        return list(cents)
+
+    async def sentinels(self) -> Any:
+        unset = vars(configparser)["_UNSET"]
+        missing = dataclasses.MISSING
+        await asyncio.sleep(1)
+        return unset is vars(configparser)["_UNSET"], missing is dataclasses.MISSING
+
+    async def cache_key(self) -> Any:
+        key = functools.partial(vars(functools)["_make_key"], (), {"a": 1}, typed=False)
+        cache = {key(): 1}
+        await asyncio.sleep(1)
+        return cache.get(key())
+
+    async def through_proxy(self) -> Any:
+        proxy = self.proxy
+        proxy.n = await asyncio.sleep(1, 1)
+        return self.n
+
+    async def members(self) -> Any:
+        return [await asyncio.sleep(index, priority.name) for index, priority in enumerate(Priority)]
+
+
+@pytest.mark.parametrize(
+    ("method", "expected"),
+    [
+        ("bounded", [2, 3, 1]),
+        ("converting", [5, 1]),
+        ("sentinels", (True, True)),
+        ("cache_key", 1),
+        ("through_proxy", 1),
+        ("members", ["HIGH", "LOW"]),
+    ],
+)
+def test_a_value_is_the_same_after_a_snapshot(method: str, expected: Any) -> None:
+    client = RebornLog().open()
+    client.park(client.create(Holder), method)
+    assert result(client.log.pass_time(2)[0]) == expected
