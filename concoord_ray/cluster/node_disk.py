@@ -15,7 +15,7 @@ import msgspec
 
 from concoord_ray.disk.acceptor_state import EnsembleMetadata, Reach
 from concoord_ray.disk.acceptor_storage import Votes, read_votes
-from concoord_ray.disk.data_directories import directories_of, is_locked
+from concoord_ray.disk.data_directories import StaleCopy, directories_of, is_locked
 from concoord_ray.disk.durable_writes import machine_faults
 from concoord_ray.disk.snapshot_files import HAS_BEGUN, is_seed, newest_first, slot_of, verify_snapshot
 from concoord_ray.disk.snapshot_format import OtherFormat, read_file
@@ -153,6 +153,8 @@ class _DataReader:
             votes = read_votes(directory)
         except OtherFormat:
             raise
+        except StaleCopy:  # The acceptor will not open it.
+            return [None]
         except StorageError as error:
             if not self._note_if_in_use(directory):  # Otherwise it was opened just now.
                 self._faults[str(directory)] = str(error)

@@ -229,7 +229,7 @@ class Votes(msgspec.Struct, frozen=True):
 def read_votes(directory: Path) -> Votes | None:
     """Read a summary of the acceptor's data in a directory. Returns None if nothing was ever stored there.
 
-    Changes nothing and takes no lock. Damaged data raise the same errors as in ``DurableStorage``. These errors
+    Changes nothing and takes no lock. Damaged or stale data raise the same errors as in ``DurableStorage``. These
     may also be raised if an acceptor is writing at the same time.
     """
     with machine_faults(directory):
@@ -242,7 +242,8 @@ def read_votes(directory: Path) -> Votes | None:
                 f"concoord_ray {LAST_RELEASE}, and shut it down."
             )
         _, state, end = _read_sound_log(directory)
-    _check_mark(directory, state.identity, end, mark)
+        _check_mark(directory, state.identity, end, mark)
+        refuse_stale_copy(directory, end, partial(_known_end, mark.identity.incarnation))
     proposed = []
     older_log = OlderLog()
     for vote in state.votes.values():

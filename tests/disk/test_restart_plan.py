@@ -153,6 +153,16 @@ def test_an_earlier_incarnation_does_not_count_for_a_later_one(nodes: Nodes) -> 
     assert "the data of 1, 2 are not there" in nodes.restart_plan("n0", "n1").lack
 
 
+def test_a_stale_copy_does_not_count_in_place_of_its_damaged_original(nodes: Nodes) -> None:
+    three_nodes(nodes, 50)
+    directory = nodes["n1"].directory(Role.ACCEPTOR, 1)
+    shutil.copytree(directory, directory.with_suffix(".7"))
+    nodes["n1"].vote(1, Promised(0, HIGH))
+    assert not nodes.restart_plan("n0", "n1").lack
+    flip(last_segment(directory), 0, 1)
+    assert nodes.restart_plan("n0", "n1").lack
+
+
 def test_the_newer_copy_of_an_acceptors_data_counts(nodes: Nodes) -> None:
     three_nodes(nodes, 50)
     nodes["z"].vote(1, FIRST)  # An older copy.
