@@ -32,11 +32,13 @@ def start_for_refs(
     connection.check_has_ray()
     client.check_open()
     window = client.windows[call.flags & PARKS]
-    window.wait(call)
+    window.wait(call, client.may_block)
     parts = _SplitCall(connection, call, handles, count)
     try:
         window.enter(call)
         if arguments is None or arguments.fill(call):
+            if connection.make_ref is None:
+                client.pacer.pace(call)
             client.begin(call)
         else:
             arguments.begin_when_ready(call)
