@@ -120,9 +120,12 @@ class RequestHandler:
     def _take_turn(self, batch: Batch, n_timers: int, job: Execute) -> None:
         """Execute a slot with repeated timers, and report how long calls have had to wait for it."""
         machine = self.machine
+        applied = machine.outbox.applied
+        n_earlier_replies = len(applied.replies)
         began_s = time.monotonic()
         machine.apply_batch(machine.next_slot, batch, job.fault_records, job.plan)
-        machine.outbox.applied.events.append(TurnTaken(n_timers, int((time.monotonic() - began_s) * 1e9)))
+        took_ns = int((time.monotonic() - began_s) * 1e9)
+        applied.events.append(TurnTaken(n_timers, took_ns, len(applied.replies) - n_earlier_replies))
 
     def _read(self, job: Execute, replies: list[Reply | None]) -> tuple[int, ...]:
         """Run a job's reads, and append their replies. Return ``Executed.held_reads``."""

@@ -87,6 +87,8 @@ class TurnTaken(_SlotEvent, frozen=True):
 
     n_timers: int
     took_ns: int
+    #: The number of calls that it has answered.
+    n_answers: int
 
 
 class PollersSeen(_SlotEvent, frozen=True):

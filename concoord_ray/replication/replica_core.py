@@ -292,8 +292,8 @@ class ReplicaCore:
                     self.leases.grant(session, ttl_ns / 1e9, now_s)
                 case SessionEnded(session):
                     self.leases.forget(session)
-                case TurnTaken(n_timers, took_ns):
-                    self.batcher.turns.note_taken(n_timers, took_ns, self.clock.now_ns(now_s))
+                case TurnTaken(n_timers, took_ns, n_answers):
+                    self.batcher.turns.note_taken(n_timers, took_ns, n_answers, self.clock.now_ns(now_s))
                 case PollersSeen():
                     self.batcher.turns.note_polling(event)
                 case Resized(size, slot):

@@ -60,10 +60,12 @@ class TimerTurns:
         self._began_ns = now_ns
         return tuple(object_id for deadline_ns, object_id in self.offers if deadline_ns <= now_ns)[: self._size]
 
-    def note_taken(self, n_timers: int, took_ns: int, now_ns: int) -> None:
+    def note_taken(self, n_timers: int, took_ns: int, n_answers: int, now_ns: int) -> None:
         """Set the pause after a turn that the executor has finished, and the size of the next."""
         paid_until_ns = max(self._paused_until_ns, now_ns - took_ns - _MOST_SAVED_NS)
-        paid_until_ns += int((took_ns + _SLOT_NS) / _SHARE)
+        # A timer that ends a call is that call's work. Calls that sleep twice would otherwise get only the share.
+        background = max(0.0, 1 - n_answers / n_timers)
+        paid_until_ns += int(background * (took_ns + _SLOT_NS) / _SHARE)
         self._paused_until_ns = min(paid_until_ns, now_ns + _LONGEST_PAUSE_NS)
         # Behind a long queue of calls, or with slow acceptors, turns are rare. They are then longer, for their share.
         waited_ns = now_ns - self._began_ns - took_ns

@@ -118,6 +118,13 @@ def test_a_call_with_a_few_short_sleeps_passes_the_objects_that_have_long_polled
         assert client.result(call) == "slept"
 
 
+def test_the_last_sleeps_of_calls_are_not_held_to_the_share(client: Client) -> None:
+    sleeper = client.create(Poller)
+    calls = [client.submit(calling(sleeper, "sleep_twice")) for _ in range(200)]
+    client.cluster.run(0.3)
+    assert client.ended.keys() >= set(calls)
+
+
 def test_pollers_go_on_after_a_failover_that_loses_a_turn(client: Client) -> None:
     cluster = client.cluster
     poller = started(client, "start", 0.09)

@@ -61,9 +61,12 @@ class Node:
         reads, core.reads.ready = core.reads.ready, []
         for slot, value in self._undone:
             core.anti_entropy.decided(slot, decode_outline(value))
+            so_far = self.executor.outbox.applied
+            n_earlier_replies = len(so_far.replies)
             self.executor.apply(slot, value)
             if turn := decode_outline(value).turn:
-                self.executor.outbox.applied.events.append(TurnTaken(len(turn), len(turn) * self.timer_ns))
+                n_answers = len(so_far.replies) - n_earlier_replies
+                so_far.events.append(TurnTaken(len(turn), len(turn) * self.timer_ns, n_answers))
         self._undone = []
         applied = self.executor.take_applied()
         core.anti_entropy.note_differences(applied.differences, rollback_slot=0)
