@@ -5,7 +5,6 @@ The tasks and futures that our event loop creates have numbers of their own.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -25,7 +24,7 @@ def _hash(obj: Any) -> int:
     number = number_of(obj)
     if number is not None:
         return number
-    return first_hash(obj, sys._getframe().f_back, may_draw=_may_be_state(obj))
+    return first_hash(obj, may_draw=_may_be_state(obj))
 
 
 def _may_be_state(obj: Any) -> bool:

@@ -527,6 +527,9 @@ class Effects(Protocol):
     def hash_number(self, call: CallContext, class_name: str) -> int | None:
         """Return the number for an object that is hashed for the first time; None if other replicas do not hash it."""
 
+    def may_save(self, read: CallContext) -> bool:
+        """Return whether a ``@readonly`` method seems to save something, as into a file."""
+
     def changing(self) -> None:
         """Announce that a primitive is about to change. Raises TypeError during a read."""
 

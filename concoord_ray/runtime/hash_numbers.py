@@ -6,20 +6,20 @@ Python hashes an object whose class has no ``__hash__`` by its address. On a rep
 - The number comes from the log (``Effects.hash_number``). It need not be unique.
 - It is in a table beside the objects, so neither ``vars``, nor ``copy``, nor a result has it.
 - A pickle of replicated state gives it back before the object has its attributes, or is in any set.
-- Code that runs on one replica only, such as a read or a comparison, draws none. There an object without a number
-  hashes by its address. That finds it in none of the state's sets, which is right: it has never been put into one.
+- A read that needs a new number goes through the log. It may keep the hash, in a ``defaultdict`` or a memo, and since
+  Python 3.14 every tuple does.
+- Other code that runs on one replica only, such as a comparison, draws none. There an object without a number hashes by
+  its address. That finds it in none of the state's sets, which is right: it has never been put into one.
 """
 
 from __future__ import annotations
 
-import dis
-import sys
 import weakref
 import zlib
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import count
-from types import FrameType, MethodType, resolve_bases
+from types import MethodType, resolve_bases
 from typing import Any
 
 from concoord_ray.protocol.tags import stored
@@ -29,12 +29,6 @@ from concoord_ray.runtime.safe_repr import identity, type_name
 
 #: These keep their addresses. They are keys in tables of our own, which are also used outside of the log.
 _NEVER_NUMBERED = (type, Primitive)
-#: The two instructions of ``table[key] = table[key]`` that hash, as this Python encodes them.
-_SUBSCRIPTS = frozenset(
-    bytes((step.opcode, step.arg or 0))
-    for step in dis.get_instructions(compile("table[key] = table[key]", "", "exec"))
-    if step.opname.startswith(("BINARY_", "STORE_"))
-)
 
 
 class _NumberEntry(weakref.ref[Any]):
@@ -114,11 +108,11 @@ def with_number(number: int, make: Callable[..., Any], *args: Any) -> Any:
 def hash_by_number(obj: Any) -> int:
     """Serve as the ``__hash__`` of a class that has none."""
     entry = _entries.get(identity(obj))
-    return first_hash(obj, sys._getframe().f_back) if entry is None else entry.number
+    return first_hash(obj) if entry is None else entry.number
 
 
-def first_hash(obj: Any, asking: FrameType | None, *, may_draw: bool = True) -> int:
-    """Return the hash of an object that has no number. ``asking`` is the frame whose code hashes it."""
+def first_hash(obj: Any, *, may_draw: bool = True) -> int:
+    """Return the hash of an object that has no number."""
     kind = type(obj)
     hidden = _hidden_hash(kind)
     if hidden is None:
@@ -131,18 +125,10 @@ def first_hash(obj: Any, asking: FrameType | None, *, may_draw: bool = True) -> 
         number = next(_series[-1])
     elif call is not None:
         number = call.effects.hash_number(call, type_name(kind))
-    if number is not None:
-        _add_entry(obj, number)
-        return number
-    if call is not None and _is_at_subscript(asking):
-        # A read may be about to add a key to a ``defaultdict`` or a memo. Under its address that key would be lost
-        # once it has a number, so this sends the read through the log.
-        call.effects.may_store()
-    return identity(obj)
-
-
-def _is_at_subscript(frame: FrameType | None) -> bool:
-    return frame is not None and frame.f_code.co_code[frame.f_lasti : frame.f_lasti + 2] in _SUBSCRIPTS
+    if number is None:
+        return identity(obj)
+    _add_entry(obj, number)
+    return number
 
 
 def _hashes_by_number(kind: type) -> bool:

@@ -56,7 +56,7 @@ class ReadOnlyEffects(Effects):
     holds_no_more = released = _refusal("release anything")
     time_ns, wall_ns, expiry_time_ns = map(_noted_clock, ("time_ns", "wall_ns", "expiry_time_ns"))
     lead_ns, caches, can_snapshot = map(_passed_on, ("lead_ns", "caches", "can_snapshot"))
-    keeps_variable = _passed_on("keeps_variable")
+    keeps_variable, may_save = map(_passed_on, ("keeps_variable", "may_save"))
     describe, is_deleted, is_object = map(_passed_on, ("describe", "is_deleted", "is_object"))
     id_of, copy, key_text, named = map(_passed_on, ("id_of", "copy", "key_text", "named"))
 
@@ -113,3 +113,9 @@ class ReadEffects(ReadOnlyEffects):
     def may_store(self) -> bool:
         self.needs_log = True
         raise NeedsLog
+
+    @override
+    def hash_number(self, call: CallContext, class_name: str) -> int | None:
+        if not self._effects.may_save(call):  # In the log, every replica would write its checkpoint.
+            self.may_store()
+        return None

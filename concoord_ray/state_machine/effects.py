@@ -17,7 +17,7 @@ from concoord_ray.pickling.state import named
 from concoord_ray.pickling.trial_pickling import by_identity, is_too_deep, size_of
 from concoord_ray.protocol.applied import Audited, NotesChanged
 from concoord_ray.protocol.callers import Scope
-from concoord_ray.protocol.commands import CallKey
+from concoord_ray.protocol.commands import CallKey, MethodFlag
 from concoord_ray.protocol.execution_marker import Marker, mark
 from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.protocol.printed_text import Printed, TextKind
@@ -215,6 +215,11 @@ class LogEffects:
         return self.state.arguments.decode_result(object_id, data)
 
     # Caches of ``functools``.
+
+    def may_save(self, read: CallContext) -> bool:
+        """Return whether a read's method has ``MAY_SAVE``."""
+        info = self.state.objects.info(read.object_id)
+        return info is not None and bool(info.methods.get(read.method, 0) & MethodFlag.MAY_SAVE)
 
     def may_store(self) -> bool:
         """Return True: every replica fills its caches alike in the log."""

@@ -18,10 +18,11 @@ from msgspec.structs import replace
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.objects.locks import Lock
 from concoord_ray.pickling import state
+from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime import hash_numbers
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.state_machine.state_machine import StateMachine
-from tests.state_machine.log import Client, Log, calling, refused, result
+from tests.state_machine.log import Client, Log, calling, creation, refused, result
 from tests.state_machine.restored import RestoredLog, comparable
 from tests.state_machine.test_quarantine import JudgedLog
 from tests.state_machine.test_snapshot import run_in_new_process
@@ -147,21 +148,27 @@ def test_random_histories_with_cycles_go_on_alike_in_another_process(tmp_path: P
     assert comparable(elsewhere) == comparable(replies)
 
 
-def test_a_first_hash_in_a_read_or_a_snapshot_leaves_no_trace() -> None:
+def test_a_first_hash_in_a_read_that_saves_or_a_snapshot_leaves_no_trace() -> None:
     class Counting(Room):
         def __getstate__(self) -> dict[str, Any]:
             return vars(self) | {"n_seats": len(set(self.seats))}
 
     log = RestoredLog()
     client = log.open()
-    client.call(room := client.create(Counting), "add", Seat)
-    assert result(log.look(calling(room, "look", lambda room: len({*room.seats[::-1], *room.seats})))) == 20
+    create = creation(Counting)
+    saving = create.methods | {"look": int(MethodFlag.READONLY | MethodFlag.MAY_SAVE)}
+    client.call(room := result(client.ask(replace(create, methods=saving))).object_id, "add", Seat)
+    read = calling(room, "look", lambda room: dict.fromkeys(room.seats[::-1], "saved")[room.seats[0]])
+    assert result(log.look(read)) == "saved"
     log.machines[0].snapshot()
     assert len(client.call(room, "open")) == 20
 
 
-def test_a_read_that_may_store_a_new_key_goes_through_the_log(log: Log, client: Client, room: int) -> None:
-    read = calling(room, "look", lambda room: room.visits[room.seats[0]])
+@pytest.mark.parametrize(
+    "look", [lambda room: room.visits[room.seats[0]], lambda room: room.visits.setdefault(room.seats[0], 0)]
+)
+def test_a_read_that_needs_a_new_number_goes_through_the_log(log: Log, client: Client, room: int, look: Any) -> None:
+    read = calling(room, "look", look)
     assert refused(log.look(read)) == "ProtocolViolation"
     assert result(client.ask(replace(read, was_read=True))) == result(log.look(read)) == 0
     assert client.call(room, "run", lambda room: (room.seats[0] in room.visits, len(room.visits))) == (True, 1)
