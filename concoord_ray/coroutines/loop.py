@@ -166,9 +166,11 @@ def _owner_of(callback: Any) -> Any:
     return call.effects.tasks_of(call.object_id)
 
 
-def refuse_foreign_task(task: object) -> None:
+def refuse_foreign_task(task: Any) -> None:
     """Raise TypeError for one of asyncio's own tasks. It has a coroutine that no snapshot could hold."""
     if issubclass(type(task), asyncio.Task):
+        if not getattr(task.get_coro(), "cr_running", True):
+            task.get_coro().close()  # Else Python warns, at some later moment, that it was never awaited.
         raise TypeError(
             "A replicated method cannot use asyncio.Task(coroutine), since such a task cannot be in a snapshot. Write "
             "asyncio.create_task(coroutine)."

@@ -133,11 +133,7 @@ class Worker:
             found.group()
 
     async def makes_task(self, **options: Any) -> None:
-        coroutine = self.jobs.get()
-        try:
-            await asyncio.Task(coroutine, loop=asyncio.get_running_loop(), **options)
-        finally:
-            coroutine.close()
+        await asyncio.Task(self.jobs.get(), loop=asyncio.get_running_loop(), **options)
 
 
 @pytest.fixture
