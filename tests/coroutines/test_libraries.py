@@ -38,8 +38,8 @@ class UsesLibraries:
 def test_a_library_goes_on(library: str, method: str, expected: Any, restarts: bool) -> None:
     pytest.importorskip(library)
     with concoord.testing.local(restart_every_call=restarts):
-        uses = concoord.replicated(determinism="ignore")(type("Uses", (UsesLibraries,), {})).remote()
-        assert getattr(uses, method)() == expected
+        cls: Any = concoord.replicated(determinism="ignore")(type("Uses", (UsesLibraries,), {}))
+        assert getattr(cls.remote(), method)() == expected
 
 
 def test_the_decorator_refuses_a_cache_of_tasks_that_all_objects_would_share() -> None:

@@ -8,11 +8,10 @@ import gc
 import threading
 import time
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 import ray
-from ray.util import queue
 
 import concoord_ray as concoord
 from concoord_ray.testing import Faults
@@ -23,7 +22,7 @@ from tests.integration.waiting import PATIENCE_S, until
 @pytest.fixture(params=["concoord_local", pytest.param("ensemble", marks=pytest.mark.ray)])
 def shop(request: pytest.FixtureRequest) -> Any:
     request.getfixturevalue(request.param)
-    return Shop.remote()
+    return cast("Any", Shop).remote()
 
 
 @concoord.replicated
@@ -71,7 +70,7 @@ def test_an_unknown_and_a_taken_name_are_value_errors() -> None:
             concoord.get("shop", "mall", ensemble=ensemble)
         assert isinstance(unknown.value, concoord.NoSuchObject)
         assert not isinstance(unknown.value, ray.exceptions.RayActorError)
-    named = Shop.options(name="shop", namespace="mall")
+    named = cast("Any", Shop).options(name="shop", namespace="mall")
     assert named.remote() == concoord.get("shop", "mall")
     with pytest.raises(ray.exceptions.ActorAlreadyExistsError, match=r"ray\.get_actor does not find"):
         named.remote()
@@ -93,7 +92,7 @@ def test_an_object_terminates_after_earlier_calls_and_then_fails_like_a_dead_act
 
 
 def test_num_returns_gives_a_ref_for_each_item(shop: Any) -> None:
-    other: Any = Shop.remote()
+    other: Any = cast("Any", Shop).remote()
     itself, large = other.pair.remote(shop.echo.remote(bytes(200_000)))
     other.open()
     assert get(other.pair.options(num_returns=1).remote(1)) == other.pair(1) == (other, 1)
@@ -146,17 +145,17 @@ def test_the_error_for_an_unpicklable_argument_names_copyreg(shop: Any, monkeypa
 
 @pytest.mark.ray
 @pytest.mark.slow
-def test_rays_queue_goes_on_over_a_restart_and_a_killed_leader(own_ensemble: MakeEnsemble) -> None:
+def test_rays_queue_goes_on_over_a_restart_and_a_killed_leader(own_ensemble: MakeEnsemble, rays_queue: Any) -> None:
     ensemble = own_ensemble(acceptors=1, replicas=2, method_timeout_s=120.0)  # The executors have to import Ray.
-    rays = queue.Queue.__new__(queue.Queue)
-    actor: Any = concoord.replicated(ensemble=ensemble.name)(type("Replicated", (queue._QueueActor,), {}))
+    rays = rays_queue.Queue.__new__(rays_queue.Queue)
+    actor: Any = concoord.replicated(ensemble=ensemble.name)(type("Replicated", (rays_queue._QueueActor,), {}))
     rays.actor = handle = actor.remote(1)
     rays.put("first")
     blocked = handle.put.remote("second")
     concoord.restart(ensemble.name)
     Faults(ensemble).kill_leader()
     assert [rays.get(timeout=PATIENCE_S), get(blocked), rays.get_nowait()] == ["first", None, "second"]
-    with pytest.raises(queue.Empty):
+    with pytest.raises(rays_queue.Empty):
         rays.get(timeout=0.01)
     rays.shutdown(grace_period_s=int(PATIENCE_S))
     with pytest.raises(ray.exceptions.RayActorError):
