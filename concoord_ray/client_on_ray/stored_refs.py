@@ -31,7 +31,7 @@ from concoord_ray.client.fast_path import in_background
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, connection_to
 from concoord_ray.cluster.dispatchers import find_dispatchers, start_dispatcher
 from concoord_ray.errors import UnreadableValue
-from concoord_ray.pickling.caller_classes import decode
+from concoord_ray.pickling.caller_classes import CalleesTypes
 from concoord_ray.pickling.unpickling import why_unreadable
 from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.outgoing import ObjectPlace, RefKey, RefResult, ResultKind, SentRef, keys_in
@@ -82,7 +82,7 @@ def rebuild(sent: SentRef) -> Any:
 def value_of(result: RefResult) -> Any:
     """Return the value of a result that has one, or its error as one of Ray's. ``ray.get`` raises such a value."""
     try:
-        value = decode(result.payload, calls.make_handle)
+        value = CalleesTypes().load(result.payload, calls.make_handle)
     except Exception as error:  # User code may raise anything.
         return as_error_of_ray(UnreadableValue(f"This result cannot be unpickled: {why_unreadable(error)}"))
     return value if result.kind is ResultKind.VALUE else as_error_of_ray(value, result.text)

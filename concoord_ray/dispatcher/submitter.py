@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import logging
 import os
 from collections.abc import Callable
@@ -16,7 +17,8 @@ from concoord_ray.client_on_ray.stored_refs import as_error_of_ray
 from concoord_ray.dispatcher.ledger import Ledger
 from concoord_ray.dispatcher.results import encode_outcome
 from concoord_ray.dispatcher.shelf import Shelf
-from concoord_ray.pickling.caller_classes import decode
+from concoord_ray.pickling.caller_classes import CalleesTypes
+from concoord_ray.pickling.code_versions import code_used_by
 from concoord_ray.pickling.ray_refs import refs_among
 from concoord_ray.pickling.references import Reference
 from concoord_ray.protocol.outgoing import (
@@ -93,7 +95,7 @@ class Submitter:
         self._most_bytes = most_bytes
         #: By object and call, the refs that have no result yet, by their positions.
         self._running: dict[int, dict[str, dict[int, Any]]] = {}
-        self._task_of = functools.lru_cache(_CACHED)(backend.load_task)
+        self._task_of = functools.lru_cache(_CACHED)(self._load_task)
         self._actor_of = functools.lru_cache(_CACHED)(handle_of)
 
     @property
@@ -147,12 +149,16 @@ class Submitter:
         def resolve(ensemble: str | None, which: Any) -> Any:
             return self._backend.rebuild(call.refs[which]) if ensemble is None else calls.make_handle(ensemble, which)
 
-        args, kwargs, options = decode(call.arguments, resolve)
+        # The callee is unpickled first, since it brings the classes that its arguments must have.
         if isinstance(call.target, bytes):
-            callee = self._task_of(code[call.target])
+            callee, used_code = self._task_of(code[call.target])
+            args, kwargs, options = CalleesTypes(used_code).load(call.arguments, resolve)
             _limit_task(callee, call, options)
         else:
-            callee = self._find_method(call, call.target, options)
+            actor_id, class_name, cluster, data = call.target
+            actor = self._actor_of(cluster, data)
+            args, kwargs, options = CalleesTypes().load(call.arguments, resolve)
+            callee = self._find_method(call, actor, actor_id, class_name, options)
         if options.get("num_returns") == 0:  # Only a ref tells when the call has ended.
             options["num_returns"] = 1
         returned = self._backend.submit(callee, args, kwargs, options)
@@ -164,10 +170,16 @@ class Submitter:
             )
         return refs
 
-    def _find_method(self, call: CallSpec, fields: tuple[bytes, str, str, bytes], options: dict[str, Any]) -> Any:
+    def _load_task(self, code: bytes) -> tuple[Any, Callable[[], list[Any]]]:
+        """Return a task, and a function that lists the classes and functions that have come with it."""
+        task = self._backend.load_task(code)
+        function, _ = parts_of(task)
+        return task, functools.cache(lambda: code_used_by(function) if inspect.isfunction(function) else [])
+
+    def _find_method(
+        self, call: CallSpec, actor: Any, actor_id: bytes, class_name: str, options: dict[str, Any]
+    ) -> Any:
         """Return the method of an actor, and leave it the retries that the call has not used up."""
-        actor_id, class_name, cluster, data = fields
-        actor = self._actor_of(cluster, data)
         if call.is_repeat:
             retries = options.get("max_task_retries")
             if retries is None:
@@ -199,7 +211,9 @@ class Submitter:
         result = encode_outcome(outcome, referred, self._most_bytes)
         # Our pickle of a small result may be somewhat larger than Ray's.
         is_unfit = result.kind is not ResultKind.VALUE or len(result.payload) >= 2 * LARGE_RESULT_BYTES
-        if is_unfit and not expected.is_awaited and outcome.exception() is None:
+        # This error says that the value cannot be unpickled here. A task with other libraries, or a GPU, may do that.
+        has_value = outcome.exception() is None or type(outcome.exception()) is ray.exceptions.RaySystemError
+        if is_unfit and has_value and not expected.is_awaited:
             self._leave_stored(expected)
             return
         if referred:

@@ -5,11 +5,15 @@ That is why ``except MyError`` and ``isinstance(result, Order)`` work. ``class_r
 
 from __future__ import annotations
 
+import contextlib
+import importlib
 import io
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from types import resolve_bases
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
+
+from typing_extensions import override
 
 from concoord_ray.pickling import actor_handles, ray_refs, ray_tasks
 from concoord_ray.pickling.class_names import found_at, name_of
@@ -30,6 +34,9 @@ from concoord_ray.pickling.code_versions import (
 from concoord_ray.pickling.enums import fill_enum, make_enum
 from concoord_ray.pickling.schema_evolution import as_instance_of, known_fields
 from concoord_ray.pickling.unpickling import KNOWN, Finder, Makers, Unpickler, version_from
+
+#: Returns some classes and functions.
+_GetCode = Callable[[], Container[Any]]
 
 
 class OwnTypes:
@@ -98,11 +105,14 @@ class OwnTypes:
             self._edited[version.full_name] = own
         return None
 
+    def _find_own(self, version: Version, module: object, qualname: str, bases: Any) -> Any:
+        return _own_class(version, module, qualname, bases)
+
     def _new_class(self, meta: Any, name: str, bases: Any, namespace: dict[str, Any], sent: Any, extra: Any) -> Any:
         """Stand in for ``make_empty_class``: return the caller's class if it has one that fits, or else a new one."""
         version = version_from(sent)
         module = namespace.get("__module__")
-        own = self._if_alike(version, _own_class(version, module, namespace.get("__qualname__", name), bases))
+        own = self._if_alike(version, self._find_own(version, module, namespace.get("__qualname__", name), bases))
         if own is None:
             own = _built.get(version.id)
         if own is None:
@@ -112,7 +122,7 @@ class OwnTypes:
 
     def _new_enum(self, bases: Any, name: str, qualname: str, members: Any, module: str, sent: Any, extra: Any) -> Any:
         version = version_from(sent)
-        own = _own_class(version, module, qualname, bases)
+        own = self._find_own(version, module, qualname, bases)
         if own is not None:
             return own
         return self._record_empty(version, make_enum(bases, name, qualname, members, module, None, extra))
@@ -138,13 +148,31 @@ class OwnTypes:
         return cls
 
 
+class CalleesTypes(OwnTypes):
+    """Unpickles values that Ray will take on to a task or an actor, which must get its own classes and no copies."""
+
+    def __init__(self, callees_code: _GetCode = tuple) -> None:
+        super().__init__()
+        #: Ray makes another copy of a script's class for each run of that script, so several may fit.
+        self._callees_code = callees_code
+
+    @override
+    def _find_own(self, version: Version, module: object, qualname: str, bases: Any) -> Any:
+        own = _own_class(version, module, qualname, bases, self._callees_code)
+        if own is None and version.full_name:  # The callee may import the module only when it runs.
+            with contextlib.suppress(Exception):  # If this job cannot import it, a copy is all there is.
+                importlib.import_module(str(module))
+            return _named_class(module, qualname)
+        return own
+
+
 def _named_class(module: object, qualname: str) -> Any:
     """Return the class that an imported module defines under a name, or None. One that it only imports is left out."""
     named = found_at(module, qualname)
     return named if isinstance(named, type) and named.__module__ == module else None
 
 
-def _own_class(version: Version, module: object, qualname: str, bases: Any) -> Any:
+def _own_class(version: Version, module: object, qualname: str, bases: Any, preferred: _GetCode = tuple) -> Any:
     """Return the class of this process that corresponds to a received class, or None if there is none."""
     named = _named_class(module, qualname)
     if named is not None and version.full_name:
@@ -154,6 +182,8 @@ def _own_class(version: Version, module: object, qualname: str, bases: Any) -> A
     first_base = (*resolve_bases(bases), object)[0]
     newest_first = reversed(type.__subclasses__(first_base))
     namesakes = [cls for cls in newest_first if cls.__name__ == name and cls.__module__ == module]
+    if len(namesakes) > 1:
+        namesakes.sort(key=lambda cls: cls not in preferred())
     for cls in namesakes:
         # A class defined in a function is not the one that the module defines under the same name.
         is_another = "<locals>" in qualname and cls.__qualname__ == name and found_at(module, name) is cls

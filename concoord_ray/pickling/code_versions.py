@@ -282,9 +282,9 @@ def required_packages(cls: type) -> set[str]:
     return {module.partition(".")[0] for module in modules} - {PACKAGE, ""}
 
 
-def code_used_by(cls: type) -> list[Any]:
-    """Return a class, and all classes and functions that it uses and that are sent by value."""
-    return _Graph(cls).vertices
+def code_used_by(code: Any) -> list[Any]:
+    """Return a class or function, and all classes and functions that it uses and that are sent by value."""
+    return _Graph(code).vertices
 
 
 # The parts of a class or function that are hashed for its version.
