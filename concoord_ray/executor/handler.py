@@ -12,6 +12,7 @@ from collections.abc import Callable
 from concoord_ray.allocator import Trimmer
 from concoord_ray.config import Config
 from concoord_ray.executor.sandbox import SANDBOX
+from concoord_ray.outgoing.refs import watched
 from concoord_ray.pickling.state import named
 from concoord_ray.protocol.applied import TurnTaken
 from concoord_ray.protocol.batches import Batch
@@ -157,8 +158,9 @@ class RequestHandler:
         self._pieces = []
         self.machine.restore(data, request.skip)
         # Otherwise the garbage collector scans a million new objects three times, for some 0.2 s each. The price: a
-        # cycle among these objects is collected only after a deletion (``trim``).
-        gc.freeze()
+        # cycle among these objects is collected only after a deletion (``trim``). That is too late for a ref's value.
+        if not watched:
+            gc.freeze()
         return Executed(self.machine.take_applied(), [])
 
     def _save(self, request: Save, respond: Callable[[ExecutorResponse], None]) -> None:

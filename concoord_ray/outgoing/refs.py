@@ -144,6 +144,14 @@ class Ref(ReplicatedRef):
         """Return whether the value or the error is there."""
         return self._as_shared_future().done()
 
+    def cancel(self, msg: object = None) -> Any:
+        """Stop waiting for the value. Only ``ray.cancel`` stops the call."""
+        return self._as_shared_future().cancel(msg)
+
+    def cancelled(self) -> Any:
+        """Return whether ``cancel`` has come before the value."""
+        return self._as_shared_future().cancelled()
+
     def result(self) -> Any:
         """Return the value of a ref that is ``done``, or raise its error."""
         return self._as_shared_future().result()

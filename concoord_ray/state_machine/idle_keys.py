@@ -18,6 +18,7 @@ from concoord_ray.runtime.context import Waiter
 from concoord_ray.runtime.guards import has_run
 from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.object_deletion import Deletion
+from concoord_ray.state_machine.outgoing_calls import find_outbox
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.family_records import Rounds
 from concoord_ray.state_machine.tables.garbage_collection import find_unreached
@@ -139,10 +140,10 @@ class IdleKeys:
         return in_use
 
     def _is_idle(self, object_id: int) -> bool:
-        """Return whether an object has had no call for long enough, and has no quarantine and no idempotency key."""
+        """Return whether an object is long uncalled, and has no quarantine, idempotency key or outgoing call."""
         state = self._state
         record = state.objects.find_usable(object_id)
         rounds = None if record is None else state.rounds.get(record.info.family)
-        if rounds is None or state.keys.has_any(object_id):
+        if rounds is None or state.keys.has_any(object_id) or find_outbox(record):
             return False
         return rounds.number - rounds.called.get(object_id, rounds.number) >= _IDLE_ROUNDS

@@ -146,11 +146,12 @@ class LocalTasks:
     def wake(self, replica: InProcessReplica, job: str) -> None:
         """Have a job's dispatcher ask for orders. It starts on first use."""
         key = replica.client.boot.ensemble, job
-        if key not in self._dispatchers:
+        dispatcher = self._dispatchers.get(key)  # Its thread removes it when the ensemble ends.
+        if dispatcher is None:
             self._shelf_of[key] = Shelf()
-            self._dispatchers[key] = Dispatcher(job, _LocalLink(replica), self._shelf_of[key], self)
+            dispatcher = self._dispatchers[key] = Dispatcher(job, _LocalLink(replica), self._shelf_of[key], self)
             threading.Thread(target=self._serve, args=(replica, key), name="concoord-dispatcher", daemon=True).start()
-        self._dispatchers[key].wake()
+        dispatcher.wake()
 
     def _serve(self, replica: InProcessReplica, key: tuple[str, str]) -> None:
         while not (self._is_closed or replica.client.is_closed):

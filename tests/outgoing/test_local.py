@@ -200,6 +200,34 @@ def test_keys_make_calls_and_a_failed_constructor_makes_none(ensemble: LocalEnse
     assert seen == [1, 1]
 
 
+def test_an_idle_key_stays_while_its_call_runs(
+    ensemble: LocalEnsemble, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(loop.Dispatcher, "is_busy", False)  # Otherwise ``advance`` waits for the call.
+    family = Runner.options(name="idle", idle_ttl=10).keyed()
+    family["a"].start(await_file, str(tmp_path / "gate"))
+    ensemble.advance(30)
+    (tmp_path / "gate").touch()
+    assert ray.get(family["a"].finish.remote(), timeout=60) == "opened"
+    ensemble.advance(30)
+    assert "a" not in family
+
+
+def test_the_pending_refs_of_a_wait_can_be_cancelled(ensemble: LocalEnsemble, tmp_path: Path) -> None:
+    class Racing:
+        async def race(self, gate: str) -> Any:
+            ref = await_file.remote(gate)
+            _, (pending,) = await asyncio.wait([ref, echo.remote(1)], return_when=asyncio.FIRST_COMPLETED)
+            programs.touch.remote(gate)
+            return pending.cancel(), await ref, pending.cancelled()
+
+    assert ray.get(replicated(Racing).remote().race.remote(str(tmp_path / "gate")), timeout=60) == (
+        True,
+        "opened",
+        True,
+    )
+
+
 def test_an_objects_calls_are_bounded(ensemble: LocalEnsemble, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(outbox, "MOST_CALLS", 1)
     runner = Runner.remote()
