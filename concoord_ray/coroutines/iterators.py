@@ -8,12 +8,9 @@ an iterator at the loop's first suspension.
 from __future__ import annotations
 
 import gc
-import re
-import sys
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from enum import EnumMeta
-from itertools import count
 from types import GeneratorType
 from typing import Any, Literal
 
@@ -61,8 +58,6 @@ def picklable(value: Any, replacements: Replacements) -> Any:
         replacement = _completions(value)
     elif kind is GeneratorType and value.gi_code in _OF_ENUMS:
         replacement = iter(list(value))
-    elif kind is count and sys.version_info >= (3, 12) and (match := re.fullmatch(r"count\((-?\d+)\)", repr(value))):
-        replacement = iter(range(int(match[1]), sys.maxsize))  # Python has stopped pickling ``itertools``.
     else:
         return value
     if replacement is not value:

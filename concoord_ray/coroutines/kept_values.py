@@ -1,8 +1,8 @@
 """See to it that a suspended frame has only values that a snapshot can hold. Any other would cost its object.
 
-A value that is known to be harmless is replaced: a traceback by None, and the iterator of a dict by one that can be
-pickled (``iterators``). Any other is unbound if the function does not seem to read it again, as a ``re.Match`` that was
-left over. Otherwise the await is refused (``refused_awaits``). The same goes for the generators that a frame holds.
+A value that is known to be harmless is replaced: a traceback by an empty one, and the iterator of a dict by one that
+can be pickled (``iterators``). Any other is unbound if the function does not seem to read it again, as a leftover
+``re.Match``. Otherwise the await is refused (``refused_awaits``). The same goes for the generators that a frame holds.
 
 This runs at every suspension, so it looks only at the first ``_BUDGET`` parts of a value. What it misses is found by
 the snapshot, and unbound by ``unbind_unpicklable`` on all replicas in one slot.
@@ -28,6 +28,7 @@ from concoord_ray.coroutines import asyncio_private, contexts, libraries
 from concoord_ray.coroutines.frames import Frame, arguments_of, has_begun, users_frame
 from concoord_ray.coroutines.generators import FrameGenerator, Yield
 from concoord_ray.coroutines.iterators import WRAPPERS, Replacements, picklable
+from concoord_ray.coroutines.pickles import empty_traceback
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime.context import Primitive, current
 from concoord_ray.runtime.safe_repr import identity
@@ -306,4 +307,4 @@ def _parts_of(value: Any) -> Any:
 def _without_tracebacks(value: Any) -> Any:
     if type(value) is tuple and len(value) <= _BUDGET and TracebackType in map(type, value):
         return tuple(map(_without_tracebacks, value))
-    return None if type(value) is TracebackType else value
+    return empty_traceback() if type(value) is TracebackType else value

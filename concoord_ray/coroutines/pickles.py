@@ -10,7 +10,7 @@ import copyreg
 import functools
 import importlib
 from collections.abc import Callable
-from types import CellType, CodeType, CoroutineType, FunctionType
+from types import CellType, CodeType, CoroutineType, FunctionType, TracebackType
 from typing import Any
 
 from concoord_ray.coroutines import asyncio_private, contexts, libraries
@@ -31,6 +31,8 @@ def reducer_of(value: Any) -> Callable[[Any], Any] | None:
         return _reduce_closure if is_nested and _installed_code(value.__module__, value.__qualname__) else None
     if kind in contexts.REDUCERS:
         return contexts.REDUCERS[kind]
+    if kind is TracebackType:
+        return _reduce_traceback
     if kind is Definition:
         return _reduce_definition
     if kind is CoroutineType:
@@ -168,6 +170,30 @@ def _spent_coroutine() -> Any:
     coroutine = asyncio.sleep(0)
     coroutine.close()
     return coroutine
+
+
+# Tracebacks.
+
+
+@stored("empty_traceback")
+def empty_traceback() -> TracebackType:
+    """Return what a suspended frame keeps for a traceback. None would tell ``__aexit__`` that nothing was raised."""
+    return _EMPTY_TRACEBACK
+
+
+def _reduce_traceback(traceback: TracebackType) -> Any:
+    if traceback is not _EMPTY_TRACEBACK:
+        raise TypeError("cannot pickle 'traceback' object")
+    return empty_traceback, ()
+
+
+def _unknown() -> Any:
+    yield
+
+
+#: The frame of a new generator leads to no other frames. Its file has the same name on every node.
+_unknown.__code__ = _unknown.__code__.replace(co_filename="<before an await>", co_firstlineno=1)
+_EMPTY_TRACEBACK = TracebackType(None, _unknown().gi_frame, 0, 1)
 
 
 # The nested functions of asyncio, such as the callback of ``gather``.

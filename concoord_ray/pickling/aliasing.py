@@ -27,7 +27,9 @@ import array
 import bisect
 import ctypes
 import gc
+import itertools
 import pickle
+import re
 import sys
 import warnings
 import weakref
@@ -72,7 +74,16 @@ def reducers() -> dict[Any, Reducer]:
         MappingProxyType: lambda proxy: (MappingProxyType, tuple(gc.get_referents(proxy))),
         **dict.fromkeys(weakref.ProxyTypes, _reduce_weak_proxy),
         **dict.fromkeys((BuiltinMethodType, MethodWrapperType), _reduce_builtin_method),
+        itertools.count: _reduce_count,
     }
+
+
+def _reduce_count(counter: Any) -> Any:
+    """Reduce a counter of integers by its text. From 3.14 on, Python does not pickle ``itertools``."""
+    match = re.fullmatch(r"count\(([-\d, ]+)\)", repr(counter))
+    if match is None:
+        return counter.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    return itertools.count, tuple(map(int, match[1].split(",")))
 
 
 def _reduce_weak_proxy(proxy: Any) -> Any:

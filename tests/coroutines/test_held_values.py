@@ -7,6 +7,8 @@ import configparser
 import dataclasses
 import enum
 import functools
+import itertools
+import traceback
 import weakref
 from collections import OrderedDict
 from typing import Any
@@ -44,6 +46,16 @@ class Priority(enum.Enum):
     LOW = 2
 
 
+class Transaction:
+    async def __aenter__(self) -> Transaction:
+        return self
+
+    async def __aexit__(self, *raised: Any) -> bool:
+        await asyncio.sleep(1)
+        self.outcome = "committed" if raised[2] is None else traceback.format_exception(*raised)[-1].strip()
+        return True
+
+
 class Holder:
     def __init__(self) -> None:
         self.n = 0
@@ -78,6 +90,18 @@ class Holder:
         proxy.n = await asyncio.sleep(1, 1)
         return self.n
 
+    async def transaction(self) -> Any:
+        async with Transaction() as transaction:
+            raise KeyError
+        return transaction.outcome
+
+    async def counter(self) -> Any:
+        self.ids = itertools.count()
+        for number in self.ids:
+            if await asyncio.sleep(number, number):
+                break
+        return next(self.ids)
+
     async def members(self) -> Any:
         return [await asyncio.sleep(index, priority.name) for index, priority in enumerate(Priority)]
 
@@ -90,6 +114,8 @@ class Holder:
         ("sentinels", (True, True)),
         ("cache_key", 1),
         ("through_proxy", 1),
+        ("transaction", "KeyError"),
+        ("counter", 2),
         ("members", ["HIGH", "LOW"]),
     ],
 )
