@@ -74,6 +74,8 @@ class Window:
         self._bytes = 0
         #: When a call has last left that others may have been waiting for.
         self._moved_at_s = -math.inf
+        #: When a call has last found the window stuck.
+        self._stuck_at_s = -math.inf
         self.line = line
         #: The coroutines in the line that have found no room in this window.
         self._waiters: set[object] = set()
@@ -123,11 +125,15 @@ class Window:
         is_small = type(call.command) is not Call or len(call.command.args) <= _SMALL_BYTES
         since_s = time.monotonic()
         sleeper = Sleeper()
+        blocks_loop = asyncio._get_running_loop() is not None
         while not self._has_room(is_small=is_small):
-            if not may_block() or self._is_stuck(since_s) or time.monotonic() > (call.deadline_s or math.inf):
+            # An event loop is not blocked again and again: one of its coroutines may be what the calls wait for.
+            if not may_block() or (blocks_loop and self._stuck_at_s > self._moved_at_s):
+                raise self._refusal()
+            if self._is_stuck(since_s) or time.monotonic() > (call.deadline_s or math.inf):
                 raise self._refusal()
             sleeper.sleep(_POLL_S)
-            if asyncio._get_running_loop() is not None:
+            if blocks_loop:
                 self._drop_ended()
 
     async def turn(self, caller: str, *, is_small: bool = False, timeout_s: float | None = None) -> None:
@@ -165,7 +171,10 @@ class Window:
         now_s = time.monotonic()
         if self._is_handing_over():
             self._moved_at_s = now_s
-        return now_s - max(since_s, self._moved_at_s) >= self._config.quorum_timeout_s
+        if now_s - max(since_s, self._moved_at_s) < self._config.quorum_timeout_s:
+            return False
+        self._stuck_at_s = now_s
+        return True
 
     def _drop_ended(self) -> None:
         """Stop counting the calls that have ended. Their coroutines cannot do that while their loop is blocked."""

@@ -97,6 +97,20 @@ async def test_a_blocked_event_loop_does_not_wait_for_its_own_coroutines() -> No
     window.wait(call_of(LARGE))
 
 
+async def test_a_stuck_window_blocks_an_event_loop_only_once_until_it_moves(monkeypatch: pytest.MonkeyPatch) -> None:
+    window, large = full_window(patience_s=15)
+    sleeps: list[float] = []
+    monkeypatch.setattr(in_flight_limit, "time", SimpleNamespace(monotonic=lambda: len(sleeps)))
+    monkeypatch.setattr(in_flight_limit, "Sleeper", lambda: SimpleNamespace(sleep=sleeps.append))
+    for blocked_s in (15, 30):
+        for _ in range(3):
+            with pytest.raises(Overloaded):
+                window.wait(call_of(LARGE))
+        assert len(sleeps) == blocked_s
+        window.leave(large)
+        window.enter(large)
+
+
 async def test_a_stuck_window_of_calls_that_may_wait_refuses_a_coroutine() -> None:
     window, _ = full_window(is_for_parking=True)
     with pytest.raises(Overloaded, match=r"may wait.*max_calls_per_process"):
