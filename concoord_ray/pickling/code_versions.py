@@ -38,7 +38,7 @@ from concoord_ray.pickling.bytecode import changed_by, imported_by, variables_of
 from concoord_ray.pickling.class_names import full_name_of, name_of
 from concoord_ray.pickling.code_digests import digest
 from concoord_ray.pickling.context_variables import default_of
-from concoord_ray.pickling.ray_tasks import is_task_of_ray, task_parts
+from concoord_ray.pickling.ray_tasks import is_task_of_ray, task_behind, task_parts
 from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.tracebacks import own_constants
 from concoord_ray.pickling.value_parts import PLAIN
@@ -227,6 +227,8 @@ class _Graph:
         A class or function that is sent by value is represented by its name, and is added to ``met``.
         """
         kind = type(value)
+        if kind is FunctionType and (task := task_behind(value)) is not None:
+            return [task]
         if kind is FunctionType or issubclass(kind, (type, TypeVar)):
             if not goes_by_value(value):
                 self.installed.add(value.__module__ or "")

@@ -83,6 +83,12 @@ def is_task_of_ray(kind: type) -> bool:
     )
 
 
+def task_behind(function: Any) -> Any:
+    """Return the task of Ray's whose ``.remote`` this function is, or None. Ray makes that a closure."""
+    cells = function.__closure__ if function.__globals__.get("__name__") == "ray.remote_function" else None
+    return next((cell.cell_contents for cell in cells or () if is_task_of_ray(type(cell.cell_contents))), None)
+
+
 def task_parts(task: Any) -> tuple[Any, dict[str, Any]]:
     """Return the plain function of a task of Ray's, and its options."""
     assert of_ray is not None

@@ -183,6 +183,9 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
     def _reduce_function(self, function: FunctionType, *, is_by_value: bool) -> Any:
         if ray_tasks.is_cancel_of_ray(function):
             return reduce_tagged(ray_tasks.cancel_call)
+        if (task := ray_tasks.task_behind(function)) is not None:
+            is_method = function.__code__.co_argcount > 0  # So it is after ``.options()``, and pickle binds it again.
+            return getattr, (ray_tasks.RemoteTask if is_method else task, "remote")
         if is_by_value and is_dispatcher(function):
             return reduce_dispatcher(function)
         if is_by_value and HAS_LAZY_ANNOTATIONS:

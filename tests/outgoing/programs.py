@@ -68,6 +68,7 @@ def touch(path: str) -> None:
 
 
 light_echo = echo.options(num_cpus=0)
+submitters = echo.remote, light_echo.remote
 
 
 class Programs:
@@ -80,6 +81,9 @@ class Programs:
 
     async def gathered(self) -> Any:
         return await asyncio.gather(echo.remote(1), light_echo.remote(2), echo.options(name="x").remote(value=3))
+
+    async def bound(self) -> Any:
+        return [await submit(1) for submit in submitters]
 
     async def completed(self) -> Any:
         return sorted([await ref for ref in asyncio.as_completed([echo.remote(n) for n in range(3)])])
@@ -134,6 +138,7 @@ class Programs:
 EXPECTED = {
     "stored": ("from the constructor", "from the constructor", True, True),
     "gathered": [1, 2, 3],
+    "bound": [1, 1],
     "completed": [0, 1, 2],
     "as_futures": [1, 2],
     "copied": True,
