@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import builtins
 import dis
+import inspect
 import logging
 import os
 import sys
@@ -322,7 +323,8 @@ class _FunctionScan:
 
     def _check_changed_attribute(self, owner: Any, attribute: str, step: _Instruction) -> None:
         if owner is _DECIMAL_CONTEXT:
-            self._note(step, "decimal.getcontext()", PROCESS_SETTING)
+            if not self._code.co_flags & inspect.CO_COROUTINE:  # A task has its own context, as in asyncio.
+                self._note(step, "decimal.getcontext()", PROCESS_SETTING)
         elif owner is not None and type(owner) is not _Instance:  # A class, a module or a global's value.
             self._note(step, f".{attribute} = ...", SHARED_STATE)
 

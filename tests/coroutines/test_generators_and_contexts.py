@@ -258,6 +258,15 @@ def test_the_decorator_accepts_them() -> None:
     concoord.replicated(type("Accepted", (Generators,), {"__iter__": None, "__aiter__": None}))
 
 
+@pytest.mark.filterwarnings("error::concoord_ray.NondeterminismWarning")
+def test_a_task_may_change_its_decimal_context_without_a_warning() -> None:
+    class Rounding:
+        async def round_up(self) -> None:
+            decimal.getcontext().rounding = decimal.ROUND_HALF_UP
+
+    concoord.replicated(Rounding)
+
+
 def test_a_generator_in_a_discarded_copy_is_not_closed() -> None:
     client = RebornLog().open()
     holding = client.create(Holding)
