@@ -14,7 +14,7 @@ import functools
 import gc
 import sys
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from types import (
     AsyncGeneratorType,
     CellType,
@@ -24,6 +24,8 @@ from types import (
     GeneratorType,
 )
 from typing import Any, NamedTuple
+
+from concoord_ray.coroutines.contexts import kept_for
 
 _asyncio: Any = asyncio
 
@@ -56,13 +58,22 @@ class FutureState(NamedTuple):
     is_unretrieved: bool
     cancel_message: Any
     callbacks: list[Any]
+    #: The context of each callback, or None if it needs none. Release 0.5.0 stored no contexts.
+    contexts: Sequence[Any] = ()
 
 
 def state_of(future: Any) -> FutureState:
     """Read a future, without marking its exception as retrieved."""
     callbacks = [callback for callback, _context in future._callbacks or ()]
+    contexts = [kept_for(callback, context) for callback, context in future._callbacks or ()]
     return FutureState(
-        future._state, future._result, future._exception, future._log_traceback, future._cancel_message, callbacks
+        future._state,
+        future._result,
+        future._exception,
+        future._log_traceback,
+        future._cancel_message,
+        callbacks,
+        contexts,
     )
 
 
@@ -230,7 +241,7 @@ def _try_futures(loop: Any) -> dict[str, bool]:
     table = weakref.WeakKeyDictionary({future: 1})
     outcomes = {
         "swap_current_task": current is future,
-        "state_of": state_of(future) == ("PENDING", None, None, False, None, [print]),
+        "state_of": state_of(future)[:-1] == ("PENDING", None, None, False, None, [print]),
         "attributes_of": attributes_of(future) == {"mark": 1},
         "unwrapped": unwrapped(future.__await__()) is future,
         "weak_tables_with": list(weak_tables_with(future)) == [table],

@@ -93,12 +93,19 @@ def program_for(source: AsyncSource, original: CodeType) -> Program:
 @functools.lru_cache(maxsize=256)
 def compile_program(source: AsyncSource) -> Program:
     """Compile an async function. Raises Unsupported."""
+    try:
+        return _compile_program(source, guards_loops=True)
+    except Unsupported:  # Python allows only 20 nested blocks, and the ``try`` around a loop is one more.
+        return _compile_program(source, guards_loops=False)
+
+
+def _compile_program(source: AsyncSource, *, guards_loops: bool) -> Program:
     function = source.parse()
     variables = local_variables(function) | set(source.free_variables)
     resumable_results = ResumableResults(function)
     rewriter = ForClosure(function)
     rewriter.generic_visit(function)
-    compiler = _Statements(function)
+    compiler = _Statements(function, guards_loops=guards_loops)
     step = statements("def step(): pass", function)[0]
     step.args.args = [ast.arg(name) for name in ("$frame", "$saved", "$support", "$at")]
     step.body = compiler.block(function.body)
@@ -386,6 +393,11 @@ class _Expressions(_Emitter):
 class _Statements(_Expressions):
     """Compiles statements. The method ``_compile_for`` handles an ``ast.For`` with an await in it, and so on."""
 
+    def __init__(self, function: FunctionNode, *, guards_loops: bool) -> None:
+        """Without ``guards_loops``, a loop that an exception ends keeps its iterator until the frame next stops."""
+        super().__init__(function)
+        self._guards_loops = guards_loops
+
     def block(self, body: Sequence[ast.stmt]) -> list[Any]:
         """Return the compiled form of some statements."""
         with self._collecting() as compiled:
@@ -498,7 +510,11 @@ class _Statements(_Expressions):
         self._emit(template, node, ITERATOR=iterator, ITEMS=items)
         with self._collecting() as loop:
             yield iterator
-        self._plain_finally(node, loop, statements("ITERATOR = None", node, ITERATOR=iterator))
+        if self._guards_loops:
+            self._plain_finally(node, loop, statements("ITERATOR = None", node, ITERATOR=iterator))
+        else:
+            self._block += loop
+            self._emit("ITERATOR = None", node, ITERATOR=iterator)
 
     def _compile_for(self, node: ast.For) -> None:
         template = """

@@ -11,9 +11,11 @@ import gc
 import weakref
 from collections.abc import Callable
 from contextvars import Context, ContextVar, Token
+from functools import partial
+from types import FunctionType, MethodType
 from typing import Any
 
-from concoord_ray.protocol.tags import stored
+from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.safe_repr import identity
 
 _Items = list[tuple[ContextVar[Any], Any]]
@@ -30,6 +32,17 @@ def context_with(items: _Items) -> Context:
     for variable, value in items:
         context.run(variable.set, value)
     return context
+
+
+def kept_for(callback: Any, context: Context | None) -> Context | None:
+    """Return the context that a callback has to keep, or None. asyncio's and ours need it only to start a task."""
+    if not context:
+        return None
+    function = callback.func if type(callback) is partial else callback
+    if type(function) is MethodType:
+        function = function.__func__
+    is_machinery = type(function) is FunctionType and str(function.__module__).startswith(("asyncio.", f"{PACKAGE}."))
+    return None if is_machinery and function.__name__ not in ("create_task", "ensure_future") else context
 
 
 @stored("ContextBuilder")

@@ -2,8 +2,6 @@
 
 The loop has no state, and all objects share it. A callback that is ready goes to the state machine, which runs it
 before the next command. One for later is an alarm of the ensemble. Futures and tasks belong to an object's ``Tasks``.
-
-A task keeps its context variables. A callback starts without any, as a call does, so its ``context=`` is ignored.
 """
 
 from __future__ import annotations
@@ -11,18 +9,20 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
+from contextvars import Context, copy_context
 from typing import Any, NoReturn
 
 from typing_extensions import override
 
 from concoord_ray.coroutines.asyncio_private import get_running_loop, set_running_loop
+from concoord_ray.coroutines.contexts import kept_for
 from concoord_ray.protocol.clocks import UPTIME_NS
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, Primitive, current
 from concoord_ray.runtime.timer import LONGEST_DELAY_S
 
 
-@stored("Callback")
+@stored("Callback", version=2)
 class Callback(Primitive):
     """A function that the loop will call. Users get it as the handle from ``call_soon`` and ``call_later``."""
 
@@ -30,14 +30,20 @@ class Callback(Primitive):
     _when_s = 0.0
     #: The ``Effects.lead_ns`` of the code that has set the alarm.
     lead_ns = 0
+    #: The context variables that the function will see, if there are any.
+    context: Context | None = None
 
-    def __init__(self, owner: Any, function: Callable[..., object], args: tuple[Any, ...]) -> None:
+    def __init__(
+        self, owner: Any, function: Callable[..., object], args: tuple[Any, ...], context: Context | None
+    ) -> None:
         """``owner`` is the ``Tasks`` of the object whose code the function is."""
         self.owner = owner
         self.object_id = owner.object_id
         #: None once the callback is cancelled.
         self.function: Callable[..., object] | None = function
         self.args = args
+        if inherited := copy_context() if context is None else context:
+            self.context = kept_for(function, inherited)
 
     def set_alarm(self, delay_s: float, when_s: float) -> None:
         """Have the callback scheduled after a delay."""
@@ -56,6 +62,8 @@ class Callback(Primitive):
             effects.turn_off(self._alarm)
         self.function = None
         self.args = ()
+        if self.context is not None:
+            del self.context
 
     def cancelled(self) -> bool:
         """Return whether ``cancel`` was called."""
@@ -101,20 +109,20 @@ class _Loop(_AbstractLoop):  # type: ignore[misc]
     def time(self) -> float:
         return (current().monotonic_ns + UPTIME_NS) / 1e9
 
-    def call_soon(self, callback: Any, *args: Any, context: object = None) -> Any:
-        handle = Callback(_owner_of(callback), callback, args)
+    def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> Any:
+        handle = Callback(_owner_of(callback), callback, args, context)
         current().effects.schedule(handle)
         return handle
 
-    def call_later(self, delay: float, callback: Any, *args: Any, context: object = None) -> Any:
+    def call_later(self, delay: float, callback: Any, *args: Any, context: Context | None = None) -> Any:
         if math.isnan(delay):
             raise ValueError("Invalid delay: NaN (not a number)")
-        handle = Callback(_owner_of(callback), callback, args)
+        handle = Callback(_owner_of(callback), callback, args, context)
         handle.set_alarm(delay, self.time() + delay)
         return handle
 
-    def call_at(self, when: float, callback: Any, *args: Any, context: object = None) -> Any:
-        return self.call_later(when - self.time(), callback, *args)
+    def call_at(self, when: float, callback: Any, *args: Any, context: Context | None = None) -> Any:
+        return self.call_later(when - self.time(), callback, *args, context=context)
 
     def create_future(self) -> Any:
         return _owner_of(None).create_future()

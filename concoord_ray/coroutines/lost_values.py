@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextvars import Context
 from functools import partial
 from types import CoroutineType
 from typing import Any, NoReturn
@@ -60,14 +61,20 @@ def _drop_iterated(iterator: FollowingIterator, is_unpicklable: _Predicate) -> s
 
 def _drop_call(callback: Callback, is_unpicklable: _Predicate) -> str:
     """Let a callback raise. The futures that it was given get the error too, since it was probably to set them."""
-    if _holds_only_futures(callback.function) or not is_unpicklable((callback.function, callback.args)):
+    is_lost = not _holds_only_futures(callback.function) and is_unpicklable((callback.function, callback.args))
+    if not is_lost and not _is_context_lost(callback.context, is_unpicklable):
         return ""
     name = _name_of_callback(callback.function)
     given = getattr(callback.function, "__self__", None), *callback.args
     futures = [value for value in given if isinstance(value, asyncio.Future) and not isinstance(value, Task)]
+    callback.context = None
     callback.function = _fail_futures
     callback.args = _complaint(f"an argument or a variable of {name}"), futures
     return name
+
+
+def _is_context_lost(context: Context | None, is_unpicklable: _Predicate) -> bool:
+    return context is not None and any(map(is_unpicklable, context.values()))
 
 
 def _drop_outcome(future: Any, is_unpicklable: _Predicate) -> str:
@@ -89,12 +96,15 @@ def _drop_done_callbacks(future: Any, is_unpicklable: _Predicate) -> str:
     """Let the callbacks of a future raise."""
     state = asyncio_private.state_of(future)
     name = ""
+    kept_contexts = list(state.contexts)
     for index, callback in enumerate(state.callbacks):
-        if not _holds_only_futures(callback) and is_unpicklable(callback):
+        is_lost = not _holds_only_futures(callback) and is_unpicklable(callback)
+        if is_lost or _is_context_lost(kept_contexts[index], is_unpicklable):
+            kept_contexts[index] = None
             name = _name_of_callback(callback)
             state.callbacks[index] = partial(_fail, _complaint(f"an argument or a variable of {name}"))
     if name:
-        reset_future(future, state)
+        reset_future(future, state._replace(contexts=kept_contexts))
     return name
 
 

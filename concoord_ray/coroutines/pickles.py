@@ -10,6 +10,8 @@ import copyreg
 import functools
 import importlib
 from collections.abc import Callable
+from contextvars import Context
+from itertools import zip_longest
 from types import CellType, CodeType, CoroutineType, FunctionType, TracebackType
 from typing import Any
 
@@ -82,8 +84,8 @@ def _fill_future(future: Any, saved: tuple[Any, ...]) -> None:
             asyncio.Future.exception(future)
     elif state.state == "FINISHED":
         asyncio.Future.set_result(future, state.result)
-    for callback in state.callbacks:  # Only a future that is pending has any.
-        asyncio.Future.add_done_callback(future, callback)
+    for callback, context in zip_longest(state.callbacks, state.contexts):  # Only a future that is pending has any.
+        asyncio.Future.add_done_callback(future, callback, context=Context() if context is None else context)
 
 
 def reset_future(future: Any, state: asyncio_private.FutureState) -> None:

@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from contextvars import Context, copy_context
 from types import CoroutineType
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 
 from typing_extensions import override
 
@@ -50,7 +50,7 @@ class Future(asyncio.Future[Any]):
     def add_done_callback(self, fn: Any, /, *, context: Context | None = None) -> None:
         # With ``eager_start=True``, such a task has taken its first step without the loop.
         refuse_foreign_task(getattr(fn, "__self__", None))
-        super().add_done_callback(fn)
+        super().add_done_callback(fn, context=copy_context() if context is None else context)
 
     @override
     def __repr__(self) -> str:
@@ -127,6 +127,13 @@ class Task(Future, Owned):
     def _fut_waiter(self) -> Any:
         """The name that ``_waiting`` has in asyncio. anyio reads it before it cancels a task."""
         return self._waiting
+
+    def get_coro(self) -> NoReturn:
+        """Refuse, since a frame has taken the place of the coroutine."""
+        raise TypeError(
+            "A replicated method cannot use Task.get_coro(), as anyio's streams do: its tasks keep no coroutine. Use "
+            "get_name() to tell tasks apart, and asyncio.Queue for a stream."
+        )
 
     def get_name(self) -> str:
         """Return the task's name."""
@@ -386,7 +393,9 @@ class Tasks(Primitive):
             coroutine.close()
             return cast("Task", wrapped.concoord_future())
         if not isinstance(coroutine, CoroutineType):
-            raise TypeError(f"a coroutine was expected, got {coroutine!r}")
+            if wrapped is None:
+                raise TypeError(f"a coroutine was expected, got {coroutine!r}")
+            coroutine = _await(wrapped)  # Up to Python 3.11, asyncio's own wrapper is a generator.
         effects = current().effects
         receiver = None if coroutine.cr_frame is None else coroutine.cr_frame.f_locals.get("self")
         owner = self if receiver is None else effects.tasks_of(effects.id_of(self.object_id, receiver))
@@ -517,6 +526,10 @@ class Tasks(Primitive):
     @staticmethod
     def _forget(waiter: Waiter) -> None:
         waiter.note.waiters = [other for other in waiter.note.waiters if other is not waiter]
+
+
+async def _await(awaitable: Any) -> Any:
+    return await awaitable
 
 
 def is_of_one_object(value: Any) -> bool:

@@ -1,6 +1,6 @@
 """Pickle replicated state, for snapshots and copies. ``trial_pickling`` finds the attribute at fault if that fails.
 
-As with every pickle, a snapshot loses the traceback and context of an exception. A user's ``__getstate__`` must change
+As with every pickle, a snapshot loses the traceback of an exception. A user's ``__getstate__`` must change
 nothing, since not every replica takes snapshots.
 """
 

@@ -60,7 +60,7 @@ from concoord_ray.pickling.code_versions import (
     used_part,
     version_of,
 )
-from concoord_ray.pickling.dropped_attributes import set_attributes, with_attributes
+from concoord_ray.pickling.dropped_attributes import dropped_from_exception, set_attributes, with_attributes
 from concoord_ray.pickling.enums import reduce_member, with_members
 from concoord_ray.pickling.function_caches import CommandCache, StateProperty, reduce_cache, reduce_dispatcher
 from concoord_ray.pickling.paths import where_used
@@ -145,10 +145,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         if _needs_rebuilding(type(error)):
             cls, args, *state = reduced
             reduced = (rebuild_error, (cls, args), *state)
-        # Pickle drops the cause. A later call that reads it would then answer differently on a restored replica.
-        if self._is_state and error.__cause__ is not None:
-            return with_attributes(reduced, {"__cause__": error.__cause__})
-        return reduced
+        return with_attributes(reduced, dropped_from_exception(error)) if self._is_state else reduced
 
     def _reduce_enum_member(self, member: enum.Enum) -> Any:
         kind = type(member)

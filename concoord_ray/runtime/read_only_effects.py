@@ -11,6 +11,9 @@ from typing_extensions import override
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.runtime.context import CallContext, Effects
 
+#: To copy more attributes than this would slow every read down.
+_MOST_ATTRIBUTES = 1000
+
 
 def _refusal(action: str) -> Callable[..., NoReturn]:
     """Return a method for ``ReadOnlyEffects`` that always raises TypeError. ``action`` names what is forbidden."""
@@ -108,6 +111,22 @@ class ReadEffects(ReadOnlyEffects):
 
     #: Whether NeedsLog was raised. The method may have caught it.
     needs_log = False
+    #: The ``__dict__`` of the object that is read, and a copy from before the read.
+    _attributes: tuple[dict[str, Any], dict[str, Any]] | None = None
+
+    def note_attributes(self, instance: Any) -> None:
+        """Remember the attributes of the object that is about to be read."""
+        if type(instance).__dictoffset__:
+            attributes = object.__getattribute__(instance, "__dict__")
+            if type(attributes) is dict and len(attributes) <= _MOST_ATTRIBUTES:
+                self._attributes = attributes, attributes.copy()
+
+    def undo_assignments(self) -> None:
+        """Put them back after NeedsLog. Else the second run would take a half-filled ``self.index`` for complete."""
+        if self._attributes is not None:
+            attributes, before = self._attributes
+            attributes.clear()
+            attributes.update(before)
 
     @override
     def may_store(self) -> bool:

@@ -9,6 +9,7 @@ A group's callbacks run in rounds, as in asyncio, until none is left. Tasks may 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextvars import Context
 from typing import Any
 
 from typing_extensions import override
@@ -120,7 +121,7 @@ class CallbackRunner:
         context = CallContext(self._effects, session=0, seq=0, caller="", object_id=object_id)
         context.begin_user_code()
         self.resumed = None if task is None else task.owner.waiter_of(task)
-        error = run(context, _call_and_drop_result, (callback.function, callback.args))
+        error = run(context, _call_and_drop_result, (callback.function, callback.args, callback.context))
         self.resumed = None
         if task is None:
             error = unless_strays(state.objects.record(object_id), context, error)
@@ -151,8 +152,11 @@ class CallbackRunner:
                 self._effects.alarm(postponed, pause_ns / 1e9)
 
 
-def _call_and_drop_result(function: Any, args: tuple[Any, ...]) -> None:
-    function(*args)
+def _call_and_drop_result(function: Any, args: tuple[Any, ...], variables: Context | None) -> None:
+    if variables is None:
+        function(*args)
+    else:
+        variables.run(function, *args)
 
 
 def carry_over_tasks(effects: Effects, groups: Iterable[Group], *, is_other_python: bool) -> list[str]:

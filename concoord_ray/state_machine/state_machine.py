@@ -609,12 +609,7 @@ class StateMachine:
                 return None
             effects = ReadEffects(self.effects, is_in_log=False)
             context = CallContext(effects, entry.session, entry.seq, command.owner, command.object_id)
-            try:
-                result = state.methods.call(context, command)
-            except MissingCode as error:  # Only this replica runs a read, so its caller may be told.
-                result = raised(ModuleNotFoundError(str(error)))
-            if effects.needs_log:  # The client then sends it through the log.
-                result = refuse(ProtocolViolation(f"{command.method} fills a cache, which a read cannot do."))
+            result = self._call_outside_log(effects, context, command)
         else:
             effects = ReadOnlyEffects(self.effects, is_in_log=False)
             context = CallContext(effects, entry.session, entry.seq, caller="", object_id=0)
@@ -626,6 +621,19 @@ class StateMachine:
         elif type(command) is Call:
             state.methods.note_old_time(command)
         return self.outbox.add_output_of_read(reply) if self.outbox.output.is_used else reply
+
+    def _call_outside_log(self, effects: ReadEffects, context: CallContext, command: Call) -> object:
+        record = self.state.objects.by_id.get(command.object_id)
+        if record is not None:
+            effects.note_attributes(record.instance)
+        try:
+            result = self.state.methods.call(context, command)
+        except MissingCode as error:  # Only this replica runs a read, so its caller may be told.
+            result = raised(ModuleNotFoundError(str(error)))
+        if effects.needs_log:  # The client then sends it through the log.
+            effects.undo_assignments()
+            return refuse(ProtocolViolation(f"{command.method} fills a cache, which a read cannot do."))
+        return result
 
     def _has_executed_writes_before(self, read: Entry) -> bool:
         """Return whether a read that was sent right behind writes would see them (Rule R8)."""

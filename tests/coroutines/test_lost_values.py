@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Iterator
+from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
@@ -15,6 +16,8 @@ from concoord_ray.protocol.user_code_faults import FaultKind
 from tests.coroutines.restored import RebornLog
 from tests.state_machine.log import Client, calling, error, result
 from tests.state_machine.test_caches import SweptLog
+
+EXTRA: ContextVar[Any] = ContextVar("extra")
 
 
 def numbers() -> Iterator[int]:
@@ -98,6 +101,17 @@ class Holder:
         for value in ("before", numbers(), "after"):
             task.add_done_callback(partial(self._note, value))
 
+    def calls_in_context(self) -> None:
+        for value in ("before", numbers(), "after"):
+            EXTRA.set(value)
+            asyncio.get_running_loop().call_later(1, self._note, value if type(value) is str else "lost")
+
+    def ends_in_context(self) -> None:
+        task = asyncio.create_task(asyncio.sleep(1))
+        for value in ("before", numbers(), "after"):
+            EXTRA.set(value)
+            task.add_done_callback(partial(self._note, value if type(value) is str else "lost"))
+
     def hoards(self) -> None:
         self.notes.append(numbers())
         asyncio.get_running_loop().call_later(1, self._note, self.notes[0])
@@ -148,7 +162,7 @@ def test_the_await_of_a_lost_value_raises(log: SweptLog, client: Client, method:
     assert client.call(holder, "seen") == []
 
 
-@pytest.mark.parametrize("method", ["calls_later", "calls_when_done"])
+@pytest.mark.parametrize("method", ["calls_later", "calls_when_done", "calls_in_context", "ends_in_context"])
 def test_a_callback_that_has_lost_a_value_is_reported(log: SweptLog, client: Client, method: str) -> None:
     holder = client.create(Holder)
     client.call(holder, method)

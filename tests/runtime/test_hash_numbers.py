@@ -174,6 +174,18 @@ def test_a_read_that_needs_a_new_number_goes_through_the_log(log: Log, client: C
     assert client.call(room, "run", lambda room: (room.seats[0] in room.visits, len(room.visits))) == (True, 1)
 
 
+def test_a_read_that_goes_through_the_log_leaves_no_half_filled_attribute(log: Log, client: Client, room: int) -> None:
+    def look(room: Any) -> int:
+        if not hasattr(room, "index"):
+            room.index = {}
+            room.index.update(dict.fromkeys(room.seats))
+        return len(room.index)
+
+    read = calling(room, "look", look)
+    assert refused(log.look(read)) == "ProtocolViolation"
+    assert result(client.ask(replace(read, was_read=True))) == 20
+
+
 def test_neither_attributes_nor_copies_nor_callers_have_the_number(client: Client, room: int) -> None:
     def hashes(room: Room) -> int:
         seat = room.seats[0]

@@ -10,7 +10,7 @@ from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator
 from enum import Enum
 from functools import partial
-from itertools import compress, count, islice
+from itertools import count, islice
 from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 from weakref import WeakSet
@@ -18,7 +18,6 @@ from weakref import WeakSet
 from concoord_ray.pickling.code_versions import sent_version
 from concoord_ray.pickling.paths import attributes_of
 from concoord_ray.pickling.value_parts import PLAIN
-from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.safe_repr import identity
 
@@ -30,7 +29,6 @@ _PLAIN_PER_VALUE = 8
 #: The step to a member of a set whose order a snapshot may not keep.
 UNORDERED = "{?}"
 _BUILTIN = frozenset({dict, list, tuple, set, frozenset})
-_BUILTIN_OR_PLAIN = _BUILTIN.union(PLAIN_TYPES)
 _PICKLING = "__reduce__", "__reduce_ex__", "__getstate__"
 
 
@@ -60,17 +58,17 @@ def places_in(root: Any, limit: int) -> Iterator[Place]:
 
 
 def is_plain_table(root: Any, most_items: int) -> bool:
-    """Return whether a value has only builtin containers, numbers and strings, and no more items than so many.
+    """Return whether a value has only builtin containers and values that hold nothing, among so many items at most.
 
-    Most variables are such tables, and this runs no Python code for each item, as ``places_in`` does.
+    Most variables are such tables, and this runs no Python code for each item, as ``places_in`` does. It skips what the
+    collector does not track, which differs between replicas. So the answer may only be used to save a search.
     """
-    level = [root]
-    while _BUILTIN_OR_PLAIN.issuperset(kinds := list(map(type, level))):
-        containers = list(compress(level, map(_BUILTIN.__contains__, kinds)))
+    containers = [root]
+    while _BUILTIN.issuperset(map(type, containers)):
         most_items -= sum(map(len, containers))
         if not containers or most_items < 0:
             return not containers
-        level = gc.get_referents(*containers)
+        containers = list(filter(gc.is_tracked, gc.get_referents(*containers)))
     return False
 
 
