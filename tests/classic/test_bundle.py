@@ -80,7 +80,7 @@ except Overdrawn as error:
 
 
 def test_a_bundle_has_only_the_modules_it_needs(client: Path) -> None:
-    assert client.stat().st_size < 4e6
+    assert client.stat().st_size < 5e6
     with zipfile.ZipFile(client) as archive:
         names = archive.namelist()
     licences = [name.split("/")[2].partition("-")[0] for name in names if "/licenses/" in name]

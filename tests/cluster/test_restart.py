@@ -15,7 +15,7 @@ import pytest
         ("cluster.restart:_reaches", 1),
         ("cluster.restart:_in_temp_dirs", 4),
         ("cluster.restart:_answer", 0),
-        ("disk.log_files:read_saved", 1),
+        ("disk.decided_log_files:read_saved", 1),
     ],
 )
 def test_a_task_has_the_name_and_the_arguments_of_the_last_release(path: str, n_arguments: int) -> None:

@@ -13,6 +13,7 @@ from concoord_ray.errors import ConcoordError
 #: Errors that never reach users, and the code that handles them.
 INSIDE = {
     "StorageBusy": "A role goes around the directory or tries again (storage.places, actors), a retirement logs it.",
+    "StaleCopy": "An acceptor, which does not start from that directory.",
     "HandshakeFailed": "A connection; it is logged, and tried again.",
     "_NotReady": "fetch_ticket, which asks again.",
     "TLSFailed": "A connection.",
