@@ -77,25 +77,25 @@ class Parcel:
     content: Any
 
 
-#: Containers that can hide a ref.
-HIDING: dict[str, Callable[[Any], Any]] = {
-    "list": lambda ref: [ref],
-    "dict": lambda ref: {"key": (ref,)},
-    "dataclass": Parcel,
-    "function": lambda ref: lambda: ref,
-    "value of a ref": lambda ref: ray.put([ref]),
+#: Ways to put a ref into a container, and to take it out again.
+CONTAINERS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
+    "list": (lambda ref: [ref], lambda items: items[0]),
+    "dict": (lambda ref: {"key": (ref,)}, lambda items: items["key"][0]),
+    "dataclass": (Parcel, lambda parcel: parcel.content),
+    "function": (lambda ref: lambda: ref, lambda function: function()),
+    "value of a ref": (lambda ref: ray.put([ref]), lambda items: items[0]),
 }
 
 
 @every_path
-@pytest.mark.parametrize("where", HIDING)
-def test_a_ref_inside_of_an_argument_is_refused_with_advice(call: Call, where: str) -> None:
-    jobs, hidden = concoord.Queue.remote(), HIDING[where](ray.put(1))
-    with pytest.raises(TypeError, match="ObjectRef"):
-        call(jobs.put, hidden)
-    assert jobs.qsize() == 0
-    with pytest.raises(TypeError, match="ObjectRef"):
-        Journal.remote(hidden)
+@pytest.mark.parametrize("where", CONTAINERS)
+def test_a_ref_inside_of_an_argument_stays_a_ref(call: Call, where: str) -> None:
+    pack, unpack = CONTAINERS[where]
+    jobs = concoord.Queue.remote()
+    call(jobs.put, pack(ray.put(1)))
+    assert ray.get(unpack(call(jobs.get)), timeout=60) == 1
+    (stored,) = Journal.remote(pack(ray.put(2))).all()
+    assert ray.get(unpack(stored), timeout=60) == 2
 
 
 def test_a_constructor_takes_refs_too() -> None:
