@@ -145,6 +145,7 @@ def test_the_error_for_an_unpicklable_argument_names_copyreg(shop: Any, monkeypa
 
 @pytest.mark.ray
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_rays_queue_goes_on_over_a_restart_and_a_killed_leader(own_ensemble: MakeEnsemble, rays_queue: Any) -> None:
     ensemble = own_ensemble(acceptors=1, replicas=2, method_timeout_s=120.0)  # The executors have to import Ray.
     rays = rays_queue.Queue.__new__(rays_queue.Queue)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,7 +12,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import Handle
-from tests.integration.conftest import MakeEnsemble
+from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.samples import PATHS, Call, Journal, Tally, every_path
 from tests.pickling.releases import Load
 
@@ -129,9 +129,15 @@ def test_a_handle_in_a_ref_reaches_the_method_as_the_object() -> None:
     assert pair.add_to(ray.put(tally), ray.put(2)) == 5
 
 
-def test_a_handle_of_another_ensemble_is_refused(own_ensemble: MakeEnsemble) -> None:
-    other = own_ensemble(acceptors=1, replicas=1)
-    stranger: Handle[Any] = Tally.options(ensemble=other.name).remote()
+@pytest.fixture(scope="module")
+def small_frames(cluster: str) -> Iterator[str]:
+    """A second ensemble, whose frames have 1 MiB."""
+    yield concoord.init("small-frames", acceptors=1, replicas=1, max_frame_bytes=1 << 20, timeout_s=INIT_TIMEOUT_S).name
+    concoord.shutdown("small-frames")
+
+
+def test_a_handle_of_another_ensemble_is_refused(small_frames: str) -> None:
+    stranger: Handle[Any] = Tally.options(ensemble=small_frames).remote()
     with pytest.raises(ValueError, match="another ensemble"):
         Pair.remote(None).kind_of(stranger)
     with pytest.raises(ValueError, match="another ensemble"):
@@ -139,10 +145,10 @@ def test_a_handle_of_another_ensemble_is_refused(own_ensemble: MakeEnsemble) -> 
     assert stranger.increment() == 1
 
 
-def test_an_argument_or_a_result_larger_than_a_frame_fails_only_its_call(own_ensemble: MakeEnsemble) -> None:
-    name, half = own_ensemble(acceptors=1, replicas=1, max_frame_bytes=1 << 20).name, b"x" * 700_000
+def test_an_argument_or_a_result_larger_than_a_frame_fails_only_its_call(small_frames: str) -> None:
+    half = b"x" * 700_000
     for call in PATHS:
-        journal = Journal.options(ensemble=name).remote()
+        journal = Journal.options(ensemble=small_frames).remote()
         with pytest.raises(concoord.FrameTooLarge, match="max_frame_bytes"):
             call(journal.add, b"x" * (2 << 20))
         assert [call(journal.add, half), call(journal.add, half)] == [1, 2]

@@ -48,6 +48,7 @@ def test_a_few_programs_keep_their_meaning_in_every_caller(ensemble: concoord.En
 
 @pytest.mark.slow
 @pytest.mark.parametrize("caller", CALLERS)
+@pytest.mark.weekly
 def test_many_programs_keep_their_meaning(caller: str, ensemble: concoord.Ensemble, drivers: Drivers) -> None:
     assert start(caller, drivers, ensemble.name, seeds_for(caller, 10)[2:], 3)() == []
 

@@ -520,6 +520,7 @@ def test_outcome(case: Case, ensemble: concoord.Ensemble, monkeypatch: pytest.Mo
 
 
 @pytest.mark.slow
+@pytest.mark.weekly
 def test_outcomes_during_a_change_of_leader(own_ensemble: MakeEnsemble) -> None:
     ensemble = own_ensemble(acceptors=1, replicas=2)
 

@@ -86,6 +86,7 @@ def test_a_call_that_times_out_behind_a_slow_one_fails_with_outcome_unknown(slee
     slow.count()
     lock.acquire()
     lock.release()
+    connection_to(sleeping).gateway()  # Its start is no part of the calls' times.
     with ThreadPoolExecutor(1) as pool:
         call = pool.submit(slow.sleep, 9.0)
         until(lambda: connection_to(sleeping).client.tracker.requests.in_the_way == "SleeperState.sleep")

@@ -42,7 +42,9 @@ def bomb(name: str) -> Any:
     return concoord.replicated(determinism="ignore")(BombState).options(name="bomb", ensemble=name).remote()
 
 
-@pytest.mark.parametrize("is_stored", [False, True], ids=["in-memory", "stored"])
+@pytest.mark.parametrize(
+    "is_stored", [pytest.param(False, marks=pytest.mark.weekly), True], ids=["in-memory", "stored"]
+)
 def test_a_crash_while_the_leader_is_killed_costs_one_object_until_it_is_upgraded(
     own_ensemble: MakeEnsemble, tmp_path: Path, is_stored: bool
 ) -> None:

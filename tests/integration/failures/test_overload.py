@@ -176,6 +176,7 @@ PARKED = 5_000
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.weekly
 def test_thousands_of_parked_acquires_do_not_block_other_calls_and_are_all_granted(own_ensemble: MakeEnsemble) -> None:
     name = own_ensemble("many-parked", acceptors=1, replicas=2).name
     semaphore = concoord.Semaphore.options(ensemble=name).remote(0)

@@ -37,6 +37,7 @@ READS = 20
 BESIDE_S = 3.0
 
 
+@pytest.mark.weekly
 def test_a_node_that_resumes_after_ray_has_replaced_it_does_no_harm(tmp_path: Path) -> None:
     run_apart(paused_node, str(tmp_path))
 

@@ -30,6 +30,7 @@ def test_dead_acceptors_are_replaced_one_after_the_other(own_ensemble: MakeEnsem
     assert sorted(results) == list(range(1, load.increments + 1))
 
 
+@pytest.mark.weekly
 def test_an_ensemble_grows_and_shrinks_while_it_is_used(own_ensemble: MakeEnsemble) -> None:
     ensemble = own_ensemble("resized")
     counter = concoord.Counter.options(ensemble=ensemble.name).remote()

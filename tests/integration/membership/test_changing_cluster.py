@@ -150,6 +150,7 @@ def growing_cluster() -> None:
         assert sum("moving members" in line for line in cluster.reconciler_log()) <= 5, "it flaps"
 
 
+@pytest.mark.weekly
 def test_a_majority_of_the_nodes_is_drained_at_once() -> None:
     run_apart(two_drains, timeout_s=600)
 
@@ -212,6 +213,7 @@ def returning_volumes() -> None:
         assert counter.getvalue() == counted
 
 
+@pytest.mark.weekly
 def test_a_full_or_draining_node_gets_refs_and_no_gateway_keeps_it() -> None:
     run_apart(node_without_members, timeout_s=600)
 

@@ -88,6 +88,7 @@ def test_a_runtime_env_that_cannot_be_set_up_is_an_error(own_ensemble: MakeEnsem
         own_ensemble("bad-env", runtime_env={"working_dir": "file:///nowhere.zip"})
 
 
+@pytest.mark.weekly
 def test_a_member_whose_constructor_has_failed_is_started_again(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
     """Ray never restarts such an actor. Here its first call, ``gc.freeze``, raises once."""
     fail = tmp_path / "fail"

@@ -68,6 +68,7 @@ def test_a_restart_completes_a_resize_to_more_acceptors(own_ensemble: MakeEnsemb
     until(lambda: third.status().has_quorum)
 
 
+@pytest.mark.weekly
 def test_a_restart_does_not_return_removed_acceptors_to_the_view(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
     """All acceptors with data are started, since their data may be needed, but removed ones do not vote."""
     first = own_ensemble("smaller", storage=str(tmp_path), acceptors=3, replicas=1)

@@ -114,20 +114,27 @@ def test_init_fails_if_members_cannot_be_placed_and_leaves_nothing_behind() -> N
     assert "concoord:unplaceable" not in " ".join(str(group["name"]) for group in _live_groups())
 
 
-def test_without_ray_there_is_a_clear_error(drivers: Drivers) -> None:
+def test_without_ray_get_connects_and_other_questions_raise_a_clear_error(cluster: str, drivers: Drivers) -> None:
     printed = drivers.run(
         """
+        import os
         import concoord_ray as concoord
-        for look in (lambda: concoord.get("x"), concoord.list_objects, concoord.status):
+        for look in (concoord.list_objects, concoord.status):
             try:
                 look()
             except concoord.ConfigurationError as error:
                 print("ray.init()" in str(error))
         concoord.shutdown()
+        os.environ["RAY_ADDRESS"] = address
+        try:
+            concoord.get("x", ensemble="misspelt")
+        except ValueError as error:
+            print("no ensemble called 'misspelt' on this Ray cluster" in str(error))
         """,
         connect=False,
+        address=cluster,
     )
-    assert printed == ["True"] * 3
+    assert printed.count("True") == 3, printed
 
 
 def test_handles_work_again_after_ray_shutdown_and_init(drivers: Drivers, ensemble: concoord.Ensemble) -> None:

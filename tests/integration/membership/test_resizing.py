@@ -49,6 +49,7 @@ def test_a_resize_that_cannot_be_placed_leaves_nothing_behind(own_ensemble: Make
     assert len(ensemble.resize(acceptors=1, replicas=1).acceptors) == 1
 
 
+@pytest.mark.weekly
 def test_a_resize_goes_on_without_its_caller_and_with_another_reconciler(own_ensemble: MakeEnsemble) -> None:
     ensemble = own_ensemble("orphaned", acceptors=1, replicas=1)
     with pytest.raises(concoord.CallTimeout, match="not reached the new size yet"):

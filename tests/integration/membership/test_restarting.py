@@ -114,6 +114,7 @@ def test_a_library_comes_and_cannot_go(own_ensemble: MakeEnsemble, tmp_path: Pat
     concoord.flush(NAME)
 
 
+@pytest.mark.weekly
 def test_a_second_restart_waits_for_the_first(own_ensemble: MakeEnsemble) -> None:
     own_ensemble(NAME, acceptors=1, replicas=1)
     counter = named(concoord.Counter, "count")
@@ -133,6 +134,7 @@ def switch_and_die(*arguments: Any) -> None:
         SWITCH(*arguments)
 
 
+@pytest.mark.weekly
 def test_a_restart_survives_the_deaths_of_those_who_do_it(own_ensemble: MakeEnsemble, cluster: str) -> None:
     def kill_command_when(is_time: Any) -> None:
         arguments = "restart", "--name", NAME, "--address", cluster, "--method-timeout-s", "40"
