@@ -29,8 +29,13 @@ NAME = "default"
 GCS_PORT = 6379
 
 
-def test_service_returns_in_every_partition_that_leaves_a_majority(tmp_path: Path) -> None:
-    run_behind_filters(partitions, tmp_path)
+def test_service_returns_when_the_leader_is_cut_off_in_either_direction(tmp_path: Path) -> None:
+    run_behind_filters(one_way_partitions, tmp_path)
+
+
+@pytest.mark.weekly
+def test_service_returns_when_only_some_ports_are_cut_off(tmp_path: Path) -> None:
+    run_behind_filters(partial_partitions, tmp_path)
 
 
 class Cluster:
@@ -141,10 +146,14 @@ def gcs_is_cut_off_during_a_move(cluster: Cluster, old: MemberStatus) -> None:
     time.sleep(5)
 
 
-def partitions() -> None:
+def one_way_partitions() -> None:
     cluster = Cluster()
     cluster.check(leader_hears_no_other_member)
     cluster.check(nobody_hears_the_leader)
+
+
+def partial_partitions() -> None:
+    cluster = Cluster()
     cluster.check(leader_reaches_acceptors_but_no_replicas)
     cluster.check(leader_reaches_members_but_no_clients)
     cluster.check(gcs_is_cut_off_during_a_move)

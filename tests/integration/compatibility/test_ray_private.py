@@ -125,6 +125,7 @@ ray.shutdown()
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.weekly
 def test_an_ensemble_works_without_the_private_names_of_ray(drivers: Drivers, tmp_path: Path) -> None:
     """The ensemble starts, is called on every path, loses its leader, and starts again from its data."""
     site = tmp_path / "sitecustomize.py"

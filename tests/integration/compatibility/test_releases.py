@@ -110,5 +110,6 @@ def test_callers_of_both_releases_use_the_ensembles_of_both(releases: Releases) 
     releases.command(new, "shutdown", "--name", "new")
 
 
+@pytest.mark.weekly
 def test_members_have_the_release_that_their_job_brings(releases: Releases) -> None:
     assert releases.run(releases.new, "-c", OWN_PACKAGE, releases.address) == RELEASE

@@ -134,6 +134,7 @@ def test_five_clusters_that_end_in_five_ways_keep_one_exact_count(tmp_path: Path
         clusters.start("", is_warned=False).finish(_PATIENCE_S)
 
 
+@pytest.mark.weekly
 def test_local_disks_win_only_while_the_archive_goes_on_from_them(
     own_ensemble: MakeEnsemble, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -93,6 +93,7 @@ def test_an_acceptor_stops_after_a_failed_sync_and_restarts_with_its_identity(st
     counter.check()
 
 
+@pytest.mark.weekly
 def test_a_replica_stops_after_a_failed_sync_and_restarts(storage: Path, tmp_path: Path) -> None:
     """The replica stops, since without snapshots the log would only grow, and restarts by itself."""
     counter = Counted()
@@ -135,6 +136,7 @@ def test_acceptors_return_to_their_locked_directories_when_these_are_free(storag
     assert counter.increment() in (2, 3)
 
 
+@pytest.mark.weekly
 def test_an_acceptor_with_a_full_disk_restarts_when_there_is_space(storage: Path) -> None:
     """One acceptor has a small disk of its own, which is also full for the processes that Ray starts next."""
     counter = Counted()

@@ -52,6 +52,7 @@ def test_one_nodes_disk_has_everything_after_a_shutdown_and_all_but_the_last_sec
     assert concoord.get("c", ensemble=name).getvalue() == 210
 
 
+@pytest.mark.weekly
 def test_a_restart_names_the_disk_on_which_too_few_members_can_start(
     own_ensemble: MakeEnsemble, tmp_path: Path
 ) -> None:

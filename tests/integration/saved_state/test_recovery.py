@@ -55,6 +55,7 @@ def test_recover_restarts_an_ensemble_without_a_majority_from_a_replica(
     assert new.resize(acceptors=4).epoch >= 1
 
 
+@pytest.mark.weekly
 def test_recover_finds_the_calls_on_disk_when_all_acceptors_have_lost_their_last_votes(
     own_ensemble: MakeEnsemble, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -105,7 +106,9 @@ def test_recover_ends_pending_remote_calls_with_the_right_error(own_ensemble: Ma
     assert concoord.get("c", ensemble=old.name).increment() == 1
 
 
-def test_recover_restores_an_ensemble_from_a_backup(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
+def test_recover_restores_an_ensemble_from_a_backup(
+    own_ensemble: MakeEnsemble, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     old = own_ensemble("restored", acceptors=1, replicas=2)
     counter = concoord.Counter.options(name="c", ensemble=old.name).remote(0)
     concoord.Lock.options(name="l", ensemble=old.name).remote()
@@ -124,26 +127,27 @@ def test_recover_restores_an_ensemble_from_a_backup(own_ensemble: MakeEnsemble, 
     token = concoord.get("l", ensemble=new.name).acquire_fenced()
     assert token < 2**53
     concoord.shutdown(old.name)  # The restored ensemble is gone too, as after a restart of Ray.
-    concoord.recover(old.name, source=tmp_path / "backup", acceptors=1, replicas=1)
+    last = concoord.recover(old.name, source=tmp_path / "backup", acceptors=1, replicas=1)
     assert concoord.get("l", ensemble=new.name).acquire_fenced() > token
 
+    check_forced_recovery_logs_the_lost_slots(last, tmp_path / "later", caplog)
 
-def test_recover_from_a_backup_logs_how_many_slots_are_lost(
-    own_ensemble: MakeEnsemble, tmp_path: Path, caplog: pytest.LogCaptureFixture
+
+def check_forced_recovery_logs_the_lost_slots(
+    old: concoord.Ensemble, backup: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    old = own_ensemble("undone", acceptors=1, replicas=1)
-    counter = concoord.Counter.options(name="c", ensemble=old.name).remote(0)
-    assert counter.increment() == 1
-    slot = concoord.backup(tmp_path / "backup", old.name)
+    counter = concoord.get("c", ensemble=old.name)
+    caplog.clear()
+    slot = concoord.backup(backup, old.name)
     for _ in range(10):
         counter.increment()
     with pytest.raises(concoord.ConfigurationError, match="no such file"):
-        concoord.recover(old.name, source=tmp_path / "nothing")
+        concoord.recover(old.name, source=backup.with_name("nothing"))
     with pytest.raises(concoord.ConfigurationError, match=r"is healthy.*force=True"):
-        concoord.recover(old.name, source=tmp_path / "backup")
+        concoord.recover(old.name, source=backup)
     until(lambda: old.status().is_healthy)
     with caplog.at_level(logging.WARNING):
-        new = concoord.recover(old.name, source=tmp_path / "backup", force=True)
+        new = concoord.recover(old.name, source=backup, force=True)
     (found,) = re.findall(r"(\d+) slots further, at slot (\d+)", caplog.text)
     further, reached = map(int, found)
     assert reached - further == slot

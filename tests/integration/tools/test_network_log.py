@@ -16,6 +16,7 @@ from tests.integration.waiting import until
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 
 
+@pytest.mark.weekly
 def test_a_restarted_member_continues_to_send_its_log(own_ensemble: MakeEnsemble) -> None:
     records: list[logging.LogRecord] = []
     receiver = LogReceiver("127.0.0.1", 0, records.append)
