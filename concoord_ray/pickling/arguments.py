@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -47,9 +48,15 @@ def with_advice(pickle_arguments: Callable[..., _T], *given: Any) -> _T:
         return pickle_arguments(*given)
     except Exception as error:  # A ``__reduce__`` may raise anything.
         has_plain_message = len(error.args) == 1 and type(error.args[0]) is str
-        if has_plain_message and not isinstance(error, ConcoordError):
+        if has_plain_message and not _has_own_advice(error):
             error.args = (f"{error.args[0]}\n{_NO_RAY_SERIALIZERS}",)
         raise
+
+
+def _has_own_advice(error: Exception) -> bool:
+    """Return whether this package has raised the error, as ``ray_private`` does for the stale handle of an actor."""
+    frame, _ = list(traceback.walk_tb(error.__traceback__))[-1]
+    return isinstance(error, ConcoordError) or frame.f_globals.get("__package__") == "concoord_ray.ray_private"
 
 
 def plain_arguments(data: bytes) -> tuple[tuple[Any, ...], dict[str, Any]] | None:

@@ -126,8 +126,9 @@ class Programs:
 
     async def cancelled(self) -> Any:
         running = await_file.remote(f"{self.folder}/late")
-        await light_echo.remote(0)
         waiting = echo.remote(running)
+        # Ray 2.61 can abort a process that cancels a task with a pending argument right after submitting it.
+        await light_echo.remote(0)
         cancel(waiting)
         ray.cancel(running, force=True)
         errors = await asyncio.gather(running, waiting, return_exceptions=True)

@@ -458,13 +458,15 @@ def a_timeout_of_ray_get_cancels_nothing(kind: Kind) -> Any:
     return is_waiting, outcome(ref)
 
 
-@differs(actor="TaskCancelledError", replicated=None, documented_as="a call that has not started")
-def cancelling_a_call_that_does_not_wait_in_its_object(kind: Kind) -> Any:
+@alike(("TaskCancelledError", ["first"]))
+def cancelling_a_call_behind_a_pending_ref(kind: Kind) -> Any:
     source, shelf = kind.shelf.remote(), kind.plain.remote()
     first, second = shelf.add.remote(source.take.remote()), shelf.add.remote("second")
     ray.cancel(second)
+    if kind is not ACTORS:  # The cancellation goes through the gateway, so the ref could overtake it.
+        outcome(second)
     get([source.put.remote("first"), first])
-    return outcome(second)
+    return outcome(second), get(shelf.all.remote())
 
 
 @differs(actor=[], replicated=["item"], documented_as="dropping its last `ObjectRef`")
