@@ -249,6 +249,44 @@ def check_holds_and_waits() -> None:
     assert ray.get(lost, timeout=PATIENCE_S) is False
 
 
+class Topic:
+    """Its second subscriber's queue is full, and a background task reads the first."""
+
+    def __init__(self) -> None:
+        self.queues: list[asyncio.Queue[str]] = [asyncio.Queue(1) for _ in range(3)]
+        self.queues[1].put_nowait("old")
+        self.heard: list[str] = []
+        self.listener = asyncio.create_task(self._listen())
+
+    async def _listen(self) -> None:
+        while True:
+            self.heard.append(await self.queues[0].get())
+
+    async def publish(self, message: str) -> None:
+        for queue in self.queues:
+            await queue.put(message)
+
+    async def take(self, index: int) -> str:
+        return await self.queues[index].get()
+
+    def all_heard(self) -> list[str]:
+        return self.heard
+
+
+def suspend_a_loop() -> None:
+    topic = concoord.replicated(name="topic")(Topic).remote()
+    kept["suspended"] = topic, topic.publish.remote("first")
+    until(lambda: topic.all_heard() == ["first"])
+
+
+def check_the_loop_goes_on() -> None:
+    topic, publishing = kept.pop("suspended")
+    taken = [topic.take.remote(index) for index in (1, 1, 2)]
+    assert ray.get([*taken, publishing], timeout=PATIENCE_S) == ["old", "first", "first", None]
+    ray.get(topic.publish.remote("second"), timeout=PATIENCE_S)
+    assert topic.all_heard() == ["first", "second"]
+
+
 def take_token() -> int:
     """Enter the lock, and stay in it."""
     kept["fenced"] = named(concoord.Lock, "fenced")

@@ -32,11 +32,12 @@ SIZE = {"CONCOORD_ACCEPTORS": "1", "CONCOORD_REPLICAS": "2"}
 
 @contextlib.contextmanager
 def busy_old_cluster(folder: Path, **settings: str) -> Iterator[Side]:
-    """Yield a cluster of the last release with a counter under load, a holder in its block, and waiters."""
+    """Yield a cluster of the last release with a counter under load, a holder in its block, waiters and tasks."""
     with contextlib.closing(Side(release=unpack_last_release(folder / "old"), **SIZE, **settings)) as old:
         assert old(sides.count) == 0
         old(sides.hold, "block")
         old(sides.hold_and_wait)
+        old(sides.suspend_a_loop)
         old(sides.start_load, str(folder / "load"))
         yield old
 
@@ -47,6 +48,7 @@ def check_noticed_nothing(old: Side) -> int:
     outcomes = old(sides.end_load)
     check_counts(total := old(sides.count), outcomes)
     old(sides.check_holds_and_waits)
+    old(sides.check_the_loop_goes_on)
     old(sides.let_go, "block")
     return total
 
