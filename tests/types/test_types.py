@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.package.test_documents import README, ROOT, blocks
+from tests.package.test_documents import README, ROOT, TEXTS, blocks
 
 
 @pytest.mark.slow
@@ -18,7 +18,9 @@ from tests.package.test_documents import README, ROOT, blocks
     "checker", [("mypy", "--strict"), ("pyright", "--pythonpath", sys.executable)], ids=["mypy", "pyright"]
 )
 def test_the_readme_and_typed_uses_pass(checker: tuple[str, ...], tmp_path: Path) -> None:
-    (tmp_path / "readme.py").write_text("\n".join(["# mypy: allow-untyped-defs", *blocks("python", README)]))
+    _, *of_readme = blocks("python", README)  # The first class is not ``Typed``.
+    (typed,) = (block for block in blocks("python", TEXTS[ROOT / "docs" / "objects.md"]) if "concoord.Typed" in block)
+    (tmp_path / "pages.py").write_text("\n".join(["import ray, concoord_ray as concoord", typed, *of_readme]))
     for source in ("tests/types/uses.py", "examples/transfer.py", "examples/work_queue.py"):
         shutil.copy(ROOT / source, tmp_path)
     command = [sys.executable, "-m", *checker, "."]
