@@ -125,6 +125,7 @@ def test_without_the_fixture(own_ray): assert concoord.get("precious").getvalue(
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.weekly
 def test_the_fixture_leaves_other_ensembles_alone(
     ensemble: concoord.Ensemble, drivers: Drivers, tmp_path: Path
 ) -> None:
