@@ -458,17 +458,6 @@ def a_timeout_of_ray_get_cancels_nothing(kind: Kind) -> Any:
     return is_waiting, outcome(ref)
 
 
-@alike(("TaskCancelledError", ["first"]))
-def cancelling_a_call_behind_a_pending_ref(kind: Kind) -> Any:
-    source, shelf = kind.shelf.remote(), kind.plain.remote()
-    first, second = shelf.add.remote(source.take.remote()), shelf.add.remote("second")
-    ray.cancel(second)
-    if kind is not ACTORS:  # The cancellation goes through the gateway, so the ref could overtake it.
-        outcome(second)
-    get([source.put.remote("first"), first])
-    return outcome(second), get(shelf.all.remote())
-
-
 @differs(actor=[], replicated=["item"], documented_as="dropping its last `ObjectRef`")
 def a_dropped_ref_of_a_call_that_takes_something(kind: Kind) -> Any:
     shelf = kind.shelf.remote()

@@ -88,18 +88,20 @@ def test_a_call_that_times_out_behind_a_slow_one_fails_with_outcome_unknown(slee
     lock.release()
     connection_to(sleeping).gateway()  # Its start is no part of the calls' times.
     with ThreadPoolExecutor(1) as pool:
-        call = pool.submit(slow.sleep, 9.0)
+        call = pool.submit(slow.sleep, 11.0)
         until(lambda: connection_to(sleeping).client.tracker.requests.in_the_way == "SleeperState.sleep")
         own = [functools.partial(path, lock.acquire, True, LIMIT_S) for path in PATHS]
-        ends = outcomes_of([*own, *limited(slow.count), *limited(lock.acquire), *limited(slow.get)])
+        # Not all at once: a write behind an unanswered pipelined read is never sent, so its outcome would be known.
+        of_reads = outcomes_of(limited(slow.get))
+        of_writes = outcomes_of([*own, *limited(slow.count), *limited(lock.acquire)])
         call.result(60)
     assert [timing.method for timing in await_all_alive(sleeping).load.methods][:1] == ["SleeperState.sleep"]
-    for error, took_s in ends[:9]:
+    for error, took_s in of_writes:
         assert isinstance(error, concoord.OutcomeUnknown), error
         assert "may yet be" in str(error)
         assert "behind SleeperState.sleep" in str(error)
         assert LIMIT_S < took_s < LIMIT_S + GRACE_S + SLACK_S
-    for error, took_s in ends[9:]:
+    for error, took_s in of_reads:
         assert isinstance(error, concoord.CallTimeout), error
         assert took_s < LIMIT_S + SLACK_S
     counted = slow.count()
