@@ -18,7 +18,7 @@ from concoord_ray.protocol.tags import stored
 
 @stored("Yield")
 class Yield:
-    """What a frame awaits at a ``yield``. It carries the yielded value out, and then the sent value in."""
+    """The awaitable of a ``yield``. It carries the yielded value out, and then the sent value in."""
 
     __slots__ = ("value",)
 
@@ -33,7 +33,7 @@ class Yield:
 
 
 class FrameGenerator:
-    """What both kinds of generator have in common."""
+    """The base of plain and async generators."""
 
     #: None once the generator has ended.
     frame: Any = None

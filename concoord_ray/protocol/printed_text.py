@@ -21,7 +21,7 @@ import msgspec
 
 
 class TextKind(IntEnum):
-    """What a ``Printed`` has."""
+    """The kind of text in a ``Printed``."""
 
     PLAIN = 0
     #: A warning of this package's. Like Ray's own, it shows in a driver even with ``log_to_driver=False``.

@@ -45,7 +45,7 @@ def may_differ(record: Record, method: str) -> bool:
 
 
 class ComparisonSchedule(msgspec.Struct, kw_only=True):
-    """What is due for a comparison. While anything is, a time is set for it."""
+    """The state that is due for a comparison. While there is any, a time is set for it."""
 
     clock: LogClock
     #: The objects in which user code has run since they were last compared, each by the key of a ``Due``.

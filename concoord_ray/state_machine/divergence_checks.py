@@ -26,7 +26,7 @@ from concoord_ray.state_machine.tables.reply_digests import OwnDigests
 
 
 class DivergenceChecks(msgspec.Struct, kw_only=True):
-    """What is known of one replica's execution. It differs between replicas, and goes wherever a snapshot goes."""
+    """The record of one replica's execution. It differs between replicas, and goes wherever a snapshot goes."""
 
     objects: ObjectTable
     modes: ReplicationModes

@@ -1,4 +1,4 @@
-"""What the state knows of its copies. ``state_machine.replication_by_state`` has the rules."""
+"""The state's record of its copies. ``state_machine.replication_by_state`` has the rules."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What keeps an object alive: the handles of an unnamed one, and the creator of a named one that is not detached."""
+"""The keepers of an object: the handles of an unnamed one, and the creator of a named one that is not detached."""
 
 from __future__ import annotations
 
