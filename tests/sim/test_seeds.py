@@ -50,9 +50,9 @@ def counts_of_sound_runs(kind: Kind, seeds: int) -> Counter[str]:
         (Kind.CLOCKS, WHOLE // 4),
         (Kind.IDLE, WHOLE // 4),
         (Kind.ORDER, WHOLE // 2),
-        (Kind.DEPOSED, WHOLE // 16),
+        (Kind.DEPOSED, max(1, WHOLE // 16)),
         (Kind.ASYNC, WHOLE // 4),
-        (Kind.OUTBOX, WHOLE // 8),
+        (Kind.OUTBOX, max(1, WHOLE // 8)),
     ],
 )
 def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:
