@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from concoord_ray.pickling.state_digests import WHOLE, Sampler, digest_graph
 from concoord_ray.protocol.applied import Applied
-from concoord_ray.protocol.batches import Batch
+from concoord_ray.protocol.batches import Batch, SlotDigests
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.state_machine.comparison_keys import Counters, Due, HashedVariable, ObjectState
 from concoord_ray.state_machine.state import ReplicatedState
@@ -78,6 +78,22 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
             digester.add_counters(state)
     if digester.states:
         state.checks.digests_of(slot, applied).add_states(digester.states, digester.names)
+
+
+def sample_as_logged(state: ReplicatedState, logged: SlotDigests, object_ids: Iterable[int], applied: Applied) -> None:
+    """Sample these objects after a slot with the budgets that the leader has used there.
+
+    The objects that are due share a budget, so a replay in which some of them are frozen reads more of the others.
+    Its own digests could then not be checked against the leader's.
+    """
+    digester = _Digester(logged.slot)
+    for object_id in object_ids:
+        budget, _ = logged.states.get(ObjectState(object_id).key, (WHOLE, b""))
+        record = state.objects.find_usable(object_id)
+        if record is not None and budget != WHOLE:
+            state.given_up_checks.run(object_id, digester.sample, record, budget)
+    if digester.states:
+        state.checks.digests_of(logged.slot, applied).add_states(digester.states, digester.names)
 
 
 def _share_budgets(due: Sequence[Due], sampled_ids: Iterable[int]) -> dict[int, int]:

@@ -22,6 +22,7 @@ from concoord_ray.protocol.decoding import command_of
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.runtime.safe_repr import summary_of
+from concoord_ray.state_machine.comparison_digests import sample_as_logged
 from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.quarantine import CannotExecute, Quarantines, cannot_execute
@@ -30,6 +31,7 @@ from concoord_ray.state_machine.quarantine_modes import QuarantineModes
 from concoord_ray.state_machine.snapshot import REFUSED_BY_PICKLE
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, refuse, value
+from concoord_ray.state_machine.tables.group_picklers import saving
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.quarantine_cases import QuarantineCase
@@ -270,6 +272,7 @@ class _IncidentReplay:
         self._component = component
         self._key_names = key_names
         self._checks_replies = True
+        self._logged_digests = {digests.slot: digests for batch in self._remaining for digests in batch.digests}
         state.keyed_objects.pin(component)
         chain = CopyChain()
         for slot, batch in enumerate(self._remaining, state.next_slot):
@@ -352,9 +355,14 @@ class _IncidentReplay:
     def _replay_slot(self) -> None:
         """Execute the next slot. Raises CannotExecute if a kept call raises that had returned."""
         plan = self._plan if self._checks_replies else None  # The copies have the state of the old class.
-        self._temporary.apply_batch(self._state.next_slot, self._remaining[0], self._fault_records, plan)
+        slot = self._state.next_slot
+        self._temporary.apply_batch(slot, self._remaining[0], self._fault_records, plan)
+        applied = self._temporary.take_applied()
+        if (logged := self._logged_digests.get(slot)) is not None:
+            with saving(self._temporary.effects):
+                sample_as_logged(self._state, logged, filter(self._is_replayed, logged.states), applied)
         later_copies = () if plan is None else plan.copies
-        for raised in self._temporary.take_applied().events_of(CallRaised):
+        for raised in applied.events_of(CallRaised):
             fault = raised.fault
             # ``has_raised`` is None if the log does not say.
             had_returned = self._is_replayed(fault.objects[0]) and has_raised(fault, self._remaining) is False

@@ -441,7 +441,7 @@ def test_without_a_copy_only_contradictions_are_quarantined_and_all_of_them_in_o
         here.restart(Role.REPLICA)
         assert (call(here, telling, "count"), call(here, storing, "count")) == (1, 1)
         (records,) = (each.fault_records for each in map(decode_batch, log_of(here)) if each.fault_records)
-        assert quarantined(here) == [{each.objects[0] for each in records} - {family}]
+        assert quarantined(here) == [{each.objects[0] for each in records}]
         assert len(records) == 30
         assert copies_of(here, storing)
         with pytest.raises(Quarantined, match=r"\.take answers differently.*replicate="):
