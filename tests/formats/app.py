@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import contextlib
+import decimal
 import enum
 import functools
 import threading
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
+
+import ray
 
 from concoord_ray import key, now, when
 from concoord_ray.threadingobject import DLock
@@ -136,3 +141,46 @@ class Dice:
 
     def roll(self) -> None:
         self.rolls.append(hash("differs in each ensemble"))
+
+
+class Seat:
+    def __init__(self, number: int) -> None:
+        self.number = number
+
+
+class Theatre:
+    """A set of plain objects, and a call that waits inside a generator's context manager, with a context variable."""
+
+    def __init__(self) -> None:
+        self.free = {Seat(number) for number in range(20)}
+        self.order = [seat.number for seat in self.free]
+        self.prices: asyncio.Queue[str] = asyncio.Queue()
+        self.n_waiting = 0
+
+    @contextlib.contextmanager
+    def _waiting(self) -> Iterator[None]:
+        self.n_waiting += 1
+        yield
+        self.n_waiting -= 1
+
+    async def pay(self) -> tuple[str, int]:
+        with decimal.localcontext() as context, self._waiting():
+            context.rounding = decimal.ROUND_HALF_UP
+            price = round(decimal.Decimal(await self.prices.get()), 2)
+        return str(price), self.n_waiting
+
+    def charge(self, price: str) -> None:
+        self.prices.put_nowait(price)
+
+    def has_its_order(self) -> bool:
+        return [seat.number for seat in self.free] == self.order and all(seat in self.free for seat in list(self.free))
+
+
+@ray.remote
+def double(number: int) -> int:
+    return 2 * number
+
+
+class Courier:
+    async def deliver(self) -> list[int]:
+        return list(await asyncio.gather(double.remote(1), double.remote(2)))

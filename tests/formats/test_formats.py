@@ -22,9 +22,10 @@ from concoord_ray.pickling.caller_classes import decode
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.applied import CopyMade
 from concoord_ray.protocol.batches import NOOP, Batch
-from concoord_ray.protocol.commands import CloseSession, Ended, Lookup
+from concoord_ray.protocol.commands import Attach, CloseSession, Ended, Exchange, Lookup
 from concoord_ray.protocol.copy_chain import CopyPlan
 from concoord_ray.protocol.family_keys import CONTAINS
+from concoord_ray.protocol.outgoing import CallNews
 from concoord_ray.protocol.snapshots import STATE_FORMAT
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations
@@ -32,7 +33,7 @@ from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.answers import refuse
 from tests.disk.pieces import opened
 from tests.formats import app
-from tests.formats.write import ATTRIBUTES, FOLDER, attributes_by_tag, first_half, keyed
+from tests.formats.write import ATTRIBUTES, FOLDER, attributes_by_tag, first_half, keyed, orders_after, result_of
 from tests.state_machine.log import Client, calling, error, result
 from tests.state_machine.restored import RestoredLog
 from tests.state_machine.test_families import of_key
@@ -185,6 +186,25 @@ def test_an_object_stays_replicated_by_state(path: Path) -> None:
 
 
 @each_of([path for path in OF_THIS_RELEASE if path in OURS])
+def test_plain_objects_keep_their_hashes_and_a_call_its_generator_and_context(path: Path) -> None:
+    holder, ids = resumed(path)
+    assert holder.call(ids["theatre"], "has_its_order") is True
+    assert list(map(result, holder.send(calling(ids["theatre"], "charge", "2.665")))) == [None, ("2.67", 0)]
+
+
+@each_of([path for path in OF_THIS_RELEASE if path in OURS])
+def test_the_next_dispatcher_gets_only_the_unfinished_call(path: Path) -> None:
+    dispatcher, ids = resumed(path)
+    term = result(dispatcher.ask(Attach("", "here")))
+    (order,) = orders_after(dispatcher, term, {})
+    assert order.submission is not None
+    assert order.submission.is_repeat
+    news = CallNews([(order.call_id, order.revision)], [(order.call_id, 0, result_of(4))])
+    replies = dispatcher.send(Exchange("", term, {ids["courier"]: news}))
+    assert [result(reply) for reply in replies if reply.session != dispatcher.session] == [[2, 4]]
+
+
+@each_of([path for path in OF_THIS_RELEASE if path in OURS])
 def test_archives_and_data_directories_of_this_release_are_replayed(path: Path, tmp_path: Path) -> None:
     shutil.unpack_archive(path.with_suffix(".zip"), tmp_path)
     with opened(tmp_path / "acceptor-0", ensemble="here") as storage:
@@ -217,7 +237,7 @@ def test_shipped_objects_work_at_once_under_every_python(path: Path) -> None:
 
 
 @each_of([path for path in BACKUPS if path not in OURS])
-@pytest.mark.filterwarnings("ignore:Jobs.add changes", "ignore:The upgrade of Kitchen")
+@pytest.mark.filterwarnings("ignore:Jobs.add changes", "ignore:The upgrade of (Kitchen|Theatre|Courier)")
 def test_objects_of_another_python_work_when_they_get_their_classes(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -234,8 +254,9 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
         assert concoord.upgrade(keys, concoord.Map).get(app.Key(1)) is app.State.DONE
         visits: Any = concoord.upgrade(here._handle(here.executor.objects.find("visits")), app.Visit)
         assert visits[17].greet()[0] == "welcome 17"
-        for name, cls in (("kitchen", app.Kitchen), ("codes", app.Codes), ("dice", app.Dice)):
-            concoord.upgrade(here._handle(here.executor.objects.find(name)), cls)
+        for cls in (app.Kitchen, app.Codes, app.Dice, app.Theatre, app.Courier):
+            if (info := here.executor.objects.find(cls.__name__.lower())) is not None:  # Format 5 lacks the last two.
+                concoord.upgrade(here._handle(info), cls)
         again = StateMachine(here.client.boot.ensemble)
         again.restore(here.executor.snapshot())
         assert len(again.objects.instances()) == len(again.objects)

@@ -13,6 +13,7 @@ import gc
 import inspect
 import json
 import os
+import pickle
 import shutil
 import sys
 import tempfile
@@ -46,15 +47,18 @@ from concoord_ray.pickling.sent_by_value import ship_by_value
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.callers import BlockId, CallSite, Creator
 from concoord_ray.protocol.commands import (
+    Attach,
     Call,
     CloseSession,
     Create,
     Delete,
+    Exchange,
     LinkShards,
     ObjectInfo,
 )
 from concoord_ray.protocol.family_keys import CONFIGURE
 from concoord_ray.protocol.log_segments import Segment
+from concoord_ray.protocol.outgoing import CallNews, Order, Orders, RefResult, ResultKind
 from concoord_ray.protocol.snapshots import STATE_FORMAT, header
 from tests.disk.pieces import START, VIEW, accepted, opened
 from tests.formats import app
@@ -139,6 +143,7 @@ def first_half() -> tuple[Client, dict[str, int]]:
     _use_format_3(log.open())
     _use_format_4(log.open())
     _use_format_5(log.open())
+    _use_format_6(log.open())
     return holder, ids
 
 
@@ -208,6 +213,27 @@ def _use_format_5(client: Client) -> None:
     client.ask(msgspec.structs.replace(_creation("dice", app.Dice), by_state=True))
 
 
+def _use_format_6(client: Client) -> None:
+    """Use what format 6 has added, as session 8: hash numbers, generators, context variables, and outgoing calls."""
+    client.park(_create(client, "theatre", app.Theatre), "pay")
+    courier = _create(client, "courier", app.Courier)
+    client.park(courier, "deliver")
+    term = result(client.ask(Attach("", "here")))
+    first, second = orders_after(client, term, {})
+    received = [(order.call_id, order.revision) for order in (first, second)]
+    orders_after(client, term, {courier: CallNews(received, [(first.call_id, 0, result_of(2))])})
+
+
+def orders_after(dispatcher: Client, term: int, news: dict[int, CallNews]) -> list[Order]:
+    """Bring a dispatcher's news, and return its next orders."""
+    return msgspec.msgpack.decode(result(dispatcher.ask(Exchange("", term, news))), type=Orders).orders
+
+
+def result_of(value: Any) -> RefResult:
+    """Return the result of a task that has returned this value."""
+    return RefResult(ResultKind.VALUE, pickle.dumps(value))
+
+
 def attributes_by_tag() -> dict[str, str]:
     executor = first_half()[0].log.machines[0]
     todo: list[Any] = [instance for _, instance in executor.objects.instances()] + list(executor.state.inbound.all())
@@ -270,7 +296,12 @@ def main() -> None:
         raise SystemExit(f"{backup.name} exists.")
     recorded = json.loads(ATTRIBUTES.read_text(encoding="utf-8")) if ATTRIBUTES.exists() else {}
     ATTRIBUTES.write_text(json.dumps(recorded | attributes_by_tag(), indent=2, sort_keys=True) + "\n", encoding="utf-8")
-    for name in (app.__name__, "dataclasses", "reprlib"):  # Functions take the paths of their modules along.
+    for name in (
+        app.__name__,
+        "contextlib",
+        "dataclasses",
+        "reprlib",
+    ):  # Functions take the paths of their modules along.
         ship_by_value(name.partition(".")[0])  # Decided by the true path.
         sys.modules[name].__file__ = name.replace(".", "/") + ".py"
     source = (Path(__file__).parent / "app.py").read_text(encoding="utf-8")
