@@ -41,7 +41,8 @@ def name_of(code: Any) -> str:
     if "." not in name and issubclass(type(code), type) and found_at(code.__module__, name) is None:
         if code not in _copies:
             _name_copies(code.__module__)
-        name = _copies.get(code, name)
+        # The search misses a compiled class, and takes milliseconds, so it is not repeated for one.
+        name = _copies.setdefault(code, name)
     return f"{code.__module__}:{name.rpartition('<locals>.')[2]}"
 
 
