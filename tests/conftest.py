@@ -42,6 +42,8 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 os.environ.setdefault("RAY_worker_niceness", "0")
 # Ray gives up on a worker after 60 s, which a busy machine can need.
 os.environ.setdefault("RAY_worker_register_timeout_seconds", "150")
+# Below 1,000 log files, Ray searches for new ones ten times a second, and beyond that twice. A shared cluster has many.
+os.environ.setdefault("RAY_LOG_MONITOR_MANY_FILES_THRESHOLD", "100")
 
 #: Number of seeds that `make test` runs of a test with a ``seed`` parameter; tests of the others are marked `slow`.
 QUICK_SEEDS = 2

@@ -36,7 +36,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        section: [deployments, examples, pythons, sim-mutants]
+        section: [weekly-shared-cluster, weekly-own-clusters, weekly-libraries, examples, pythons, weekly-searches]
     steps:
       - uses: actions/checkout@v5
         with:

@@ -43,9 +43,10 @@ CLIENT, GUEST, CLAIMING, OWNER, RELEASING = OwnershipState
         ((STAND_BY, STAND_BY), 1),
         pytest.param((STAND_BY, STAND_BY), 2, marks=pytest.mark.slow),
         pytest.param((STAND_BY, STAND_BY, CALL), 1, marks=pytest.mark.slow),
-        pytest.param((STAND_BY, STAND_BY, STAND_BY), 1, marks=[pytest.mark.slow, pytest.mark.timeout(600)]),
+        pytest.param((STAND_BY, STAND_BY, STAND_BY), 1, marks=[pytest.mark.slow, pytest.mark.weekly]),
     ],
 )
+@pytest.mark.timeout(600)
 def test_no_order_of_steps_breaks_a_rule(desired_states: tuple[DesiredState, ...], faults: int) -> None:
     assert search(desired_states, faults) > 1000
 

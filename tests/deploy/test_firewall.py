@@ -25,6 +25,7 @@ OPTIONS = (
 )
 
 
+@pytest.mark.weekly
 def test_an_ensemble_works_where_an_actor_does_and_names_a_closed_port(tmp_path: Path) -> None:
     run_behind_filters(behind_a_firewall, tmp_path)
 

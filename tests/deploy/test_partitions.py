@@ -29,6 +29,7 @@ NAME = "default"
 GCS_PORT = 6379
 
 
+@pytest.mark.weekly
 def test_service_returns_when_the_leader_is_cut_off_in_either_direction(tmp_path: Path) -> None:
     run_behind_filters(one_way_partitions, tmp_path)
 

@@ -91,7 +91,8 @@ def drivers() -> Iterator[Drivers]:
 @pytest.mark.ray
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("ending", [ENDINGS[0], *(pytest.param(x, marks=pytest.mark.weekly) for x in ENDINGS[1:])])
+@pytest.mark.weekly
+@pytest.mark.parametrize("ending", ENDINGS)
 def test_no_call_is_lost_whichever_cluster_ends(drivers: Drivers, tmp_path: Path, ending: str) -> None:
     scripts = Scripts(drivers, tmp_path, ending)
     scripts.start("owner")

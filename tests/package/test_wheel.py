@@ -57,7 +57,8 @@ def test_the_plugin_imports_nothing_until_a_fixture_is_used(site: Path, tmp_path
         "def test_with(concoord_local): assert 'concoord_ray' in modules\n"
     )
     environment = os.environ | {"PYTHONPATH": str(site)}
-    subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, env=environment, check=True, timeout=100)
+    command = [sys.executable, "-m", "pytest", "--assert=plain"]  # Rewriting would compile the whole package anew.
+    subprocess.run(command, cwd=tmp_path, env=environment, check=True, timeout=100)
 
 
 def test_the_installed_package_can_be_imported_elsewhere(site: Path, tmp_path: Path) -> None:

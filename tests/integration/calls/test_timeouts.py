@@ -161,6 +161,7 @@ def _works(tally: Any) -> bool:
     return False
 
 
+@pytest.mark.weekly
 def test_a_new_process_needs_no_registry_even_after_a_replica_has_restarted(
     own_ensemble: MakeEnsemble, drivers: Drivers
 ) -> None:

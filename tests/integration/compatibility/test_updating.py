@@ -114,6 +114,7 @@ def test_a_second_cluster_takes_over_and_never_hands_back(tmp_path: Path) -> Non
         assert (last.kind, last.owner.release, last.successor) == (ManifestKind.RELEASE, RELEASE, None)
 
 
+@pytest.mark.weekly
 def test_a_shutdown_leaves_what_this_release_starts_from_and_a_crash_does_not(tmp_path: Path) -> None:
     saved: dict[str, dict[str, Any]] = {
         name: {"storage": str(tmp_path / "storage"), "archive": (tmp_path / name).as_uri() if "both" in name else ""}

@@ -28,6 +28,7 @@ for name in ("memory", "durable"):
 """
 
 
+@pytest.mark.weekly
 def test_ensembles_work_during_a_gcs_outage_and_repair_themselves_after_it(tmp_path: Path) -> None:
     run_apart(outage, str(tmp_path))
 

@@ -157,6 +157,7 @@ def depot(cluster: str) -> Iterator[Handle[Any]]:
     concoord.shutdown("depot")
 
 
+@pytest.mark.weekly
 def test_concurrent_calls_with_large_arguments_succeed_in_bounded_memory(depot: Handle[Any]) -> None:
     before = members("depot")
     taken = depot.count()

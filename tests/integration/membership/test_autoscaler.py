@@ -64,6 +64,7 @@ def autoscaling_cluster(directory: Path) -> Iterator[str]:
         own.cleanup()
 
 
+@pytest.mark.weekly
 def test_the_worker_scales_down_after_a_job_has_used_a_counter_from_it(tmp_path: Path) -> None:
     with autoscaling_cluster(tmp_path) as address, Drivers(address) as drivers:
         assert drivers.run(JOB, timeout_s=120)[-1] == "1 True"

@@ -87,6 +87,7 @@ def ids(*nodes: Node) -> set[str]:
     return {node.id for node in nodes}
 
 
+@pytest.mark.weekly
 def test_every_worker_is_replaced_while_clients_call() -> None:
     """With storage. ``two_drains`` deletes nodes of an ensemble without."""
     run_apart(rolling_replacement, "1", "disk", timeout_s=600)

@@ -83,6 +83,7 @@ def test_members_have_the_runtime_env_of_init(
     assert "shelf is 2.0 here, and 1.0 on the members" in warning
 
 
+@pytest.mark.weekly
 def test_a_runtime_env_that_cannot_be_set_up_is_an_error(own_ensemble: MakeEnsemble) -> None:
     with pytest.raises(concoord.ConfigurationError, match=r"(?s)could not be set up.*nowhere"):
         own_ensemble("bad-env", runtime_env={"working_dir": "file:///nowhere.zip"})

@@ -44,6 +44,7 @@ def choose_view(root: Path, before: Sequence[int], after: Sequence[int]) -> View
     return following
 
 
+@pytest.mark.weekly
 def test_a_restart_completes_a_resize_to_more_acceptors(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
     first = own_ensemble("growing", storage=str(tmp_path), acceptors=1, replicas=1)
     assert concoord.Counter.options(name="c", ensemble=first.name).remote().increment() == 1

@@ -58,6 +58,7 @@ def test_a_resize_goes_on_without_its_caller_and_with_another_reconciler(own_ens
     assert await_status(ensemble.name, lambda status: status.is_ready).voters == 2
 
 
+@pytest.mark.weekly
 def test_concurrent_resizes_leave_a_healthy_ensemble(own_ensemble: MakeEnsemble) -> None:
     ensemble = own_ensemble("at-once", acceptors=1, replicas=1)
     counter = concoord.Counter.options(ensemble=ensemble.name).remote()
@@ -85,6 +86,7 @@ def test_an_invalid_size_is_refused_before_anything_changes(ensemble: concoord.E
     assert started(plan) == before
 
 
+@pytest.mark.weekly
 def test_shutdown_removes_placement_groups_that_other_drivers_created(
     own_ensemble: MakeEnsemble, drivers: Drivers
 ) -> None:

@@ -89,6 +89,7 @@ def test_settings_the_environment_and_the_secret_change(own_ensemble: MakeEnsemb
     assert named(concoord.Counter, "keys").getvalue() == 2
 
 
+@pytest.mark.weekly
 def test_a_library_comes_and_cannot_go(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
     class User:
         def use(self) -> int:

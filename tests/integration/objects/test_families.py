@@ -78,6 +78,7 @@ def test_keys_outlast_the_leader_a_crash_and_a_deletion(concoord_faults: Faults,
     assert [copy[key].get() for key in (0, 1, 9)] == [100, 100, 0]  # type: ignore[index]
 
 
+@pytest.mark.weekly
 def test_a_family_in_two_ensembles_needs_only_that_of_a_key(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
     def counters() -> Any:
         return concoord.Counter.options(name="all", ensemble=["one", "two"]).keyed()

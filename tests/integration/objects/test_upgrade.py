@@ -161,6 +161,7 @@ def test_stored_handles_keep_their_objects_alive() -> None:
     assert [table.get("c").increment() for _ in range(3)] == [1, 2, 3]
 
 
+@pytest.mark.weekly
 def test_a_backup_of_another_python_is_recovered(cluster: str) -> None:
     backup = next(
         each for each in sorted(FOLDER.glob("format5-*.backup")) if f"3{sys.version_info.minor}" not in each.name

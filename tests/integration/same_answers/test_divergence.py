@@ -38,6 +38,7 @@ class Books:
         return str(self.rows.describe())
 
 
+@pytest.mark.weekly
 def test_the_followers_get_the_state_that_has_answered_and_the_status_tells(own_ensemble: MakeEnsemble) -> None:
     ensemble = own_ensemble(acceptors=1, election_timeout_s=4.0)  # A leader that stalls must stay the leader.
     books: Any = Books.options(name="books", ensemble=ensemble.name).remote()  # type: ignore[attr-defined]

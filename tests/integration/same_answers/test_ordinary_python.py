@@ -51,6 +51,7 @@ class OrdersState:
 Orders = concoord.replicated(OrdersState)
 
 
+@pytest.mark.weekly
 def test_answered_values_survive_kills_a_replacement_a_restart_and_the_archive(
     own_ensemble: MakeEnsemble, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -60,6 +60,7 @@ def test_members_restart_when_their_missing_directories_are_back(storage: Path) 
     assert counter.increment() == 21
 
 
+@pytest.mark.weekly
 def test_a_member_that_cannot_write_stops_and_the_others_continue(storage: Path) -> None:
     """The running processes can write nothing; the ones that Ray starts next can."""
     counter = Counted()

@@ -18,6 +18,7 @@ from tests.integration.waiting import until
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
 
 
+@pytest.mark.weekly
 def test_one_nodes_disk_has_everything_after_a_shutdown_and_all_but_the_last_seconds_after_a_crash(
     own_ensemble: MakeEnsemble, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -81,6 +81,7 @@ def test_recover_finds_the_calls_on_disk_when_all_acceptors_have_lost_their_last
     assert concoord.get("counter", ensemble=name).getvalue() == 50
 
 
+@pytest.mark.weekly
 def test_recover_ends_pending_remote_calls_with_the_right_error(own_ensemble: MakeEnsemble) -> None:
     old = own_ensemble("told", quorum_timeout_s=60.0, session_ttl_s=60.0)
     counter = concoord.Counter.options(name="c", ensemble=old.name).remote(0)
@@ -106,6 +107,7 @@ def test_recover_ends_pending_remote_calls_with_the_right_error(own_ensemble: Ma
     assert concoord.get("c", ensemble=old.name).increment() == 1
 
 
+@pytest.mark.weekly
 def test_recover_restores_an_ensemble_from_a_backup(
     own_ensemble: MakeEnsemble, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -94,6 +94,7 @@ say(lock.__enter__(), counter.increment())
     second.finish()
 
 
+@pytest.mark.weekly
 def test_an_acceptor_with_corrupt_data_is_replaced_without_data_loss(
     own_ensemble: MakeEnsemble, tmp_path: Path
 ) -> None:

@@ -115,6 +115,7 @@ def paused(side: Side) -> Iterator[None]:
         send(signal.SIGCONT)
 
 
+@pytest.mark.weekly
 @pytest.mark.parametrize("takeover_s", [10])
 def test_a_vanished_owner_is_replaced_and_returns_as_a_guest(clusters: tuple[Side, Side], tmp_path: Path) -> None:
     blue, green = clusters

@@ -64,6 +64,7 @@ print(ClassTable({}).load(encode_class(Account))().balance())
 """
 
 
+@pytest.mark.weekly
 def test_bundles_run_where_only_ray_is_installed(tmp_path: Path) -> None:
     server, client = (write_bundle(kind, tmp_path / "dist") for kind in ("server", "client"))
     with zipfile.ZipFile(server) as archive:
