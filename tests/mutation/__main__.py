@@ -31,13 +31,15 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0, help="the same seed draws the same mutants of the same code")
     parser.add_argument("--since", metavar="COMMIT", help="draw only from lines that were added or changed after it")
     parser.add_argument("--folder", help="draw only from this folder of the package, and run only tests/FOLDER")
+    parser.add_argument("--file", default="*.py", help="draw only from the files with this name")
     arguments = parser.parse_args()
     lines = lines_changed_since(arguments.since) if arguments.since else None
     folders = [arguments.folder] if arguments.folder else FOLDERS
     enter_copy(Path("build", "mutants").resolve())
-    mutants, caught = list(islice(filter(Mutant.compiles, draw(arguments.seed, folders, lines)), arguments.count)), 0
+    drawn = draw(arguments.seed, folders, arguments.file, lines)
+    mutants, caught = list(islice(filter(Mutant.compiles, drawn), arguments.count)), 0
     if not mutants:
-        sys.exit("There is no mutant to draw. Check --since and --folder.")
+        sys.exit("There is no mutant to draw. Check --since, --folder and --file.")
     recording = _FORKING.Process(target=record, args=(folders, [f"tests/{arguments.folder or ''}"]))
     recording.start()
     recording.join()

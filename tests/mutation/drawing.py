@@ -79,10 +79,10 @@ def lines_changed_since(commit: str) -> set[tuple[Path, int]]:
     return changed
 
 
-def draw(seed: int, folders: Sequence[str], lines: set[tuple[Path, int]] | None) -> list[Mutant]:
+def draw(seed: int, folders: Sequence[str], file: str, lines: set[tuple[Path, int]] | None) -> list[Mutant]:
     """Shuffle the mutants of some folders of the package in the current directory, or only those of some lines."""
     operators = [ForgetStatement(), *(get_operator(f"core/{name}")() for name in _OPERATORS)]
-    paths = [path for folder in folders for path in sorted(Path("concoord_ray", folder).rglob("*.py"))]
+    paths = [path for folder in folders for path in sorted(Path("concoord_ray", folder).rglob(file))]
     mutants = [mutant for path in paths for mutant in _mutants_of(path, operators)]
     random.Random(seed).shuffle(mutants)
     return [mutant for mutant in mutants if lines is None or (mutant.path, mutant.line) in lines]
