@@ -17,6 +17,16 @@ from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import executing
 
 NOT_BY_RAY_CLIENT = "Through Ray Client, an actor's handle cannot be stored, nor a stored one called. Use a task."
+#: The beginnings of the names that libraries look up to learn what a value is, and of Ray's own attributes.
+_NOT_METHODS = ("__", "_ray_", "_ipython_", "_repr_", "_asyncio_")
+#: Python looks up these methods only in a class, so code that asks a handle for one wants to call the actor.
+_SPECIAL_METHODS = frozenset(
+    f"__{name}__"
+    for name in (
+        *("ray_ready", "ray_call", "ray_terminate", "call"),
+        *("len", "contains", "getitem", "setitem", "delitem", "next"),
+    )
+)
 
 
 class RayFunctions(NamedTuple):
@@ -55,7 +65,7 @@ class ActorHandle:
         return int.from_bytes(self._actor_id, "big")  # The same in every process.
 
     def __getattr__(self, name: str) -> ActorMethod:
-        if name.startswith("_") and name not in ("__ray_ready__", "__ray_call__", "__ray_terminate__"):
+        if name.startswith(_NOT_METHODS) and name not in _SPECIAL_METHODS:
             raise AttributeError(f"{name} of an actor's handle can be used only in the caller")
         return ActorMethod(self, name)
 
