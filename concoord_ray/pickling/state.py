@@ -110,7 +110,7 @@ class StatePickler(CodePickler):
             return by_name(obj)
         reduced = super().reducer_override(obj)
         # If ``reduced`` is NotImplemented, pickle asks the table next, also for all later instances of this type.
-        if kind not in self.dispatch_table:
+        if reduced is NotImplemented and kind not in self.dispatch_table:
             reducer = (
                 self._memories.reducer_of(kind) or coroutines.reducer_of(obj) or library_sentinels.reducer_of(kind)
             )

@@ -22,6 +22,7 @@ from weakref import WeakSet
 from concoord_ray import coroutines
 from concoord_ray.pickling.bytecode import variables_of
 from concoord_ray.pickling.paths import attributes_of
+from concoord_ray.pickling.ray_tasks import RemoteTask
 from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime.context import current
@@ -33,7 +34,7 @@ _SEARCHED_VALUES = 40
 #: To skim this many items takes about as long.
 _SKIMMED_ITEMS = 1500
 _FIXED = tuple, frozenset, partial, FunctionType, CellType, MethodType, BuiltinMethodType
-_SKIPPED = frozenset({*PLAIN_TYPES, type, FunctionType, ModuleType, classmethod, staticmethod, property})
+_SKIPPED = frozenset({*PLAIN_TYPES, type, FunctionType, ModuleType, classmethod, staticmethod, property, RemoteTask})
 
 
 class _AssignableVariable(NamedTuple):
