@@ -14,7 +14,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from typing import Any
 
 import ray
@@ -44,8 +44,10 @@ logger = logging.getLogger(__name__)
 #: How long one wait for the results that nobody awaits lasts: at least, and for each of them. Newer calls wait for it.
 _MEASURE_S = 0.02
 _MEASURE_S_PER_REF = 2e-5
-#: How often a dispatcher asks whether it is still needed.
-_RETIRE_POLL_S = 10.0
+#: A dispatcher restarts if one result takes this long to unpickle. That may have to import a large library.
+_UNPICKLING_S = 60
+#: How often a dispatcher asks whether it is still needed, and whether results still come.
+_CHECK_UP_S = 10.0
 
 
 class _RayBackend:
@@ -58,6 +60,9 @@ class _RayBackend:
         self._shelf = shelf
         self._to_measure: queue.SimpleQueue[tuple[Any, Callable[[int], None]]] = queue.SimpleQueue()
         self._measuring: dict[Any, list[Callable[[int], None]]] = {}
+        #: Ray passes this value through the queue of its submissions, and then through that of results to unpickle.
+        self._probe = ray.put(None)
+        self._n_fetched = 0
 
     def submit(self, callee: Any, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
         return (callee.options(**options) if options else callee).remote(*args, **kwargs)
@@ -73,6 +78,24 @@ class _RayBackend:
         is_in_log = sent.result is not None and sent.result.kind is not ResultKind.STORED
         ref = None if is_in_log else self._shelf.get(sent.key)
         return stored_refs.rebuild(sent) if ref is None else ref
+
+    def fetch(self, ref: Any, then: Callable[[Future[Any]], None]) -> None:
+        def count(outcome: Future[Any]) -> None:
+            self._n_fetched += 1
+            then(outcome)
+
+        ref.future().add_done_callback(count)
+
+    def flush(self) -> None:
+        """Raises TimeoutError if unpickling a result hangs. Ray unpickles one at a time, so no other could come."""
+        probe = self._probe.future()
+        n_fetched = self._n_fetched
+        stuck_s = 0
+        while wait([probe], timeout=1).not_done:  # A pause of the whole process counts as one second.
+            stuck_s = stuck_s + 1 if n_fetched == self._n_fetched else 0
+            n_fetched = self._n_fetched
+            if stuck_s > _UNPICKLING_S:
+                raise TimeoutError(f"unpickling the result of a call has taken over {_UNPICKLING_S} s")
 
     def measure(self, ref: Any, then: Callable[[int], None]) -> None:
         self._to_measure.put((ref, then))
@@ -137,11 +160,11 @@ class DispatcherActor:
         self._job = job
         self._link = _RayLink(name, ensemble)
         self._shelf = Shelf()
-        backend = _RayBackend(job, self._shelf)
+        self._backend = backend = _RayBackend(job, self._shelf)
         ray_refs.of_ray = ray_refs.RefFunctions(backend.describe, backend.rebuild, stored_refs.deposit)
         self._dispatcher = Dispatcher(job, self._link, self._shelf, backend)
         self._own_actor = ray.get_runtime_context().current_actor
-        for step in (self._dispatcher.turn, self._await_orders, backend.measure_some, self._retire_if_unused):
+        for step in (self._dispatcher.turn, self._await_orders, backend.measure_some, self._check_up):
             threading.Thread(target=_repeat, args=(step,), name="concoord-dispatcher", daemon=True).start()
 
     async def keep(self, refs: dict[str, Any]) -> None:
@@ -184,9 +207,13 @@ class DispatcherActor:
             logger.info("the dispatcher of job %s waits again: %s", self._job, error)
         time.sleep(RETRY_S)
 
+    def _check_up(self) -> None:
+        time.sleep(_CHECK_UP_S)
+        self._backend.flush()
+        self._retire_if_unused()
+
     def _retire_if_unused(self) -> None:
         """End this actor for good if its ensemble is gone, or if its job has ended and has left nothing to serve."""
-        time.sleep(_RETIRE_POLL_S)
         try:
             if not self._link.is_gone():
                 is_of_this_cluster = cluster_of(self._job) == cluster_of(own_job())

@@ -38,7 +38,12 @@ class Ledger:
     @property
     def is_due(self) -> bool:
         """Whether there is a reason for an exchange."""
-        return self._is_called_for or bool(self._results) or self._unanswered is not None
+        return self._is_called_for or self.has_untold
+
+    @property
+    def has_untold(self) -> bool:
+        """Whether some results may not be in the log yet."""
+        return bool(self._results) or self._unanswered is not None
 
     def call_for_exchange(self) -> None:
         """Record that the ensemble has new orders."""

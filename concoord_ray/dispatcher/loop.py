@@ -98,7 +98,7 @@ class Dispatcher:
         return bool(self._wakings) or self._has_running_calls
 
     def wake(self) -> threading.Event:
-        """Have the dispatcher ask for orders. The result is set when it has carried them out."""
+        """Have the dispatcher ask for orders. The result is set when it has carried out the first."""
         is_done = threading.Event()
         self._wakings.add(is_done)
 
@@ -138,11 +138,13 @@ class Dispatcher:
         try:
             if self._submitter is None and not self._has_left:
                 self._attach()
-            is_due = self._submitter is not None and self._submitter.ledger.is_due
-            self._take_steps(0.0 if is_due else RETRY_S)
-            while self._submitter is not None and self._submitter.ledger.is_due:
-                self._exchange(self._submitter)
-            self._has_running_calls = self._submitter is not None and not self._submitter.is_idle
+            self._take_steps(0.0 if self._is_due else RETRY_S)
+            # Further orders wait for the next turn. Else no result would be taken while 100,000 calls are submitted.
+            if self._is_due:
+                self._exchange()
+            while self._submitter is not None and self._submitter.ledger.has_untold:
+                self._exchange()
+            self._has_running_calls = self._submitter is not None and (self._is_due or not self._submitter.is_idle)
             while self._after_exchange:
                 self._wakings.discard(self._after_exchange[-1])
                 self._after_exchange.pop().set()
@@ -153,6 +155,10 @@ class Dispatcher:
         except ConcoordError as error:  # Every command here is safe to repeat.
             logger.info("the dispatcher of job %s tries again: %s", self._job, error)
             threading.Event().wait(RETRY_S)
+
+    @property
+    def _is_due(self) -> bool:
+        return self._submitter is not None and self._submitter.ledger.is_due
 
     def _take_steps(self, wait_s: float) -> None:
         try:
@@ -173,7 +179,9 @@ class Dispatcher:
                 self._link.ensemble, ledger, self._shelf, self._backend, self._steps.put, most_bytes
             )
 
-    def _exchange(self, submitter: Submitter) -> None:
+    def _exchange(self) -> None:
+        submitter = self._submitter
+        assert submitter is not None
         answer = self._link.call(submitter.ledger.next_exchange())
         if answer is None:
             self._end_term()

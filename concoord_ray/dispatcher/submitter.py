@@ -19,7 +19,7 @@ from concoord_ray.dispatcher.results import encode_outcome
 from concoord_ray.dispatcher.shelf import Shelf
 from concoord_ray.pickling.caller_classes import CalleesTypes
 from concoord_ray.pickling.code_versions import code_used_by
-from concoord_ray.pickling.ray_refs import refs_among
+from concoord_ray.pickling.ray_refs import ref_for_caller, refs_among
 from concoord_ray.pickling.references import Reference
 from concoord_ray.protocol.outgoing import (
     LARGE_RESULT_BYTES,
@@ -58,6 +58,12 @@ class Backend(Protocol):
     def measure(self, ref: Any, then: Callable[[int], None]) -> None:
         """Call ``then`` on any thread, with the size of a call's result, when that is there. Do not fetch it."""
 
+    def fetch(self, ref: Any, then: Callable[[Future[Any]], None]) -> None:
+        """Call ``then`` on any thread, with the future of a ref, when that is done."""
+
+    def flush(self) -> None:
+        """Wait until Ray has taken up all calls that were submitted."""
+
     def describe(self, ref: Any) -> SentRef:
         """Return a ref as the replicas store it."""
 
@@ -95,6 +101,7 @@ class Submitter:
         self._most_bytes = most_bytes
         #: By object and call, the refs that have no result yet, by their positions.
         self._running: dict[int, dict[str, dict[int, Any]]] = {}
+        self._is_flushed = True
         self._task_of = functools.lru_cache(_CACHED)(self._load_task)
         self._actor_of = functools.lru_cache(_CACHED)(handle_of)
 
@@ -109,7 +116,7 @@ class Submitter:
             if order.submission is not None:
                 self._start(order, order.submission, orders.code)
             elif order.cancel is not None:
-                _cancel(self._running.get(order.object_id, {}).get(order.call_id, {}), order.cancel)
+                self._cancel(self._running.get(order.object_id, {}).get(order.call_id, {}), order.cancel)
             for position, result in order.fetch.items():
                 ref = self._backend.rebuild(SentRef(result.text, result))
                 self._fetch(_Expected(order.object_id, order.call_id, position, ref, is_awaited=True))
@@ -123,7 +130,19 @@ class Submitter:
 
     def _cancel_calls_of(self, object_id: int) -> None:
         for refs in reversed(self._running.get(object_id, {}).values()):  # Else each would make room for the next.
-            _cancel(refs, {})
+            self._cancel(refs, {})
+
+    def _cancel(self, refs: dict[int, Any], keywords: dict[str, bool]) -> None:
+        """Cancel a call by any of its refs."""
+        for ref in list(refs.values())[:1]:
+            # Ray 2.61 aborts the process if a task with a ref among its arguments is cancelled before it is taken up.
+            if not self._is_flushed:
+                self._backend.flush()
+                self._is_flushed = True
+            try:
+                ray.cancel(ref, **keywords)
+            except (TypeError, ValueError) as error:  # The call has failed before it was submitted.
+                logger.info("a call was not cancelled: %s", error)
 
     # Submitting.
 
@@ -147,7 +166,7 @@ class Submitter:
             raise ray.exceptions.TaskCancelledError(None, f"The call of {call.name} was cancelled.")
 
         def resolve(ensemble: str | None, which: Any) -> Any:
-            return self._backend.rebuild(call.refs[which]) if ensemble is None else calls.make_handle(ensemble, which)
+            return ref_for_caller(*call.refs[which]) if ensemble is None else calls.make_handle(ensemble, which)
 
         # The callee is unpickled first, since it brings the classes that its arguments must have.
         if isinstance(call.target, bytes):
@@ -161,6 +180,7 @@ class Submitter:
             callee = self._find_method(call, actor, actor_id, class_name, options)
         if options.get("num_returns") == 0:  # Only a ref tells when the call has ended.
             options["num_returns"] = 1
+        self._is_flushed = False
         returned = self._backend.submit(callee, args, kwargs, options)
         refs = returned if isinstance(returned, list) else [returned]
         if len(refs) != len(call.awaited) or not isinstance(refs[0], ray.ObjectRef):
@@ -204,7 +224,7 @@ class Submitter:
         self._post(functools.partial(self._fetch if size_bytes < LARGE_RESULT_BYTES else self._leave_stored, expected))
 
     def _fetch(self, expected: _Expected) -> None:
-        expected.ref.future().add_done_callback(lambda outcome: self._post(lambda: self._fetched(expected, outcome)))
+        self._backend.fetch(expected.ref, lambda outcome: self._post(lambda: self._fetched(expected, outcome)))
 
     def _fetched(self, expected: _Expected, outcome: Future[Any]) -> None:
         referred: list[Reference] = []
@@ -221,7 +241,7 @@ class Submitter:
         self._finish(expected, result)
 
     def _leave_stored(self, expected: _Expected) -> None:
-        key, result = self._backend.describe(expected.ref)
+        key, result, _ = self._backend.describe(expected.ref)
         assert result is not None
         self._shelf.keep({key: expected.ref})
         self._finish(expected, result)
@@ -252,12 +272,3 @@ def _limit_task(task: Any, call: CallSpec, options: dict[str, Any]) -> None:
     if 0 <= retries < call.n_losses:
         raise ray.exceptions.WorkerCrashedError
     options["max_retries"] = max(-1, retries - call.n_losses)
-
-
-def _cancel(refs: dict[int, Any], keywords: dict[str, bool]) -> None:
-    """Cancel a call by any of its refs."""
-    for ref in list(refs.values())[:1]:
-        try:
-            ray.cancel(ref, **keywords)
-        except (TypeError, ValueError) as error:  # The call has failed before it was submitted.
-            logger.info("a call was not cancelled: %s", error)

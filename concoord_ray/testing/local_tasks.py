@@ -201,6 +201,13 @@ class LocalTasks:
         """Call every result small. It is in this process anyway, and is measured when it is pickled."""
         ref.future().add_done_callback(lambda _: then(0))
 
+    def fetch(self, ref: Any, then: Callable[[Future[Any]], None]) -> None:
+        """Call a function with the future of a ref, when that is done."""
+        ref.future().add_done_callback(then)
+
+    def flush(self) -> None:
+        """Do nothing: a local task can be cancelled at any moment."""
+
     def describe(self, ref: Any) -> SentRef:
         """Return a ref as the replica stores it."""
         key = str(RefKey("", "", ref.hex()))

@@ -27,12 +27,12 @@ class Rig:
         self.ledger = mock.Mock()
         self.backend = mock.Mock(load_task=remote_functions.loads)
         self.ref = self.backend.submit.return_value = mock.Mock(spec=ray.ObjectRef)
-        self._submitter = Submitter("", self.ledger, Shelf(), self.backend, lambda step: step(), 1 << 20)
+        self.submitter = Submitter("", self.ledger, Shelf(), self.backend, lambda step: step(), 1 << 20)
 
     def run(self, code: bytes, arguments: bytes) -> Any:
         """Submit a call that nobody awaits, and run its function on the arguments that Ray would get."""
         call = CallSpec("task", b"task", arguments, [], [False], is_repeat=False, n_losses=0)
-        self._submitter.carry_out(Orders([Order(1, "call", 1, call, {}, None)], {b"task": code}))
+        self.submitter.carry_out(Orders([Order(1, "call", 1, call, {}, None)], {b"task": code}))
         task, args, _, _ = self.backend.submit.call_args.args
         return remote_functions.parts_of(task)[0](*args)
 
@@ -70,8 +70,17 @@ def test_a_result_that_the_dispatcher_cannot_unpickle_stays_in_the_object_store(
     outcome: Future[Any] = Future()
     outcome.set_exception(ray.exceptions.RaySystemError("No module named 'torch'"))
     stored = RefResult(ResultKind.STORED, b"", "key")
-    rig.ref.future.return_value = outcome
+    rig.backend.fetch = lambda _, then: then(outcome)
     rig.backend.measure = lambda _, then: then(10)
     rig.backend.describe.return_value = SentRef("key", stored)
     rig.run(*pickled_call(echo, 1))
     rig.ledger.add_result.assert_called_once_with(1, "call", 0, stored)
+
+
+def test_ray_has_taken_up_a_call_before_it_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
+    rig = Rig()
+    monkeypatch.setattr(ray, "cancel", rig.backend.cancel)
+    rig.run(*pickled_call(echo, 1))
+    rig.backend.reset_mock()
+    rig.submitter.carry_out(Orders([Order(1, "call", 2, None, {}, {"force": False})], deleted=[1]))
+    assert [name for name, *_ in rig.backend.mock_calls] == ["flush", "cancel", "cancel"]
