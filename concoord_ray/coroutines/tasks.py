@@ -27,6 +27,7 @@ from concoord_ray.coroutines.loop import LOOP, Callback, Owned, refuse_foreign_t
 from concoord_ray.coroutines.refused_awaits import withdraw
 from concoord_ray.errors import CallCancelled, Overloaded
 from concoord_ray.protocol.commands import CallKey
+from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Primitive, Waiter, current, entered
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
@@ -373,6 +374,8 @@ class Tasks(Primitive):
     def next_number(self) -> int:
         """Return the number for a new future or task."""
         self._last_number += 1
+        if not self._last_number % MADE_PER_TIMEOUT:
+            MARKER.extend()
         return self._last_number
 
     def create_future(self) -> Future:

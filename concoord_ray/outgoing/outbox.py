@@ -16,6 +16,7 @@ from concoord_ray.outgoing.refs import Ref, cancelled_result
 from concoord_ray.pickling.ray_tasks import RemoteTask
 from concoord_ray.pickling.values import Objects, ValuePickler, encode
 from concoord_ray.protocol.clocks import Clocks
+from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
 from concoord_ray.protocol.outgoing import CallNews, CallSpec, Order, RefResult, ResultKind
 from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.context import KeepsTimes, Primitive, current
@@ -24,6 +25,8 @@ from concoord_ray.runtime.context import KeepsTimes, Primitive, current
 MOST_CALLS = 250_000
 #: The most errors that wait to be read. Beyond that the oldest is reported, although its ref may still be awaited.
 _MOST_UNREAD = 1000
+#: The beginnings of the names of the modules whose lines would tell a user nothing.
+_MACHINERY = f"{PACKAGE}.", "asyncio."
 _DELETED = "The replicated object that has made the call is deleted."
 
 
@@ -169,6 +172,8 @@ class CallOutbox(Primitive):
             )
         effects = current().effects
         self._n_made += 1
+        if not self._n_made % MADE_PER_TIMEOUT:
+            MARKER.extend()
         # With the time, an id is not used again even if the object goes back to an earlier state.
         call_id = f"{self.object_id:x}_{effects.time_ns:x}_{self._n_made:x}"
         results = [Ref(f"{call_id}.{index}", name, self) for index in range(n_results)]
@@ -250,8 +255,8 @@ class CallOutbox(Primitive):
         """The ids of the refs whose errors no code has read."""
         return list(self._unread)
 
-    def take_news(self, term: int, news: CallNews) -> list[tuple[str, RefResult]]:
-        """Apply what the dispatcher has told. Return the errors to report, each with the name of its task."""
+    def take_news(self, term: int, news: CallNews) -> list[Ref]:
+        """Apply what the dispatcher has told. Return refs with the errors to report."""
         _, _, present_term = self._served_by  # A replay of kept calls may have brought a later one.
         for call_id, revision in news.received if term == present_term else ():
             if (call := self._calls.get(call_id)) is not None:
@@ -266,7 +271,9 @@ class CallOutbox(Primitive):
         for ref_id in (*islice(self._unread, n_too_many), *news.dropped):
             error = self._unread.pop(ref_id, None)
             if error is not None and not news.dropped.get(ref_id):
-                errors.append(error)
+                ref = Ref(ref_id)
+                ref.name, ref.outcome = error
+                errors.append(ref)
         return errors
 
     def _finish(self, call: OutboxCall, index: int, result: RefResult) -> None:
@@ -292,7 +299,7 @@ class CallOutbox(Primitive):
 
 def _calling_line() -> tuple[str, int]:
     """Return the file and the line of the user's code that is running."""
-    frame: FrameType | None = sys._getframe(2)
-    while frame is not None and str(frame.f_globals.get("__name__")).startswith((f"{PACKAGE}.", "asyncio.")):
+    frame: FrameType | None = sys._getframe(4)  # At least so many are ours, and to look at one takes a while.
+    while frame is not None and str(frame.f_globals.get("__name__")).startswith(_MACHINERY):
         frame = frame.f_back
     return ("", 0) if frame is None else (frame.f_code.co_filename, frame.f_lineno)

@@ -32,6 +32,10 @@ _ID_BYTES = 28
 watched: WeakValueDictionary[int, Ref] = WeakValueDictionary()
 
 
+class FatalResult(Exception):
+    """Unpickling a result has crashed or hung the executors. The text is the cause in the fault record."""
+
+
 class RefSource(Protocol):
     """The outbox whose call has a ref as its result."""
 
@@ -53,7 +57,7 @@ class Ref(ReplicatedRef):
 
     def __init__(self, ref_id: str, name: str = "", source: RefSource | None = None) -> None:
         self.id = ref_id
-        #: The task or method whose result this is, and the outbox of the call. A caller's ref has neither.
+        #: The task or method whose result this is, and the outbox of the call. One that has arrived has neither.
         self.name = name
         self.source = source
         #: None while the call is unfinished.
@@ -68,9 +72,9 @@ class Ref(ReplicatedRef):
         self.holder_id = 0 if call is None else call.object_id
 
     @classmethod
-    def arrived(cls, key: str, result: RefResult) -> Ref:
-        """Return the ref for a value in the object store."""
-        ref = cls(RefKey.parse(key).name)
+    def arrived(cls, key: str, result: RefResult, result_id: str = "") -> Ref:
+        """Return the ref for a value in the object store. The arguments are the fields of a ``SentRef``."""
+        ref = cls(result_id or RefKey.parse(key).name)
         ref.settle(result)
         return ref
 
@@ -96,7 +100,12 @@ class Ref(ReplicatedRef):
 
     def hex(self) -> str:
         """Return the ref's id as text. For a caller's ref it is Ray's id."""
-        return self.id if self.source is None else hashlib.blake2b(self.id.encode(), digest_size=_ID_BYTES).hexdigest()
+        return hashlib.blake2b(self.id.encode(), digest_size=_ID_BYTES).hexdigest() if self._result_id else self.id
+
+    @property
+    def _result_id(self) -> str:
+        """The id, if this is the result of an outgoing call; and else ""."""
+        return self.id if "." in self.id else ""
 
     def binary(self) -> bytes:
         """Return the ref's id as bytes."""
@@ -121,10 +130,13 @@ class Ref(ReplicatedRef):
 
     def cancel_call(self, *, force: bool = False, recursive: bool = True) -> None:
         """Do ``ray.cancel``."""
-        if self.source is None:
-            raise TypeError(f"A method can cancel only its own calls, and {self!r} is a caller's. Cancel it there.")
-        current().effects.changing()
-        self.source.cancel(self, {"force": bool(force), "recursive": bool(recursive)})
+        call = current()
+        # An object's own ref may have come back from a task or a caller. Its id begins with that of the object.
+        if self.source is None and not self.id.startswith(f"{call.object_id:x}_"):
+            raise TypeError(f"A method can cancel only its own calls, and {self!r} is another's. Cancel it there.")
+        call.effects.changing()
+        source = call.effects.outbox_of(call.object_id) if self.source is None else self.source
+        source.cancel(self, {"force": bool(force), "recursive": bool(recursive)})
 
     # From Python 3.11 on, ``asyncio.wait`` takes what it is given for futures.
 
@@ -197,12 +209,45 @@ class Ref(ReplicatedRef):
         if self.has_failed:
             if self.source is not None:
                 self.source.note_read(self)
-            future.set_exception(error_of(self.name, self.outcome))
+            future.set_exception(self.error())
             return
         try:
-            future.set_result(_load(self.name, self.outcome))
+            future.set_result(self._load())
         except UnreadableValue as error:
             future.set_exception(error)
+
+    def error(self) -> BaseException:
+        """Return the exception of a ref that has failed."""
+        result = self.outcome
+        assert result is not None
+        error: BaseException
+        try:
+            error = self._load()
+        except UnreadableValue as unreadable:
+            return task_error(self.name, f"{result.text}\n{unreadable}", unreadable)
+        return task_error(self.name, result.text, error) if result.kind is ResultKind.RAISED else error
+
+    def _load(self) -> Any:
+        """Unpickle the result's payload with the classes of the running object. Raises UnreadableValue."""
+        assert self.outcome is not None
+        call = current()
+        try:
+            return call.effects.load_result(call.object_id, self.id, self.outcome.payload)
+        except FatalResult as fatal:
+            unreadable = self._unreadable(f"that {fatal}")
+            # Otherwise each later await would stop the executors again.
+            self.outcome = RefResult(ResultKind.FAILED, encode(unreadable), str(unreadable))
+        except BaseException as error:  # User code may raise anything, and a library may be missing.
+            if is_out_of_memory(error):
+                raise
+            unreadable = self._unreadable(ADDRESS.sub("", summary_of(error)))
+        raise unreadable
+
+    def _unreadable(self, reason: str) -> UnreadableValue:
+        return UnreadableValue(
+            f"The result of {self.name or 'this ref'} cannot be unpickled on the replicas: {reason.rstrip('.')}. "
+            f"Return plain data, or pass the ref on without awaiting it."
+        )
 
     # Pickles.
 
@@ -217,9 +262,9 @@ class Ref(ReplicatedRef):
     @override
     def to_send(self) -> SentRef:
         if self.outcome is not None and self.outcome.kind is ResultKind.STORED:
-            return SentRef(self.outcome.text, self.outcome)
+            return SentRef(self.outcome.text, self.outcome, self._result_id)
         assert self.source is not None
-        return SentRef(self.source.key_of(self), self.outcome)
+        return SentRef(self.source.key_of(self), self.outcome, self.id)
 
     def __setstate__(self, state: tuple[Any, ...]) -> None:
         self.source, self.outcome, self.is_passed_on, self._waiting, self._shared = state
@@ -234,31 +279,6 @@ class Ref(ReplicatedRef):
 
 def _unpickled_by_user(_ref_id: str) -> None:
     raise TypeError("An ObjectRef cannot be unpickled from a method's own pickle. Store the ref itself.")
-
-
-def _load(name: str, result: RefResult) -> Any:
-    """Unpickle the payload of a result with the classes of the running object. Raises UnreadableValue."""
-    call = current()
-    try:
-        return call.effects.load_result(call.object_id, result.payload)
-    except BaseException as error:  # User code may raise anything. A missing library must not cost the object either.
-        if is_out_of_memory(error):
-            raise
-        reason = ADDRESS.sub("", summary_of(error)).rstrip(".")
-    raise UnreadableValue(
-        f"The result of {name or 'this ref'} cannot be unpickled on the replicas: {reason}. Return plain data, or "
-        f"pass the ref on without awaiting it."
-    )
-
-
-def error_of(name: str, result: RefResult) -> BaseException:
-    """Return the exception of a result that is ``RAISED`` or ``FAILED``."""
-    error: BaseException
-    try:
-        error = _load(name, result)
-    except UnreadableValue as unreadable:
-        return task_error(name, f"{result.text}\n{unreadable}", unreadable)
-    return task_error(name, result.text, error) if result.kind is ResultKind.RAISED else error
 
 
 def cancelled_result(reason: str) -> RefResult:

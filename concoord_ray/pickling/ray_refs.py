@@ -7,6 +7,7 @@ value alive on the way.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -31,6 +32,10 @@ class RefFunctions(NamedTuple):
 
 #: ``api.handle`` sets this.
 of_ray: RefFunctions | None = None
+#: The ``SentRef.result_id`` of the refs that this process has got last, by Ray's id. With that id a ref that comes back
+#: to the ensemble is equal to the one that has left.
+_result_ids: OrderedDict[bytes, str] = OrderedDict()
+_MOST_RESULT_IDS = 250_000
 
 
 class ReplicatedRef:
@@ -73,7 +78,7 @@ def reduce_ref(ref: Any, referred: list[Reference] | None) -> Any:
         )
     sent = of_ray.describe(ref)
     referred.append(PassedRef(sent.key, ref))
-    return arriving_ref, tuple(sent)
+    return arriving_ref, (sent.key, sent.result, _result_ids.get(ref.binary(), ""))
 
 
 def refs_among(referred: list[Reference]) -> dict[str, Any]:
@@ -88,13 +93,18 @@ def deposit_refs(referred: list[Reference], ensemble_name: str) -> None:
 
 
 @stored("arriving_ref")
-def arriving_ref(key: str, result: RefResult | None) -> Any:
+def arriving_ref(key: str, result: RefResult | None, result_id: str) -> Any:
     """Return the ``Ref`` for a ref that arrives on a replica. A caller uses ``ref_for_caller`` instead."""
-    return tagged("Ref", 1).arrived(key, result)
+    return tagged("Ref", 1).arrived(key, result, result_id)
 
 
-def ref_for_caller(key: str, result: RefResult | None) -> Any:
+def ref_for_caller(key: str, result: RefResult | None, result_id: str) -> Any:
     """Return an ``ObjectRef``. Raises TypeError in a process without Ray."""
     if of_ray is None:
         raise TypeError("it has an ObjectRef, which only a process of the Ray cluster can read")
-    return of_ray.rebuild(SentRef(key, result))
+    ref = of_ray.rebuild(SentRef(key, result))
+    if result_id:
+        _result_ids[ref.binary()] = result_id
+        if len(_result_ids) > _MOST_RESULT_IDS:
+            _result_ids.popitem(last=False)
+    return ref

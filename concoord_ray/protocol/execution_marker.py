@@ -16,6 +16,13 @@ from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, OUTSIDE_LOG, 
 _LAYOUT = struct.Struct("=4q126sBqx")
 SIZE_BYTES = _LAYOUT.size
 _pack_into = _LAYOUT.pack_into
+#: The step alone, and the method with the kind.
+_STEP = struct.Struct("=q")
+_BLAME = struct.Struct("=126sB")
+_BLAME_OFFSET = struct.calcsize("=4q")
+#: So many outgoing calls, or futures, take about a second to make. The extensions cover all that an object may have.
+MADE_PER_TIMEOUT = 25_000
+_MOST_EXTENSIONS = 20
 _CAUSE_CHARACTERS = 1000
 _ACTIVITIES = {"__getstate__": "pickling", "__setstate__": "unpickling"}
 
@@ -61,7 +68,7 @@ class Position(NamedTuple):
 class Marker:
     """Records in ``memory`` which user code is running. The executor keeps its other attributes up to date."""
 
-    __slots__ = ("_step", "blamed_id", "entry", "memory", "session", "slot")
+    __slots__ = ("_extended_step", "_n_extensions", "_step", "blamed_id", "entry", "memory", "session", "slot")
 
     def __init__(self) -> None:
         self.memory: Any = bytearray(SIZE_BYTES)
@@ -69,6 +76,8 @@ class Marker:
         self.entry = BEFORE_ENTRIES
         self.session = 0
         self._step = 0
+        #: The step that ``extend`` has begun last, and how many it has begun since the last mark.
+        self._extended_step = self._n_extensions = 0
         #: The object that ``blaming`` has named; 0 outside of such a block.
         self.blamed_id = 0
 
@@ -86,6 +95,22 @@ class Marker:
             kind,
             self.session,
         )
+
+    def extend(self) -> None:
+        """Restart ``method_timeout_s`` for the marked code, which has made ``MADE_PER_TIMEOUT`` calls or futures.
+
+        That work is ours, and a ``gather`` of 100,000 would not end in time on a busy node. A loop still times out.
+        """
+        if self._step != self._extended_step:
+            self._n_extensions = 0
+        if self._n_extensions < _MOST_EXTENSIONS:
+            self._n_extensions += 1
+            self._step = self._extended_step = self._step + 1
+            _STEP.pack_into(self.memory, 0, self._step)
+
+    def narrow(self, method: str, kind: FaultKind) -> None:
+        """Blame a part of the marked code, until ``restore``. Its time goes on, since it may be a loop's body."""
+        _BLAME.pack_into(self.memory, _BLAME_OFFSET, method.encode(), kind)
 
     def save(self) -> bytes:
         """Return the last mark, for ``restore``."""

@@ -87,6 +87,8 @@ class SentRef(NamedTuple):
 
     key: str
     result: RefResult | None
+    #: The ``Ref.id``, if it is the result of an outgoing call. Ray's ref for that has another id.
+    result_id: str = ""
 
 
 class CallSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):

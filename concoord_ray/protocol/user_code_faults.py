@@ -49,6 +49,8 @@ class FaultKind(IntEnum):
     STATE = 9
     #: Our own reading of a result or a state, to compare replicas. It is given up, and the object goes on.
     CHECK = 10
+    #: Unpickling the result of an outgoing call. Its await raises, and the object goes on: see ``costs_only_result``.
+    RESULT = 11
 
 
 class FaultRecord(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_field="type"):
@@ -80,6 +82,11 @@ class FaultRecord(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_fiel
     def __str__(self) -> str:
         where = "" if self.slot == OUTSIDE_LOG else f" in slot {self.slot}"
         return f"{self.method} of object {', '.join(map(str, self.objects[:8]))}{where} {self.cause}"
+
+
+def costs_only_result(fault: FaultRecord) -> bool:
+    """Return whether a fault is that of a call's result, on which no answer or order can depend yet."""
+    return fault.kind is FaultKind.RESULT and not fault.answered_below and fault.source is None
 
 
 def may_be_repaired(fault: FaultRecord) -> bool:

@@ -584,8 +584,8 @@ class Effects(Protocol):
     def note_orders(self, object_id: int) -> None:
         """Record that an object's outbox has something new for its dispatcher."""
 
-    def load_result(self, object_id: int, data: bytes) -> Any:
-        """Unpickle the result of an outgoing call, with the classes of an object's group."""
+    def load_result(self, object_id: int, ref_id: str, data: bytes) -> Any:
+        """Unpickle a ref's result, with the classes of an object's group. Raises ``outgoing.refs.FatalResult``."""
 
     def store_result(self, object_id: int, method: str, key: CallKey, result: Any) -> None:
         """Store the result of an async call that was suspended, for the repeats of its idempotency key."""

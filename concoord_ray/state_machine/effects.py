@@ -67,7 +67,7 @@ class LogEffects:
         self.parked_calls = ParkedCalls(state, self.outbox, config)
         self.idempotent_answers = IdempotentAnswers(state, self.outbox, self.parked_calls, config)
         self.callbacks = CallbackRunner(state, self, self.notes)
-        self.outgoing = OutgoingCalls(state, self, self.outbox, self.notes, config)
+        self.outgoing = OutgoingCalls(state, self, self.outbox, self.notes, marker, config)
         self.seeds = RandomSeeds(state, marker)
 
         # One part implements each of these methods alone.
@@ -78,6 +78,7 @@ class LogEffects:
         self.call_ray = self.outgoing.call_ray
         self.outbox_of = self.outgoing.outbox_of
         self.note_orders = self.outgoing.note_orders
+        self.load_result = self.outgoing.load_result
         self.random = self.seeds.new_generator
         self.seed = self.seeds.seed_for
         self.hash_number = self.seeds.hash_number
@@ -209,10 +210,6 @@ class LogEffects:
         """Store the result of an async call that was suspended, for the repeats of its idempotency key."""
         answer = raised(result.error) if type(result) is Raised else self.state.methods.encode_result(object_id, result)
         self.idempotent_answers.store(object_id, method, key, answer)
-
-    def load_result(self, object_id: int, data: bytes) -> Any:
-        """Unpickle the result of an outgoing call."""
-        return self.state.arguments.decode_result(object_id, data)
 
     # Caches of ``functools``.
 

@@ -4,6 +4,7 @@ A fault record takes effect just before the entry at fault. It has the mildest o
 
 - A check of ours is given up (``tables.given_up_checks``).
 - Caches lose the results that no snapshot can hold (``tables.cache_sweep``).
+- The result of an outgoing call becomes an error, if unpickling it is at fault (``outgoing_calls``).
 - Only that entry is refused, if it creates, upgrades or resumes an object, or brings a class that is not installed.
 - The object is suspended, if its code has crashed or hung. The rollback has left the state of its group good.
 - The object's group is frozen, if the group's state cannot be saved, loaded or replayed.
@@ -35,7 +36,13 @@ from concoord_ray.protocol.commands import (
     Upgrade,
 )
 from concoord_ray.protocol.decoding import command_of
-from concoord_ray.protocol.user_code_faults import AFTER_ENTRIES, BEFORE_ENTRIES, FaultKind, FaultRecord
+from concoord_ray.protocol.user_code_faults import (
+    AFTER_ENTRIES,
+    BEFORE_ENTRIES,
+    FaultKind,
+    FaultRecord,
+    costs_only_result,
+)
 from concoord_ray.state_machine import snapshot
 from concoord_ray.state_machine.quarantine import Quarantines, cannot_execute_unreadable
 from concoord_ray.state_machine.quarantine_errors import CALL_IS_KEPT, refuse_command
@@ -125,7 +132,7 @@ class FaultRecords:
                 self._creation_at_fault = fault
             elif self._is_refusal_enough(fault, command):
                 self._refusal = refuse_command(fault, command)
-            else:
+            elif not costs_only_result(fault):
                 for object_id in fault.objects:
                     self._quarantine(object_id, fault, command)
 

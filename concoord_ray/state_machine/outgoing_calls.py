@@ -13,11 +13,11 @@ from typing import Any
 from concoord_ray.config import Config
 from concoord_ray.errors import FrameTooLarge
 from concoord_ray.outgoing.outbox import CallOutbox, OutboxCall
-from concoord_ray.outgoing.refs import error_of
+from concoord_ray.outgoing.refs import FatalResult
 from concoord_ray.pickling.values import encode
 from concoord_ray.protocol.applied import DispatchersMissing
 from concoord_ray.protocol.commands import NO_SESSION, Attach, AwaitOrders, Enlist, Exchange, encode_message
-from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.execution_marker import MARKER, Marker, mark
 from concoord_ray.protocol.outgoing import (
     EXCHANGE_BYTES,
     EXCHANGE_CALLS,
@@ -27,6 +27,7 @@ from concoord_ray.protocol.outgoing import (
     ResultKind,
     key_of_result,
 )
+from concoord_ray.protocol.user_code_faults import FaultKind, costs_only_result
 from concoord_ray.runtime.context import CallContext, Effects, current, entered
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.outbox import SlotOutbox
@@ -36,7 +37,7 @@ from concoord_ray.state_machine.tables.dispatchers import NO_TERM, CopiedOrders,
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.sessions import Session
 
-#: The method that a fault record names, if unpickling a result is at fault.
+#: The method that a fault record names, if taking a result is at fault.
 _RECEIVING = "the result of a Ray call"
 
 
@@ -49,12 +50,19 @@ class OutgoingCalls:
     """Connects the objects' outboxes to their dispatchers."""
 
     def __init__(
-        self, state: ReplicatedState, effects: Effects, replies: SlotOutbox, notes: ExecutionNotes, config: Config
+        self,
+        state: ReplicatedState,
+        effects: Effects,
+        replies: SlotOutbox,
+        notes: ExecutionNotes,
+        marker: Marker,
+        config: Config,
     ) -> None:
         self._state = state
         self._effects = effects
         self._replies = replies
         self._notes = notes
+        self._marker = marker
         #: An answer ends with the order that takes it beyond the first size, and no order may exceed the second.
         self._exchange_bytes = min(EXCHANGE_BYTES, config.max_payload_bytes // 4)
         self._order_bytes = config.max_payload_bytes // 2
@@ -84,6 +92,21 @@ class OutgoingCalls:
         table = self._state.dispatchers
         if object_id in table.job_of:
             self._make_due(table.jobs[table.job_of[object_id]], object_id)
+
+    def load_result(self, object_id: int, ref_id: str, data: bytes) -> Any:
+        """Unpickle a ref's result. Raises FatalResult if a fault record says that this would crash or hang."""
+        state = self._state
+        blamed = f"{_RECEIVING} ({ref_id})"
+        place = state.next_slot, self._marker.entry, blamed
+        for fault in filter(costs_only_result, state.quarantines.pending):
+            if (fault.slot, fault.entry, fault.method) == place:
+                raise FatalResult(fault.cause)
+        interrupted = MARKER.save()
+        MARKER.narrow(blamed, FaultKind.RESULT)
+        try:
+            return state.arguments.decode_result(object_id, data)
+        finally:
+            MARKER.restore(interrupted)
 
     # The lives of objects and sessions.
 
@@ -247,8 +270,8 @@ class OutgoingCalls:
         if outbox is None:
             return
         with entered(CallContext(self._effects, session=0, seq=0, caller="", object_id=object_id)):
-            for name, result in outbox.take_news(term, news):
-                self._notes.report_background_error(object_id, f"the call of {name}", raised(error_of(name, result)))
+            for ref in outbox.take_news(term, news):
+                self._notes.report_background_error(object_id, f"the call of {ref.name}", raised(ref.error()))
 
     def _collect_orders(self, job: JobRecord, known_code: tuple[bytes, ...]) -> Orders:
         """Return the next orders. The objects take turns, and one stays due until it has no unconfirmed order."""

@@ -116,6 +116,14 @@ class Programs:
         passed_on = await length.remote(ref), await length.remote([ref, ref])
         return *passed_on, len(await ref), len(await zeros.remote(300_000))
 
+    async def passed_through(self) -> Any:
+        refs = [echo.remote(1), zeros.remote(200_000), await_file.remote(f"{self.folder}/through")]
+        await refs[0]
+        await length.remote(refs[1])
+        back = await echo.remote(await echo.remote(refs))
+        touch.remote(f"{self.folder}/through")
+        return back == refs, set(back) == set(refs), back[0].hex() == refs[0].hex(), await back[0], await back[2]
+
     async def timed_out(self) -> Any:
         ref = await_file.remote(f"{self.folder}/gate")
         try:
@@ -127,7 +135,7 @@ class Programs:
     async def cancelled(self) -> Any:
         running = await_file.remote(f"{self.folder}/late")
         waiting = echo.remote(running)
-        # Ray 2.61 can abort a process that cancels a task with a pending argument right after submitting it.
+        # Ray 2.61 can abort a plain actor that cancels a task with a pending argument right after submitting it.
         await light_echo.remote(0)
         cancel(waiting)
         ray.cancel(running, force=True)
@@ -146,6 +154,7 @@ EXPECTED = {
     "raising": ("RayTaskError(Refused)", True, 7),
     "several_results": ("cd", "ab"),
     "large": (500_000, 1_000_000, 500_000, 300_000),
+    "passed_through": (True, True, True, 1, "opened"),
     "timed_out": "opened",
     "cancelled": [True, True],
 }

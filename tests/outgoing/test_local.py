@@ -70,11 +70,27 @@ def test_a_ref_is_returned_and_stored(ensemble: LocalEnsemble) -> None:
     runner = Runner.remote()
     ref = runner.start(echo, 3)
     assert ray.get(ref, timeout=60) == 3
-    assert [runner.keep([ref]), runner.keep([ref])] == [False, True]
+    assert [runner.keep([ref]), runner.keep([ref])] == [True, True]
     queue: Any = concoord.Queue.remote()
     queue.put({"batch": ref})
     ensemble.restart()
     assert (queue.get(), runner.give(), runner.finish()) == ({"batch": ref}, ref, 3)
+
+
+def test_a_ref_that_has_come_back_cancels_its_call(ensemble: LocalEnsemble, tmp_path: Path) -> None:
+    @replicated
+    class Cancelling(programs.Runner):
+        def cancel(self, refs: list[Any]) -> None:
+            ray.cancel(*refs)
+
+    runner, other = (Cancelling.remote() for _ in range(2))  # type: ignore[attr-defined]
+    ref = runner.start(await_file, str(tmp_path / "open"))
+    with pytest.raises(TypeError, match="only its own calls"):
+        other.cancel([ref])
+    runner.cancel([ref])
+    with pytest.raises(ray.exceptions.TaskCancelledError):
+        ray.get(runner.finish.remote(), timeout=60)
+    (tmp_path / "open").touch()
 
 
 def test_the_caller_gets_the_tasks_own_exception(ensemble: LocalEnsemble) -> None:
