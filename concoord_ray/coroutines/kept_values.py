@@ -29,6 +29,9 @@ from concoord_ray.coroutines.frames import Frame, arguments_of, has_begun, users
 from concoord_ray.coroutines.generators import FrameGenerator, Yield
 from concoord_ray.coroutines.iterators import WRAPPERS, Replacements, picklable
 from concoord_ray.coroutines.pickles import empty_traceback
+from concoord_ray.pickling.actor_handles import ActorHandle, ActorMethod
+from concoord_ray.pickling.ray_refs import ReplicatedRef
+from concoord_ray.pickling.ray_tasks import RemoteTask
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.runtime.context import Primitive, current
 from concoord_ray.runtime.safe_repr import identity
@@ -42,6 +45,7 @@ _TRUSTED = (
     *(type, ModuleType, Primitive, asyncio.Future, asyncio.AbstractEventLoop),
     *(asyncio.Event, asyncio.Lock, asyncio.Condition, asyncio.Semaphore, asyncio.Queue),
     *(ContextVar, decimal.Context, decimal.Decimal, contexts.LOCAL_CONTEXT),
+    *(ReplicatedRef, RemoteTask, ActorHandle, ActorMethod),
 )
 _CONTAINERS = frozenset({list, tuple, set, frozenset, deque})
 _MAPPINGS = frozenset({dict, OrderedDict, defaultdict, Counter})

@@ -13,10 +13,12 @@ from concoord_ray.coroutines import tasks
 from concoord_ray.dispatcher import loop
 from concoord_ray.dispatcher.shelf import Shelf
 from concoord_ray.outgoing import outbox
+from concoord_ray.pickling.actor_handles import ActorHandle
 from concoord_ray.pickling.ray_tasks import RemoteTask
 from concoord_ray.protocol import execution_marker
 from concoord_ray.protocol.commands import Attach, encode_message
 from concoord_ray.protocol.outgoing import Orders
+from concoord_ray.state_machine.effects import LogEffects
 from tests.state_machine.log import Log
 
 
@@ -31,6 +33,12 @@ class Maker:
     async def make_in_loop(self, kind: str, count: int) -> int:
         return self.make(kind, count)
 
+    async def hold(self) -> None:
+        task = RemoteTask("work", b"code", 1)
+        method = (actor := ActorHandle(b"id", "Worker", "cluster", b"")).work
+        refs = [task.remote(actor), method.remote()]
+        await refs[0]
+
 
 @pytest.mark.parametrize("kind", ["calls", "futures"])
 def test_the_timeout_restarts_while_they_are_made_but_not_for_ever(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -39,6 +47,13 @@ def test_the_timeout_restarts_while_they_are_made_but_not_for_ever(kind: str, mo
     client = Log().open()
     maker = client.create(Maker)
     assert [client.call(maker, "make_in_loop", kind, count) for count in (30, 300, 30)] == [3, 20, 3]
+
+
+def test_an_await_does_not_pickle_the_refs_in_its_frame_which_lead_to_all_other_calls() -> None:
+    client = Log().open()
+    with mock.patch.object(LogEffects, "can_snapshot") as can_snapshot:
+        client.park(client.create(Maker), "hold")
+    can_snapshot.assert_not_called()
 
 
 def test_a_dispatcher_takes_results_between_two_exchanges_of_orders() -> None:
