@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from concoord_ray.client.call_order import CallOrder
 from concoord_ray.client.calls_awaiting_refs import allows_out_of_order
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.errors import CallTimeout, Overloaded, QuorumLost
@@ -256,6 +257,19 @@ def test_a_blocking_read_that_is_sent_again_does_not_wait_for_later_calls(caller
     caller.out()
     caller.step(caller.tracker._send_again, first)
     assert caller.out() == ["r1"]
+
+
+def test_a_call_that_is_sent_again_is_not_overtaken_by_the_next(caller: Caller) -> None:
+    first = caller.make("w1", waits=True)
+    caller.out()
+    caller.tracker._send_again(first)
+    caller.make("w2")
+    assert caller.out() == ["w1", "w2"]
+
+
+def test_a_pipelined_read_that_was_not_sent_is_not_early() -> None:
+    read = PendingCall(Call(1, "r1", "1", b""), readonly=True, is_blocked=False)
+    assert not CallOrder(lambda: True).is_early(read)
 
 
 def test_a_write_that_came_too_early_is_sent_again_behind_the_refused_one(caller: Caller) -> None:

@@ -80,6 +80,22 @@ def test_migrate_finds_a_changed_task_done_and_starts_it_again(client: Client, m
     assert client.call(worker, "submit") == ("new", ["stopped", "migrated"])
 
 
+FAREWELL = "farewell"
+
+
+def test_a_cancelled_task_keeps_a_global_that_the_new_code_lacks(client: Client) -> None:
+    class Polite(Base):
+        async def _work(self) -> None:
+            try:
+                await self.jobs.get()
+            finally:
+                self.events.append(FAREWELL)
+
+    worker = client.create(Polite)
+    client.upgrade(worker, New, start_if_done)
+    assert client.call(worker, "submit") == ("new", ["farewell", "migrated"])
+
+
 def test_an_unchanged_task_goes_on(client: Client) -> None:
     worker = client.create(Old)
     client.upgrade(worker, Old, start_if_done, force=True)

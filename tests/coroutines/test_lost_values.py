@@ -75,6 +75,15 @@ class Holder:
     async def starts_frame_late(self) -> Any:
         return await self.starts_late("_add_later")
 
+    async def starts_late_in_context(self) -> Any:
+        for _ in range(500):
+            asyncio.get_running_loop().call_soon(int)
+        await asyncio.sleep(0)
+        token = EXTRA.set(numbers())
+        task = asyncio.create_task(self._add_later(iter([1])))
+        EXTRA.reset(token)
+        return await task
+
     async def wakes_late(self) -> Any:
         future: asyncio.Future[Any] = asyncio.Future()
         for _ in range(500):
@@ -149,6 +158,7 @@ def client(log: SweptLog) -> Client:
         ("wakes_late", "the result of a future"),
         ("loops", "an item of a suspended for loop"),
         ("starts_late", "an argument of the task _add"),
+        ("starts_late_in_context", "the context variable 'extra' of the task _add_later"),
         ("starts_frame_late", r"_add_later at .*test_lost_values.py:\d+ cannot keep the variable 'items'"),
     ],
 )

@@ -78,11 +78,23 @@ class Idioms:
             for _ in x
         ]
 
+    async def comparisons(self) -> Any:
+        seen = []
+
+        async def noted(number: int) -> int:
+            seen.append(number)
+            return int(await nap(number))
+
+        return 1 < await noted(2) <= await noted(3) != 4, 5 < await noted(4) < await noted(6), seen
+
+    async def unpacked(self) -> Any:
+        return [await each for each in asyncio.as_completed(*[[nap(1)]])]
+
     async def coroutine(self) -> None:
         asyncio.create_task(nap()).get_coro()
 
 
-@pytest.mark.parametrize("method", ["exceptions", "callbacks", "awaitables", "loops"])
+@pytest.mark.parametrize("method", ["exceptions", "callbacks", "awaitables", "loops", "comparisons", "unpacked"])
 def test_an_idiom_gives_what_it_does_in_asyncio(method: str) -> None:
     check(Idioms, method)
 
