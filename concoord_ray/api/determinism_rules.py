@@ -57,6 +57,8 @@ _RULES = (
            f"threading: {name}; multiprocessing: {name}; queue: {name}", can_run=False)
       for names, waits in (("Semaphore BoundedSemaphore", "acquire"), ("Event Condition Barrier", "wait"),
                            ("Queue LifoQueue PriorityQueue", "get")) for name in names.split()),
+    Rule("leaves a callback with its process, where no snapshot finds it",
+         "clean up in a finally block, or keep weakref.ref(value, callback) in an attribute", "weakref: finalize"),
     Rule("ends its actor", "write concoord.delete(handle) in the caller", "ray.actor: exit_actor", can_run=False),
     Rule("asks where it runs, which differs between replicas", "pass the value as an argument", """
         os: getpid getppid getuid getgid getlogin getcwd getenv environ uname cpu_count; socket: gethostname getfqdn;

@@ -38,6 +38,7 @@ import types
 import urllib.request
 import uuid
 import warnings
+import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
 from os import environ
 from time import process_time as clock
@@ -141,7 +142,7 @@ CALLS = """
     concurrent.futures.thread.ThreadPoolExecutor(1) asyncio.to_thread(self) asyncio.run(self)
     open("x") input() socket.socket() socket.gethostname() socket.create_connection(("x",1))
     subprocess.run(["x"]) urllib.request.urlopen("x") os.remove("x") os.listdir() os.path.exists("x") os.getpid()
-    os.getenv("x") os.system("x") pathlib.Path.cwd()
+    os.getenv("x") os.system("x") pathlib.Path.cwd() weakref.finalize(self,print)
     ray.get(self) ray.put(1) ray.wait([self]) concoord.get("x")
 """.split()
 
