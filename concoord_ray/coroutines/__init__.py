@@ -55,6 +55,8 @@ _MODULES = {
     "Vanished": "pickles",
     "drop_unpicklable": "lost_values",
 }
+#: The nested functions of these modules are stored by name.
+_WITH_CALLBACKS = "asyncio.", "weakref", "_weakrefset"
 __all__ = [
     "CallTask",
     "Callback",
@@ -81,8 +83,8 @@ def __getattr__(name: str) -> Any:
 def reducer_of(value: Any) -> Any:
     """Return the reducer in ``pickles`` for a function, or for all values of this one's class; or else None."""
     kind = type(value)
-    if kind is FunctionType and not str(value.__globals__.get("__name__")).startswith("asyncio."):
+    if kind is FunctionType and not str(value.__globals__.get("__name__")).startswith(_WITH_CALLBACKS):
         return None
-    if kind is not CoroutineType and "asyncio" not in sys.modules:
+    if kind not in (CoroutineType, FunctionType) and "asyncio" not in sys.modules:
         return None
     return importlib.import_module(f"{__name__}.pickles").reducer_of(value)

@@ -124,6 +124,17 @@ def _compile_program(source: AsyncSource, *, guards_loops: bool) -> Program:
         raise Unsupported(f"code that cannot be compiled again ({error.msg})", error.lineno or source.line) from None
 
 
+@functools.lru_cache(maxsize=256)
+def bare_yields(source: AsyncSource) -> dict[int, int]:
+    """Return, by their lines, the numbers of the yields at which Python's own frame has nothing but its variables."""
+    sites = compile_program(source).sites
+    lines = [site.line for site in sites.values()]
+    tries: list[Any] = [node for node in ast.walk(source.parse()) if hasattr(node, "finalbody")]
+    tried = {line for node in tries for line in range(node.lineno, node.end_lineno + 1)}
+    bare = (number for number, site in sites.items() if not site.saved and site.line not in tried)
+    return {sites[number].line: number for number in bare if lines.count(sites[number].line) == 1}
+
+
 def compile_original(source: AsyncSource) -> CodeType:
     """Return bytecode that is as good as the async function's own, with its source attached."""
     code = compile_inside(source.parse(), source.free_variables, source)

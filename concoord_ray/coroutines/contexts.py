@@ -1,7 +1,7 @@
 """Pickle the values of a task's context variables, and what code holds in order to put them back.
 
 Those are a ``Context``, the ``Token`` from ``variable.set``, and the manager from ``decimal.localcontext``. Python
-pickles none of them. The variables themselves are in ``pickling.context_variables``.
+pickles none of them. The variables themselves are pickled by ``pickling.context_variables``.
 """
 
 from __future__ import annotations
@@ -19,6 +19,32 @@ from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.safe_repr import identity
 
 _Items = list[tuple[ContextVar[Any], Any]]
+
+
+@stored("SentName")
+class SentName(str):
+    """The name of a variable of the user's code. A variable can have no other mark, nor a weak reference."""
+
+    __slots__ = ()
+
+
+@stored("context_variable")
+def new_variable(name: str, *default: Any) -> ContextVar[Any]:
+    """Return a new variable. ``default`` is a result of ``default_of``."""
+    return ContextVar(name, default=default[0]) if default else ContextVar(name)
+
+
+def as_users(variable: ContextVar[Any]) -> ContextVar[Any]:
+    """Return a variable to take the place of a new one. No library has that, so it can always go by value."""
+    return new_variable(SentName(variable.name), *default_of(variable))
+
+
+def default_of(variable: ContextVar[Any]) -> list[Any]:
+    """Return a list with the default of a variable, if it has one."""
+    try:
+        return [Context().run(variable.get)]
+    except LookupError:
+        return []
 
 
 def items_of(context: Context) -> _Items:

@@ -14,13 +14,15 @@ import inspect
 import sys
 import weakref
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
+from contextvars import ContextVar
 from enum import Enum
-from types import AsyncGeneratorType, CellType, CodeType, CoroutineType, FunctionType, GeneratorType
+from types import AsyncGeneratorType, CellType, CodeType, CoroutineType, FrameType, FunctionType, GeneratorType
 from typing import Any, NoReturn
 
 from concoord_ray.coroutines import asyncio_private
-from concoord_ray.coroutines.compiler import AwaitSite, Program, program_for
+from concoord_ray.coroutines.compiler import AwaitSite, Program, bare_yields, program_for
+from concoord_ray.coroutines.contexts import as_users
 from concoord_ray.coroutines.generators import AsyncGenerator, Generator, UntilYield, Yield, next_or_default
 from concoord_ray.coroutines.source import YIELDS, AsyncSource, attached_source, is_imported, read_source
 from concoord_ray.coroutines.syntax import Unsupported
@@ -320,18 +322,25 @@ def frame_for(coroutine: Any) -> Frame | None:
     if sys.version_info < (3, 11) and coroutine.cr_code is asyncio.wait.__code__:  # See ``_Support.started``.
         frame.cells["fs"].cell_contents = _Support.started(frame.cells["fs"].cell_contents)
     coroutine.close()
-    _make_arguments_resumable(frame)
+    make_variables_resumable(frame)
     return frame
 
 
 def _copy_of(native: Any) -> Frame | None:
-    """Return a frame that does what a new coroutine or generator would. None if its function is not compiled."""
-    theirs = asyncio_private.unstarted_frame(native)
+    """Return a frame that does what a new coroutine or generator would. None if its function is not compiled.
+
+    A plain generator may also have begun, if it is stopped outside of any ``for``, ``with`` and ``try``.
+    """
+    unstarted = asyncio_private.unstarted_frame(native)
+    theirs = unstarted or _stopped_frame(native)
     if theirs is None:
         return None
     code = theirs.f_code
-    definition = Definition.of(code, theirs.f_globals)
+    definition: Any = Definition.of(code, theirs.f_globals)
     if type(definition.program) is not Program:
+        return None
+    position = 0 if unstarted else bare_yields(definition.source).get(theirs.f_lineno)
+    if position is None:
         return None
     cells = {}
     if code.co_freevars:
@@ -340,23 +349,37 @@ def _copy_of(native: Any) -> Frame | None:
     for name in definition.program.step.co_freevars:
         if name not in cells:
             cells[name] = CellType(arguments[name]) if name in arguments else CellType()
-    return Frame(definition, cells)
+    frame = Frame(definition, cells)
+    if position:
+        frame.position = position
+        frame.awaited = Yield(None)
+    return frame
 
 
-def _make_arguments_resumable(frame: Frame) -> None:
-    """Serve ``create_task(consume(produce()))`` in a plain method, where no compiled code has seen the generator."""
+def _stopped_frame(value: Any) -> FrameType | None:
+    """Return Python's frame of a plain generator at a ``yield``, unless nested functions share its variables."""
+    if type(value) is not GeneratorType or value.gi_running or value.gi_code.co_cellvars:
+        return None
+    return None if asyncio_private.unstarted_frame(value) else value.gi_frame
+
+
+def make_variables_resumable(frame: Frame, names: Container[str] = ()) -> None:
+    """Serve ``create_task(consume(produce()))`` in a plain method, where no compiled code has seen the generator.
+
+    The variables with these names get a frame even for a new plain generator.
+    """
     if _REPLACED.isdisjoint(map(type, gc.get_referents(*frame.cells.values()))):
         return
     program: Any = frame.definition.program
     for name, cell in frame.cells.items():
         if holder := gc.get_referents(cell):  # An empty cell has none.
             cell.cell_contents = None
-            cell.cell_contents = resumable(holder) if name in program.looped else _resumable_unless_plain(holder)
+            is_wanted = name in program.looped or name in names
+            cell.cell_contents = resumable(holder) if is_wanted else _resumable_unless_plain(holder)
 
 
-_MANAGERS = asyncio_private.GENERATOR_MANAGERS
-_REPLACED_ANYWHERE = frozenset({AsyncGeneratorType, asyncio_private.ANEXT_WITH_DEFAULT, *_MANAGERS})
-_REPLACED = _REPLACED_ANYWHERE | {GeneratorType}
+_MANAGERS: Any = asyncio_private.GENERATOR_MANAGERS
+_REPLACED = frozenset({GeneratorType, AsyncGeneratorType, asyncio_private.ANEXT_WITH_DEFAULT, ContextVar, *_MANAGERS})
 #: The references to an item that only its list has, while ``sys.getrefcount`` looks at it.
 _SOLE_REFERENCE = 2
 
@@ -364,29 +387,36 @@ _SOLE_REFERENCE = 2
 def resumable(holder: list[Any]) -> Any:
     """Return the one value in a list, with a generator on a frame in the place of a new one of Python's.
 
-    A generator to which anything but the list refers stays as it is, since it must not become two.
+    A new ``ContextVar`` is replaced too, by one that a snapshot can keep. A generator or a variable to which anything
+    but the list refers stays as it is, since it must not become two.
     """
     kind = type(holder[0])
-    if kind not in _REPLACED:
-        return holder[0]
-    if kind is asyncio_private.ANEXT_WITH_DEFAULT:
-        return next_or_default(*gc.get_referents(holder[0]))
-    if kind in _MANAGERS:
+    if issubclass(kind, _MANAGERS) and "gen" in vars(holder[0]):  # OpenTelemetry has a subclass.
         manager = holder[0]
         manager.gen = resumable([vars(manager).pop("gen")])
         return manager
+    if kind not in _REPLACED or kind in _MANAGERS:
+        return holder[0]
+    if kind is asyncio_private.ANEXT_WITH_DEFAULT:
+        return next_or_default(*gc.get_referents(holder[0]))
     if sys.getrefcount(holder[0]) > _SOLE_REFERENCE or _has_own_treatment(holder[0]):
         return holder[0]
+    if kind is ContextVar:
+        return as_users(holder[0])
     frame = _copy_of(holder[0])
     if frame is None:
         return holder[0]
     holder.clear()  # The original lets go of its arguments.
-    _make_arguments_resumable(frame)
+    make_variables_resumable(frame)
     return Generator(frame) if kind is GeneratorType else AsyncGenerator(frame)
 
 
 def _resumable_unless_plain(holder: list[Any]) -> Any:
-    return resumable(holder) if type(holder[0]) in _REPLACED_ANYWHERE else holder[0]
+    """Do the same, but leave a new plain generator. One that has begun may soon be where no frame can replace it."""
+    kind = type(holder[0])
+    if kind not in _REPLACED or (kind is GeneratorType and _stopped_frame(holder[0]) is None):
+        return holder[0]
+    return resumable(holder)
 
 
 def _has_own_treatment(generator: Any) -> bool:
@@ -464,6 +494,13 @@ class _Support:
             raise TypeError(f"{type(instance).__name__!r} object does not support this statement: it has no {name}")
         member = next(vars(base)[name] for base in type(instance).__mro__ if name in vars(base))
         return member.__get__(instance, type(instance)) if hasattr(member, "__get__") else member
+
+    @staticmethod
+    def without_ours(variables: Any) -> Any:
+        """Return a result of ``locals()`` without the variables that the compiler has added."""
+        if type(variables) is not dict or "$frame" not in variables:  # The user has another function of that name.
+            return variables
+        return {name: value for name, value in variables.items() if "$" not in name}
 
     @staticmethod
     def caught(at: int) -> Any:

@@ -14,7 +14,6 @@ import asyncio
 import copyreg
 import decimal
 import gc
-import inspect
 import pickle
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator
@@ -25,7 +24,7 @@ from types import BuiltinMethodType, CellType, CoroutineType, FunctionType, Meth
 from typing import Any, NamedTuple
 
 from concoord_ray.coroutines import asyncio_private, contexts, libraries
-from concoord_ray.coroutines.frames import Frame, arguments_of, has_begun, users_frame
+from concoord_ray.coroutines.frames import Frame, arguments_of, has_begun, make_variables_resumable, users_frame
 from concoord_ray.coroutines.generators import FrameGenerator, Yield
 from concoord_ray.coroutines.iterators import WRAPPERS, Replacements, picklable
 from concoord_ray.coroutines.pickles import empty_traceback
@@ -84,6 +83,9 @@ def keep_values(frames: list[Frame]) -> RefusedAwait | None:
     losses: list[_Loss] = []
     for frame in frames:
         of_frame = _losses_of(frame, frames)
+        if of_frame:  # A plain generator is faster than a frame, so it gets one only now.
+            make_variables_resumable(frame, frame.site.read_later)
+            of_frame = _losses_of(frame, frames)
         if (of_frame or frame.losses) and not _is_cleaning_up(frame):
             text = next((loss.text for loss in of_frame if loss.is_needed), frame.missed_variable)
             if text:
@@ -268,11 +270,7 @@ def _cannot_be_loaded(kind: Any) -> bool:
     if has_arguments or not _is_ordinary(kind) or kind in copyreg.dispatch_table:
         return False
     try:
-        if type(kind.__new__) is FunctionType:
-            inspect.signature(kind.__new__).bind(kind)
-        elif kind.__new__ is object.__new__ and hasattr(
-            kind, "__getattr__"
-        ):  # A proxy may look for its target for ever.
+        if kind.__new__ is object.__new__ and hasattr(kind, "__getattr__"):  # A proxy may look for its target for ever.
             hasattr(object.__new__(kind), "__setstate__")
     except (TypeError, LookupError, RecursionError):
         return True

@@ -26,7 +26,7 @@ from concoord_ray.runtime.class_members import functions_in, nested_code
 
 
 def reducer_of(value: Any) -> Callable[[Any], Any] | None:
-    """Return the reducer for a function of asyncio, or for all values of a class. None if they need none from here."""
+    """Return the reducer for a function of Python's, or for all values of a class. None if they need none from here."""
     kind = type(value)
     if kind is FunctionType:
         is_nested = "<locals>" in value.__qualname__
@@ -198,11 +198,11 @@ _unknown.__code__ = _unknown.__code__.replace(co_filename="<before an await>", c
 _EMPTY_TRACEBACK = TracebackType(None, _unknown().gi_frame, 0, 1)
 
 
-# The nested functions of asyncio, such as the callback of ``gather``.
+# The nested functions of asyncio and weakref, such as the callback of ``gather``.
 
 
 def _reduce_closure(function: FunctionType) -> Any:
-    """Reduce a nested function of asyncio by its name, and not by its bytecode."""
+    """Reduce a nested function of Python's by its name, and not by its bytecode."""
     module = function.__module__
     cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
     arguments = module, function.__qualname__, function.__code__.co_argcount, cells, function.__defaults__

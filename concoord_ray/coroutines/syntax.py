@@ -219,7 +219,8 @@ def _looped_over(function: FunctionNode) -> list[ast.AST]:
 class ResumableResults(ast.NodeTransformer):
     """Passes the results of calls to ``frames.resumable``, where they may be generators that outlast an await.
 
-    A plain generator is much faster than a frame, so it gets one only for a loop that may stop.
+    A plain generator is much faster than a frame, so it gets one only for a loop that may stop. The result of
+    ``locals()`` loses our variables on this occasion.
     """
 
     def __init__(self, function: FunctionNode) -> None:
@@ -241,7 +242,11 @@ class ResumableResults(ast.NodeTransformer):
     def visit(self, node: ast.AST) -> Any:
         if not isinstance(node, SCOPES):
             self.generic_visit(node)
-        if not isinstance(node, ast.Call) or node not in self._kept:
+        if not isinstance(node, ast.Call):
+            return node
+        if getattr(node.func, "id", "") in ("locals", "vars") and not node.args:
+            return expression("our_support.without_ours(CALL)", node, CALL=node)
+        if node not in self._kept:
             return node
         function = "resumable" if node in self._looped else "resumable_unless_plain"
         return expression(f"our_support.{function}([CALL])", node, CALL=node)

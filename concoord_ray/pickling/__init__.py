@@ -5,8 +5,8 @@
 - **Classes** travel with their bytecode (``sent_by_value``) and a version (``code_versions``). The reader then chooses
   which class to use: a replica by ``class_resolution``, and a caller by ``caller_classes``.
 - **Replicated state** is written by ``state``. A restored replica must behave as the original does, so ``aliasing``,
-  ``corrections``, ``dropped_attributes``, ``library_sentinels`` and ``set_layouts`` keep what pickle would lose.
-  ``trial_pickling`` finds what cannot be kept.
+  ``corrections``, ``dropped_attributes``, ``library_sentinels``, ``set_layouts`` and ``weak_references`` keep what
+  pickle would lose. ``trial_pickling`` finds what cannot be kept.
 - **Hashes** tell whether values in different processes are equal. ``value_parts`` takes a value apart for
   ``state_digests``, ``result_digests`` and ``fingerprints``. ``code_digests`` keeps an older rule, which is stored.
 """

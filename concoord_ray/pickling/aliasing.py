@@ -183,7 +183,7 @@ class Memories:
         """Reduce a base array to its contents, and an array view to its base and its offset into the base."""
         numpy = self._numpy
         plain = numpy.ndarray.view(value, numpy.ndarray)
-        owner = self._owner(value)
+        owner = memory_owner(value)
         memory = None
         if isinstance(owner, numpy.ndarray):
             memory = _flat_memory(owner)
@@ -222,20 +222,6 @@ class Memories:
             self._record_memory(value, first, sum(map(abs, reach)) + plain.itemsize)
         return value.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
 
-    def _owner(self, value: Any) -> Any:
-        """Return the object that owns an array's memory."""
-        owner = None
-        base = value
-        while base is not None:
-            owner = base
-            if type(owner) is memoryview:
-                base = owner.obj
-            elif isinstance(owner, self._numpy.ndarray) or _is_of_numpy(type(owner)):
-                base = owner.base
-            else:
-                base = None
-        return owner
-
     def _reduce_record(self, record: Any) -> Any:
         """Reduce one item of a structured array. Unless it was copied, the item shares that array's memory."""
         if record.base is None:
@@ -262,6 +248,22 @@ class Memories:
                     "what it holds, by array.copy() or tensor.clone(); views of that are kept"
                 )
         written.insert(after, (first, first + size, identity(owner)))
+
+
+def memory_owner(value: Any) -> Any:
+    """Return the object that owns the memory of a NumPy array. Return any other value as it is."""
+    ndarray = getattr(sys.modules.get("numpy"), "ndarray", ())
+    owner = value
+    base = value.base if issubclass(type(value), ndarray) else None
+    while base is not None:
+        owner = base
+        if type(owner) is memoryview:
+            base = owner.obj
+        elif isinstance(owner, ndarray) or _is_of_numpy(type(owner)):
+            base = owner.base
+        else:
+            base = None
+    return owner
 
 
 def _is_of_numpy(kind: type) -> bool:

@@ -33,11 +33,11 @@ from types import (
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
+from concoord_ray.coroutines.contexts import default_of
 from concoord_ray.former_modules import find_moved
 from concoord_ray.pickling.bytecode import changed_by, imported_by, variables_of
 from concoord_ray.pickling.class_names import full_name_of, name_of
 from concoord_ray.pickling.code_digests import digest
-from concoord_ray.pickling.context_variables import default_of
 from concoord_ray.pickling.ray_tasks import is_task_of_ray, task_behind, task_parts
 from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.tracebacks import own_constants

@@ -1,12 +1,10 @@
-"""Correct what pickle gets wrong about iterators, containers and a ``__dict__``, once all of a state is loaded.
+"""Correct what pickle gets wrong about iterators and a ``__dict__``, once all of a state is loaded.
 
 - **An iterator may be rebuilt from a half-loaded sequence.** In ``for queue in self.queues: await queue.put(item)``, an
   item of the list leads through the waiting task to the list's iterator. So pickle makes that iterator while the list
   is still empty, and Python cuts its index down to 0. It does the same if the list has really shrunk, and may grow.
 - **A ``__dict__`` is two dicts after loading** if anything else refers to it, as ``vars(self).update(x=await f())``
   does while it waits: pickle copies the attributes into a new one.
-- **A subclass of a container gets its items through its own methods,** before it has its attributes. So a bounded
-  ``OrderedDict`` evicts by its default size, and a ``__setitem__`` that converts values does so twice.
 
 So the pickle of a state is followed by **corrections**: calls that the reader makes when every value is complete.
 
@@ -17,14 +15,13 @@ Python cannot move an iterator to every place at which it can be. So this module
 from __future__ import annotations
 
 import array
-import copyreg
 import ctypes
 import pickletools
 import sys
-from collections import Counter, OrderedDict, deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from itertools import chain, compress
-from types import FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
+from types import GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any
 
 from concoord_ray.protocol.commands import PLAIN_TYPES
@@ -56,12 +53,10 @@ class Corrections:
     """Collects the corrections for the values that a pickler meets."""
 
     def __init__(self) -> None:
-        self._of_containers: list[Correction] = []
         self._of_iterators: list[Correction] = []
         #: Each object whose ``__dict__`` has further references, with that dict.
         self._with_held_dicts: list[tuple[Any, Any]] = []
         self._dict_getters: dict[type, Callable[[Any], Any] | None] = {}
-        self._refilled_bases: dict[type, Any] = {}
 
     def reducers(self) -> dict[type, Callable[[Any], Any]]:
         """Return the reducers of the iterators that need a correction, for the pickler's ``dispatch_table``."""
@@ -74,14 +69,9 @@ class Corrections:
     def note(self, obj: Any, kind: type) -> None:
         """Look at an object that is about to be pickled. Afterwards the pickler itself refers to its ``__dict__``."""
         if kind not in self._dict_getters:
-            self._dict_getters[kind] = _dict_getter(kind)
-            self._refilled_bases[kind] = _refilled_base(kind)
-        if (base := self._refilled_bases[kind]) is not None:
-            items = base.items(obj) if issubclass(base, dict) else base.__iter__(obj)
-            self._of_containers.append((_refill, obj, list(items)))
-        dict_of = self._dict_getters[kind]
-        if dict_of is not None and sys.getrefcount(dict_of(obj)) > _UNSHARED:
-            self._with_held_dicts.append((obj, dict_of(obj)))
+            self._dict_getters[kind] = dict_getter(kind)
+        if (attributes := shared_dict(obj, self._dict_getters[kind])) is not None:
+            self._with_held_dicts.append((obj, attributes))
 
     def of(self, met: Iterable[Any], elsewhere: Container[int]) -> list[Correction]:
         """Return the corrections of a finished pickle. They refer only to values that it has.
@@ -89,20 +79,19 @@ class Corrections:
         ``met`` has each of its values, once for each reference. ``elsewhere`` has the identities of those that it
         refers to by name.
         """
-        corrections = self._of_containers + self._of_iterators
+        corrections = self._of_iterators.copy()
         if self._with_held_dicts:
-            held = {id(attributes) for _, attributes in self._with_held_dicts}
-            n_references = Counter(filter(held.__contains__, map(id, met)))
+            held = {identity(attributes) for _, attributes in self._with_held_dicts}
+            n_references = Counter(filter(held.__contains__, map(identity, met)))
             for obj, attributes in self._with_held_dicts:
-                if n_references[id(attributes)] > 1 or identity(attributes) in elsewhere:
+                if n_references[identity(attributes)] > 1 or identity(attributes) in elsewhere:
                     corrections.append((_join_attributes, obj, attributes))
-                elif n_references[id(attributes)]:
+                elif n_references[identity(attributes)]:
                     corrections.append((_move_attributes, obj, attributes))
         return corrections
 
     def clear(self) -> None:
         """Forget all that was noted, to begin another pickle."""
-        self._of_containers.clear()
         self._of_iterators.clear()
         self._with_held_dicts.clear()
 
@@ -132,61 +121,32 @@ class Corrections:
         return _OF_DEQUES[kind], (items,)
 
 
+@stored("correct")
 def correct(corrections: Iterable[Correction]) -> None:
     """Make the corrections, once the state is loaded."""
     for function, *arguments in corrections:
         function(*arguments)
 
 
-# Containers.
-
-
-def _container_base(kind: type) -> Any:
-    return next((base for base in (OrderedDict, dict, list, deque) if issubclass(kind, base)), None)
-
-
-def _refilled_base(kind: type) -> Any:
-    """Return the base of a container that has its own way to add items, and does not say how it is pickled."""
-    base = _container_base(kind)
-    if base is None or kind in copyreg.dispatch_table:
-        return None
-    if _has_python_method(kind, "__reduce__", "__reduce_ex__", "__getstate__", "__setstate__"):
-        return None
-    adding = ("__setitem__",) if issubclass(base, dict) else ("append", "extend")
-    return base if _has_python_method(kind, *adding) else None
-
-
-def _has_python_method(kind: type, *names: str) -> bool:
-    return any(type(find_definition(kind.__mro__, name)[1]) is FunctionType for name in names)
-
-
-@stored("refill")
-def _refill(container: Any, items: list[Any]) -> None:
-    base = _container_base(type(container))
-    if base is None:  # An upgrade has changed its class.
-        return
-    base.clear(container)
-    if issubclass(base, dict):
-        for key, value in items:
-            base.__setitem__(container, key, value)
-    else:
-        base.extend(container, items)
-
-
 # Attributes.
 
 
-def _dict_getter(kind: type) -> Callable[[Any], Any] | None:
+def dict_getter(kind: type) -> Callable[[Any], Any] | None:
     """Return a function that gives the ``__dict__`` of an instance and runs no user code; None if there is none."""
     _, descriptor = find_definition(kind.__mro__, "__dict__")
     has_dict = kind.__dictoffset__ and type(descriptor) in (GetSetDescriptorType, MemberDescriptorType)
     return descriptor.__get__ if has_dict and not issubclass(kind, (type, ModuleType)) else None
 
 
+def shared_dict(obj: Any, dict_of: Callable[[Any], Any] | None) -> Any:
+    """Return an object's ``__dict__`` if anything else refers to that, and else None. See ``dict_getter``."""
+    return dict_of(obj) if dict_of is not None and sys.getrefcount(dict_of(obj)) > _UNSHARED else None
+
+
 @stored("join_attributes")
 def _join_attributes(obj: Any, shared: dict[str, Any]) -> None:
     """Make a dict the object's ``__dict__``. The object lacks attributes if it has copied the dict half-loaded."""
-    dict_of = _dict_getter(type(obj))
+    dict_of = dict_getter(type(obj))
     if dict_of is not None:  # It may be pickled as something else, or an upgrade has given it slots.
         dict.update(shared, dict_of(obj))
         _set_dict(ctypes.py_object(obj), ctypes.py_object(shared), None)  # ``SimpleNamespace`` refuses an assignment.
@@ -195,7 +155,7 @@ def _join_attributes(obj: Any, shared: dict[str, Any]) -> None:
 @stored("move_attributes")
 def _move_attributes(obj: Any, shared: dict[str, Any]) -> None:
     """Do the same for an object that is complete. What its ``__setstate__`` has left out must not come back."""
-    dict_of = _dict_getter(type(obj))
+    dict_of = dict_getter(type(obj))
     if dict_of is not None and dict_of(obj) is not shared:
         dict.clear(shared)
         _join_attributes(obj, shared)

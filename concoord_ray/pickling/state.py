@@ -12,8 +12,9 @@ import gc
 import pickle
 import sys
 import traceback
+import weakref
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import FunctionType
 from typing import Any
 
@@ -21,7 +22,7 @@ from typing_extensions import override
 
 from concoord_ray import coroutines
 from concoord_ray.coroutines.source import is_imported, needs_source
-from concoord_ray.pickling import library_sentinels, thread_locks
+from concoord_ray.pickling import library_sentinels, thread_locks, weak_references
 from concoord_ray.pickling.aliasing import Memories, reducers
 from concoord_ray.pickling.cloudpickle_private import REDUCERS, copies_function, with_bytecode
 from concoord_ray.pickling.code_versions import Version, fields_of, sent_version
@@ -72,7 +73,10 @@ class StatePickler(CodePickler):
     def __init__(self, file: Any) -> None:
         # A plain dict is searched by C code. cloudpickle's ChainMap would run Python code for every object.
         self.dispatch_table = {**copyreg.dispatch_table, **REDUCERS, **reducers(), **thread_locks.STATE_REDUCERS}
+        del self.dispatch_table[weakref.WeakSet]  # ``weak_references`` has a better reducer.
         self._memories = Memories()
+        #: The types for which a reducer was looked for.
+        self._looked_up: set[type] = set()
         super().__init__(file)
 
     def dump(self, obj: Any) -> None:
@@ -110,13 +114,24 @@ class StatePickler(CodePickler):
             return by_name(obj)
         reduced = super().reducer_override(obj)
         # If ``reduced`` is NotImplemented, pickle asks the table next, also for all later instances of this type.
-        if kind not in self.dispatch_table:
+        if kind not in self._looked_up and kind not in self.dispatch_table:
+            self._looked_up.add(kind)
             reducer = (
-                self._memories.reducer_of(kind) or coroutines.reducer_of(obj) or library_sentinels.reducer_of(kind)
+                weak_references.reducer_of(kind)
+                or thread_locks.reducer_of(kind)
+                or self._memories.reducer_of(kind)
+                or coroutines.reducer_of(obj)
             )
             if reducer is not None:
                 self.dispatch_table[kind] = reducer
         return reduced
+
+    @override
+    def _special_reducer(self, kind: type) -> Callable[[Any], Any] | None:
+        special = super()._special_reducer(kind)
+        if special is None and kind not in copyreg.dispatch_table and kind not in REDUCERS:
+            return library_sentinels.reducer_of(kind)
+        return special
 
     @override
     def _reduce_sentinel(self, sentinel: object) -> Any:
@@ -203,7 +218,7 @@ def runs_to_restore(obj: Any) -> bool:
         names.update(_FILLING)
     if is_class and any(_defines_user_method(base, "__init_subclass__") for base in type.mro(obj)[1:]):
         return True
-    return any(_defines_user_method(base, name) for base in kind.__mro__ for name in names)
+    return any(_defines_user_method(base, name) for base in kind.__mro__[:-1] for name in names & vars(base).keys())
 
 
 def raised_in(error: BaseException) -> str:

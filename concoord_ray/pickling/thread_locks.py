@@ -1,7 +1,8 @@
 """Pickle the ``Lock`` and ``RLock`` of ``threading``, by which a class that was written for threads guards attributes.
 
 Calls run one at a time, so such a lock is plain data: how often it is held. ``executor.thread_locks`` makes it an error
-to wait for one.
+to wait for one. The same goes for a ``Condition``, and so for the events, queues and futures that have one inside, as
+``janus.Queue`` does. Only a thread cannot be stored.
 """
 
 from __future__ import annotations
@@ -31,18 +32,25 @@ def _reduce_reentrant(lock: Any) -> Any:
     return _thread_lock, (True, int(held[1]) if held else 0)
 
 
-def _refuse_condition(_: Any) -> NoReturn:
-    # Events, semaphores, barriers, queues, futures and threads all have a condition inside.
-    raise TypeError(
-        "cannot pickle 'threading.Condition' object: only a thread could wait for it, and methods have none"
-    )
+def _reduce_condition(condition: Any) -> Any:
+    return threading.Condition, (condition.acquire.__self__,)  # Only a bound method gives its lock away.
+
+
+def _refuse_thread(thread: Any) -> NoReturn:
+    name = type(thread).__name__
+    raise TypeError(f"cannot pickle {name!r} object: a thread would run on every replica. Do its work in a Ray task")
+
+
+def reducer_of(kind: type) -> Callable[[Any], Any] | None:
+    """Return a reducer that refuses for a class of threads, and None for any other."""
+    return _refuse_thread if issubclass(kind, threading.Thread) else None
 
 
 #: The reducers for replicated state, by type.
 STATE_REDUCERS: dict[type, Callable[[Any], Any]] = {
     Lock: _reduce_lock,
     RLock: _reduce_reentrant,
-    threading.Condition: _refuse_condition,
+    threading.Condition: _reduce_condition,
 }
 
 

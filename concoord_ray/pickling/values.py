@@ -19,8 +19,10 @@ This module builds on pip's cloudpickle, and not on Ray's copy of it, which keep
 
 from __future__ import annotations
 
+import contextlib
 import copyreg
 import enum
+import inspect
 import io
 import pickle
 import sys
@@ -29,14 +31,14 @@ from contextvars import ContextVar
 from functools import cached_property, partial
 from pkgutil import resolve_name
 from random import SystemRandom
-from types import CellType, CodeType, FunctionType, ModuleType
+from types import AsyncGeneratorType, CellType, CodeType, FunctionType, GeneratorType, ModuleType
 from typing import Any, NamedTuple, NoReturn, TypeVar
 from weakref import WeakKeyDictionary
 
 import cloudpickle
 from typing_extensions import override
 
-from concoord_ray.coroutines.source import has_source
+from concoord_ray.coroutines.source import has_async_code, has_source
 from concoord_ray.pickling import actor_handles, context_variables, random_generators, ray_refs, ray_tasks, thread_locks
 from concoord_ray.pickling.aliasing import reduce_cell
 from concoord_ray.pickling.class_names import name_of
@@ -76,6 +78,7 @@ from concoord_ray.runtime.class_members import without_additions
 from concoord_ray.runtime.safe_repr import annotations_of, identity, text_of
 
 _PROTOCOL = 5
+_DECORATING = contextlib.ContextDecorator, contextlib.AsyncContextDecorator
 
 
 class MissingCode(ImportError):
@@ -93,6 +96,8 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
 
     #: Whether it pickles replicated state, and not a value for another process.
     _is_state = False
+    #: Whether it writes the ``__context__`` of exceptions. Python attaches that unasked, so no trial may fail at it.
+    _has_contexts = False
     #: Collects the handles and the ``ObjectRef``s that were encoded.
     referred: list[Reference] | None = None
 
@@ -125,12 +130,18 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         if kind is object:
             return self._reduce_sentinel
         if kind is ContextVar:
-            return partial(context_variables.reduce_variable, is_state=self._is_state)
+            return self._reduce_variable
         if kind is CommandCache or kind is LruCache:
             return self._reduce_cache
+        if is_generator_manager(kind):
+            return _reduce_manager
         if kind.__name__ in random_generators.TYPE_NAMES:
             return _reduce_generator
         return _REDUCERS.get(kind) or self._reducer_of_ref(kind) or _reducer_of_rays_type(kind)
+
+    @cached_property
+    def _reduce_variable(self) -> Callable[[Any], Any]:
+        return context_variables.VariableReducer(is_state=self._is_state)
 
     def _reducer_of_ref(self, kind: type) -> Callable[[Any], Any] | None:
         if issubclass(kind, ray_refs.ReplicatedRef):
@@ -145,7 +156,9 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         if _needs_rebuilding(type(error)):
             cls, args, *state = reduced
             reduced = (rebuild_error, (cls, args), *state)
-        return with_attributes(reduced, dropped_from_exception(error)) if self._is_state else reduced
+        if not self._is_state:
+            return reduced
+        return with_attributes(reduced, dropped_from_exception(error, with_context=self._has_contexts))
 
     def _reduce_enum_member(self, member: enum.Enum) -> Any:
         kind = type(member)
@@ -235,6 +248,28 @@ def _reduce_text_file(file: io.TextIOWrapper) -> Any:
     if file in (sys.stdout, sys.stderr):
         return NotImplemented
     raise TypeError("An open file cannot be replicated. Pass its path or its contents.")
+
+
+def is_generator_manager(kind: type) -> bool:
+    """Return whether this is the class of a ``@contextmanager`` or an ``@asynccontextmanager``, or a base of one."""
+    return kind.__module__ == contextlib.__name__ and issubclass(kind, _DECORATING)
+
+
+def _reduce_manager(manager: Any) -> Any:
+    """Reduce a ``@contextmanager`` that was not entered, as in a decorator, to the call that makes its generator."""
+    attributes = dict(vars(manager))
+    is_native = type(attributes.pop("gen", None)) in (GeneratorType, AsyncGeneratorType)
+    function = attributes.get("func")  # To enter it deletes this.
+    if not is_native or not (inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)):
+        return NotImplemented
+    return vars(copyreg)["__newobj__"], (type(manager),), attributes, None, None, _fill_manager
+
+
+@stored("fill_manager")
+def _fill_manager(manager: Any, attributes: dict[str, Any]) -> None:
+    vars(manager).update(attributes)
+    with contextlib.suppress(TypeError):  # A function in a cycle may lack its defaults yet. No decorator uses ``gen``.
+        manager.gen = manager.func(*manager.args, **manager.kwds)
 
 
 def _reduce_generator(generator: Any) -> Any:
@@ -333,7 +368,7 @@ class _ClassPickler(CodePickler):
             self._namespaces.setdefault(f"{obj.__module__}:", getattr(sys.modules.get(obj.__module__), "__dict__", {}))
             self._namespaces[f"{name_of(obj)}."] = vars(obj)
         reduced = super()._reduce_code(obj)
-        if copies_function(reduced) and not _is_in_stdlib(obj):
+        if copies_function(reduced) and (has_async_code(obj.__code__) or not _is_in_stdlib(obj)):
             return with_bytecode(reduced, with_source(obj.__code__))
         return reduced
 

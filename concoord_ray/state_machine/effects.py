@@ -8,11 +8,12 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
+from itertools import chain
 from typing import Any
 
 from concoord_ray import coroutines
 from concoord_ray.config import Config
-from concoord_ray.pickling.context_variables import belongs_to_code
+from concoord_ray.pickling.context_variables import belongs_to_code, search_libraries
 from concoord_ray.pickling.state import named
 from concoord_ray.pickling.trial_pickling import by_identity, is_too_deep, size_of
 from concoord_ray.protocol.applied import Audited, NotesChanged
@@ -37,12 +38,15 @@ from concoord_ray.state_machine.state import ReplicatedState, StoredState
 from concoord_ray.state_machine.tables.answers import RevocableGrant, raised
 from concoord_ray.state_machine.tables.groups import Group
 from concoord_ray.state_machine.tables.inbound_references import InboundReferences
+from concoord_ray.state_machine.tables.inner_values import places_in
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.sessions import Session
 from concoord_ray.state_machine.tables.stray_futures import find_strays, remove_strays
 
 #: How much of a cached result is pickled, to find out whether a snapshot can hold it.
 _TRIED_BYTES = 1 << 16
+#: A context variable is looked for among about this many values of each attribute.
+_SEARCHED_VALUES = 40
 
 
 class LogEffects:
@@ -237,7 +241,11 @@ class LogEffects:
         """Return whether the running object will have the same context variable after a snapshot."""
         called = self.state.objects.record(current().object_id)
         attributes = {} if called is None else getattr(called.instance, "__dict__", {})
-        return belongs_to_code(variable) or any(value is variable for value in attributes.values())
+        inside = (place.value for value in attributes.values() for place in places_in(value, _SEARCHED_VALUES))
+        if belongs_to_code(variable) or any(value is variable for value in chain(attributes.values(), inside)):
+            return True
+        search_libraries()
+        return belongs_to_code(variable)
 
     def can_snapshot(self, value: Any) -> bool:
         """Return whether the beginning of a value can be pickled as state."""

@@ -167,7 +167,7 @@ def write(
 ) -> Written:
     """Take a snapshot. Loaded groups that a fault record in ``omit`` blames get no data, and their code is not run."""
     table = state.objects
-    draft = _Draft(table, effects, omit)
+    draft = _Draft(table, effects, omit, state.next_slot)
     try:
         # The order matters. ``to_stored`` collects the targets that each group's data must include, ``add_group``
         # collects the codes that the groups use, and ``store_group`` collects their interfaces.
@@ -268,8 +268,10 @@ class TargetIndex:
 class _Draft:
     """A snapshot that is being written."""
 
-    def __init__(self, table: ObjectTable, effects: TableEffects, omit: Sequence[FaultRecord]) -> None:
-        self._writer = Writer(table.library, effects)
+    def __init__(
+        self, table: ObjectTable, effects: TableEffects, omit: Sequence[FaultRecord], slot: int | None = None
+    ) -> None:
+        self._writer = Writer(table.library, effects, slot)
         self.targets = TargetIndex(table)
         #: The pickled data of each group that was added.
         self.data: dict[Group, ChunkedBytes] = {}
@@ -484,6 +486,8 @@ def load(state: ReplicatedState, effects: TableEffects, skip: Collection[int]) -
             loader.failures[group] = "the last attempt to load it crashed or did not end"
     loader.load_codes(groups)
     targets = loader.load_groups(groups)
+    for code in table.library.codes.values():
+        code.unnamed = {}  # Or a weak set in a global would never lose them.
     mark(0, "")
 
     def find_target(stub: Stub) -> Any:

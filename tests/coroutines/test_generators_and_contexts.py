@@ -17,7 +17,6 @@ from typing import Any
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.pickling import context_variables
 from concoord_ray.pickling.values import encode
 from tests.coroutines.restored import RebornLog
 from tests.coroutines.test_differential import Step, on_asyncio, on_replicas
@@ -192,6 +191,67 @@ class Contexts(Traced):
 
 
 # ruff: noqa: B023  # Late binding is the subject.
+@contextmanager
+def counted(name: str) -> Iterator[None]:
+    token = REQUEST.set(name)
+    yield
+    REQUEST.reset(token)
+
+
+@asynccontextmanager
+async def awaited(name: str) -> AsyncIterator[None]:
+    with counted(await echo(name)):
+        yield
+
+
+def delays() -> Any:
+    """Yield delays as ``backoff`` does."""
+    yield
+    for delay in range(3):
+        yield delay + 1
+
+
+def doubling(delay: int = 1) -> Iterator[int]:
+    while True:
+        yield delay
+        delay *= 2
+
+
+def primed(generator_function: Any) -> Any:
+    generator = generator_function()
+    next(generator)
+    return generator
+
+
+class Idioms(Traced):
+    @counted("plain")
+    def _request(self) -> Any:
+        return REQUEST.get()
+
+    @awaited("async")
+    async def case_managers_as_decorators(self) -> None:
+        self.note((await echo(self._request()), REQUEST.get()))
+
+    async def case_subclass_of_a_manager(self) -> None:
+        subclass = type("Span", (type(counted("")),), {})
+        with subclass(inspect.unwrap(counted), ("span",), {}):
+            self.note((await echo(), REQUEST.get()))
+
+    async def case_generators_that_have_begun(self) -> None:
+        wait = primed(delays)
+        numbers = doubling()
+        for _ in range(2):
+            self.note(await echo((next(wait), next(numbers))))
+
+    async def case_variables_that_are_no_globals(self) -> None:
+        self.inner = [ContextVar[int]("inner")]
+        local = ContextVar[int]("local")
+        self.inner[0].set(1)
+        local.set(2)
+        await echo()
+        self.note((self.inner[0].get(), local.get()))
+
+
 class Comprehensions(Traced):
     async def case_each_run_has_its_own_cells(self) -> None:
         functions: list[Any] = []
@@ -216,7 +276,7 @@ class Comprehensions(Traced):
         self.note((functions[0](), functions[0](x=5)))
 
 
-CASES = [(cls, name) for cls in (Generators, Contexts, Comprehensions) for name in vars(cls) if "case_" in name]
+CASES = [(cls, name) for cls in (Generators, Contexts, Idioms, Comprehensions) for name in vars(cls) if "case_" in name]
 
 
 @pytest.mark.parametrize(("cls", "method"), CASES)
@@ -278,13 +338,21 @@ def test_a_generator_in_a_discarded_copy_is_not_closed() -> None:
 
 def test_a_context_variable_of_the_script_goes_by_value(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys.modules["__main__"], "REQUEST", REQUEST, raising=False)
-    context_variables._library_variables.cache_clear()
     assert b"nobody" in encode(REQUEST)
 
 
 def test_a_generator_cannot_be_a_result() -> None:
     client = RebornLog().open()
     assert "cannot pickle 'async_generator'" in str(error(client.ask(calling(client.create(Holding), "leak"))))
+
+
+def test_an_upgrade_keeps_a_call_in_a_manager_that_is_a_decorator() -> None:
+    client = RebornLog().open()
+    idioms = client.create(Idioms)
+    client.park(idioms, "case_managers_as_decorators")
+    client.upgrade(idioms, type("Later", (Idioms,), {"__module__": __name__}))
+    client.log.pass_time(1)
+    assert result(client.log.pass_time(1)[0]) is None
 
 
 def test_an_upgrade_keeps_a_manager_and_the_context_variables() -> None:

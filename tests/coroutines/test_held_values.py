@@ -8,9 +8,10 @@ import dataclasses
 import enum
 import functools
 import itertools
+import re
 import traceback
 import weakref
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from typing import Any
 
 import pytest
@@ -20,7 +21,7 @@ from tests.state_machine.log import result
 
 
 class Recent(OrderedDict[int, int]):
-    def __init__(self, size: int = 1) -> None:
+    def __init__(self, size: int) -> None:
         super().__init__()
         self.size = size
 
@@ -39,6 +40,30 @@ class Cents(list[int]):
 
     async def append_cent(self) -> None:
         super().append(await asyncio.sleep(1, 1))
+
+
+class ReadOnly(dict[str, int]):
+    def __setitem__(self, key: str, value: int) -> None:
+        raise ValueError("It is read-only.")
+
+
+class Team(set[int]):
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+
+class Votes(Counter[int]):
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+
+class Sized:
+    size: int
+
+    def __new__(cls, size: int) -> Any:
+        made = super().__new__(cls)
+        made.size = size
+        return made
 
 
 class Priority(enum.Enum):
@@ -72,6 +97,58 @@ class Holder:
         cents = Cents([5])
         await cents.append_cent()
         return list(cents)
+
+    async def made_in_own_ways(self) -> Any:
+        read_only, sized = ReadOnly(a=1), Sized(2)
+        await asyncio.sleep(1)
+        return dict(read_only), sized.size
+
+    async def with_own_constructors(self) -> Any:
+        team, votes = Team("a"), Votes("b")
+        team.add(1)
+        votes[2] += 1
+        await asyncio.sleep(1)
+        return set(team), team.name, dict(votes), votes.name
+
+    async def context(self) -> Any:
+        handled = KeyError(Sized(1))
+        kept, lost, long = ValueError(), ValueError(), ValueError()
+        kept.__context__ = handled
+        lost.__context__ = KeyError(re.match("a", "a"))
+        for _ in range(5000):
+            long, long.__context__ = ValueError(), long
+        await asyncio.sleep(1)
+        return kept.__context__ is handled, lost.__context__ is not None, long.__context__ is not None
+
+    async def members_of_errors(self) -> Any:
+        failure = OSError()
+        failure.errno = 5
+        failure.__suppress_context__ = True
+        await asyncio.sleep(1)
+        return failure.errno, failure.__suppress_context__
+
+    async def own_variables(self) -> Any:
+        await asyncio.sleep(1)
+        return list(locals())
+
+    async def weak_containers(self) -> Any:
+        event = asyncio.Event()
+        tables: Any = weakref.WeakValueDictionary(a=event), weakref.WeakKeyDictionary({event: 1})
+        members = weakref.WeakSet([event])
+        await asyncio.sleep(1)
+        before = tables[0]["a"] is event, tables[1][event], event in members
+        del event
+        return before, *map(len, tables), len(members)
+
+    async def weak_references(self) -> Any:
+        deaths: list[Any] = []
+        event = asyncio.Event()
+        living, dead = weakref.ref(event, deaths.append), weakref.ref(asyncio.Event())
+        method = weakref.WeakMethod(event.set)
+        await asyncio.sleep(1)
+        before = living() is event, dead(), method() == event.set
+        del event
+        return before, deaths == [living], method()
 
     async def sentinels(self) -> Any:
         unset = vars(configparser)["_UNSET"]
@@ -111,6 +188,13 @@ class Holder:
     [
         ("bounded", [2, 3, 1]),
         ("converting", [5, 1]),
+        ("made_in_own_ways", ({"a": 1}, 2)),
+        ("with_own_constructors", ({1}, "a", {2: 1}, "b")),
+        ("context", (True, True, True)),
+        ("members_of_errors", (5, True)),
+        ("own_variables", ["self"]),
+        ("weak_containers", ((True, 1, True), 0, 0, 0)),
+        ("weak_references", ((True, None, True), True, None)),
         ("sentinels", (True, True)),
         ("cache_key", 1),
         ("through_proxy", 1),

@@ -5,18 +5,22 @@ from __future__ import annotations
 import array
 import asyncio
 import builtins
+import enum
 import functools
 import sys
+import weakref
 from collections import OrderedDict, defaultdict, deque
+from contextvars import ContextVar
 from dataclasses import dataclass, field
-from types import SimpleNamespace
-from typing import Any
+from types import FunctionType, SimpleNamespace
+from typing import Any, ClassVar
 
 import pytest
 
 from concoord_ray.state_machine.tables.group_data import Reader, Writer
 from tests.coroutines.restored import RebornLog
 from tests.coroutines.test_differential import VirtualLoop
+from tests.coroutines.test_held_values import Recent
 from tests.state_machine.log import Log, calling, result
 
 
@@ -209,12 +213,27 @@ def holders() -> dict[str, Any]:
     """Return values for a variable, each with a function that finds a list inside."""
     instance = Plain()
     vars(instance)["items"] = []
+
+    class Channel(enum.Enum):
+        NEWS = 1
+
+        def __init__(self, _: int) -> None:
+            self.items: list[Any] = []
+
     return {
+        "default": (ContextVar("items", default=list[Any]()), lambda holder: holder.get()),  # noqa: B039
+        "enum": (Channel, lambda holder: holder.NEWS.items),
+        "cache": (functools.cache(lambda: SimpleNamespace(items=[])), lambda holder: holder().items),
         "instance": (instance, lambda holder: holder.items),
         "defaultdict": (defaultdict(list), lambda holder: holder["new"]),
         "OrderedDict": (OrderedDict({(1, 2): []}), lambda holder: holder[1, 2]),
         "deque": (deque([[], []]), lambda holder: holder[1]),
         "deep": ([[[[[[]]]]]], lambda holder: holder[0][0][0][0][0]),
+        "very deep": (
+            functools.reduce(lambda inner, _: deque([inner]), range(20), deque[Any]()),
+            lambda holder: functools.reduce(lambda outer, _: outer[0], range(20), holder),
+        ),
+        "oldest of many": (deque([[], *(() for _ in range(2001))]), lambda holder: holder[0]),
     }
 
 
@@ -230,8 +249,97 @@ def test_a_frame_shares_what_is_inside_a_variable(name: str) -> None:
     check(Appender, "append")
 
 
-@pytest.mark.parametrize("kind", [object, Plain])
-def test_a_frame_finds_its_member_of_a_shared_set(kind: type) -> None:
+def test_a_frame_shares_the_attributes_of_a_variable() -> None:
+    settings = SimpleNamespace(level=0)
+
+    class Updater:
+        async def update(self) -> Any:
+            vars(settings).update(level=await nap(1))
+            return settings.level
+
+    check(Updater, "update")
+
+
+def test_a_view_shares_the_memory_of_a_variable() -> None:
+    table = pytest.importorskip("numpy").zeros(2)
+
+    class Writing:
+        async def write(self) -> Any:
+            table[1:].fill(await nap(1))
+            return table.tolist()
+
+    check(Writing, "write")
+
+
+def test_a_variable_is_corrected_as_an_attribute_is() -> None:
+    shared: dict[str, Any] = {}
+
+    class Filler:
+        async def fill(self) -> Any:
+            shared.update(recent=Recent(3), settings=AttributeDict())
+            shared["recent"].update({1: 1, 2: 2})
+            await nap()
+            shared["settings"].level = 1
+            return list(shared["recent"]), dict(shared["settings"])
+
+    check(Filler, "fill")
+
+
+def test_a_frame_keeps_an_entry_of_a_shared_weak_dictionary_alive() -> None:
+    shared: dict[str, Any] = {}
+
+    class Registering:
+        async def register(self) -> Any:
+            entry = Plain()
+            shared["table"] = weakref.WeakValueDictionary(a=entry)
+            is_found = await nap(entry) is shared["table"].get("a")
+            del entry
+            return is_found, len(shared["table"])
+
+    check(Registering, "register")
+
+
+def test_a_frame_shares_the_globals_of_a_function_inside_a_variable() -> None:
+    namespace = {"__name__": "elsewhere", "nap": nap, "n_inside": 0}
+    stay, count = (FunctionType(method.__code__, namespace) for method in (Room.stay, Room.count))
+    handlers = SimpleNamespace(stay=stay, count=count)
+
+    class Dispatching:
+        async def dispatch(self) -> Any:
+            await handlers.stay(self)
+            return handlers.count(self)
+
+    check(Dispatching, "dispatch")
+
+
+def test_a_class_may_keep_its_own_instances() -> None:
+    class Connection:
+        opened: ClassVar[list[Any]] = []
+
+    class Opener:
+        async def open(self) -> Any:
+            Connection.opened.append(Connection())
+            return await nap(len(Connection.opened))
+
+    check(Opener, "open")
+
+
+@pytest.mark.parametrize("container", [set, weakref.WeakSet])
+def test_a_frame_finds_its_function_in_a_shared_set(container: Any) -> None:
+    listeners = container()
+
+    class Listening:
+        async def listen(self) -> int:
+            callbacks = [lambda: None for _ in range(3)]
+            listeners.update(callbacks)
+            listeners.remove(await nap(callbacks[1]))
+            return len(listeners)
+
+    check(Listening, "listen")
+
+
+@pytest.mark.parametrize("kind", [object, Plain, lambda: ("name", Plain())])
+def test_a_frame_finds_its_member_of_a_shared_set(kind: Any) -> None:
     active = set()
 
     class Tickets:

@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import sys
+from collections.abc import Callable
+from contextvars import ContextVar
+from types import ModuleType
 from typing import Any
 
 import pytest
 
 import concoord_ray as concoord
 from concoord_ray.coroutines import asyncio_private, checks
+from concoord_ray.pickling import context_variables, library_sentinels
+from concoord_ray.pickling.values import encode
+from tests.state_machine.log import Log, result
 
 
 class UsesLibraries:
@@ -40,6 +47,87 @@ def test_a_library_goes_on(library: str, method: str, expected: Any, restarts: b
     with concoord.testing.local(restart_every_call=restarts):
         cls: Any = concoord.replicated(determinism="ignore")(type("Uses", (UsesLibraries,), {}))
         assert getattr(cls.remote(), method)() == expected
+
+
+LIBRARY = """
+import contextvars
+
+class Settings:
+    UNSET = object()
+
+    def __init__(self):
+        self.level = 1
+
+class Tracer:
+    of_class = contextvars.ContextVar("of class")
+
+    def __init__(self):
+        self.current = contextvars.ContextVar("of instance")
+
+DEFAULTS = Settings()
+TRACER = Tracer()
+ON_DEMAND = {}
+
+def variables():
+    return Tracer.of_class, TRACER.current, ON_DEMAND.setdefault("key", contextvars.ContextVar("on demand"))
+"""
+
+
+def the_library() -> Any:
+    return importlib.import_module("stateful_library")
+
+
+@pytest.fixture
+def install(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
+    """Import a library. Return a function that imports it anew, as a restarted replica does."""
+
+    def install() -> None:
+        library = ModuleType("stateful_library")
+        exec(LIBRARY, vars(library))
+        monkeypatch.setitem(sys.modules, library.__name__, library)
+
+    install()
+    vars(library_sentinels)["_instances"].cache_clear()
+    vars(library_sentinels)["_sentinels"].cache_clear()
+    return install
+
+
+class UsesGlobals:
+    async def hold(self, level: int) -> Any:
+        settings, unset = the_library().DEFAULTS, the_library().Settings.UNSET
+        settings.level = level
+        await asyncio.sleep(1)
+        return settings.level, settings is the_library().DEFAULTS, unset is the_library().Settings.UNSET
+
+    async def trace(self) -> list[int]:
+        for number, variable in enumerate(the_library().variables()):
+            variable.set(number)
+        await asyncio.sleep(1)
+        return [variable.get(None) for variable in the_library().variables()]
+
+
+@pytest.mark.parametrize(
+    ("call", "expected"),
+    [(("hold", 1), (1, True, True)), (("hold", 2), (2, False, True)), (("trace",), [0, 1, 2])],
+    ids=["its own instance", "a copy of a changed one", "context variables"],
+)
+def test_a_new_process_finds_what_a_library_keeps(install: Any, call: tuple[Any, ...], expected: Any) -> None:
+    log = Log()
+    client = log.open()
+    client.park(client.create(UsesGlobals), *call)
+    snapshot = log.machines[0].snapshot()
+    install()
+    for machine in log.machines:
+        machine.restore(snapshot)
+        machine.take_applied()
+    assert result(log.pass_time(2)[0]) == expected
+
+
+@pytest.mark.usefixtures("install")
+def test_a_caller_sends_its_own_variable_by_value_though_a_library_leads_to_it() -> None:
+    own = the_library().ON_DEMAND["notebook"] = ContextVar[int]("own")
+    context_variables.search_libraries()
+    assert b"stateful_library" not in encode(own)
 
 
 def test_the_decorator_refuses_a_cache_of_tasks_that_all_objects_would_share() -> None:

@@ -30,9 +30,8 @@ class Proxy:
         return getattr(self.target, name)
 
 
-class Sized:
-    def __new__(cls, size: int) -> Any:
-        return super().__new__(cls)
+def set_stray_variable() -> None:
+    ContextVar[int]("stray").set(1)
 
 
 class Worker:
@@ -86,15 +85,12 @@ class Worker:
     async def in_proxy(self) -> None:
         self.done.append((Proxy(1), await self.jobs.get()))
 
-    async def in_sized(self) -> None:
-        self.done.append((Sized(1), await self.jobs.get()))
-
     async def in_context(self) -> None:
         MATCH.set(unpicklable())
         self.done.append((await self.jobs.get(), MATCH.get().group()))
 
     async def in_stray_context(self) -> None:
-        ContextVar[int]("stray").set(1)
+        set_stray_variable()
         await self.jobs.get()
 
     async def hides_in_context(self) -> None:
@@ -158,7 +154,6 @@ def test_only_what_was_started_for_the_await_is_cancelled(client: Client, form: 
         ("in_target", "the variable 'found'"),
         ("in_context", r"in_context at .* the context variable 'match' since that has a Match"),
         ("in_proxy", "has a Proxy"),
-        ("in_sized", "has a Sized"),
         ("in_stray_context", "the context variable 'stray'"),
         ("makes_task", r"Write asyncio.create_task"),
     ],

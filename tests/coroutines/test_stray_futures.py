@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections import defaultdict
 from typing import Any, ClassVar
 
@@ -17,6 +18,11 @@ from tests.state_machine.log import calling, creation, error, result, upgrading
 running: set[Any] = set()
 latest: Any = None
 LOCKS: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+
+@functools.cache
+def answer_for(key: str) -> asyncio.Future[None]:
+    return asyncio.Future()
 
 
 def limited(method: Any, permits: Any = None) -> Any:
@@ -77,6 +83,9 @@ class Spawner:
         finally:
             del self.waiting["key"]
 
+    async def wait_in_cache(self) -> None:
+        await answer_for("key")
+
     async def locked(self) -> None:
         async with LOCKS["key"]:
             await self._work()
@@ -105,6 +114,7 @@ def _no_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
         ("spawn_and_raise", "KeyError"),
         ("enrol", "self.running"),
         ("assign", "self.latest"),
+        ("wait_in_cache", "the global 'answer_for'"),
         ("register", "the class attribute 'waiting'"),
     ],
 )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from threading import RLock
 from typing import Any
@@ -12,6 +11,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.executor.sandbox import SANDBOX
+from tests.coroutines.restored import RebornLog
 from tests.executor.test_sandbox import SandboxedLog
 from tests.state_machine.log import calling, creation, describe, error
 
@@ -86,13 +86,27 @@ def test_other_threads_still_wait_for_their_locks() -> None:
     assert outcomes == [True]
 
 
-@pytest.mark.parametrize("primitive", [threading.Condition, threading.Event, threading.Semaphore])
-def test_what_only_a_thread_could_wait_for_is_no_state(primitive: Callable[[], Any]) -> None:
-    class Waiting:
+def test_a_condition_is_state_and_keeps_its_lock() -> None:
+    class Conditional:
         def __init__(self) -> None:
-            self.it = primitive()
+            self.lock = threading.Lock()
+            self.changed = threading.Condition(self.lock)
 
-    assert "(threading.Condition) cannot be pickled" in str(error(SandboxedLog().open().ask(creation(Waiting))))
+        def notify(self) -> bool:
+            with self.changed:
+                self.changed.notify()
+                return self.lock.locked()
+
+    client = RebornLog().open()
+    assert client.call(client.create(Conditional), "notify")
+
+
+def test_a_thread_is_no_state() -> None:
+    class Working:
+        def __init__(self) -> None:
+            self.it = threading.Thread()
+
+    assert "(threading.Thread) cannot be pickled" in str(error(SandboxedLog().open().ask(creation(Working))))
 
 
 def test_a_lock_is_no_argument() -> None:

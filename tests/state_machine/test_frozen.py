@@ -172,7 +172,7 @@ FIXED = "class Bad:\n it = None\n def show(self): return self.rows, self.it"
     [
         "self.it = (n for n in ())",
         "self.it = iter({})",
-        "self.it = threading.Condition()",
+        "self.it = threading.Thread()",
         "self.it = open(threading.__file__); self.it.close()",
         "Bad.it = (n for n in ())",
     ],

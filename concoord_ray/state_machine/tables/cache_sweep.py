@@ -6,6 +6,8 @@ its caches lose such results. Replicas take snapshots at different slots, and a 
 calls. So a snapshot that has swept the cache of a function is not kept, and a fault record has all replicas sweep at
 one slot. That would never end for a ``cached_property``, or a cache that a method has made, since each new instance
 brings another. What a snapshot cannot hold of those is just left out, as by a ``__getstate__``.
+
+**Nor does the ``__context__`` of an exception,** which Python attaches unasked. A TypeError takes its place.
 """
 
 from __future__ import annotations
@@ -29,6 +31,10 @@ from concoord_ray.state_machine.tables.group_picklers import CodeReferences, Out
 from concoord_ray.state_machine.tables.groups import Group, Record
 from concoord_ray.state_machine.tables.user_code import Code, Library
 
+#: Pickle recurses along a chain of contexts.
+_MOST_CONTEXTS = 100
+_LOST_CONTEXT = "A snapshot could not keep the {} that was being handled here, since that cannot be pickled."
+
 
 class CacheSweeper:
     """Sweeps the caches of loaded groups, and of their codes. Each ``Code`` is swept once."""
@@ -48,6 +54,7 @@ class CacheSweeper:
         self._records: dict[int, Record] = {}
         self._trials: TrialSeries | None = None
         self._has_dropped = False
+        self._is_in_code = False
 
     def sweep(self, group: Group, targets: Sequence[Any] = ()) -> bool:
         """Drop from the caches of a group and its code what cannot be pickled. Return whether there was any."""
@@ -63,8 +70,10 @@ class CacheSweeper:
         # Caches are found by pickling as a snapshot does: first the data, and then the code.
         visitor = _Visitor(self._visit, self._effects, self._references)
         roots = [(record.tasks, record.instance) for record in group.objects.values()]
+        self._is_in_code = False
         or_nothing(visitor.write_apart_from_code, group, (roots, targets))
         visitor.exports = {}
+        self._is_in_code = True
         with deep_stack(), saving(self._effects):
             or_nothing(visitor.write, group, [list(code.classes.values()) for code in codes])
             # The results that an object's calls have put into these caches are in its record.
@@ -75,18 +84,28 @@ class CacheSweeper:
         return self._has_dropped
 
     def _visit(self, obj: Any) -> None:
-        """Sweep a value if it is a cache or a suspended task, and sweep its ``cached_property`` values."""
+        """Sweep a value if it is a cache, an exception or a suspended task, and also its ``cached_property`` values."""
         kind: Any = type(obj)
         if kind is CommandCache:
             self._caches.setdefault(obj.version, {})[obj] = None
             self._sweep_entries(obj.version, obj.entries, is_in_code=obj.version is not None)
         elif kind is LruCache and self._must_drop(obj):  # Python's own cache can only be cleared as a whole.
             obj.cache_clear()
+        elif issubclass(kind, BaseException):
+            self._sweep_context(obj)
         elif place := coroutines.drop_unpicklable(obj, self._must_drop):
             self.swept[self._object_id] = place
         for name in _cached_properties(kind):
             if self._must_drop(getattr(obj, "__dict__", {}).get(name)):
                 del vars(obj)[name]
+
+    def _sweep_context(self, error: BaseException) -> None:
+        context = last = error.__context__
+        for _ in range(_MOST_CONTEXTS):
+            last = None if last is None else last.__context__
+        if last is not None or (context is not None and self._must_drop(context, is_in_code=self._is_in_code)):
+            object.__setattr__(error, "__context__", TypeError(_LOST_CONTEXT.format(type(context).__name__)))
+            self._has_dropped = True
 
     def _sweep_entries(self, version: bytes | None, entries: dict[Any, Any], *, is_in_code: bool = False) -> None:
         """Sweep results of the caches that have this version, which is None for a cache that a method has made."""

@@ -17,15 +17,17 @@ from itertools import chain, islice
 from types import CellType, CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple, TypeVar
 
+from concoord_ray.coroutines.source import is_imported
 from concoord_ray.pickling.bytecode import bind, variables_of
 from concoord_ray.pickling.code_digests import digest
 from concoord_ray.pickling.code_versions import fields_of, is_dispatcher
 from concoord_ray.pickling.function_caches import CommandCache, StateProperty
 from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.value_parts import PLAIN, is_iterator
+from concoord_ray.pickling.values import is_generator_manager
 from concoord_ray.runtime.class_members import functions_in, nested_code
 from concoord_ray.runtime.safe_repr import identity
-from concoord_ray.state_machine.tables.inner_values import UNORDERED, places_in
+from concoord_ray.state_machine.tables.inner_values import UNORDERED, places_in, values_in
 
 #: A variable is compared with its initial value by a digest. The digest looks at no more than this many values.
 _BUDGET = 20_000
@@ -148,6 +150,8 @@ class Parts:
             self._add_cache(name, value.fget if kind is property else getattr(value, "__func__", value))
         if issubclass(kind, (FunctionType, *_WRAPPERS)):
             self._note_functions(name, value)
+        elif is_generator_manager(kind) and "func" in vars(value):  # It is a method's decorator.
+            self._note_functions(f"{name}.func", value.func)
         elif kind is ModuleType and goes_by_value(value):
             self._add_module(value)
         elif levels and self._has_items and (kind is dict or kind is list or kind is tuple):
@@ -201,14 +205,19 @@ class Parts:
                 new_names = islice(reversed(self.values), len(self.values) - n_before)
                 self.results |= dict.fromkeys(new_names, (name, key))
 
-    def _add_function(self, name: str, function: FunctionType) -> None:
-        """Add the globals, outer variables, defaults and attributes of a function, and its nested bytecode."""
-        namespace = function.__globals__
-        variables = variables_of(function)
+    def _add_namespace(self, namespace: dict[str, Any]) -> str:
+        """Add a dict of globals, and return the prefix for their names."""
         prefix = f"{namespace.get('__name__')}:"
         if self._see_first_time(identity(namespace)):
             self.namespaces[_unused_name(prefix, self.namespaces)] = namespace
             self._containers += namespace.keys(), namespace.values()
+        return prefix
+
+    def _add_function(self, name: str, function: FunctionType) -> None:
+        """Add the globals, outer variables, defaults and attributes of a function, and its nested bytecode."""
+        namespace = function.__globals__
+        variables = variables_of(function)
+        prefix = self._add_namespace(namespace)
         self._containers.append(vars(function).values())
         if function.__kwdefaults__:
             self._containers.append(function.__kwdefaults__.values())
@@ -252,14 +261,21 @@ class CodeVariables(Parts):
 class Exports(Parts):
     """The classes and parts of a loaded ``Code``, to which pickled data refer. ``group_data`` describes references."""
 
-    def __init__(self, code_id: bytes, classes: dict[Any, Any], names: dict[str, Any]) -> None:
-        """``classes`` has the code's classes by the id of their version, and ``names`` those with a name by that."""
+    def __init__(self, code_id: bytes, classes: dict[Any, Any], names: dict[str, Any], slot: int | None) -> None:
+        """``classes`` has the code's classes by the id of their version, and ``names`` those with a name by that.
+
+        ``slot`` is that of the snapshot for which the exports are; None if the data are written without the code.
+        """
         super().__init__(classes.values())
         self._code_id = code_id
         self._classes = classes
         self._names = names
         self._inner = self._find_inner_values()
         self._add_inner_values()
+        #: The values in the variables that have no path by which to find them again, such as the members of a set of
+        #: functions, and all beyond the limits above. Their names hold for one snapshot, whose code has their table.
+        self.unnamed = {} if slot is None else self._find_unnamed(slot)
+        self.values |= self.unnamed
         self._outside_tables = _SeenItems.of(self._searched())
         self._inside_tables = _SeenItems.of(self._in_tables)
         #: A cache of the picklers, which would take a quarter of the time of a small copy to fill again.
@@ -275,11 +291,21 @@ class Exports(Parts):
             if identity(type(self.values[variable])) in PLAIN or "/" in variable:  # That is a cache's.
                 continue
             for value, _, steps in places_in(self.values[variable], _INNER_VALUES):
-                kind: Any = type(value)
-                is_constant = kind.__hash__ is not None and kind.__eq__ is not object.__eq__
-                if steps and UNORDERED not in steps and not is_constant:
+                if steps and UNORDERED not in steps and not _is_constant(value):
                     found[f"{variable}[{''.join(steps)}]"] = value
         return found
+
+    def _find_unnamed(self, slot: int) -> dict[str, Any]:
+        named = set(map(identity, chain(self.values.values(), self.cells.values(), self.namespaces.values())))
+        roots = [self.values[variable] for variable in self.setters]
+        for namespace in self.namespaces.values():
+            if not is_imported(namespace):
+                roots += (value for key, value in namespace.items() if not key.startswith("__"))
+        for cls in self._classes.values():
+            if issubclass(type(cls), enum.EnumMeta):
+                roots += (value for member in cls.__members__.values() for value in vars(member).values())
+        others = (value for value in values_in(roots) if identity(value) not in named and not _is_constant(value))
+        return {f"@{slot}.{index}": value for index, value in enumerate(others)}
 
     def _add_inner_values(self) -> None:
         """Add those of ``_inner`` that have no name yet."""
@@ -291,6 +317,8 @@ class Exports(Parts):
                     self.cells[name] = value
             elif identity(value) not in named:
                 self.values[name] = value
+                if type(value) is FunctionType and goes_by_value(value):  # Its frames must find its globals again.
+                    self._add_namespace(value.__globals__)
 
     def is_current(self, *, in_tables: bool = True) -> bool:
         """Return whether a new search would find the same.
@@ -324,6 +352,12 @@ class Exports(Parts):
     def has_collections(self) -> bool:
         """Whether any part is a builtin collection, for which pickle calls no ``reducer_override``."""
         return any(type(value) in (list, dict, set, bytearray) for value in self.values.values())
+
+
+def _is_constant(value: Any) -> bool:
+    """Return whether a copy of a value is as good as the value, as with a date."""
+    kind: Any = type(value)
+    return kind.__hash__ is not None and kind.__eq__ is not object.__eq__
 
 
 class _SeenItems(NamedTuple):

@@ -13,7 +13,7 @@ Where the data refer to code, they contain (id of the ``Code``, reference). The 
 way are the **exports** of the ``Code``. A reference is one of:
 
 - ``("class", version id, "module:Class", fields)``
-- ``("part", name)``: a function, or the value of a variable; see ``code_parts``
+- ``("part", name)``: a function, the value of a variable, or a value inside one; see ``code_parts``
 - ``("cell", name)``: a variable of a closure itself, which a frame or a nested function shares with the code
 - ``("globals", name)``: the globals of a function that a method has created
 
@@ -37,6 +37,7 @@ from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.cloudpickle_private import pickled_name
 from concoord_ray.pickling.code_versions import PYTHON, OtherPython
 from concoord_ray.pickling.corrections import check_keys, correct, recover_corrections
+from concoord_ray.pickling.dropped_attributes import fill
 from concoord_ray.pickling.set_layouts import load_layouts
 from concoord_ray.pickling.trial_pickling import is_too_deep, size_of, snapshot_failure
 from concoord_ray.pickling.unpickling import Makers, Unpickler
@@ -60,7 +61,6 @@ from concoord_ray.state_machine.tables.group_picklers import (
     OutOfOrderPickler,
     Reference,
     StoredCodePickler,
-    fill,
     loading,
     saving,
     supplied,
@@ -114,14 +114,15 @@ class Writer:
     the check that the result can be unpickled.
     """
 
-    def __init__(self, library: Library, effects: Effects) -> None:
+    def __init__(self, library: Library, effects: Effects, slot: int | None = None) -> None:
+        """``slot`` is that of the snapshot, if the data are for one. They are then loaded together with the code."""
         self._library = library
         self._effects = effects
         #: The type of each value that was dropped.
         self.dropped: list[type] = []
         #: The number of values in the data that were written last.
         self.n_values = 0
-        self._reader = Reader(library, effects)
+        self._reader = Reader(library, effects, slot)
         self._references = CodeReferences(self._reader.parts)
         self.sweeper = CacheSweeper(library, effects, self._references)
         self._plain = DataPickler(effects, self._references)
@@ -218,7 +219,7 @@ class Writer:
         pickler.exports = self._references.without_parts(group.codes)
         try:
             with deep_stack(), saving(self._effects):
-                return data, bytes(pickler.write(group, results))
+                return data, bytes(self._retried(partial(pickler.write, group, results), group))
         except MemoryError:
             raise
         except BaseException as error:  # User code may raise anything.
@@ -264,8 +265,11 @@ class Writer:
         pickler = (
             DroppingCodePickler(self.dropped, file, is_of_group) if drops else StoredCodePickler(file, is_of_group)
         )
+        # After a sweep they may be parts of a dropped result. Such a snapshot is not kept.
+        unnamed = {} if self.sweeper.swept else self._reader.parts(code).unnamed
+        referred = {name: unnamed[name] for name in self._references.referred.get(code.id, ()) if name in unnamed}
         with deep_stack(), saving(self._effects):
-            pickler.write(code)
+            pickler.write(code, referred)
         if pickler.restores_itself and not drops:
             ClassTable({}).load(bytes(file))  # Unpickling runs user code, so check now that it works.
         return bytes(file)
@@ -313,9 +317,11 @@ def _made_by(unpickler: Any) -> Iterable[Any]:
 class Reader:
     """Loads the data of groups with the code that they were written with."""
 
-    def __init__(self, library: Library, effects: Effects) -> None:
+    def __init__(self, library: Library, effects: Effects, slot: int | None = None) -> None:
+        """``slot`` is that of the ``Writer`` whose data this reader tries."""
         self._library = library
         self._effects = effects
+        self._slot = slot
         self._parts: dict[Code, Exports] = {}
         #: The variables that the data refer to and that their code no longer has, by the code's id and their name.
         self._former: dict[tuple[bytes, str], Any] = {}
@@ -334,9 +340,9 @@ class Reader:
     def parts(self, code: Code, *, in_tables: bool = True) -> Exports:
         """Return the functions and variables of a loaded ``Code``. ``in_tables`` is for ``Exports.is_current``."""
         if code not in self._parts:
-            known = code.exports
+            known = code.exports if self._slot is None else None
             if known is None or not known.is_current(in_tables=in_tables):
-                known = code.find_exports()
+                known = code.find_exports(self._slot)
             self._parts[code] = known
         return self._parts[code]
 
@@ -496,6 +502,8 @@ class Reader:
             return self.parts(code).namespaces[name]
         if kind == "cell":
             return self.parts(code).cells.get(name) or CellType(self._resolve(code_id, ("part", name)))
+        if name in code.unnamed:
+            return code.unnamed[name]
         if name in self.parts(code).values:
             return self.parts(code).values[name]
         if (code_id, name) not in self._former:  # Other objects have changed the variable while this group was frozen.

@@ -21,7 +21,8 @@ from typing_extensions import override
 
 from concoord_ray.pickling.cloudpickle_private import copies_function, with_globals
 from concoord_ray.pickling.code_versions import PYTHON
-from concoord_ray.pickling.corrections import Corrections, count_keys
+from concoord_ray.pickling.corrections import Corrections, correct, count_keys
+from concoord_ray.pickling.dropped_attributes import halves, reduce_container
 from concoord_ray.pickling.set_layouts import SetRecorder
 from concoord_ray.pickling.state import DroppingPickler, StatePickler, runs_to_restore
 from concoord_ray.protocol.chunks import ChunkedBytes
@@ -44,6 +45,8 @@ _Exports = dict[int, tuple[bytes, Reference]]
 _NEW: Any = vars(copyreg)["__newobj__"]
 #: The kinds of references whose values are among the ``StoredCode.copies``.
 _COPIED = "part", "cell"
+#: Stands for the corrections at the end of a code's pickle.
+_CORRECTIONS = object()
 
 
 class CodeReferences:
@@ -131,6 +134,8 @@ class DataPickler(StatePickler):
 
     The classes, functions and variables in ``exports`` belong to the code, so only references to them are written.
     """
+
+    _has_contexts = True
 
     def __init__(self, effects: Effects, references: CodeReferences) -> None:
         self._output = _Output()
@@ -222,14 +227,14 @@ class DataPickler(StatePickler):
         self._corrections.note(obj, kind)
         if kind not in self._runs_to_restore:
             self._runs_to_restore[kind] = runs_to_restore(obj)
-        self.restores_itself |= self._runs_to_restore[kind]
+        self.restores_itself |= self._runs_to_restore[kind] or _has_context(obj)
         reduced = NotImplemented if kind in self._ordinary else super().reducer_override(obj)
         if address in self._deleted:
             self.reached[self._deleted[address]] = obj
         elif address in self._records:
             self.reached[self._records[address].info.object_id] = obj
-            if reduced is NotImplemented and kind not in self.dispatch_table:
-                return _reduce_object(self._records[address])
+            if reduced is NotImplemented and self.dispatch_table.get(kind) in (None, reduce_container):
+                return _reduce_object(self._records[address], self._reduce_as_pickle_does(obj))
         return reduced
 
     def _reference(self, address: int) -> tuple[bytes, Reference]:
@@ -252,6 +257,11 @@ class DataPickler(StatePickler):
         return reduced
 
 
+def _has_context(obj: Any) -> bool:
+    """Return whether this is an exception with a context. No trial has shown that such a one can be loaded."""
+    return issubclass(type(obj), BaseException) and obj.__context__ is not None
+
+
 class _Globals(NamedTuple):
     """Pickles as a reference to a dict of globals in a ``Code``."""
 
@@ -262,12 +272,11 @@ class _Globals(NamedTuple):
         return supplied, ("code", *self)
 
 
-def _reduce_object(record: Record) -> Any:
+def _reduce_object(record: Record, reduced: Any) -> Any:
     """Reduce a replicated object without naming its class.
 
     An upgrade can then change the class of this object, while other objects of the same class keep theirs.
     """
-    reduced = record.instance.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
     make, args, *state = reduced
     whose = record.info.object_id, record.code.id
     if make is _NEW and args[0] is record.code.cls:
@@ -332,29 +341,13 @@ class OutOfOrderPickler(CollectionPickler):
         return (kind.__reduce__, kind.__reduce_ex__) == (object.__reduce__, object.__reduce_ex__)
 
 
-def _halves(state: Any) -> tuple[Any, Any]:
-    """Split a pickled state into its ``__dict__`` part and its ``__slots__`` part. A missing part is None."""
-    return state if isinstance(state, tuple) else (state, None)
-
-
 def _hashable_part(state: Any) -> Any:
     """Return a pickled state without the attributes that cannot be hashed."""
     attributes, slots = (
         {name: value for name, value in (half or {}).items() if type(value).__hash__ is not None}
-        for half in _halves(state)
+        for half in halves(state)
     )
     return attributes or None, slots
-
-
-def fill(obj: Any, state: Any) -> None:
-    """Set an object's state as pickle does."""
-    attributes, slots = _halves(state)
-    if attributes:
-        for name in vars(obj).keys() & attributes.keys():  # The ``_hashable_part`` would otherwise stay in front.
-            del vars(obj)[name]
-        vars(obj).update(attributes)
-    for name, value in (slots or {}).items():
-        setattr(obj, name, value)
 
 
 class StoredCodePickler(StatePickler):
@@ -364,17 +357,21 @@ class StoredCodePickler(StatePickler):
     copy.
     """
 
+    _has_contexts = True
+
     def __init__(self, file: ChunkedBytes, is_of_group: Callable[[Any], bool]) -> None:
         self._sets = SetRecorder()
         self.persistent_id = self._sets.note
         super().__init__(file)
+        self._corrections = Corrections()
+        self.dispatch_table.update(self._corrections.reducers())
         self.restores_itself = False
         self._is_of_group = is_of_group
 
-    def write(self, code: Code) -> None:
-        """Write what ``Library.load`` reads."""
+    def write(self, code: Code, unnamed: dict[str, Any]) -> None:
+        """Write what ``Library.load`` reads. ``unnamed`` becomes ``Code.unnamed``."""
         try:
-            self.dump((code.cls, list(code.classes.values())))
+            self.dump((code.cls, list(code.classes.values()), unnamed, _CORRECTIONS))
         except TypeError as error:
             stray = next(code.strays.find(sys.maxsize), None)  # The search after each step has a limit.
             if stray is None:
@@ -386,8 +383,11 @@ class StoredCodePickler(StatePickler):
     def reducer_override(self, obj: Any) -> Any:
         if self._is_of_group(obj):
             raise state_in_code("a class attribute or global", obj)
+        if obj is _CORRECTIONS:
+            return correct, (self._corrections.of(self._sets.met, ()),)
+        self._corrections.note(obj, type(obj))
         if type(obj) not in self._ordinary:
-            self.restores_itself = self.restores_itself or runs_to_restore(obj)
+            self.restores_itself = self.restores_itself or runs_to_restore(obj) or _has_context(obj)
         return super().reducer_override(obj)
 
 

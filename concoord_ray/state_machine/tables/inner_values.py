@@ -1,6 +1,6 @@
 """Search the inside of a class attribute or a global: its containers, closures, and ordinary instances.
 
-The search has a limit, and begins with the newest item of each container.
+``places_in`` has a limit, and begins with the newest item of each container. ``values_in`` has none.
 """
 
 from __future__ import annotations
@@ -8,16 +8,21 @@ from __future__ import annotations
 import gc
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator
+from contextvars import ContextVar
 from enum import Enum
 from functools import partial
 from itertools import count, islice
 from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
-from weakref import WeakSet
+from weakref import ReferenceType, WeakSet
 
+from concoord_ray.coroutines.contexts import default_of
+from concoord_ray.pickling.aliasing import memory_owner
 from concoord_ray.pickling.code_versions import sent_version
+from concoord_ray.pickling.corrections import dict_getter, shared_dict
 from concoord_ray.pickling.paths import attributes_of
-from concoord_ray.pickling.value_parts import PLAIN
+from concoord_ray.pickling.value_parts import PLAIN, are_plain
+from concoord_ray.pickling.weak_references import object_of
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.safe_repr import identity
 
@@ -26,7 +31,7 @@ _DEEPEST = 16
 _LARGEST_SET = 2000
 #: To skip this many numbers or strings takes about as long as to look into one value.
 _PLAIN_PER_VALUE = 8
-#: The step to a member of a set whose order a snapshot may not keep.
+#: A step that may lead elsewhere after a snapshot: to a member of a set whose order is not kept, or to a weak one.
 UNORDERED = "{?}"
 _BUILTIN = frozenset({dict, list, tuple, set, frozenset})
 _PICKLING = "__reduce__", "__reduce_ex__", "__getstate__"
@@ -55,6 +60,29 @@ def places_in(root: Any, limit: int) -> Iterator[Place]:
             if identity(type(value)) not in PLAIN and identity(value) not in seen:
                 seen.add(identity(value))
                 todo.append(Place(value, place, (*place.steps, form.format(key))))
+
+
+def values_in(roots: list[Any]) -> list[Any]:
+    """Return these values and all in them that are not plain, each once. A ``__dict__`` counts if it is shared."""
+    found = {identity(root): root for root in roots}
+    todo = list(found.values())
+    dict_getters: dict[type, Any] = {}
+    for holder in todo:  # The loop appends to it.
+        kind = type(holder)
+        if kind in _BUILTIN:  # This runs no Python code for a table of numbers.
+            held = gc.get_referents(holder)
+        elif kind is ContextVar:
+            held = default_of(holder)
+        else:
+            if kind not in dict_getters:
+                dict_getters[kind] = dict_getter(kind) if _has_stored_attributes(kind) else None
+            held = [value for _, _, value in _held_by(holder)]
+            held += memory_owner(holder), shared_dict(holder, dict_getters[kind])
+        for value in () if are_plain(held) else held:
+            if identity(type(value)) not in PLAIN and identity(value) not in found:
+                found[identity(value)] = value
+                todo.append(value)
+    return todo
 
 
 def is_plain_table(root: Any, most_items: int) -> bool:
@@ -88,6 +116,8 @@ def _held_by(holder: Any) -> Iterator[tuple[str, Any, Any]]:
             yield "[{}]", index, item
     elif kind in (set, frozenset, WeakSet):
         yield from _members_of(holder)
+    elif issubclass(kind, ReferenceType):
+        yield "{}", UNORDERED, object_of(holder)
     else:
         for index, item in enumerate(_fixed_parts_of(holder)):
             yield "[{}]", index, item

@@ -1,4 +1,4 @@
-"""Refuse code that leaves a task or a future in a global, a class attribute or a closure.
+"""Refuse code that leaves a task or a future in a global, a class attribute, a closure or a shared cache.
 
 Such a variable is stored with the code, which all objects of a class share. A task is stored with its own object. So a
 snapshot could not hold ``running.add(asyncio.create_task(...))``, and would quarantine the object, long after the call.
@@ -17,10 +17,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
-from weakref import WeakSet
+from weakref import ReferenceType, WeakSet
 
 from concoord_ray import coroutines
 from concoord_ray.pickling.bytecode import variables_of
+from concoord_ray.pickling.function_caches import CommandCache
 from concoord_ray.pickling.paths import attributes_of
 from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.protocol.commands import PLAIN_TYPES
@@ -32,7 +33,7 @@ from concoord_ray.state_machine.tables.inner_values import Place, is_plain_table
 _SEARCHED_VALUES = 40
 #: To skim this many items takes about as long.
 _SKIMMED_ITEMS = 1500
-_FIXED = tuple, frozenset, partial, FunctionType, CellType, MethodType, BuiltinMethodType
+_FIXED = tuple, frozenset, partial, FunctionType, CellType, MethodType, BuiltinMethodType, ReferenceType
 _SKIPPED = frozenset({*PLAIN_TYPES, type, FunctionType, ModuleType, classmethod, staticmethod, property})
 
 
@@ -124,9 +125,10 @@ class StraySearch:
 
     def _variables(self) -> Iterator[_AssignableVariable]:
         for namespace, description, assign in self._namespaces:
-            for name, value in namespace.items():
+            for name, value in list(namespace.items()):  # The first look at an instance adds a cache to its class.
                 if type(value) not in _SKIPPED and not name.endswith("__"):
-                    yield _AssignableVariable(name, description, value, assign)
+                    contents = value.entries if type(value) is CommandCache else value
+                    yield _AssignableVariable(name, description, contents, assign)
         for cell, name, description in self._cells:
             for value in gc.get_referents(cell):  # An empty cell has none.
                 if type(value) not in _SKIPPED:

@@ -49,8 +49,8 @@ class StoredCode(msgspec.Struct, frozen=True):
     id: bytes
     #: "module:Class".
     full_name: str
-    #: The pickle of (the class, the list of all classes in ``Code.classes``), and that of the layouts of their sets.
-    #: Empty until a snapshot is taken.
+    #: The pickle of (the class, the list of all classes in ``Code.classes``, ``Code.unnamed``, corrections), and that
+    #: of the layouts of their sets. Release 0.5.0 wrote only the first two values. Empty until a snapshot is taken.
     pickled: bytes = b""
     #: The only version of Python that can load the pickle; None if the class was sent by name, not by value.
     python: tuple[int, int] | None = None
@@ -92,6 +92,7 @@ class Code:
         "shared",
         "stored",
         "strays",
+        "unnamed",
         "users",
     )
 
@@ -108,6 +109,8 @@ class Code:
         self.interface: tuple[_Interface, _Interface] | None = None
         #: The exports that the last copy of a state has found. The next can use them if no variable has changed.
         self.exports: Exports | None = None
+        #: While a snapshot is loaded: those of its ``Exports.unnamed`` to which data refer.
+        self.unnamed: dict[str, Any] = {}
         self._variables: CodeVariables | None = None
         self.shared = SharedValues({})
         self.strays = StraySearch(None, (), Parts(()))
@@ -172,9 +175,9 @@ class Code:
         counts = Counter(name for name, _ in local)
         return {**self.names, **{name: cls for name, cls in local if counts[name] == 1}}
 
-    def find_exports(self) -> Exports:
-        """Search the loaded code for all that pickled data may refer to."""
-        return Exports(self.id, self.classes, self.all_names())
+    def find_exports(self, slot: int | None = None) -> Exports:
+        """Search the loaded code for all that pickled data may refer to. ``slot`` is that of their snapshot, if any."""
+        return Exports(self.id, self.classes, self.all_names(), slot)
 
     def find_variables(self) -> CodeVariables:
         """Return the variables of the loaded code. It is searched again only if one of them was assigned to."""
@@ -312,9 +315,10 @@ class Library:
                 raise OtherPython(code.origin, stored.python or (), stored.full_name)
             unpickler = Unpickler(io.BytesIO(stored.pickled), ClassTable(self.by_id).makers)
             with numbering(code.id.hex()):
-                cls, classes = unpickler.load()
+                cls, classes, *more = unpickler.load()
                 load_layouts(unpickler)
             code.set(cls, classes)
+            code.unnamed = more[0] if more else {}
             self._add_classes(code)
         return code
 
