@@ -117,22 +117,30 @@ def holder(client: Client) -> int:
 
 
 @pytest.mark.parametrize(
-    ("kind", "args", "code"),
-    [
-        (Noting, (), r"raised in .*__setitem__ of"),
-        (Counting, (), r"raised in .*append of"),
-        (Bag, (3,), "__init__"),
-        (Window, (3, "red"), "__init__"),
-        (Votes, ({}, "red"), "__init__"),
-        (Table, (), "__init__"),
-    ],
+    ("kind", "args"),
+    [(Noting, ()), (Counting, ()), (Bag, (3,)), (Window, (3, "red")), (Votes, ({}, "red")), (Table, ()), (Sound, ())],
 )
-def test_snapshots_of_containers_that_cannot_be_restored_fail(
-    log: RestoredLog, client: Client, holder: int, kind: type, args: tuple[Any, ...], code: str
+def test_a_subclass_of_a_container_is_restored_without_its_own_methods(
+    log: RestoredLog, client: Client, holder: int, kind: type, args: tuple[Any, ...]
 ) -> None:
-    """Otherwise the log would be truncated for a useless snapshot."""
     client.call(holder, "make", kind, *args)
-    with pytest.raises(SnapshotFailed, match=rf"Holder, object {holder} called 'held'.*{code}") as failed:
+    log.restore()
+    original, restored = (machine.objects[holder].instance.held for machine in log.machines)
+    assert (restored, vars(restored), len(restored)) == (original, vars(original), 1)
+
+
+class Picky(Noting):
+    """Says itself how it is pickled, so pickle fills it by its own method."""
+
+    def __getstate__(self) -> Any:
+        return vars(self)
+
+
+def test_snapshots_of_containers_that_cannot_be_restored_fail(log: RestoredLog, client: Client, holder: int) -> None:
+    """Otherwise the log would be truncated for a useless snapshot."""
+    client.call(holder, "make", Picky)
+    text = rf"Holder, object {holder} called 'held'.*raised in .*__setitem__ of"
+    with pytest.raises(SnapshotFailed, match=text) as failed:
         log.machines[0].snapshot()
     assert failed.value.object_id == holder
     client.call(holder, "hold", [1])
@@ -140,19 +148,14 @@ def test_snapshots_of_containers_that_cannot_be_restored_fail(
     assert client.call(holder, "count") == 1
 
 
-def test_container_subclasses_that_can_be_restored_are_in_snapshots(
-    log: RestoredLog, client: Client, holder: int
-) -> None:
-    client.call(holder, "make", Sound)
-    log.restore()
-    assert log.machines[1].objects[holder].instance.count() == 1
-
-
 _INSTALLED = """
 class Bag(set):
     def __init__(self, size, *, colour):
         super().__init__()
         self.size = size
+
+    def __getstate__(self):
+        return vars(self)
 """
 
 
