@@ -95,6 +95,8 @@ class MethodFlag(IntFlag):
     NEEDS_TIME = 1 << 16
     #: Is a read that seems to write a file. Its client sends it a second time only after a failure.
     MAY_SAVE = 1 << 17
+    #: Is a read that seems to change a value, as by filling a memo.
+    MAY_CHANGE = 1 << 18
 
 
 #: A method's flags contain this once for each ref beyond the first that its ``.remote()`` returns (``num_returns``).

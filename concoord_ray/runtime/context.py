@@ -524,11 +524,11 @@ class Effects(Protocol):
         The result is empty for a read outside the log, which may draw anything.
         """
 
-    def hash_number(self, call: CallContext, class_name: str) -> int | None:
+    def hash_number(self, call: CallContext, obj: object) -> int | None:
         """Return the number for an object that is hashed for the first time; None if other replicas do not hash it."""
 
-    def may_save(self, read: CallContext) -> bool:
-        """Return whether a ``@readonly`` method seems to save something, as into a file."""
+    def may_write(self, read: CallContext) -> bool:
+        """Return whether a ``@readonly`` method seems to write a file, or to change a value."""
 
     def changing(self) -> None:
         """Announce that a primitive is about to change. Raises TypeError during a read."""

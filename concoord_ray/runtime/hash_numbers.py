@@ -8,27 +8,36 @@ Python hashes an object whose class has no ``__hash__`` by its address. On a rep
 - A pickle of replicated state gives it back before the object has its attributes, or is in any set.
 - A read that needs a new number goes through the log. It may keep the hash, in a ``defaultdict`` or a memo, and since
   Python 3.14 every tuple does.
+- A read that seems to write a file or to change a value cannot be stopped half-way, so it hashes by the address.
+  If it has made the object a key in the state, that stays its number (``hash_keys_again``). Such a read has made this
+  replica differ anyway.
 - Other code that runs on one replica only, such as a comparison, draws none. There an object without a number hashes by
   its address. That finds it in none of the state's sets, which is right: it has never been put into one.
 """
 
 from __future__ import annotations
 
+import ctypes
+import gc
 import weakref
 import zlib
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import count
-from types import MethodType, resolve_bases
+from types import FrameType, FunctionType, MethodType, ModuleType, resolve_bases
 from typing import Any
 
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.class_members import added_method, is_added_method
-from concoord_ray.runtime.context import Primitive, executing
-from concoord_ray.runtime.safe_repr import identity, type_name
+from concoord_ray.runtime.context import CallContext, Primitive, executing
+from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.runtime.stack_and_memory_limits import or_nothing
 
 #: These keep their addresses. They are keys in tables of our own, which are also used outside of the log.
 _NEVER_NUMBERED = (type, Primitive)
+#: A search for keys ends at these, which lead all over the process, and after so many values that hold others.
+_NOT_SEARCHED = (type, ModuleType, FunctionType, FrameType, CallContext)
+_MOST_SEARCHED = 2_000_000
 
 
 class _NumberEntry(weakref.ref[Any]):
@@ -124,7 +133,7 @@ def first_hash(obj: Any, *, may_draw: bool = True) -> int:
     if _series:
         number = next(_series[-1])
     elif call is not None:
-        number = call.effects.hash_number(call, type_name(kind))
+        number = call.effects.hash_number(call, obj)
     if number is None:
         return identity(obj)
     _add_entry(obj, number)
@@ -149,6 +158,35 @@ def _hidden_hash(kind: type) -> Any:
         elif is_past_ours and member is not NotImplemented:
             return member
     return object.__hash__
+
+
+# Hashes that a read has left in the state.
+
+
+def hash_keys_again(roots: list[Any]) -> None:
+    """Hash the keys of all dicts and sets among some values, and make all tuples forget the hashes that they keep."""
+    found: dict[int, Any] = {}
+    level = roots
+    while level and len(found) < _MOST_SEARCHED:
+        new = {id(value): value for value in filter(gc.is_tracked, level) if id(value) not in found}
+        found |= new
+        level = gc.get_referents(*(value for value in new.values() if not issubclass(type(value), _NOT_SEARCHED)))
+    if _TUPLES_KEEP_HASHES:
+        for value in found.values():
+            if issubclass(type(value), tuple):
+                _kept_hash(value).value = -1
+    for value in found.values():
+        if issubclass(type(value), (dict, set, frozenset)):
+            base: Any = next(base for base in (dict, set, frozenset) if issubclass(type(value), base))
+            or_nothing(list, map(hash, filter(gc.is_tracked, base.__iter__(value))))
+
+
+def _kept_hash(a_tuple: tuple[Any, ...]) -> ctypes.c_ssize_t:
+    """Return the last word before a tuple's items. Since Python 3.14 that is its hash, or -1."""
+    return ctypes.c_ssize_t.from_address(id(a_tuple) + tuple.__basicsize__ - ctypes.sizeof(ctypes.c_ssize_t))
+
+
+_TUPLES_KEEP_HASHES = hash(_NEVER_NUMBERED) == _kept_hash(_NEVER_NUMBERED).value
 
 
 # Classes.

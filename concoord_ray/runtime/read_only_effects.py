@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 from typing import Any, NoReturn
+from weakref import WeakValueDictionary
 
 from typing_extensions import override
 
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.runtime.context import CallContext, Effects
+from concoord_ray.runtime.hash_numbers import hash_keys_again
+from concoord_ray.runtime.safe_repr import identity
 
 #: To copy more attributes than this would slow every read down.
 _MOST_ATTRIBUTES = 1000
@@ -59,7 +62,7 @@ class ReadOnlyEffects(Effects):
     holds_no_more = released = _refusal("release anything")
     time_ns, wall_ns, expiry_time_ns = map(_noted_clock, ("time_ns", "wall_ns", "expiry_time_ns"))
     lead_ns, caches, can_snapshot = map(_passed_on, ("lead_ns", "caches", "can_snapshot"))
-    keeps_variable, may_save = map(_passed_on, ("keeps_variable", "may_save"))
+    keeps_variable, may_write = map(_passed_on, ("keeps_variable", "may_write"))
     describe, is_deleted, is_object = map(_passed_on, ("describe", "is_deleted", "is_object"))
     id_of, copy, key_text, named = map(_passed_on, ("id_of", "copy", "key_text", "named"))
 
@@ -79,8 +82,8 @@ class ReadOnlyEffects(Effects):
         return self._effects.seed(call) if self.is_in_log else b""
 
     @override
-    def hash_number(self, call: CallContext, class_name: str) -> int | None:
-        return self._effects.hash_number(call, class_name) if self.is_in_log else None
+    def hash_number(self, call: CallContext, obj: object) -> int | None:
+        return self._effects.hash_number(call, obj) if self.is_in_log else None
 
     @override
     def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool, kind: TextKind = TextKind.PLAIN) -> bool:
@@ -111,6 +114,9 @@ class ReadEffects(ReadOnlyEffects):
 
     #: Whether NeedsLog was raised. The method may have caught it.
     needs_log = False
+    #: The objects that the read has hashed by their addresses, and that are still alive.
+    by_address: WeakValueDictionary[int, Any] | None = None
+    _has_ended = False
     #: The ``__dict__`` of the object that is read, and a copy from before the read.
     _attributes: tuple[dict[str, Any], dict[str, Any]] | None = None
 
@@ -134,7 +140,19 @@ class ReadEffects(ReadOnlyEffects):
         raise NeedsLog
 
     @override
-    def hash_number(self, call: CallContext, class_name: str) -> int | None:
-        if not self._effects.may_save(call):  # In the log, every replica would write its checkpoint.
-            self.may_store()
+    def hash_number(self, call: CallContext, obj: object) -> int | None:
+        if self.by_address is None:
+            # In the log, every replica would write the checkpoint. And a change would be left half-done here.
+            if not self._effects.may_write(call):
+                self.may_store()
+            self.by_address = WeakValueDictionary()
+        address = identity(obj)
+        if self._has_ended:
+            return address if address in self.by_address else None
+        self.by_address[address] = obj
         return None
+
+    def keep_stored_hashes(self, roots: list[Any]) -> None:
+        """After the read, let the objects that it has made keys among these values keep their hashes for life."""
+        self._has_ended = True
+        hash_keys_again(roots)

@@ -43,6 +43,7 @@ from concoord_ray.state_machine.tables.stray_futures import find_strays, remove_
 
 #: How much of a cached result is pickled, to find out whether a snapshot can hold it.
 _TRIED_BYTES = 1 << 16
+_MAY_WRITE = int(MethodFlag.MAY_SAVE | MethodFlag.MAY_CHANGE)
 
 
 class LogEffects:
@@ -216,10 +217,10 @@ class LogEffects:
 
     # Caches of ``functools``.
 
-    def may_save(self, read: CallContext) -> bool:
-        """Return whether a read's method has ``MAY_SAVE``."""
+    def may_write(self, read: CallContext) -> bool:
+        """Return whether a read's method has ``MAY_SAVE`` or ``MAY_CHANGE``."""
         info = self.state.objects.info(read.object_id)
-        return info is not None and bool(info.methods.get(read.method, 0) & MethodFlag.MAY_SAVE)
+        return info is not None and bool(info.methods.get(read.method, 0) & _MAY_WRITE)
 
     def may_store(self) -> bool:
         """Return True: every replica fills its caches alike in the log."""

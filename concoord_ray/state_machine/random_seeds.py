@@ -12,6 +12,7 @@ from random import Random
 from concoord_ray.protocol.execution_marker import Marker
 from concoord_ray.runtime.context import CallContext, current
 from concoord_ray.runtime.hash_numbers import derive_number
+from concoord_ray.runtime.safe_repr import type_name
 from concoord_ray.state_machine.state import ReplicatedState
 
 
@@ -50,8 +51,9 @@ class RandomSeeds:
             name = f"0/{entry}/{count}"
         return self._state.entropy + f"{self._state.next_slot}/{call.object_id}/{name}".encode()
 
-    def hash_number(self, call: CallContext, class_name: str) -> int | None:
+    def hash_number(self, call: CallContext, obj: object) -> int | None:
         """Return the next number for ``runtime.hash_numbers``. Each class has a series in each stage of a call."""
+        class_name = type_name(type(obj))
         name = f"{self._state.next_slot}/{self._marker.entry}/{call.object_id}/{call.session}/{call.stage}/{class_name}"
         count = self.counts.get(name, 0) + 1
         self.counts[name] = count

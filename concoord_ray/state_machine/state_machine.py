@@ -632,7 +632,11 @@ class StateMachine:
             result = raised(ModuleNotFoundError(str(error)))
         if effects.needs_log:  # The client then sends it through the log.
             effects.undo_assignments()
-            return refuse(ProtocolViolation(f"{command.method} fills a cache, which a read cannot do."))
+            result = refuse(ProtocolViolation(f"{command.method} fills a cache, which a read cannot do."))
+        if effects.by_address and record is not None:
+            roots = [each.instance for each in record.group.objects.values()]
+            roots += (code.find_variables().by_name for code in record.group.codes if code.classes)
+            context.run(effects.keep_stored_hashes, (roots,))
         return result
 
     def _has_executed_writes_before(self, read: Entry) -> bool:

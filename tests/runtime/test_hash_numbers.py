@@ -15,6 +15,7 @@ from typing import Any, ClassVar, Protocol, runtime_checkable
 import pytest
 from msgspec.structs import replace
 
+from concoord_ray.api.timed_reads import timed_reads
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.objects.locks import Lock
 from concoord_ray.pickling import state
@@ -184,6 +185,81 @@ def test_a_read_that_goes_through_the_log_leaves_no_half_filled_attribute(log: L
     read = calling(room, "look", look)
     assert refused(log.look(read)) == "ProtocolViolation"
     assert result(client.ask(replace(read, was_read=True))) == 20
+
+
+class Hall(Room):
+    SHARED: ClassVar[dict[Any, int]] = {}
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.seats = [Seat() for _ in range(20)]
+        self.pairs = [(seat, 0) for seat in self.seats]
+        self.memos: dict[str, Any] = {}
+
+    @readonly
+    def fill_memo(self) -> int:
+        memos = self.memos
+        if "rows" not in memos:
+            memos["rows"] = {}
+            for row, seat in enumerate(self.seats):
+                memos["rows"][seat, "front"] = row
+        return int(memos["rows"][self.seats[7], "front"])
+
+    @readonly
+    def fill_shared(self) -> int:
+        return self.SHARED.setdefault(self.seats[7], 6 + len(self.SHARED))
+
+    @readonly
+    def save_visits(self, path: Path) -> int:
+        path.write_text(str(self.visits[self.seats[7]]))
+        return 6 + len(self.visits)
+
+    @readonly
+    def save_pairs(self, path: Path) -> None:
+        path.write_text(str(len(set(self.pairs))))
+
+    @readonly
+    def collect(self) -> Any:
+        rows, counts, groups = [], {"all": 0}, defaultdict(list)
+        for row, seat in enumerate(self.seats):
+            rows.append(row if seat in self.free else None)
+            counts[str(row)] = self.visits.get(seat, 0)
+            counts["all"] += 1
+            groups[row % 2].append(row)
+        return rows, counts, groups
+
+    @readonly
+    def count(self) -> None:
+        self.memos["reads"] += 1
+
+
+def create_hall(client: Client) -> int:
+    create = creation(Hall)
+    create = replace(create, methods=create.methods | timed_reads(Hall, create.methods))
+    return int(result(client.ask(create)).object_id)
+
+
+def test_a_read_may_change_the_containers_that_it_has_made() -> None:
+    flags = timed_reads(Hall, creation(Hall).methods)
+    assert {name for name in flags if flags[name] & MethodFlag.MAY_CHANGE} == {"fill_memo", "fill_shared", "count"}
+
+
+@pytest.mark.parametrize("method", ["fill_memo", "fill_shared", "save_visits"])
+def test_a_read_that_writes_runs_to_its_end_and_keeps_its_keys(tmp_path: Path, method: str) -> None:
+    log = Log()
+    client = log.open()
+    read = calling(hall := create_hall(client), method, *[tmp_path / "file"] * method.startswith("save"))
+    client.call(hall, "run", lambda hall: hall.SHARED.update(warned=0))  # On both replicas alike.
+    assert result(log.look(read)) == 7
+    assert client.call(hall, "run", lambda hall: len(set(hall.seats))) == 20
+    assert result(log.look(read)) == 7
+
+
+def test_a_read_that_saves_leaves_no_hash_in_a_tuple(tmp_path: Path) -> None:
+    client = RestoredLog().open()
+    result(client.log.look(calling(hall := create_hall(client), "save_pairs", tmp_path / "file")))
+    assert client.call(hall, "run", lambda hall: {(seat, 0) for seat in hall.seats} == set(hall.pairs))
+    assert len(client.call(hall, "open")) == 20
 
 
 def test_neither_attributes_nor_copies_nor_callers_have_the_number(client: Client, room: int) -> None:
