@@ -22,8 +22,8 @@ import gc
 import weakref
 import zlib
 from collections.abc import Callable, Iterator
-from functools import partial
-from itertools import count
+from itertools import count, repeat
+from operator import and_
 from types import FrameType, FunctionType, MethodType, ModuleType, resolve_bases
 from typing import Any
 
@@ -38,6 +38,7 @@ _NEVER_NUMBERED = (type, Primitive)
 #: A search for keys ends at these, which lead all over the process, and after so many values that hold others.
 _NOT_SEARCHED = (type, ModuleType, FunctionType, FrameType, CallContext)
 _MOST_SEARCHED = 2_000_000
+_MRO_WITHOUT_BASES = 2
 
 
 class _NumberEntry(weakref.ref[Any]):
@@ -78,9 +79,10 @@ def _add_entry(obj: Any, number: int) -> None:
     _entries[key] = entry
 
 
-def derive_number(name: str, position: int) -> int:
-    """Return the number at a position of a named series. It has 30 bits, which keeps it small in a pickle."""
-    return hash((zlib.crc32(name.encode(errors="replace")), position)) & 0x3FFFFFFF
+def series(name: str) -> Iterator[int]:
+    """Return the endless numbers that follow from a name. Each has 30 bits, which keeps it small in a pickle."""
+    checksum = zlib.crc32(name.encode(errors="replace"))
+    return map(and_, map(hash, zip(repeat(checksum), count())), repeat(0x3FFFFFFF))
 
 
 class numbering:  # noqa: N801  # Used as a function, like ``entered``.
@@ -91,7 +93,7 @@ class numbering:  # noqa: N801  # Used as a function, like ``entered``.
     """
 
     def __init__(self, name: str) -> None:
-        self._numbers = map(partial(derive_number, name), count())
+        self._numbers = series(name)
 
     def __enter__(self) -> None:
         """Begin the series."""
@@ -150,6 +152,8 @@ def _can_have_numbers(kind: type) -> bool:
 
 def _hidden_hash(kind: type) -> Any:
     """Return the ``__hash__`` that Python would have found in place of ours: ``str``'s for ``class A(Mixin, str)``."""
+    if len(kind.__mro__) == _MRO_WITHOUT_BASES:  # As most classes are.
+        return object.__hash__
     is_past_ours = False
     for base in kind.__mro__[:-1]:
         member = vars(base).get("__hash__", NotImplemented)

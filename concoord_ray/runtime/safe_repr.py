@@ -13,6 +13,8 @@ from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 #: A number that no other live object has. Users' objects and classes are told apart by identity, because comparing or
 #: hashing them may run user code. The builtin ``id`` is several times as slow in an executor: it calls the audit hook.
 identity: Callable[[object], int] = object.__hash__
+_module_of = vars(type)["__module__"].__get__
+_qualified_name_of = vars(type)["__qualname__"].__get__
 
 
 def memo_keeping(values: Iterable[object]) -> dict[int, Any]:
@@ -22,8 +24,8 @@ def memo_keeping(values: Iterable[object]) -> dict[int, Any]:
 
 def type_name(kind: type) -> str:
     """Return "module.QualifiedName" of a class, without running its metaclass's code. Builtins have no module part."""
-    module = vars(type)["__module__"].__get__(kind)
-    name = vars(type)["__qualname__"].__get__(kind)
+    module = _module_of(kind)
+    name = _qualified_name_of(kind)
     return name if module == "builtins" else f"{module if isinstance(module, str) else '?'}.{name}"
 
 

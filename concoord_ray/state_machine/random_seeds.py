@@ -7,11 +7,13 @@ that skips their calls would change random values which this object's callers ha
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterator
 from random import Random
+from typing import Any
 
 from concoord_ray.protocol.execution_marker import Marker
 from concoord_ray.runtime.context import CallContext, current
-from concoord_ray.runtime.hash_numbers import derive_number
+from concoord_ray.runtime.hash_numbers import series
 from concoord_ray.runtime.safe_repr import type_name
 from concoord_ray.state_machine.state import ReplicatedState
 
@@ -23,9 +25,9 @@ class RandomSeeds:
         self._state = state
         self._marker = marker
         #: How many generators each object has asked for in this slot, by its id; and how many seeds were taken
-        #: without a session, by entry and object id; and how many hash numbers, by the name of their series. The state
-        #: machine empties this before each slot.
-        self.counts: dict[int | tuple[int, int] | str, int] = {}
+        #: without a session, by entry and object id; and the series of hash numbers that it has begun, by their names.
+        #: The state machine empties this before each slot.
+        self.counts: dict[int | tuple[object, ...], Any] = {}
 
     def new_generator(self) -> Random:
         """Return a generator for ``concoord.random()``. Its name is the slot, the object, and a count."""
@@ -53,8 +55,8 @@ class RandomSeeds:
 
     def hash_number(self, call: CallContext, obj: object) -> int | None:
         """Return the next number for ``runtime.hash_numbers``. Each class has a series in each stage of a call."""
-        class_name = type_name(type(obj))
-        name = f"{self._state.next_slot}/{self._marker.entry}/{call.object_id}/{call.session}/{call.stage}/{class_name}"
-        count = self.counts.get(name, 0) + 1
-        self.counts[name] = count
-        return derive_number(name, count)
+        name = self._marker.entry, call.object_id, call.session, call.stage, type_name(type(obj))
+        numbers: Iterator[int] | None = self.counts.get(name)
+        if numbers is None:
+            numbers = self.counts[name] = series("/".join(map(str, (self._state.next_slot, *name))))
+        return next(numbers)

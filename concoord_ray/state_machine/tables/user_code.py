@@ -31,7 +31,7 @@ from concoord_ray.protocol.commands import About
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import is_added_method
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.runtime.hash_numbers import derive_number, give_number, numbering
+from concoord_ray.runtime.hash_numbers import give_number, numbering, series
 from concoord_ray.runtime.signatures import with_shipped_methods
 from concoord_ray.state_machine.tables.code_parts import CodeVariables, Exports, Parts, whole_digest
 from concoord_ray.state_machine.tables.shared_values import SharedValues
@@ -120,8 +120,8 @@ class Code:
         collector = ClassCollector()
         collector.dump(received)
         # Groups share these objects. A number must not depend on which of them is the first to hash one.
-        for position, obj in enumerate(collector.plain_objects):
-            give_number(obj, derive_number(f"{code_id.hex()}/unhashed", position))
+        for obj, number in zip(collector.plain_objects, series(f"{code_id.hex()}/unhashed"), strict=False):
+            give_number(obj, number)
         parts = Parts(collector.classes)
         stored = StoredCode(
             id=code_id,
