@@ -41,8 +41,8 @@ from concoord_ray.runtime.class_members import nested_code
 from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory, or_nothing
 
-#: An object that is part of a cycle is read once for each path that leads to it. The paths through a graph are
-#: countless, so the hasher gives up after this many repeated visits.
+#: The hash of an object in a cycle depends on the path within the cycle, so it is read once for each such path. The
+#: paths through a clique are countless, so the hasher gives up after this many repeated visits.
 _MAX_REPEATS = 200_000
 #: It also gives up once those visits have read this many items.
 _MAX_REPEATED_ITEMS = 5_000_000
@@ -126,6 +126,12 @@ class ExactHasher:
         #: (object, hash) for each object that was read, by its identity. The hash is None if the object leads to a
         #: cycle, since it then depends on the path. The object is stored so that its identity cannot be reused.
         self._visited: dict[int, tuple[Any, bytes | None]] = {}
+        #: The hashes of those among the latter that were read without leading back to an object that was open. Such a
+        #: hash holds again while no object is being read a second time, since no part of its cycles is open then.
+        self._closed: dict[int, bytes] = {}
+        self._n_open_repeats = 0
+        #: The lowest nesting level to which the object that is being read has led back.
+        self._lowest_level = MAX_DEPTH
         self._json_forms: _JsonForms = {}
         self._n_cycles = 0
         self._n_repeats = 0
@@ -143,6 +149,9 @@ class ExactHasher:
             _, known_hash = self._visited[key]
             if known_hash is not None:
                 return known_hash
+            if key in self._closed and not self._n_open_repeats:
+                self._n_cycles += 1
+                return self._closed[key]
             self._n_repeats += 1
         if self._n_repeats > _MAX_REPEATS or self._n_repeated_items > _MAX_REPEATED_ITEMS:
             raise NoFingerprint("they have too many cycles")
@@ -150,18 +159,27 @@ class ExactHasher:
         if depth == MAX_DEPTH:
             raise NoFingerprint(f"they are nested about {MAX_DEPTH} levels deep, or more")
 
-        cycles_before = self._n_cycles
         if key in self._open:
             self._n_cycles += 1
-            tokens = [cycle_token(depth - self._open[key])]
-        else:
-            self._open[key] = depth
-            is_repeat = key in self._visited
-            tokens = self._tokens(value)
-            self._n_repeated_items += len(tokens) if is_repeat else 0
-            del self._open[key]
-        value_hash = TOKEN_MARK + b"#" + hash_tokens(tokens)
-        self._visited[key] = value, value_hash if self._n_cycles == cycles_before else None
+            self._lowest_level = min(self._lowest_level, self._open[key])
+            return _joined([cycle_token(depth - self._open[key])])
+
+        cycles_before = self._n_cycles
+        lowest_before = self._lowest_level
+        is_repeat = key in self._visited
+        self._open[key] = self._lowest_level = depth
+        self._n_open_repeats += is_repeat
+        tokens = self._tokens(value)
+        self._n_open_repeats -= is_repeat
+        self._n_repeated_items += len(tokens) if is_repeat else 0
+        del self._open[key]
+
+        value_hash = _joined(tokens)
+        has_cycles = self._n_cycles > cycles_before
+        self._visited[key] = value, None if has_cycles else value_hash
+        if has_cycles and self._lowest_level == depth:
+            self._closed[key] = value_hash
+        self._lowest_level = min(self._lowest_level, lowest_before)
         return value_hash
 
     def _text_token(self, text: Any) -> bytes:
@@ -247,6 +265,10 @@ class ExactHasher:
         if compute is None:  # The hash that attrs stores.
             return True
         return self.hashed([stored]) == self.hashed(or_nothing(lambda: [compute(copy.copy(value))]))
+
+
+def _joined(tokens: list[bytes]) -> bytes:
+    return TOKEN_MARK + b"#" + hash_tokens(tokens)
 
 
 def _as_in_json(value: Any, known: _JsonForms) -> Any:

@@ -68,9 +68,20 @@ def sharing(large: Any) -> Any:
     return [Task(number, large) for number in range(1000)]
 
 
+def family() -> Any:
+    parent = Task("parent", [])
+    parent.after += (Task(number, parent) for number in range(100))
+    return parent
+
+
+def layers_above(last: Any) -> Any:
+    return layers(lambda number, stage: Task(number, stage or last))
+
+
 SHAPES: dict[str, Callable[[], Any]] = {
     "layers": layers,
     "layers of lists": lambda: layers(lambda _, stage: stage.copy()),
+    "layers above a cycle": lambda: layers_above(family()),
     "clique": clique,
     "clique of lists": clique_of_lists,
     "chain": chain,
@@ -162,6 +173,20 @@ def test_arguments_with_a_text_that_thousands_share_are_told_apart(monkeypatch: 
     monkeypatch.setattr(fingerprints, "_MAX_REPEATED_CHARACTERS", 1 << 20)
     first, same, other = (fingerprints.fingerprint(["x" * 9999 + end] * 2000, lambda _: None) for end in "aab")
     assert first == same != other
+
+
+@pytest.mark.parametrize("shape", ["layers", "layers above a cycle", "shared list", "repeated row"])
+def test_a_fingerprint_reads_no_shared_value_twice(monkeypatch: pytest.MonkeyPatch, shape: str) -> None:
+    monkeypatch.setattr(fingerprints, "_MAX_REPEATS", 0)
+    assert fingerprints.fingerprint(SHAPES[shape](), lambda _: None)
+
+
+def test_a_cycle_that_is_entered_at_another_place_is_read_anew() -> None:
+    def hashed(first: Any, second: Any) -> bytes:
+        return fingerprints.fingerprint([first, second.after[0], first], lambda _: None)
+
+    shared = family()
+    assert hashed(shared, shared) == hashed(family(), family())
 
 
 def test_a_sweep_reads_once_what_many_cached_results_share() -> None:
