@@ -4,7 +4,8 @@ A read waits for three things, one after another:
 
 1. **A confirmation round** that began after the read had arrived, in which a majority of the acceptors confirms the
    leader's ballot. Otherwise a leader that does not know that it is deposed would answer from an old state.
-2. **The barrier**: the log must have every slot that the leader had adopted or learned when the round began.
+2. **The barrier**: the log must have every slot that the leader had adopted or learned when the round began. For a
+   read that was sent right behind writes, it must also have those that the leader had proposed.
 3. **Its turn.** A read may run later, on a newer state, so results are made only as fast as there is room for them. The
    number of running reads is limited so that their results total about ``_READ_RESULTS_BYTES``. And if a client's
    connection is full, its reads wait until there is room, and do not hold up other clients' reads.
@@ -70,6 +71,8 @@ class Reads:
 
         # The stages of a read, in order.
         self._awaiting_round: list[Reading] = []
+        #: Whether one of those was sent right behind writes.
+        self._follows_writes = False
         self._round: _Round | None = None
         self._awaiting_barrier: deque[_Round] = deque()
         self._awaiting_turn: deque[Reading] = deque()
@@ -112,6 +115,8 @@ class Reads:
     def add(self, entry: Entry, size_bytes: int) -> None:
         """Add a read that has just arrived."""
         self._awaiting_round.append(Reading(entry, self._replica.leader.next_slot))
+        if entry.after:
+            self._follows_writes = True
         self.unanswered[entry.session, entry.seq] = size_bytes
         self._unanswered_bytes += size_bytes
 
@@ -128,6 +133,9 @@ class Reads:
             self._give_turns()
         if self._awaiting_round and self._round is None and replica.may_confirm:
             barrier = replica.read_barrier
+            if self._follows_writes:  # They have been proposed by now. Before them, the read would only be refused.
+                barrier = max(barrier, replica.leader.next_slot)
+                self._follows_writes = False
             self._round = _Round(replica.confirm(now_s), barrier, self._awaiting_round)
             self._awaiting_round = []
 

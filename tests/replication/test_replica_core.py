@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.objects import Counter, Lock, Semaphore
@@ -484,6 +485,21 @@ def test_reads_see_all_writes_and_leave_no_trace(cluster: Cluster, client: Clien
     before = cluster.leader.executor.next_slot
     assert client.read(counter, "getvalue") == 5
     assert cluster.leader.executor.next_slot == before
+
+
+def test_a_read_right_behind_a_write_waits_for_its_slot(cluster: Cluster, client: Client, counter: int) -> None:
+    core = cluster.leader.core
+    write = client.session.entry(calling(counter, "increment"), readonly=False)
+    core.receive_client(client.me, Request(write), cluster.now_s)
+    core.batcher.flush(cluster.now_s, 1)
+    late = core.replica.outputs.take().send  # The acceptors answer a ping sooner than they store a vote.
+    read = replace(client.session.entry(calling(counter, "getvalue"), readonly=True), after=(write.seq,))
+    core.receive_client(client.me, Read(read), cluster.now_s)
+    cluster.settle()
+    assert len(core.reads.unanswered) == 1
+    core.replica.outputs.send += late
+    cluster.settle()
+    assert not core.reads.unanswered
 
 
 def test_a_read_is_answered_by_the_next_leader(cluster: Cluster, client: Client, counter: int) -> None:
