@@ -97,7 +97,7 @@ class CallOrder:
             return True
         self._join_line(call)
         if call.readonly:
-            if is_shipped(call):
+            if _is_shipped(call):
                 self._last_reads[call] = None
         elif call.is_pipelined and not call.flags & GIVES_BACK:  # Releases come too seldom to be worth a log entry.
             while self._last_reads:  # In the log, these reads need not be answered before this write is sent.
@@ -200,7 +200,7 @@ class CallOrder:
             if not self._writes:
                 return True
             # Only one read is tried: if it comes too soon, any behind it would run in vain.
-            return not self._reads and not is_shipped(call) and self._may_reads_follow()
+            return not self._reads and not _is_shipped(call) and self._may_reads_follow()
         if self._reads:
             return False
         # A call that was put back waits for the later ones that are under way, so that ``_writes`` stays sorted.
@@ -219,7 +219,7 @@ class CallOrder:
         self.is_clear = not (self._writes or self._reads or self._line or self._beside)
 
 
-def is_shipped(call: PendingCall) -> bool:
+def _is_shipped(call: PendingCall) -> bool:
     """Return whether a call is of one of this package's methods. Only a user's own method has a help text."""
     return call.about is not None and type(call.command) is Call and call.command.method not in call.about.about.help
 
