@@ -22,6 +22,7 @@ from concoord_ray.pickling.exceptions import encode_exception
 from concoord_ray.pickling.paths import path_to
 from concoord_ray.pickling.trial_pickling import fault_of
 from concoord_ray.runtime import brief_repr
+from concoord_ray.runtime.hash_numbers import hash_keys_again
 from concoord_ray.state_machine.tables import code_parts
 from concoord_ray.state_machine.tables.object_listings import short_repr
 from tests.state_machine.log import Log
@@ -121,6 +122,7 @@ WALKS: dict[str, Callable[[Any], object]] = {
     "constructor": lambda value: argument_texts(Holder, (value,), {}, lambda _: None),
     "inspect": lambda value: (short_repr(Holder(value)), short_repr(Task(0, value))),
     "exception": in_exception,
+    "keys after a read": lambda value: hash_keys_again([value]),
     "path": lambda value: path_to(value, ...),
     "trial pickle": lambda value: fault_of(value, {}),
 }
