@@ -104,6 +104,8 @@ def _changes_in(code: CodeType) -> Iterator[bool]:
         del is_new[len(is_new) + min(0, n_pushed) :]
         if op in _DISPLAYS:
             is_new[-1] = True
+        elif op == "ROT_TWO":  # As in ``a, b = c, d`` in Python 3.10.
+            is_new[-2:] = is_new[-1], is_new[-2]
 
 
 def _real_name(function: FunctionType, name: str) -> str:
