@@ -67,8 +67,8 @@ class Mark(PendingCall):
             self._gate.release()  # For the next thread.
 
 
-class _Stretch:
-    """The calls between two marks."""
+class _PacedCalls:
+    """A stretch: the calls between two marks."""
 
     def __init__(self) -> None:
         self.n_calls = 0
@@ -87,9 +87,9 @@ class Pacer:
         """``place_mark`` puts a mark behind all calls so far, or returns None if they have all had their turn."""
         self._place_mark = place_mark
         #: The last stretch, the mark behind it, and the present stretch.
-        self._last = _Stretch()
+        self._last = _PacedCalls()
         self._mark: Mark | None = None
-        self._stretch = _Stretch()
+        self._stretch = _PacedCalls()
         #: By method, how many calls fill a stretch; and the wait at the end of the shortest stretch.
         self._lengths: dict[str, int] = {}
         self._least_s = math.inf
@@ -98,8 +98,8 @@ class Pacer:
         """Count a call that is about to start. If it begins a stretch, first wait for the last but one."""
         if time.monotonic() - self._stretch.called_at_s > _LOOP_ENDS_S:
             self._lengths = {}
-            self._last = _Stretch()
-            self._stretch = _Stretch()
+            self._last = _PacedCalls()
+            self._stretch = _PacedCalls()
         elif self._stretch.used > _FULL:
             self._begin_stretch(call)
         stretch = self._stretch
@@ -125,10 +125,10 @@ class Pacer:
                 return
             self._adjust_lengths(self._last, mark.ended_at_s - self._last.called_at_s)
         self._last = self._stretch
-        self._stretch = _Stretch()
+        self._stretch = _PacedCalls()
         self._mark = self._place_mark()
 
-    def _adjust_lengths(self, stretch: _Stretch, took_s: float) -> None:
+    def _adjust_lengths(self, stretch: _PacedCalls, took_s: float) -> None:
         """Scale the lengths of a stretch's methods, after its last call has waited ``took_s`` for its turn."""
         n_calls = stretch.n_calls
         if n_calls == 0:  # Its loop has ended.

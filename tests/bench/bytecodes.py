@@ -26,7 +26,7 @@ from typing import Any
 from unittest.mock import patch
 
 from concoord_ray.api.handle import Handle
-from concoord_ray.client import fast_path
+from concoord_ray.client import fast_path, pacing
 from concoord_ray.objects.locks import Lock
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Call
@@ -162,6 +162,7 @@ def _counted_members() -> Iterator[_CountedMembers]:
         with (
             patch.object(executor_process, "_PROGRAM", f"{setup}; {counting}; {main}"),
             patch.object(fast_path, "PATIENCE_S", 0.9),  # Or a busy machine would send calls the slow way.
+            patch.object(pacing, "_LEAST_CALLS", pacing._MOST_CALLS),  # As in a loop whose calls have proved quick.
             contextlib.closing(_CountedMembers(Path(directory))) as members,
         ):
             plan = SimpleNamespace(name=members.name, ensemble=members.ensemble)
