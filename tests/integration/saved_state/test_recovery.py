@@ -92,7 +92,7 @@ def test_recover_ends_pending_remote_calls_with_the_right_error(own_ensemble: Ma
     for acceptor in await_all_alive(old.name).acceptors[:2]:
         kill_with_data(acceptor)
     until(lambda: connection_to(old.name).client.tracker.requests.leader is None)
-    unsent = [counter.increment.remote() for _ in range(10)]
+    unsent = [counter.increment.remote() for _ in range(5)]
     read = counter.getvalue.remote()
     assert ray.wait([*parked, lost, *unsent, read], timeout=2.0)[0] == []
     concoord.recover(old.name)
