@@ -20,6 +20,8 @@ from tests.bench.rest import cpu_s
 _SETTLE_S = 3.0
 _WATCH_S = 4.0
 _CALL_TARGET = 3.0
+#: Missed, at about four times the cost at rest. Each wake-up is a slot, and wakes eight processes as a write does. A
+#: share that counts all of them leaves a third of the polls, makes rare timers three times as late, and still misses.
 _CPU_PERCENT_TARGET = 30
 
 
