@@ -26,9 +26,11 @@ from concoord_ray.protocol.commands import Acknowledge, Call
 
 #: The time that two stretches should take.
 _AHEAD_S = 0.1
-#: The bounds of a stretch's length. So the first eight calls never wait.
-_LEAST_CALLS = 4
+#: The bounds of a stretch's length.
+_LEAST_CALLS = 2
 _MOST_CALLS = 128
+#: A loop's first stretch may use this much more than its share, so that eight small calls never wait.
+_HEAD_START = 2.0
 #: Arguments of this size fill a stretch too, since that is known beforehand.
 _MOST_BYTES = 4 << 20
 #: The share at which a stretch is full. Six sixths add up to a little less than 1.
@@ -70,12 +72,12 @@ class Mark(PendingCall):
 class _PacedCalls:
     """A stretch: the calls between two marks."""
 
-    def __init__(self) -> None:
+    def __init__(self, head_start: float = 0.0) -> None:
         self.n_calls = 0
         #: The time of the last one.
         self.called_at_s = time.monotonic()
         #: The share of the stretch that they have used.
-        self.used = 0.0
+        self.used = -head_start
         #: Their methods, each with the length by which it was counted.
         self.lengths: dict[str, int] = {}
 
@@ -89,7 +91,7 @@ class Pacer:
         #: The last stretch, the mark behind it, and the present stretch.
         self._last = _PacedCalls()
         self._mark: Mark | None = None
-        self._stretch = _PacedCalls()
+        self._stretch = _PacedCalls(_HEAD_START)
         #: By method, how many calls fill a stretch; and the wait at the end of the shortest stretch.
         self._lengths: dict[str, int] = {}
         self._least_s = math.inf
@@ -99,7 +101,7 @@ class Pacer:
         if time.monotonic() - self._stretch.called_at_s > _LOOP_ENDS_S:
             self._lengths = {}
             self._last = _PacedCalls()
-            self._stretch = _PacedCalls()
+            self._stretch = _PacedCalls(_HEAD_START)
         elif self._stretch.used > _FULL:
             self._begin_stretch(call)
         stretch = self._stretch

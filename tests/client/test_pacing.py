@@ -53,7 +53,7 @@ class Ensemble:
         return mark
 
 
-@pytest.mark.parametrize("each_s", [0.0001, 0.003, 0.015, 0.03])
+@pytest.mark.parametrize("each_s", [0.0001, 0.003, 0.015, 0.045])
 @pytest.mark.parametrize("before", ["nothing", "another method", "a pause"])
 def test_a_loop_keeps_others_waiting_briefly(monkeypatch: pytest.MonkeyPatch, each_s: float, before: str) -> None:
     ensemble = Ensemble(monkeypatch)
