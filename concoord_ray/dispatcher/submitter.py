@@ -40,6 +40,8 @@ logger = logging.getLogger(__name__)
 TASK_RETRIES = 3
 #: So many tasks and handles of actors are kept unpickled.
 _CACHED = 4096
+#: So many of an object's calls are taken to have begun, when all are cancelled.
+_OLDEST = 1000
 _LOST = "the process that had submitted this call for a replicated object was lost, or its cluster"
 
 
@@ -129,7 +131,10 @@ class Submitter:
             self._cancel_calls_of(object_id)
 
     def _cancel_calls_of(self, object_id: int) -> None:
-        for refs in reversed(self._running.get(object_id, {}).values()):  # Else each would make room for the next.
+        running = list(self._running.get(object_id, {}).values())
+        # The oldest calls go last, or each would make room for the next. The others go in their order, since Ray
+        # searches its queue from the front.
+        for refs in (*running[_OLDEST:], *reversed(running[:_OLDEST])):
             self._cancel(refs, {})
 
     def _cancel(self, refs: dict[int, Any], keywords: dict[str, bool]) -> None:
