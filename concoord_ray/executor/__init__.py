@@ -17,7 +17,8 @@ The replica keeps consensus, the log and the leases, so these go on whatever use
    object just before that entry, in its last good state. A replica that is past the slot rolls back, or takes another's
    snapshot.
 
-A fault in a comparison only ends the checks of that object (``state_machine.tables.given_up_checks``).
+A fault in a comparison only ends the checks of that object (``state_machine.tables.given_up_checks``). One in
+unpickling the result of an outgoing call only fails that ref (``state_machine.outgoing_calls``).
 
 A fault in a read or in a snapshot leads to a fault record too, which holds from its own slot.
 Calls that were answered before a restart, and fail in the replay, are kept for ``resume`` or ``upgrade``. A group

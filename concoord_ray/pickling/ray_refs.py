@@ -35,7 +35,7 @@ of_ray: RefFunctions | None = None
 #: The ``SentRef.result_id`` of the refs that this process has got last, by Ray's id. With that id a ref that comes back
 #: to the ensemble is equal to the one that has left.
 _result_ids: OrderedDict[bytes, str] = OrderedDict()
-_MOST_RESULT_IDS = 250_000
+_MOST_RESULT_IDS = 100_000
 
 
 class ReplicatedRef:

@@ -20,9 +20,9 @@ _pack_into = _LAYOUT.pack_into
 _STEP = struct.Struct("=q")
 _BLAME = struct.Struct("=126sB")
 _BLAME_OFFSET = struct.calcsize("=4q")
-#: So many outgoing calls, or futures, take about a second to make. The extensions cover all that an object may have.
-MADE_PER_TIMEOUT = 25_000
-_MOST_EXTENSIONS = 20
+#: So many outgoing calls, or futures, take a second or two to make. The extensions cover all that an object may have.
+MADE_PER_TIMEOUT = 10_000
+_MOST_EXTENSIONS = 50
 _CAUSE_CHARACTERS = 1000
 _ACTIVITIES = {"__getstate__": "pickling", "__setstate__": "unpickling"}
 
@@ -48,6 +48,8 @@ class Position(NamedTuple):
     @property
     def activity(self) -> str:
         """The method's name for the status. Pickling is marked by the name of its hook, which most classes lack."""
+        if self.kind is FaultKind.RESULT:  # Without the id of the ref, so that all results count together.
+            return self.method.partition(" (")[0]
         return _ACTIVITIES.get(self.method, self.method)
 
     def fault(self, cause: str, *, is_missing_code: bool = False) -> FaultRecord:

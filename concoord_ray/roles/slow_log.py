@@ -183,4 +183,4 @@ def _largest(times_s: Iterable[tuple[str, float]], length_s: float) -> tuple[tup
 
 def _name_of(position: Position) -> str:
     """Return "Class.method". For a name without a class, such as "migrate" or "__del__", return "NAME of object ID"."""
-    return position.method if "." in position.method else f"{position.activity} of object {position.object_id}"
+    return position.method if "." in position.activity else f"{position.activity} of object {position.object_id}"

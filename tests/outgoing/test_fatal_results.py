@@ -85,3 +85,4 @@ def test_unpickling_does_not_restart_the_timeout_of_a_method_that_awaits_in_a_lo
     log.decide(entry)
     client.call(reader, "read_twice")
     assert positions[-1] == positions[-2]
+    assert positions[-1].activity == "the result of a Ray call"

@@ -46,7 +46,7 @@ def test_the_timeout_restarts_while_they_are_made_but_not_for_ever(kind: str, mo
         monkeypatch.setattr(module, "MADE_PER_TIMEOUT", 10)
     client = Log().open()
     maker = client.create(Maker)
-    assert [client.call(maker, "make_in_loop", kind, count) for count in (30, 300, 30)] == [3, 20, 3]
+    assert [client.call(maker, "make_in_loop", kind, count) for count in (30, 600, 30)] == [3, 50, 3]
 
 
 def test_an_await_does_not_pickle_the_refs_in_its_frame_which_lead_to_all_other_calls() -> None:
