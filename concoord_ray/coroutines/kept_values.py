@@ -29,11 +29,8 @@ from concoord_ray.coroutines.frames import Frame, arguments_of, has_begun, users
 from concoord_ray.coroutines.generators import FrameGenerator, Yield
 from concoord_ray.coroutines.iterators import WRAPPERS, Replacements, picklable
 from concoord_ray.coroutines.pickles import empty_traceback
-from concoord_ray.pickling.actor_handles import ActorHandle, ActorMethod
-from concoord_ray.pickling.ray_refs import ReplicatedRef
-from concoord_ray.pickling.ray_tasks import RemoteTask
 from concoord_ray.protocol.commands import PLAIN_TYPES
-from concoord_ray.runtime.context import Primitive, current
+from concoord_ray.runtime.context import AlwaysPicklable, Primitive, current
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import or_nothing
 
@@ -42,10 +39,9 @@ _BUDGET = 100
 
 #: These are state in their own right, or code, or have only plain parts.
 _TRUSTED = (
-    *(type, ModuleType, Primitive, asyncio.Future, asyncio.AbstractEventLoop),
+    *(type, ModuleType, Primitive, AlwaysPicklable, asyncio.Future, asyncio.AbstractEventLoop),
     *(asyncio.Event, asyncio.Lock, asyncio.Condition, asyncio.Semaphore, asyncio.Queue),
     *(ContextVar, decimal.Context, decimal.Decimal, contexts.LOCAL_CONTEXT),
-    *(ReplicatedRef, RemoteTask, ActorHandle, ActorMethod),
 )
 _CONTAINERS = frozenset({list, tuple, set, frozenset, deque})
 _MAPPINGS = frozenset({dict, OrderedDict, defaultdict, Counter})

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from concoord_ray.pickling.ray_tasks import WithOptions
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import executing
+from concoord_ray.runtime.context import AlwaysPicklable, executing
 
 NOT_BY_RAY_CLIENT = "Through Ray Client, an actor's handle cannot be stored, nor a stored one called. Use a task."
 #: The beginnings of the names that libraries look up to learn what a value is, and of Ray's own attributes.
@@ -42,7 +42,7 @@ of_ray: RayFunctions | None = None
 
 
 @stored("ActorHandle")
-class ActorHandle:
+class ActorHandle(AlwaysPicklable):
     """Stands for the handle of a Ray actor. Like that, it is compared and hashed by the actor's id."""
 
     __slots__ = ("_actor_id", "_fields")  # Any public name may be a method of the actor.

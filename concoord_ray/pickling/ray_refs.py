@@ -16,6 +16,7 @@ from typing_extensions import override
 from concoord_ray.pickling.references import Reference
 from concoord_ray.protocol.outgoing import RefResult, SentRef
 from concoord_ray.protocol.tags import stored, tagged
+from concoord_ray.runtime.context import AlwaysPicklable
 
 _OBJECT_REFS = frozenset({"ObjectRef", "ClientObjectRef", "ReadyRef", "LocalRef", "LocalTaskRef"})
 
@@ -38,7 +39,7 @@ _result_ids: OrderedDict[bytes, str] = OrderedDict()
 _MOST_RESULT_IDS = 100_000
 
 
-class ReplicatedRef:
+class ReplicatedRef(AlwaysPicklable):
     """The base of ``outgoing.refs.Ref``, by which the picklers know it."""
 
     __slots__ = ()

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
 
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import current
+from concoord_ray.runtime.context import AlwaysPicklable, current
 
 
 class TaskFunctions(NamedTuple):
@@ -32,7 +32,7 @@ of_ray: TaskFunctions | None = None
 
 
 @stored("RemoteTask")
-class RemoteTask:
+class RemoteTask(AlwaysPicklable):
     """Stands for a function with ``@ray.remote``."""
 
     __slots__ = ("code", "digest", "name", "num_returns")

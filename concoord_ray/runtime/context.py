@@ -435,6 +435,12 @@ class Waiters(Protocol):
         """Remove a waiter, wherever it is in the queue."""
 
 
+class AlwaysPicklable:
+    """A base for values that need no trial before they are kept. That of a ref would pickle all calls of its object."""
+
+    __slots__ = ()
+
+
 class KeepsTimes:
     """Base of the classes that store points in ensemble time, which have no meaning in another ensemble."""
 

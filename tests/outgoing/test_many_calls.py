@@ -35,8 +35,8 @@ class Maker:
 
     async def hold(self) -> None:
         task = RemoteTask("work", b"code", 1)
-        method = (actor := ActorHandle(b"id", "Worker", "cluster", b"")).work
-        refs = [task.remote(actor), method.remote()]
+        actor = ActorHandle(b"id", "Worker", "cluster", b"")
+        refs = [task.remote(actor), actor.work.remote()]
         await refs[0]
 
 
