@@ -87,6 +87,8 @@ _RULES = (
         concoord_ray: get delete init inspect list_objects shutdown status"""),
     Rule("asks for an address, which differs between replicas", "number things by a counter of the object",
          "builtins: id", is_sure=False),
+    Rule("reaches globals by their names, and replicas keep only those that the code itself names",
+         "keep the values in a dict", "builtins: globals", is_sure=False),
     PROCESS_SETTING,
     GLOBAL_SEED,
     RAYS_METRICS,

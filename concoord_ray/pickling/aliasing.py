@@ -45,6 +45,7 @@ from types import (
 )
 from typing import Any, NoReturn
 
+from concoord_ray.pickling.class_names import all_classes
 from concoord_ray.pickling.dropped_attributes import Reducer, faithful_reducer, set_attributes, with_attributes
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.begun_iterators import REWINDING, reduce_wrapper
@@ -60,6 +61,7 @@ _REFUSED = frozenset(
 )
 #: The attributes that the pickle of a tensor leaves out.
 _OF_TENSORS = ("grad", "_backward_hooks", "_post_accumulate_grad_hooks")
+_attributes_of_class = vars(type)["__dict__"].__get__
 _NO_GRAPH = (
     "This tensor was computed in an earlier call, and a snapshot does not keep the graph that computed it. Call "
     "backward() in the same call as the forward pass, or store tensor.detach()."
@@ -71,11 +73,21 @@ def reducers() -> dict[Any, Reducer]:
     return {
         **dict.fromkeys(_REFUSED, _refuse),
         **dict.fromkeys(REWINDING, reduce_wrapper),
-        MappingProxyType: lambda proxy: (MappingProxyType, tuple(gc.get_referents(proxy))),
+        MappingProxyType: _reduce_mapping_proxy,
         **dict.fromkeys(weakref.ProxyTypes, _reduce_weak_proxy),
         **dict.fromkeys((BuiltinMethodType, MethodWrapperType), _reduce_builtin_method),
         itertools.count: _reduce_count,
     }
+
+
+def _reduce_mapping_proxy(proxy: Any) -> Any:
+    """Reduce a proxy to its mapping. That of ``vars(cls)`` would become a copy, so it is reduced to the class."""
+    (mapping,) = gc.get_referents(proxy)
+    if type(mapping) is dict and "__doc__" in mapping:  # Every class has this, and the search takes milliseconds.
+        for cls in all_classes():
+            if gc.get_referents(_attributes_of_class(cls))[0] is mapping:
+                return vars, (cls,)
+    return MappingProxyType, (mapping,)
 
 
 def _reduce_count(counter: Any) -> Any:

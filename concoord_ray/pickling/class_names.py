@@ -53,7 +53,7 @@ def _name_copies(module: str) -> None:
     """
     # The module is read without ``getattr``, since the metaclass of any class in the process may raise there.
     read_members = vars(type)["__dict__"].__get__
-    classes = [cls for cls in _all_classes() if read_members(cls).get("__module__") == module]
+    classes = [cls for cls in all_classes() if read_members(cls).get("__module__") == module]
     outer_classes: dict[int, type] = {}
     for cls in classes:
         for name, inner in vars(cls).items():
@@ -68,7 +68,7 @@ def _name_copies(module: str) -> None:
         _copies[cls] = ".".join(reversed(names))
 
 
-def _all_classes() -> list[type]:
+def all_classes() -> list[type]:
     """Return all classes of this process."""
     classes: list[type] = [object]
     seen = {identity(object)}

@@ -226,6 +226,7 @@ def changes_setting(self: Any) -> None:
 
 UNCERTAIN: list[tuple[Callable[..., Any], str]] = [
     (lambda self, x, seen: id(x) in seen, "id()"),
+    (lambda self, name: globals().setdefault(name), "globals()"),
     (stores_global, "global TOTAL"),
     (changes_setting, ".level = ..."),
 ]

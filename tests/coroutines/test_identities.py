@@ -260,6 +260,18 @@ def test_a_frame_shares_the_attributes_of_a_variable() -> None:
     check(Updater, "update")
 
 
+def test_the_vars_of_a_class_go_on_following_it() -> None:
+    class Limits:
+        most = 1
+
+        async def raise_limit(self) -> Any:
+            attributes = vars(type(self))
+            type(self).most = await nap(2)
+            return attributes["most"]
+
+    check(Limits, "raise_limit")
+
+
 def test_a_view_shares_the_memory_of_a_variable() -> None:
     table = pytest.importorskip("numpy").zeros(2)
 
