@@ -26,9 +26,11 @@ class UnloggedDigests:
         #: This replica's digests, by slot, in order.
         self.unchecked: dict[int, SlotDigests] = {}
         #: The ensemble time at which states should be compared, None if no object waits for that; and the first slot
-        #: that does.
+        #: that does, or else the next slot.
         self.compare_at_ns: int | None = None
         self._uncompared_slot = -1
+        #: For each of the unchecked slots that has compared states, the first slot whose effects that has covered.
+        self._compared_from: dict[int, int] = {}
         #: This leadership has proposed the digests below this slot. The others have waited since ``_waiting_since_s``.
         self._proposed_below = 0
         self._waiting_since_s = inf
@@ -37,27 +39,31 @@ class UnloggedDigests:
 
     def executed(self, applied: Applied, now_s: float) -> None:
         """Keep the executor's new digests, and drop those that it has checked against the log's."""
-        self.compare_at_ns = applied.compare_at_ns
-        self._uncompared_slot = applied.uncompared_slot
         while self.unchecked:
             oldest_slot = next(iter(self.unchecked))
             if oldest_slot >= applied.unchecked_slot:
                 break
             del self.unchecked[oldest_slot]
+            self._compared_from.pop(oldest_slot, None)
         for digests in applied.digests:
             if digests.slot >= applied.unchecked_slot:
                 self.unchecked[digests.slot] = digests
                 self._waiting_since_s = min(self._waiting_since_s, now_s)
+                if digests.states:
+                    self._compared_from.setdefault(digests.slot, self._uncompared_slot)
+        self.compare_at_ns = applied.compare_at_ns
+        self._uncompared_slot = applied.next_slot if applied.compare_at_ns is None else applied.uncompared_slot
 
     def restored(self) -> None:
         """Forget all digests, because a snapshot replaces the executor's state, and brings its own."""
         self.unchecked = {}
+        self._compared_from = {}
 
     def open_slots(self) -> list[int]:
         """Return the slots that are not yet known to have left the leader's state."""
-        if self.compare_at_ns is None:
-            return list(self.unchecked)
-        return [*self.unchecked, self._uncompared_slot]
+        # A comparison has shown nothing until its digests are checked.
+        slots = [*self.unchecked, *self._compared_from.values()]
+        return slots if self.compare_at_ns is None else [*slots, self._uncompared_slot]
 
     def begin_leading(self, now_s: float) -> None:
         """Propose everything again, since the slots of an earlier leadership may be lost."""

@@ -195,7 +195,10 @@ class ReplicaRole(MessageHandler):
         if core is None or self._supervisor is None:
             return
         until_s = time.monotonic() + _CATCH_UP_S
-        while (core.checked_slot < slot or core.state.fault_records.fault) and time.monotonic() < until_s:  # noqa: ASYNC110
+        while time.monotonic() < until_s:
+            # A difference has the slot at which it was found, and may have begun earlier.
+            if core.checked_slot >= slot and not (core.anti_entropy.differences or core.state.fault_records.fault):
+                break
             await asyncio.sleep(TICK_INTERVAL_S)
         await store.sync_log()
         slot = core.applied_slot

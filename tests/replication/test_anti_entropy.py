@@ -20,7 +20,7 @@ from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.snapshot_transfer import Snapshot
 from concoord_ray.replication.state_replacement import StateReplacement
-from concoord_ray.replication.unlogged_digests import _DIGEST_BYTES
+from concoord_ray.replication.unlogged_digests import _DIGEST_BYTES, UnloggedDigests
 from tests.paxos.pieces import follower, replica, sent
 from tests.support.cluster import Client, Cluster, entry_of
 
@@ -201,6 +201,15 @@ def test_calls_share_one_comparison_and_shipped_objects_need_none() -> None:
             client.call(object_id, method)
         cluster.run(5.0)
         assert sum(batch.compares for batch in batches_since(cluster, first)) == comparisons
+
+
+def test_a_slot_is_unchecked_until_the_digests_of_its_comparison_are_checked() -> None:
+    digests = UnloggedDigests(Config())
+    digests.executed(Applied(5, unchecked_slot=5, compare_at_ns=0, uncompared_slot=3), 0.0)
+    digests.executed(Applied(7, digests=[SlotDigests(6, {}, {}, {1: (32, b"")})], unchecked_slot=6), 0.0)
+    assert min(digests.open_slots()) == 3
+    digests.executed(Applied(8, unchecked_slot=8), 0.0)
+    assert digests.open_slots() == []
 
 
 def test_a_leader_that_is_being_stopped_compares_without_a_pause(monkeypatch: pytest.MonkeyPatch) -> None:
