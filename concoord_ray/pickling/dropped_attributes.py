@@ -24,7 +24,7 @@ Reducer = Callable[[Any], Any]
 #: The descriptors of what containers have besides their items.
 _SETTINGS: dict[type, Any] = {deque: vars(deque)["maxlen"], defaultdict: vars(defaultdict)["default_factory"]}
 _PICKLING = {"__reduce__", "__reduce_ex__", "__getstate__"}
-#: The members of builtin exceptions that are set in another way, and the whole object of an AttributeError.
+#: The members of builtin exceptions that are set in another way.
 _LEFT_OUT = {"__suppress_context__", "message", "exceptions", "obj"}
 #: Classes whose pickles leave out attributes, such as those of a subclass, each with a pattern of the names to skip all
 #: the same: pandas's caches, the wrapper by which a scheduler checks the order of calls, and a metric's native part.
@@ -54,12 +54,20 @@ def _reduce_retrying(retrying: Any) -> Any:
 def dropped_from_exception(error: BaseException, *, with_context: bool) -> dict[str, Any]:
     """Return the attributes that pickle drops from an exception, in the order in which to set them."""
     dropped: dict[str, Any] = {} if error.__cause__ is None else {"__cause__": error.__cause__}
-    if with_context and error.__context__ is not None:
-        dropped["__context__"] = error.__context__
+    if with_context:
+        dropped |= context_of(error)
     # To set a cause suppresses the context, so this comes later.
     if dropped or error.__suppress_context__:
         dropped["__suppress_context__"] = error.__suppress_context__
     return dropped | _slots_of(error)
+
+
+def context_of(error: BaseException) -> dict[str, Any]:
+    """Return what Python attaches to an exception unasked: the one being handled, and the object that lacks a name."""
+    attached = {"__context__": error.__context__}
+    if issubclass(type(error), AttributeError):
+        attached["obj"] = vars(AttributeError)["obj"].__get__(error)
+    return {name: value for name, value in attached.items() if value is not None}
 
 
 def _slots_of(error: BaseException) -> dict[str, Any]:

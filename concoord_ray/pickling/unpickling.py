@@ -84,8 +84,8 @@ class Finder:
         return self._given
 
     def persistent_load(self, pid: Any) -> Any:
-        """Decode a ``pid`` from a pickler's ``persistent_id``: an array's bytes, or a handle's ids to ``resolve``."""
-        if type(pid) is bytearray:
+        """Decode a ``pid`` from a pickler's ``persistent_id``: a tuple of ids to ``resolve``, or the value itself."""
+        if type(pid) is not tuple:  # An array's bytes, or a library's collection.
             return pid
         if self._resolve is None:
             raise pickle.UnpicklingError("a handle is not allowed in this value")

@@ -75,7 +75,7 @@ from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.protocol.payloads import Closed
 from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
 from concoord_ray.runtime.class_members import without_additions
-from concoord_ray.runtime.safe_repr import annotations_of, identity, text_of
+from concoord_ray.runtime.safe_repr import annotations_of, identity, text_of, type_name
 
 _PROTOCOL = 5
 _DECORATING = contextlib.ContextDecorator, contextlib.AsyncContextDecorator
@@ -135,6 +135,8 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             return self._reduce_cache
         if is_generator_manager(kind):
             return _reduce_manager
+        if any(type_name(base) == "blinker.base.Signal" for base in kind.__mro__):
+            return _refuse_signal
         if kind.__name__ in random_generators.TYPE_NAMES:
             return _reduce_generator
         return _REDUCERS.get(kind) or self._reducer_of_ref(kind) or _reducer_of_rays_type(kind)
@@ -248,6 +250,13 @@ def _reduce_text_file(file: io.TextIOWrapper) -> Any:
     if file in (sys.stdout, sys.stderr):
         return NotImplemented
     raise TypeError("An open file cannot be replicated. Pass its path or its contents.")
+
+
+def _refuse_signal(_signal: Any) -> NoReturn:
+    raise TypeError(
+        "a Signal of blinker finds its senders and receivers by their memory addresses, so a copy would lose them. "
+        "Keep a list of callbacks instead"
+    )
 
 
 def is_generator_manager(kind: type) -> bool:

@@ -22,6 +22,7 @@ from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE
 from concoord_ray.roles.wire import WireMessage
 from concoord_ray.state_machine.state_machine import StateMachine
+from concoord_ray.testing.held_locks import in_sandbox
 from concoord_ray.testing.restarts import Restarts
 
 logger = logging.getLogger(__name__)
@@ -197,5 +198,5 @@ class InProcessReplica:
 
     @contextlib.contextmanager
     def _executing(self) -> Iterator[None]:
-        with SANDBOX, self._lock:
+        with in_sandbox(), self._lock:
             yield

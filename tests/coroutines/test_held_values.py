@@ -120,6 +120,16 @@ class Holder:
         await asyncio.sleep(1)
         return kept.__context__ is handled, lost.__context__ is not None, long.__context__ is not None
 
+    async def missing_attributes(self) -> Any:
+        errors = []
+        for owner in self, Sized(1), re.compile("a").scanner("a"):  # type: ignore[attr-defined]
+            try:
+                _ = owner.missing
+            except AttributeError as error:
+                errors.append(error)
+        await asyncio.sleep(1)
+        return errors[0].obj is self, [error.name for error in errors]
+
     async def members_of_errors(self) -> Any:
         failure = OSError()
         failure.errno = 5
@@ -191,6 +201,7 @@ class Holder:
         ("made_in_own_ways", ({"a": 1}, 2)),
         ("with_own_constructors", ({1}, "a", {2: 1}, "b")),
         ("context", (True, True, True)),
+        ("missing_attributes", (True, ["missing"] * 3)),
         ("members_of_errors", (5, True)),
         ("own_variables", ["self"]),
         ("weak_containers", ((True, 1, True), 0, 0, 0)),

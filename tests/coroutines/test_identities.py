@@ -451,3 +451,37 @@ def test_attributes_are_kept_as_the_variables_of_a_frame_are() -> None:
     client = RebornLog().open()
     object_id = client.create(Cursor)
     assert [client.call(object_id, "step") for _ in range(3)] == [(0, 1), (1, 2), (2, 3)]
+
+
+def board(version: int) -> type:
+    notes: list[int] = []
+    settings = SimpleNamespace(level=0)
+    handlers = {lambda: None, nap}
+
+    class Board:
+        VERSION = version
+
+        async def append(self) -> Any:
+            notes.append(await nap(1))
+            return len(notes)
+
+        async def update(self) -> Any:
+            vars(settings).update(level=await nap(1))
+            return settings.level
+
+        async def discard(self) -> Any:
+            handlers.discard(await nap(min(handlers, key=lambda handler: handler.__name__)))
+            return len(handlers)
+
+    return Board
+
+
+@pytest.mark.parametrize("migrate", [(), (lambda _: None,)], ids=["upgrade", "migrate"])
+@pytest.mark.parametrize("method", ["append", "update", "discard"])
+def test_a_frame_shares_the_inside_of_a_variable_after_an_upgrade(method: str, migrate: tuple[Any, ...]) -> None:
+    log = RebornLog()
+    client = log.open()
+    object_id = client.create(board(1))
+    client.park(object_id, method)
+    client.upgrade(object_id, board(2), *migrate)
+    assert list(map(result, log.pass_time(1))) == [1]

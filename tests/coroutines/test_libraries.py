@@ -67,6 +67,7 @@ class Tracer:
 DEFAULTS = Settings()
 TRACER = Tracer()
 ON_DEMAND = {}
+MARKERS, LIMITS, TAGS = [], {"most": 1}, {"a"}
 
 def variables():
     return Tracer.of_class, TRACER.current, ON_DEMAND.setdefault("key", contextvars.ContextVar("on demand"))
@@ -87,8 +88,8 @@ def install(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
         monkeypatch.setitem(sys.modules, library.__name__, library)
 
     install()
-    vars(library_sentinels)["_instances"].cache_clear()
-    vars(library_sentinels)["_sentinels"].cache_clear()
+    for search in ("_instances", "_sentinels", "_collections"):
+        vars(library_sentinels)[search].cache_clear()
     return install
 
 
@@ -99,6 +100,15 @@ class UsesGlobals:
         await asyncio.sleep(1)
         return settings.level, settings is the_library().DEFAULTS, unset is the_library().Settings.UNSET
 
+    async def hold_collections(self, most: int) -> Any:
+        names = "MARKERS", "LIMITS", "TAGS"
+        held = {name: getattr(the_library(), name) for name in names}
+        self.limits = held["LIMITS"]
+        self.limits["most"] = most
+        await asyncio.sleep(1)
+        assert self.limits is held["LIMITS"]
+        return self.limits["most"], [name for name in names if held[name] is getattr(the_library(), name)]
+
     async def trace(self) -> list[int]:
         for number, variable in enumerate(the_library().variables()):
             variable.set(number)
@@ -108,8 +118,13 @@ class UsesGlobals:
 
 @pytest.mark.parametrize(
     ("call", "expected"),
-    [(("hold", 1), (1, True, True)), (("hold", 2), (2, False, True)), (("trace",), [0, 1, 2])],
-    ids=["its own instance", "a copy of a changed one", "context variables"],
+    [
+        pytest.param(("hold", 1), (1, True, True), id="its own instance"),
+        pytest.param(("hold", 2), (2, False, True), id="a copy of a changed instance"),
+        pytest.param(("hold_collections", 1), (1, ["MARKERS", "LIMITS", "TAGS"]), id="its own collections"),
+        pytest.param(("hold_collections", 2), (2, ["MARKERS", "TAGS"]), id="a copy of a changed collection"),
+        pytest.param(("trace",), [0, 1, 2], id="context variables"),
+    ],
 )
 def test_a_new_process_finds_what_a_library_keeps(install: Any, call: tuple[Any, ...], expected: Any) -> None:
     log = Log()
@@ -155,3 +170,9 @@ def test_another_asyncio_costs_only_the_classes_that_use_it(monkeypatch: pytest.
         with pytest.raises(concoord.ConfigurationError, match=r"Sleeps uses asyncio.*is_bare_yield"):
             concoord.replicated(Sleeps).remote()
         assert concoord.replicated(Plain).remote().one() == 1
+
+
+def test_a_signal_that_knows_its_receivers_by_address_is_refused() -> None:
+    signal = type("Signal", (), {"__module__": "blinker.base"})
+    with pytest.raises(TypeError, match="memory addresses"):
+        encode(type("NamedSignal", (signal,), {})())

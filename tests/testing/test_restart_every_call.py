@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import re
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -86,3 +88,27 @@ def test_advance_raises_if_a_timer_spoils_the_state() -> None:
 def test_the_block_raises_what_no_call_has() -> None:
     with pytest.raises(SnapshotFailed, match=r"self\.rows"), local(restart_every_call=True):
         Forgetful.options(name="kept").remote().spoil.remote()
+
+
+class _Guarded:
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        self.changed = threading.Condition()
+
+    async def hold(self) -> str:
+        with self.lock, self.lock, self.changed:
+            await asyncio.sleep(0.01)
+            self.changed.notify()
+        return "released"
+
+    def try_lock(self) -> bool:
+        return self.lock.acquire(timeout=1)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_reentrant_lock_goes_to_the_thread_of_the_next_step(*, restarts: bool) -> None:
+    with local(restart_every_call=restarts), ThreadPoolExecutor(1) as pool:
+        guarded: Any = concoord.replicated(determinism="ignore")(_Guarded).remote()
+        assert guarded.hold() == "released"
+        assert guarded.try_lock()
+        assert pool.submit(guarded.try_lock).result(timeout=60)

@@ -7,7 +7,8 @@ calls. So a snapshot that has swept the cache of a function is not kept, and a f
 one slot. That would never end for a ``cached_property``, or a cache that a method has made, since each new instance
 brings another. What a snapshot cannot hold of those is just left out, as by a ``__getstate__``.
 
-**Nor does the ``__context__`` of an exception,** which Python attaches unasked. A TypeError takes its place.
+**Nor does the ``__context__`` of an exception,** which Python attaches unasked. A TypeError takes its place. The
+``obj`` of an AttributeError becomes None, as in Python's own pickles.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from typing_extensions import override
 
 from concoord_ray import coroutines
 from concoord_ray.pickling.code_versions import LruCache
+from concoord_ray.pickling.dropped_attributes import context_of
 from concoord_ray.pickling.function_caches import CommandCache
 from concoord_ray.pickling.trial_pickling import TrialSeries, fault_of, pickle_contains
 from concoord_ray.protocol.execution_marker import mark
@@ -106,6 +108,8 @@ class CacheSweeper:
         if last is not None or (context is not None and self._must_drop(context, is_in_code=self._is_in_code)):
             object.__setattr__(error, "__context__", TypeError(_LOST_CONTEXT.format(type(context).__name__)))
             self._has_dropped = True
+        if self._must_drop(context_of(error).get("obj"), is_in_code=self._is_in_code):
+            object.__setattr__(error, "obj", None)
 
     def _sweep_entries(self, version: bytes | None, entries: dict[Any, Any], *, is_in_code: bool = False) -> None:
         """Sweep results of the caches that have this version, which is None for a cache that a method has made."""

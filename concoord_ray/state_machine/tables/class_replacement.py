@@ -26,7 +26,7 @@ from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.runtime.class_members import written_hash
 from concoord_ray.runtime.safe_repr import identity
-from concoord_ray.state_machine.tables.code_parts import whole_digest
+from concoord_ray.state_machine.tables.code_parts import NO_PART, whole_digest
 from concoord_ray.state_machine.tables.family_records import Blueprint
 from concoord_ray.state_machine.tables.group_data import Loaded, Reader, Writer
 from concoord_ray.state_machine.tables.group_picklers import Reference
@@ -97,8 +97,8 @@ class Rebuild(Reader):
         self._replaced = b""
         #: The full names of the classes that an upgrade has sent.
         self._upgraded: frozenset[str] = frozenset()
-        #: Whether a ``migrate`` function will run on the copy.
-        self._migrates = False
+        #: Whether the copy gets its own copies of the code's collections.
+        self._copies_collections = False
         #: Whether the slower unpickler is needed; see ``_NeedsDefaults``.
         self._fills_defaults = False
         self._resolved: dict[tuple[bytes, Reference], Any] = {}
@@ -112,7 +112,10 @@ class Rebuild(Reader):
         self._codes += codes
         self._code_of.update((record.info.object_id, codes[0]) for record in records)
         self._replaced = records[0].code.id
-        self._migrates = migrates
+        # A failed ``migrate`` must not change a collection that other objects share. But a suspended
+        # ``LOG.append(await f())`` must not lose its write.
+        is_suspended = any(record.tasks is not None and record.tasks.pending for record in self.group.objects.values())
+        self._copies_collections = migrates and not is_suspended
         self._upgraded = frozenset(self._names)
         return self.load_again()
 
@@ -320,13 +323,8 @@ class Rebuild(Reader):
         that has an equal value. Otherwise the result is a copy of the old function or variable.
         """
         for code in self._codes:
-            values = self.parts(code).values
-            if name not in values:
-                continue
-            value = values[name]
-            # ``migrate`` gets a copy of a collection, so that a failed migration cannot change a collection that other
-            # objects share.
-            if self._migrates and isinstance(value, Collection):
+            value = self.parts(code).find(name)
+            if value is NO_PART or (self._copies_collections and isinstance(value, Collection)):
                 continue
             is_code = type(value) in (FunctionType, ModuleType) and not name.endswith("]")  # Not an item of a variable.
             if is_code or self._is_as_before(code_id, name, value):

@@ -21,13 +21,14 @@ from concoord_ray.coroutines.source import is_imported
 from concoord_ray.pickling.bytecode import bind, variables_of
 from concoord_ray.pickling.code_digests import digest
 from concoord_ray.pickling.code_versions import fields_of, is_dispatcher
+from concoord_ray.pickling.corrections import dict_getter
 from concoord_ray.pickling.function_caches import CommandCache, StateProperty
 from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.value_parts import PLAIN, is_iterator
 from concoord_ray.pickling.values import is_generator_manager
 from concoord_ray.runtime.class_members import functions_in, nested_code
 from concoord_ray.runtime.safe_repr import identity
-from concoord_ray.state_machine.tables.inner_values import UNORDERED, places_in, values_in
+from concoord_ray.state_machine.tables.inner_values import UNORDERED, places_in, shared_attributes, values_in
 
 #: A variable is compared with its initial value by a digest. The digest looks at no more than this many values.
 _BUDGET = 20_000
@@ -40,6 +41,9 @@ _MOST_REPEATED_ITEMS = 100_000
 _TABLE_ITEMS = 100
 #: Beyond those items, about this many values inside each variable get names.
 _INNER_VALUES = 2000
+#: After the name of a value, this names its ``__dict__``.
+_ATTRIBUTES = "[vars]"
+NO_PART: Any = object()
 _WRAPPERS = (classmethod, staticmethod, property, CommandCache, StateProperty)
 _NO_VARIABLES = (type, TypeVar, FunctionType, ModuleType, MemberDescriptorType, GetSetDescriptorType, *_WRAPPERS)
 
@@ -291,9 +295,23 @@ class Exports(Parts):
             if identity(type(self.values[variable])) in PLAIN or "/" in variable:  # That is a cache's.
                 continue
             for value, _, steps in places_in(self.values[variable], _INNER_VALUES):
-                if steps and UNORDERED not in steps and not _is_constant(value):
-                    found[f"{variable}[{''.join(steps)}]"] = value
+                if UNORDERED in steps or _is_constant(value):
+                    continue
+                name = f"{variable}[{''.join(steps)}]" if steps else variable
+                if steps:
+                    found[name] = value
+                if (attributes := shared_attributes(value)) is not None:
+                    found[name + _ATTRIBUTES] = attributes
         return found
+
+    def find(self, name: str) -> Any:
+        """Return the part with a name, or ``NO_PART``. A ``__dict__`` is in ``values`` only while it is shared."""
+        if name in self.values or not name.endswith(_ATTRIBUTES):
+            return self.values.get(name, NO_PART)
+        of_holder = name.removesuffix(_ATTRIBUTES)
+        holder = self._inner.get(of_holder, self.values.get(of_holder))
+        dict_of = dict_getter(type(holder))
+        return NO_PART if dict_of is None else dict_of(holder)
 
     def _find_unnamed(self, slot: int) -> dict[str, Any]:
         named = set(map(identity, chain(self.values.values(), self.cells.values(), self.namespaces.values())))

@@ -51,7 +51,7 @@ from concoord_ray.runtime.hash_numbers import numbering
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import deep_stack, or_nothing
 from concoord_ray.state_machine.tables.cache_sweep import CacheSweeper
-from concoord_ray.state_machine.tables.code_parts import Exports, whole_digest
+from concoord_ray.state_machine.tables.code_parts import NO_PART, Exports, whole_digest
 from concoord_ray.state_machine.tables.group_picklers import (
     CodeReferences,
     CollectionPickler,
@@ -504,8 +504,8 @@ class Reader:
             return self.parts(code).cells.get(name) or CellType(self._resolve(code_id, ("part", name)))
         if name in code.unnamed:
             return code.unnamed[name]
-        if name in self.parts(code).values:
-            return self.parts(code).values[name]
+        if (value := self.parts(code).find(name)) is not NO_PART:
+            return value
         if (code_id, name) not in self._former:  # Other objects have changed the variable while this group was frozen.
             self._former[code_id, name] = self._unpickle_value(code.stored.copies[name])
         return self._former[code_id, name]

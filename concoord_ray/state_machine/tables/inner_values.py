@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import gc
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
 from enum import Enum
@@ -85,6 +85,12 @@ def values_in(roots: list[Any]) -> list[Any]:
     return todo
 
 
+def shared_attributes(holder: Any) -> Any:
+    """Return the ``__dict__`` of an instance if a snapshot has it and anything else refers to it, and else None."""
+    kind = type(holder)
+    return shared_dict(holder, dict_getter(kind)) if kind.__dictoffset__ and _has_stored_attributes(kind) else None
+
+
 def is_plain_table(root: Any, most_items: int) -> bool:
     """Return whether a value has only builtin containers and values that hold nothing, among so many items at most.
 
@@ -151,8 +157,15 @@ def _members_of(members: Any) -> Iterator[tuple[str, Any, Any]]:
     hash_by_number = all(kind.__eq__ is object.__eq__ and kind.__hash__ is not object.__hash__ for kind in kinds)
     # Mere ``object()``s change their order, but nothing tells one from another.
     is_ordered = bool(kinds) and (hash_by_number or kinds == {object})
+    functions = [member for member in members if type(member) is FunctionType] if FunctionType in kinds else []
+    n_namesakes = Counter(function.__qualname__ for function in functions)
     for index, member in enumerate(members):
-        yield ("{{{}}}", index, member) if is_ordered else ("{}", UNORDERED, member)
+        if is_ordered:
+            yield "{{{}}}", index, member
+        elif type(member) is FunctionType and n_namesakes[member.__qualname__] == 1:
+            yield "{{{}}}", member.__qualname__, member
+        else:
+            yield "{}", UNORDERED, member
 
 
 def _fixed_parts_of(holder: Any) -> Iterable[Any]:
