@@ -14,6 +14,7 @@ import logging
 import os
 import sys
 from collections.abc import Iterator, Mapping
+from enum import Enum
 from itertools import pairwise
 from pathlib import Path
 from types import CellType, CodeType, FunctionType, ModuleType
@@ -24,6 +25,7 @@ from concoord_ray.api.determinism_rules import (
     NUMPYS_CLOCK,
     PROCESS_SETTING,
     REMOTE_CALL,
+    SAME_CONSTANT,
     SHARED_DICT,
     SHARED_STATE,
     Rule,
@@ -275,6 +277,8 @@ class _FunctionScan:
         """Report a value that is banned, and read the code of one that is the user's."""
         if value is os.environ:  # The only banned object that is used without a call.
             self._check_ban(value, step)
+        elif following.op == "IS_OP" and _is_copied_constant(value):
+            self._note(step, f"is {step.argument}", SAME_CONSTANT)
         elif callable(value) or isinstance(value, classmethod):
             if callable(value) and not isinstance(value, type):
                 self._scan.read(value, None)
@@ -337,6 +341,11 @@ class _FunctionScan:
 
     def _note(self, step: _Instruction, code_text: str, rule: Rule) -> None:
         self._scan.report(self._code.co_filename, step.line, code_text, rule)
+
+
+def _is_copied_constant(value: Any) -> bool:
+    """Return whether a snapshot gives the state an equal copy of a value of the code, and not that very value."""
+    return issubclass(type(value), (str, float, tuple)) and not issubclass(type(value), (Enum, _Instance))
 
 
 class _Instruction(NamedTuple):

@@ -11,6 +11,7 @@ methods. So the classes stay in this module, and no method is added or renamed.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import gc
 import logging
@@ -73,6 +74,7 @@ _KILLED_WITHIN_S = 10.0
 #: How often a registry checks that the reconciler exists.
 _RECONCILER_POLL_S = 10.0
 _TRIM_INTERVAL_S = 10.0
+_REPORT_RETRIES = 5
 
 
 def _class_of(role: Role) -> Callable[[Boot, ProcessInfo, RayDiscovery], Any]:
@@ -142,6 +144,14 @@ def _allowed_ports(config: Config) -> Sequence[int]:
         lowest, highest = config.ports
         return range(lowest, highest + 1)
     return worker_ports(ray.get_runtime_context().get_node_id())
+
+
+def _encoded_report(make_report: Callable[[], object]) -> bytes:
+    """Make and encode a report beside the role's thread, which may change a dict or a deque while this reads it."""
+    for _ in range(_REPORT_RETRIES):
+        with contextlib.suppress(RuntimeError):  # One with another cause comes again below.
+            return msgspec.msgpack.encode(make_report())
+    return msgspec.msgpack.encode(make_report())
 
 
 class RoleActor:
@@ -238,7 +248,7 @@ class RoleActor:
             return msgspec.msgpack.encode(self._fault)
         if self._role.messenger.fault is not None:
             return msgspec.msgpack.encode(str(self._role.messenger.fault))
-        return msgspec.msgpack.encode(self._role.messenger.own_report())
+        return _encoded_report(self._role.messenger.own_report)
 
     @ray.method(concurrency_group=_STATUS)
     async def log_to(self, where: str, level: str = "INFO") -> None:

@@ -40,6 +40,7 @@ from types import (
     CellType,
     MappingProxyType,
     MethodDescriptorType,
+    MethodType,
     MethodWrapperType,
     WrapperDescriptorType,
 )
@@ -76,6 +77,7 @@ def reducers() -> dict[Any, Reducer]:
         MappingProxyType: _reduce_mapping_proxy,
         **dict.fromkeys(weakref.ProxyTypes, _reduce_weak_proxy),
         **dict.fromkeys((BuiltinMethodType, MethodWrapperType), _reduce_builtin_method),
+        MethodType: _reduce_method,
         itertools.count: _reduce_count,
     }
 
@@ -100,6 +102,14 @@ def _reduce_count(counter: Any) -> Any:
 
 def _reduce_weak_proxy(proxy: Any) -> Any:
     return weakref.proxy, (proxy.__reduce_ex__.__self__,)  # Only a bound method gives the object away.
+
+
+def _reduce_method(method: Any) -> Any:
+    """Reduce a bound method. ``ExitStack`` binds the ``__exit__`` of a lock by hand, whose class pickle cannot name."""
+    function = method.__func__
+    if type(function) is MethodDescriptorType and function.__objclass__ is type(method.__self__):
+        return getattr, (method.__self__, function.__name__)
+    return MethodType, (function, method.__self__)
 
 
 def _reduce_builtin_method(method: Any) -> Any:

@@ -224,9 +224,11 @@ def changes_setting(self: Any) -> None:
     settings.level = 2
 
 
+STOP = "stop"
 UNCERTAIN: list[tuple[Callable[..., Any], str]] = [
     (lambda self, x, seen: id(x) in seen, "id()"),
     (lambda self, name: globals().setdefault(name), "globals()"),
+    (lambda self, item: item is STOP, "is STOP"),
     (stores_global, "global TOTAL"),
     (changes_setting, ".level = ..."),
 ]

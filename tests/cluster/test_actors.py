@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 import ray
 
-from concoord_ray.cluster import discovery, gcs, member_requests, named_actors
+from concoord_ray.cluster import actors, discovery, gcs, member_requests, named_actors
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import Role, View
@@ -75,3 +75,12 @@ def test_a_member_finds_the_first_view(monkeypatch: pytest.MonkeyPatch, is_annou
     if is_announced:
         finder.view_announced.set()
     assert asyncio.run(asyncio.wait_for(finder.view(), 30)) == view
+
+
+async def test_a_report_is_made_again_if_the_role_has_changed_what_it_reads() -> None:
+    own_report = Mock(side_effect=[RuntimeError("deque mutated during iteration"), "the report"])
+    actor = Mock(_role=Mock(messenger=Mock(fault=None, own_report=own_report)))
+    assert b"the report" in await actors.RoleActor.describe(actor)
+    own_report.side_effect = RuntimeError("it does not listen yet")
+    with pytest.raises(RuntimeError, match="listen"):
+        await actors.RoleActor.describe(actor)

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import configparser
+import contextlib
 import dataclasses
+import decimal
 import enum
 import functools
 import itertools
 import re
+import threading
 import traceback
 import weakref
 from collections import Counter, OrderedDict
@@ -130,6 +133,15 @@ class Holder:
         await asyncio.sleep(1)
         return errors[0].obj is self, [error.name for error in errors]
 
+    async def exit_stack(self) -> Any:
+        lock = threading.Lock()
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(lock)
+            stack.enter_context(decimal.localcontext()).prec = 3
+            await asyncio.sleep(1)
+            inside = lock.locked(), decimal.getcontext().prec
+        return inside, lock.locked(), decimal.getcontext().prec
+
     async def members_of_errors(self) -> Any:
         failure = OSError()
         failure.errno = 5
@@ -201,6 +213,7 @@ class Holder:
         ("made_in_own_ways", ({"a": 1}, 2)),
         ("with_own_constructors", ({1}, "a", {2: 1}, "b")),
         ("context", (True, True, True)),
+        ("exit_stack", ((True, 3), False, 28)),
         ("missing_attributes", (True, ["missing"] * 3)),
         ("members_of_errors", (5, True)),
         ("own_variables", ["self"]),

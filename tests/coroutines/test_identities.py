@@ -21,7 +21,7 @@ from concoord_ray.state_machine.tables.group_data import Reader, Writer
 from tests.coroutines.restored import RebornLog
 from tests.coroutines.test_differential import VirtualLoop
 from tests.coroutines.test_held_values import Recent
-from tests.state_machine.log import Log, calling, result
+from tests.state_machine.log import Log, calling, error, result, upgrading
 
 
 def check(cls: type, method: str, *arguments: Any) -> None:
@@ -457,6 +457,9 @@ def board(version: int) -> type:
     notes: list[int] = []
     settings = SimpleNamespace(level=0)
     handlers = {lambda: None, nap}
+    by_name: dict[str, list[int]] = {}
+    in_order: list[list[int]] = []
+    listeners: set[Any] = set()
 
     class Board:
         VERSION = version
@@ -473,11 +476,22 @@ def board(version: int) -> type:
             handlers.discard(await nap(min(handlers, key=lambda handler: handler.__name__)))
             return len(handlers)
 
+        async def share(self) -> Any:
+            in_order.append(by_name.setdefault("a", []))
+            in_order[0].append(await nap(1))
+            return len(by_name["a"])
+
+        async def listen(self) -> Any:
+            callbacks = [lambda: None for _ in range(2)]
+            listeners.update(callbacks)
+            listeners.discard(await nap(callbacks[0]))
+            return len(listeners)
+
     return Board
 
 
 @pytest.mark.parametrize("migrate", [(), (lambda _: None,)], ids=["upgrade", "migrate"])
-@pytest.mark.parametrize("method", ["append", "update", "discard"])
+@pytest.mark.parametrize("method", ["append", "update", "discard", "share", "listen"])
 def test_a_frame_shares_the_inside_of_a_variable_after_an_upgrade(method: str, migrate: tuple[Any, ...]) -> None:
     log = RebornLog()
     client = log.open()
@@ -485,3 +499,23 @@ def test_a_frame_shares_the_inside_of_a_variable_after_an_upgrade(method: str, m
     client.park(object_id, method)
     client.upgrade(object_id, board(2), *migrate)
     assert list(map(result, log.pass_time(1))) == [1]
+
+
+def test_a_failed_migration_changes_no_variable_though_a_call_is_suspended() -> None:
+    limits = [5]
+
+    class Limited:
+        def __init__(self) -> None:
+            self.limits = limits
+
+        async def most(self) -> Any:
+            await nap()
+            return self.limits + limits
+
+    log = RebornLog()
+    client = log.open()
+    object_id = client.create(Limited)
+    client.park(object_id, "most")
+    reply = client.ask(upgrading(object_id, Limited, lambda self: self.limits.pop() // 0, force=True))
+    assert isinstance(error(reply), ZeroDivisionError)
+    assert list(map(result, log.pass_time(1))) == [[5, 5]]

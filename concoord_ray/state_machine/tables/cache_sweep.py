@@ -108,8 +108,10 @@ class CacheSweeper:
         if last is not None or (context is not None and self._must_drop(context, is_in_code=self._is_in_code)):
             object.__setattr__(error, "__context__", TypeError(_LOST_CONTEXT.format(type(context).__name__)))
             self._has_dropped = True
-        if self._must_drop(context_of(error).get("obj"), is_in_code=self._is_in_code):
+        owner = context_of(error).get("obj")  # It may also be too deep, or fail to load, so it gets no trial.
+        if owner is not None and (self._is_in_code or identity(owner) not in self._records):
             object.__setattr__(error, "obj", None)
+            self._has_dropped = True
 
     def _sweep_entries(self, version: bytes | None, entries: dict[Any, Any], *, is_in_code: bool = False) -> None:
         """Sweep results of the caches that have this version, which is None for a cache that a method has made."""

@@ -31,8 +31,12 @@ from concoord_ray.state_machine.tables.family_records import Blueprint
 from concoord_ray.state_machine.tables.group_data import Loaded, Reader, Writer
 from concoord_ray.state_machine.tables.group_picklers import Reference
 from concoord_ray.state_machine.tables.groups import Group, Record, Stub
+from concoord_ray.state_machine.tables.inner_values import values_in
 from concoord_ray.state_machine.tables.object_table import TableEffects
 from concoord_ray.state_machine.tables.user_code import LOCAL, Code, Library
+
+#: No snapshot has this slot, so the names of its ``Exports.unnamed`` are new.
+_NO_SLOT = -1
 
 
 def align_classes(group: Group, names: dict[str, Any], library: Library, effects: TableEffects) -> None:
@@ -97,8 +101,12 @@ class Rebuild(Reader):
         self._replaced = b""
         #: The full names of the classes that an upgrade has sent.
         self._upgraded: frozenset[str] = frozenset()
-        #: Whether the copy gets its own copies of the code's collections.
-        self._copies_collections = False
+        #: Whether a ``migrate`` function will run on the copy.
+        self._migrates = False
+        #: The identities of all that the objects have in their attributes. None unless a task is suspended.
+        self._in_attributes: set[int] | None = None
+        #: ``Writer.write_together`` of the variables that the new code takes over. Empty if the group is not loaded.
+        self._carried = b""
         #: Whether the slower unpickler is needed; see ``_NeedsDefaults``.
         self._fills_defaults = False
         self._resolved: dict[tuple[bytes, Reference], Any] = {}
@@ -112,10 +120,7 @@ class Rebuild(Reader):
         self._codes += codes
         self._code_of.update((record.info.object_id, codes[0]) for record in records)
         self._replaced = records[0].code.id
-        # A failed ``migrate`` must not change a collection that other objects share. But a suspended
-        # ``LOG.append(await f())`` must not lose its write.
-        is_suspended = any(record.tasks is not None and record.tasks.pending for record in self.group.objects.values())
-        self._copies_collections = migrates and not is_suspended
+        self._migrates = migrates
         self._upgraded = frozenset(self._names)
         return self.load_again()
 
@@ -125,13 +130,7 @@ class Rebuild(Reader):
         If the group is frozen, the copy has None in place of values that cannot be pickled, as in a snapshot.
         """
         group = self.group
-        data = self.group.data
-        if data is None:
-            writer = Writer(self._library, self._effects)
-            drops = group.frozen is not None
-            self._old_targets = self._inbound.of(group)
-            data = writer.write(group, self._old_targets, drops=drops)
-            self._stored = {code.id: writer.with_copies(code, group, drops=drops) for code in group.codes}
+        data = self._write() if group.data is None else group.data
         try:
             loaded = self.load(group, data)
         except _NeedsDefaults:
@@ -143,6 +142,23 @@ class Rebuild(Reader):
             if has_new_code and type(instance) not in (code.cls, Blueprint, NoneType):
                 object.__setattr__(instance, "__class__", code.cls)  # Its own ``__reduce__`` has named the old class.
         return loaded
+
+    def _write(self) -> ChunkedBytes:
+        """Pickle the loaded group, and the variables that its copy needs."""
+        group = self.group
+        records = group.objects.values()
+        is_suspended = any(record.tasks is not None and record.tasks.pending for record in records)
+        # A frame may hold any value inside a variable. To find them all is too slow for each key of a family.
+        writer = Writer(self._library, self._effects, _NO_SLOT if is_suspended else None)
+        drops = group.frozen is not None
+        self._old_targets = self._inbound.of(group)
+        data = writer.write(group, self._old_targets, drops=drops)
+        self._stored = {code.id: writer.with_copies(code, group, drops=drops) for code in group.codes}
+        if names := self._carried_names():
+            self._carried = writer.write_together(self._library.codes[self._replaced], names, group, drops=drops)
+        if is_suspended and self._migrates:
+            self._in_attributes = set(map(identity, values_in([record.instance for record in records])))
+        return data
 
     @property
     def functions(self) -> list[FunctionType]:
@@ -221,18 +237,28 @@ class Rebuild(Reader):
                 if record.code not in kept:
                     kept[record.code] = self._keep(record.code)
                 self._code_of[object_id] = kept[record.code]
-        # Copy the variables only if no other object uses the new code yet. Otherwise the copies would overwrite values
-        # that those other objects rely on.
-        if self._replaced and self._codes[0].users == 1:
-            self._carry_over_variables(self._codes[0])
+        if names := self._carried_names():
+            self._carry_over_variables(names)
 
-    def _carry_over_variables(self, new_code: Code) -> None:
-        """Give the new code's variables the values that methods have given to those of the replaced code."""
-        parts = self.parts(new_code)
-        for name in self._stored[self._replaced].changed:
-            if name in parts.setters and not self._is_as_before(self._replaced, name, parts.values[name]):
+    def _carried_names(self) -> list[str]:
+        """Return the variables of the new code that methods have changed in the replaced code.
+
+        There are none if other objects use the new code already, since copies would overwrite what they rely on.
+        """
+        if not self._replaced or self._codes[0].users != 1:
+            return []
+        return [name for name in self._stored[self._replaced].changed if name in self.parts(self._codes[0]).setters]
+
+    def _carry_over_variables(self, names: list[str]) -> None:
+        """Give these variables of the new code the values that they have in the replaced code."""
+        if self._carried:
+            together = self._unpickle_value(self._carried)
+            self._resolved |= {(self._replaced, ("copy", name)): value for name, value in together.items()}
+        parts = self.parts(self._codes[0])
+        for name in names:
+            if not self._is_as_before(self._replaced, name, parts.values[name]):
                 parts.assign(name, self._copy(self._replaced, name))
-        del self._parts[new_code]  # The data may refer to items of the variables, so these must be found again.
+        del self._parts[self._codes[0]]  # The data may refer to items of the variables, so these must be found again.
 
     def _is_as_before(self, code_id: bytes, name: str, value: Any) -> bool:
         """Return whether a variable of the old code is equal to ``value``."""
@@ -324,7 +350,7 @@ class Rebuild(Reader):
         """
         for code in self._codes:
             value = self.parts(code).find(name)
-            if value is NO_PART or (self._copies_collections and isinstance(value, Collection)):
+            if value is NO_PART or (isinstance(value, Collection) and self._is_open_to_migrate(code_id, name)):
                 continue
             is_code = type(value) in (FunctionType, ModuleType) and not name.endswith("]")  # Not an item of a variable.
             if is_code or self._is_as_before(code_id, name, value):
@@ -333,6 +359,16 @@ class Rebuild(Reader):
         if len(self._groups) > 1 and type(copy) not in (FunctionType, ModuleType):
             raise WouldShare
         return copy
+
+    def _is_open_to_migrate(self, code_id: bytes, name: str) -> bool:
+        """Return whether ``migrate`` can reach a part of the old code through an attribute.
+
+        It then gets a copy of a collection, so that it cannot change one that other objects share. But one that only a
+        frame holds stays shared, or a suspended ``LOG.append(await f())`` would lose its write.
+        """
+        if self._in_attributes is None:
+            return self._migrates
+        return identity(self.parts(self._library.codes[code_id]).find(name)) in self._in_attributes
 
     def _resolve_cell(self, code_id: bytes, name: str) -> CellType:
         """Return the new code's variable of a closure if it has the value that the data need; or else a new one."""

@@ -242,6 +242,19 @@ class Writer:
                 copies[name] = bytes(self._retried(partial(pickler.write, user, parts.values[name]), user))
         return msgspec.structs.replace(stored, changed=changed, copies=copies)
 
+    def write_together(self, code: Code, names: Iterable[str], user: Group, *, drops: bool = False) -> bytes:
+        """Return one pickle of these variables by their names, so that their copies share what they share.
+
+        It also has those of ``Exports.unnamed`` that the data written so far refer to.
+        """
+        parts = self._reader.parts(code)
+        unnamed = filter(parts.unnamed.__contains__, self._references.referred[code.id])
+        values = {name: parts.values[name] for name in (*names, *unnamed)}
+        pickler = self._out_of_order(drops=drops)
+        pickler.exports = self._references.without_parts((code,))
+        with deep_stack(), saving(self._effects):
+            return bytes(self._retried(partial(pickler.write, user, values), user))
+
     def write_code(
         self, code: Code, user: Group, is_of_group: Callable[[Any], bool], *, drops: bool = False
     ) -> StoredCode:
