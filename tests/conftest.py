@@ -21,6 +21,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from concoord_ray.classic.private_files import create_token
+from concoord_ray.pickling.state import without_collections
 from tests.pickling.releases import Load, loader
 from tests.state_machine.log import Client, Log
 from tests.support.certificates import make_certificates
@@ -29,7 +30,12 @@ from tests.support.seeds import SEED
 # An example's duration depends more on the machine's other work than on the code. Nor do the examples depend on earlier
 # runs, or on the literals of the modules that the tests so far have happened to import.
 settings.register_profile(
-    "repeatable", deadline=None, database=None, derandomize=not SEED, suppress_health_check=[HealthCheck.too_slow]
+    "repeatable",
+    deadline=None,
+    database=None,
+    derandomize=not SEED,
+    max_examples=100 if SEED else 20,  # `make test-all` has a seed, and runs these tests again with fresh examples.
+    suppress_health_check=[HealthCheck.too_slow],
 )
 settings.load_profile("repeatable")
 vars(providers)["_get_local_constants"] = vars(providers)["Constants"]
@@ -85,6 +91,13 @@ def pytest_configure(config: pytest.Config) -> None:
     for name in ("SUDO_USER", "CONCOORD_TOKEN"):
         os.environ.pop(name, None)
     create_token(Path(home.name, ".ray", "auth_token"))  # `ray start` creates none.
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Import the tests without the garbage collector, which would take a fifth of that time."""
+    with without_collections():
+        return (yield)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -103,9 +103,8 @@ def find_leaks(
     raise AssertionError("it counts for ever")
 
 
-@pytest.mark.parametrize(
-    "cls", [Lock, *(pytest.param(cls, marks=pytest.mark.slow) for cls in (Semaphore, RLock, Condition))]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("cls", [Lock, Semaphore, RLock, Condition])
 def test_an_interrupted_with_block_releases_its_lock(ensemble: LocalEnsemble, cls: type) -> None:
     thing = ensemble.make(cls)
 

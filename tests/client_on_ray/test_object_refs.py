@@ -94,6 +94,7 @@ def test_an_object_is_deleted_with_its_last_handle(here: LocalEnsemble) -> None:
     assert objects(here) == ["Counter"]
 
 
+@pytest.mark.slow
 def test_short_lived_objects_leave_nothing_behind(here: LocalEnsemble) -> None:
     most = 0
     for _ in range(500):

@@ -50,6 +50,7 @@ def site(wheel: Path) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_the_plugin_imports_nothing_until_a_fixture_is_used(site: Path, tmp_path: Path) -> None:
     (tmp_path / "test_user.py").write_text(
         "from sys import modules\n"

@@ -24,6 +24,7 @@ QUICK: dict[str, Any] = {"snapshot_log_bytes": 1000, "truncate_slots": 5, "heart
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
+@pytest.mark.slow
 def test_all_members_restart_with_their_data(is_removed: bool) -> None:
     with members(acceptors=3, replicas=2, snapshot_log_bytes=1000, truncate_slots=5, disk_retry_s=0.05) as here:
         increment, temp_dir = calling(here.create(Counter).object_id, "increment"), Path(here.temp_dir.name)
