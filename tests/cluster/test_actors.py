@@ -80,7 +80,8 @@ def test_a_member_finds_the_first_view(monkeypatch: pytest.MonkeyPatch, is_annou
 async def test_a_report_is_made_again_if_the_role_has_changed_what_it_reads() -> None:
     own_report = Mock(side_effect=[RuntimeError("deque mutated during iteration"), "the report"])
     actor = Mock(_role=Mock(messenger=Mock(fault=None, own_report=own_report)))
-    assert b"the report" in await actors.RoleActor.describe(actor)
+    describe: Any = actors.RoleActor.describe
+    assert b"the report" in await describe(actor)
     own_report.side_effect = RuntimeError("it does not listen yet")
     with pytest.raises(RuntimeError, match="listen"):
-        await actors.RoleActor.describe(actor)
+        await describe(actor)

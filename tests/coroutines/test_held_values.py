@@ -125,7 +125,8 @@ class Holder:
 
     async def missing_attributes(self) -> Any:
         errors = []
-        for owner in self, Sized(1), re.compile("a").scanner("a"):  # type: ignore[attr-defined]
+        owner: Any
+        for owner in self, Sized(1), re.finditer("a", "a"):
             try:
                 _ = owner.missing
             except AttributeError as error:
