@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import sys
 from contextvars import ContextVar, copy_context
 from typing import Any
 
@@ -90,11 +91,40 @@ class Idioms:
     async def unpacked(self) -> Any:
         return [await each for each in asyncio.as_completed(*[[nap(1)]])]
 
+    async def formats(self) -> Any:
+        items = [1]
+        return f"{items!r:>5} {await nap(items.pop())} {items}"
+
+    async def ended_generator(self) -> Any:
+        async def naps() -> Any:
+            yield await nap(1)
+
+        stream = naps()
+        return [item async for item in stream], await anext(stream, "ended")
+
+    async def uncancels(self) -> Any:
+        task: Any = asyncio.current_task()
+        await nap()
+        return task.uncancel() if sys.version_info >= (3, 11) else 0
+
     async def coroutine(self) -> None:
         asyncio.create_task(nap()).get_coro()
 
 
-@pytest.mark.parametrize("method", ["exceptions", "callbacks", "awaitables", "loops", "comparisons", "unpacked"])
+@pytest.mark.parametrize(
+    "method",
+    [
+        "exceptions",
+        "callbacks",
+        "awaitables",
+        "loops",
+        "comparisons",
+        "unpacked",
+        "formats",
+        "ended_generator",
+        "uncancels",
+    ],
+)
 def test_an_idiom_gives_what_it_does_in_asyncio(method: str) -> None:
     check(Idioms, method)
 
@@ -102,3 +132,14 @@ def test_an_idiom_gives_what_it_does_in_asyncio(method: str) -> None:
 def test_a_task_says_why_it_has_no_coroutine() -> None:
     client = Log().open()
     assert "cannot use Task.get_coro" in str(error(client.ask(calling(client.create(Idioms), "coroutine"))))
+
+
+def test_an_answered_call_leaves_its_wait_queue() -> None:
+    log = Log()
+    client = log.open()
+    object_id = client.create(Idioms)
+    client.park(object_id, "uncancels")
+    tasks: Any = log.machines[0].objects.record(object_id).tasks
+    assert list(map(len, tasks._wait_queues())) == [1]
+    log.pass_time(1)
+    assert list(map(len, tasks._wait_queues())) == [0]

@@ -165,6 +165,15 @@ def test_a_large_result_is_fetched_when_it_is_awaited(story: Story) -> None:
     assert list(map(result, story.replies)) == [5]
 
 
+def test_a_fetched_result_is_not_asked_for_again(story: Story) -> None:
+    story.call("start", num_returns=2)
+    story.caller.park(story.worker, "get")
+    (order,) = story.attach()
+    (fetching,) = story.finish(order, stored("large"))
+    story.finish(fetching, value_of(5))
+    assert story.calls[0].fetching == {}
+
+
 def test_a_call_whose_awaited_result_is_large_runs_again_if_the_value_is_lost(story: Story) -> None:
     story.call("start")
     story.caller.park(story.worker, "get")
