@@ -139,7 +139,8 @@ def test_an_answered_call_leaves_its_wait_queue() -> None:
     client = log.open()
     object_id = client.create(Idioms)
     client.park(object_id, "uncancels")
-    tasks: Any = log.machines[0].objects.record(object_id).tasks
+    record: Any = log.machines[0].objects.record(object_id)
+    tasks = record.tasks
     assert list(map(len, tasks._wait_queues())) == [1]
     log.pass_time(1)
     assert list(map(len, tasks._wait_queues())) == [0]
