@@ -130,7 +130,7 @@ def _sentinels(_n_modules: int) -> _Found:
 
 @functools.lru_cache(maxsize=1)
 def _collections(_n_modules: int) -> _Found:
-    return _first_places(_COLLECTIONS.__contains__)
+    return _first_places(lambda kind: type(kind) is type and kind in _COLLECTIONS)  # A metaclass may refuse to hash.
 
 
 def _first_places(is_wanted: Callable[[type], bool]) -> _Found:
