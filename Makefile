@@ -39,7 +39,7 @@ client server: $(RUNTIME)
 	@$(BIN)/concoord bundle $@ $(OBJECTS)
 
 test: $(DEV)
-	$(LOOPBACK) CONCOORD_SIM_SEEDS=12 $(BIN)/python -m pytest -m "promise or not (ray or slow)" -n 2 --dist loadgroup $(ARGS)
+	$(LOOPBACK) CONCOORD_SIM_SEEDS=12 $(BIN)/python -m pytest -m "promise or not (ray or slow or thorough)" -n 2 --dist loadgroup $(ARGS)
 
 # With fresh examples and seeds. pytest prints the seed, and CONCOORD_TEST_SEED repeats a run.
 test-all: $(DEV)
@@ -59,7 +59,8 @@ libraries:
 	tests/isolated.sh $(VENV)/libraries/bin/python -m pytest --no-skips $(ARGS) \
 	  $$(grep -rlE --include='test_*.py' '"(torch|pyarrow|polars|scipy|sklearn|grpc)"|cls\.needs' tests)
 
-# The tests that need no Ray and little time. For another Python: make quick PYTHON=python3.14 VENV=.venv/3.14
+# All tests that need no Ray and little time, also the thorough ones. For another Python:
+# make quick PYTHON=python3.14 VENV=.venv/3.14
 quick: $(DEV)
 	CONCOORD_SIM_SEEDS=2 $(BIN)/python -m pytest -m "not (ray or slow)" $(ARGS)
 

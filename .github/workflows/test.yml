@@ -28,8 +28,8 @@ jobs:
           - { target: lint, python: "3.11" }
           - { target: docs, python: "3.11" }
           - { target: libraries, python: "3.11" }
-          - { target: test, python: "3.10" }
-          - { target: test, python: "3.14" }
+          - { target: test quick, python: "3.10" }
+          - { target: test quick, python: "3.14" }
     steps:
       - uses: actions/checkout@v5
         with:

@@ -16,6 +16,7 @@ from tests.pickling.releases import Load
 pytestmark = pytest.mark.usefixtures("concoord_local")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("body", "named"),
     [
@@ -100,6 +101,7 @@ class Wrapper:
 """
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("body", "named"),
     [

@@ -37,6 +37,7 @@ CALL, STAND_BY, OWN, RECOVER, LEAVE = DesiredState
 CLIENT, GUEST, CLAIMING, OWNER, RELEASING = OwnershipState
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("desired_states", "faults"),
     [

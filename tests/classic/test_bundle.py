@@ -79,6 +79,7 @@ except Overdrawn as error:
     assert (done.stdout, done.stderr) == ("7 Semaphore False\n", "")
 
 
+@pytest.mark.thorough
 def test_a_bundle_has_only_the_modules_it_needs(client: Path) -> None:
     assert client.stat().st_size < 5e6
     with zipfile.ZipFile(client) as archive:
@@ -96,11 +97,13 @@ def test_a_bundle_has_only_the_modules_it_needs(client: Path) -> None:
     }  # fmt: skip
 
 
+@pytest.mark.thorough
 def test_write_bundle_replaces_an_earlier_archive(client: Path) -> None:
     write_bundle("client", client.parent)
     assert len(list(client.parent.iterdir())) == 1
 
 
+@pytest.mark.thorough
 def test_write_bundle_refuses_a_module_that_hides_a_standard_one(
     project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -207,6 +207,7 @@ def test_fetch_ticket_skips_an_address_that_does_not_answer() -> None:
         assert fetch_ticket(f"{gone}, {where}") == TICKET
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("junk", [b"", b"\0", b"GET / HTTP/1.1\r\n\r\n", b"\0\0\0\x05hello", b"\xff" * 70_000])
 def test_connections_with_junk_do_not_block_an_endpoint(junk: bytes) -> None:
     with endpoint(TOKEN) as where, contextlib.ExitStack() as strangers:

@@ -43,6 +43,7 @@ def send(to: Address, texts: list[str]) -> None:
         assert connection.recv(1) == b""
 
 
+@pytest.mark.thorough
 def test_logdaemon_prints_lines_and_writes_them_to_rotating_files(tmp_path: Path) -> None:
     texts = [f"{number} {'x' * 8000}" for number in range(500)]
     with running("--file", str(tmp_path / "log"), "--file-mb", "1", "--files", "2") as (daemon, address):

@@ -255,6 +255,7 @@ def ensemble() -> Iterator[Members]:
         proxy_session._close_all()
 
 
+@pytest.mark.thorough
 def test_answers_follow_the_endpoints_and_members_of_an_ensemble(
     ensemble: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -345,6 +346,7 @@ def test_the_command_answers_until_it_is_interrupted(ensemble: Members) -> None:
     terminal.close()
 
 
+@pytest.mark.thorough
 def test_invalid_arguments_are_refused_in_one_line(capsys: pytest.CaptureFixture[str], ensemble: Members) -> None:
     terminal = Terminal(ensemble)
 
@@ -404,6 +406,7 @@ class _Updates(socketserver.BaseRequestHandler):
         self.request.sendall(response.to_wire(prepend_length=True))
 
 
+@pytest.mark.thorough
 def test_master_writes_the_records_by_dns_update(tmp_path: Path) -> None:
     (tmp_path / "key").write_text(KEY)
     key = read_key(str(tmp_path / "key"))
@@ -446,6 +449,7 @@ def aws(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
         yield boto3.client("route53")
 
 
+@pytest.mark.thorough
 def test_route53_writes_the_records_into_its_hosted_zone(aws: Any) -> None:
     with pytest.raises(ConfigurationError, match=r"no hosted zones for locks\.example"):
         Route53(DOMAIN).publish(WRITTEN[0])

@@ -38,6 +38,8 @@ from tests.integration.waiting import until
 from tests.state_machine.log import creation
 from tests.support.members import Members, members
 
+pytestmark = pytest.mark.thorough
+
 PATIENCE_S = 20.0
 ROOT = str(Path(__file__).parents[2])
 
@@ -95,6 +97,7 @@ def serving(cls: type, *args: Any, port: int = 0, **settings: Any) -> Iterator[S
             proxy_session._close_all()
 
 
+@pytest.mark.promise
 def test_a_proxy_of_the_tutorials_semaphore_works() -> None:
     with serving(objects.Semaphore, 1) as served:
         semaphore = Semaphore(served.where)

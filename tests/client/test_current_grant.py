@@ -140,6 +140,7 @@ def awaited(method: Any, *args: Any) -> Any:
 # The grant as a value.
 
 
+@pytest.mark.thorough
 @only(*SHIPPED)
 @pytest.mark.parametrize("way", ["thread", "task", "pickle"])
 def test_a_grant_means_itself_from_anywhere_and_never_another(

@@ -146,6 +146,7 @@ def test_an_interrupted_async_with_block_releases_its_lock(ensemble: LocalEnsemb
     assert find_leaks(ensemble, lock, lambda: asyncio.run(hold())) == []
 
 
+@pytest.mark.thorough
 def test_a_release_that_has_begun_is_made_in_spite_of_an_interrupt(ensemble: LocalEnsemble) -> None:
     """An interrupt between the end of ``acquire`` and the ``try`` leaves the lock held, as in ``threading``."""
     lock = ensemble.make(Lock)

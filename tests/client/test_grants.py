@@ -79,6 +79,7 @@ def never() -> None:
     raise AssertionError("the block has run without a grant")
 
 
+@pytest.mark.thorough
 @BOTH_WAYS
 @each_of(lambda kind: kind.cls is not WorkQueue)
 def test_a_block_that_gets_no_grant_does_not_run(ensemble: LocalEnsemble, kind: Kind, run: Run) -> None:
@@ -273,6 +274,7 @@ def test_a_forced_deletion_is_a_loss_for_those_who_await_one(ensemble: LocalEnse
     assert lost.result(20) is True
 
 
+@pytest.mark.thorough
 @BOTH_WAYS
 @pytest.mark.parametrize("deleted", [0, 1])
 @pytest.mark.parametrize("has_arguments", [False, True])

@@ -66,6 +66,7 @@ def test_semaphore_holding_takes_permits_under_a_name(ensemble: LocalEnsemble) -
     assert permits.value() == 3
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("cls", [Lock, RLock])
 def test_lock_holding_takes_a_name_and_a_timeout(ensemble: LocalEnsemble, cls: type) -> None:
     lock = ensemble.make(cls)

@@ -124,6 +124,7 @@ def test_an_operation_on_all_parts_says_how_far_it_got_and_a_repeat_completes_it
     assert [family[key].double() for key in (0, 7, 5, 1, 9, 6)] == [602] * 3 + [6] * 3
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("fails_at", [2, 4, 5, 7, 9])
 def test_a_name_is_free_only_when_no_part_serves_keys(fails_at: int, concoord_local: LocalEnsemble) -> None:
     def call(client: Client, command: Any, **options: Any) -> Any:

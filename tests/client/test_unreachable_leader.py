@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from concoord_ray.objects import Counter, Lock
 from concoord_ray.protocol.client_messages import KeepAlive
 from tests.state_machine.log import calling
 from tests.support.cluster import Cluster
 
 
+@pytest.mark.thorough
 def test_a_call_is_answered_by_the_only_replica_that_its_client_reaches() -> None:
     cluster = Cluster()
     client = cluster.client()

@@ -155,6 +155,7 @@ def results(replies: list[Reply]) -> list[Any]:
     return [result(reply) for reply in replies]
 
 
+@pytest.mark.thorough
 def test_waiters_wake_in_their_order_and_in_the_slot_that_wakes_them(client: Client, gate: int) -> None:
     for name in "abc":
         client.park(gate, "enter", name)
@@ -170,6 +171,7 @@ def test_a_cancellation_is_raised_at_the_await(client: Client, gate: int, timed_
     assert client.call(gate, "state")[0] == ["came a", "cancelled a"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("ending", [CloseSession(), EndTask("task")])
 def test_a_call_outlives_its_caller_unless_it_takes(client: Client, gate: int, ending: Any) -> None:
     other = client.log.open()
@@ -188,6 +190,7 @@ def test_guards_and_tasks_wake_each_other(client: Client, gate: int) -> None:
     assert results(client.log.pass_time(1)) == ["a", 7]
 
 
+@pytest.mark.thorough
 def test_a_repeat_with_the_same_key_waits_for_the_first_call(client: Client, gate: int) -> None:
     call = replace(calling(gate, "enter", "a"), key=CallKey("key", b"a"))
     first = client.log.open()

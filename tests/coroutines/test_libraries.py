@@ -40,6 +40,7 @@ class UsesLibraries:
         return scope.cancelled_caught
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize(("library", "method", "expected"), [("tenacity", "retry", 3), ("anyio", "move_on", True)])
 def test_a_library_goes_on(library: str, method: str, expected: Any, restarts: bool) -> None:
@@ -116,6 +117,7 @@ class UsesGlobals:
         return [variable.get(None) for variable in the_library().variables()]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("call", "expected"),
     [
@@ -138,6 +140,7 @@ def test_a_new_process_finds_what_a_library_keeps(install: Any, call: tuple[Any,
     assert result(log.pass_time(2)[0]) == expected
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("install")
 def test_a_caller_sends_its_own_variable_by_value_though_a_library_leads_to_it() -> None:
     own = the_library().ON_DEMAND["notebook"] = ContextVar[int]("own")

@@ -73,6 +73,7 @@ def client() -> Client:
     return RebornLog().open()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("main", ["_work", "_gathers", "_waits"])
 def test_migrate_finds_a_changed_task_done_and_starts_it_again(client: Client, main: str) -> None:
     worker = client.create(Old, main)

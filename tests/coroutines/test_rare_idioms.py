@@ -111,6 +111,7 @@ class Idioms:
         asyncio.create_task(nap()).get_coro()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "method",
     [

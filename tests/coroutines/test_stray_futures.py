@@ -105,6 +105,7 @@ def _no_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("concoord_ray.state_machine.tables.shared_values.SharedValues.check", lambda *_: None)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("method", "text"),
     [
@@ -153,6 +154,7 @@ def test_the_object_in_a_decorators_cache_is_refused_and_keeps_its_tasks() -> No
     assert client.call(memoizing, "is_running")
 
 
+@pytest.mark.thorough
 def test_constructors_migrations_and_timers_leave_nothing_either() -> None:
     client = RebornLog().open()
     spawner = client.create(Spawner)
@@ -164,6 +166,7 @@ def test_constructors_migrations_and_timers_leave_nothing_either() -> None:
         assert client.call(spawner, "left") == NOTHING
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("method", "text"), [("locked", "'LOCKS'"), ("throttled", "'permits'")])
 def test_a_primitive_that_a_call_has_put_there_works_until_one_has_to_wait_in_it(method: str, text: str) -> None:
     client = RebornLog().open()

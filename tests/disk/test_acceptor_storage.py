@@ -93,6 +93,7 @@ class Leaders:
         return P2a(epoch, ballot, max(0, self._slot - rng.randrange(10)), rng.randbytes(rng.choice((3, 40, 2000))))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(4))
 def test_a_restored_acceptor_answers_as_before(tmp_path: Path, seed: int) -> None:
     leaders, rng = Leaders(seed), random.Random(seed)

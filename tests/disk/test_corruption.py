@@ -70,6 +70,7 @@ def served(directory: Path) -> list[Record] | None:
         return None
 
 
+@pytest.mark.thorough
 @FILES
 def test_every_flipped_byte_is_detected(damaged: Path, index: int) -> None:
     path, size_bytes = file_of(damaged, index)
@@ -79,6 +80,7 @@ def test_every_flipped_byte_is_detected(damaged: Path, index: int) -> None:
     assert not is_refused(damaged)
 
 
+@pytest.mark.thorough
 @FILES
 def test_every_cut_is_detected(damaged: Path, index: int) -> None:
     path, size_bytes = file_of(damaged, index)
@@ -108,6 +110,7 @@ def test_a_file_of_another_incarnation_is_detected(damaged: Path, index: int) ->
         pass
 
 
+@pytest.mark.thorough
 def test_after_a_power_failure_the_commits_up_to_some_point_are_loaded(damaged: Path) -> None:
     """The watermark may be old then, since it is not synced with every commit. The log is."""
     states: list[tuple[WatermarkRecord | None, list[Record]]] = []

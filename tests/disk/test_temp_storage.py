@@ -143,6 +143,7 @@ def test_nothing_is_synced_and_all_is_private(directory: Path, monkeypatch: pyte
     assert directory.parents[1].stat().st_mode & 0o777 == 0o700
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("disk")
 @pytest.mark.parametrize("copied_bytes", [0, 1500])
 def test_on_a_sound_disk_an_acceptor_survives_at_any_moment(
@@ -182,6 +183,7 @@ def test_on_a_bad_disk_an_acceptor_goes_on_and_never_comes_back_with_less(
     voter.assert_survives()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("fault", ["stalled", "full"])
 def test_a_larger_ring_bridges_a_long_fault_and_is_given_back(
     directory: Path, tmp_path: Path, disk: Disk, fault: str

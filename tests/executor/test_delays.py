@@ -48,6 +48,7 @@ def leader_of(here: Members) -> Any:
     return here.roles[Role.REPLICA, report.member.index]
 
 
+@pytest.mark.thorough
 def test_timeouts_behind_a_hanging_method_name_it_and_late_grants_are_given_back(
     here: Members, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -52,6 +52,7 @@ def warnings(here: Members) -> str:
     return " ".join(note.text for role in replicas for note in vars(role)["_anti_entropy"].notes if note.is_warning)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("method", "bug", "replicas", "is_replay"),
     [

@@ -198,6 +198,7 @@ def leave_memory(monkeypatch: pytest.MonkeyPatch, megabytes: int) -> None:
     monkeypatch.setattr(executor_process, "memory_use", memory_use)
 
 
+@pytest.mark.thorough
 @pytest.mark.skipif(sys.platform != "linux", reason="memory is measured only on Linux")
 @pytest.mark.parametrize("method", ["add", pytest.param("read", marks=SLOW)])
 def test_a_method_that_takes_too_much_memory_is_undone(
@@ -221,6 +222,7 @@ def test_a_node_that_is_full_gets_a_warning_and_no_object_is_blamed(
     assert any("are left on its node" in each.memory_warning for each in here.directory().members)
 
 
+@pytest.mark.thorough
 def test_calls_before_the_bad_one_in_its_slot_stay(here: Members) -> None:
     bad = here.create(Buggy).object_id
     futures = [here.client.submit(calling(bad, "add", "crash" * (number == 20))) for number in range(40)]
@@ -230,6 +232,7 @@ def test_calls_before_the_bad_one_in_its_slot_stay(here: Members) -> None:
     assert call(here, bad, "read") == 20
 
 
+@pytest.mark.thorough
 def test_objects_that_share_state_with_a_bad_one_go_on(here: Members) -> None:
     bad, other, lock, table = (here.create(cls).object_id for cls in (Buggy, Buggy, Lock, Map))
     for each in (bad, other):
@@ -263,6 +266,7 @@ def test_a_release_that_crashes_is_refused(here: Members) -> None:
     assert call(here, sticky, "locked") is True
 
 
+@pytest.mark.thorough
 def test_a_hook_that_crashes_while_its_object_is_suspended_freezes_the_group(here: Members) -> None:
     sticky = here.create(Sticky).object_id
     call(here, sticky, "acquire")
@@ -317,6 +321,7 @@ def test_a_method_that_meddles_with_its_process_harms_no_other_object(here: Memb
     assert [call(here, counter, "increment") for _ in range(5)] == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("victim", ["_executor", "rollback.standby"])
 def test_killing_an_executor_process_quarantines_nothing(here: Members, victim: str) -> None:
     counter, supervisor = here.create(Counter).object_id, here.roles[Role.REPLICA, 0]._supervisor
@@ -558,6 +563,7 @@ def library(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Library
     del sys.modules["renamed_library"]
 
 
+@pytest.mark.thorough
 def test_an_argument_of_a_class_that_replicas_lack_fails_only_its_call(library: Library) -> None:
     library.release("Renamed")
     with members(**QUICK) as here:

@@ -140,6 +140,7 @@ def test_random_values_agree_on_replicas_and_differ_between_calls_and_between_lo
     assert again(drawn) == first
 
 
+@pytest.mark.thorough
 def test_leaders_give_each_slot_new_entropy_which_real_executors_use() -> None:
     def token() -> tuple[str, float, bytes]:
         return secrets.token_hex(), time.time() - concoord.now(), current().effects.seed(current())[:ENTROPY_BYTES]
@@ -335,6 +336,7 @@ class Fickle:
         return repr(self.pages)
 
 
+@pytest.mark.thorough
 def test_shipped_objects_seed_nothing_unless_they_have_code_of_a_users() -> None:
     class Tickets(Counter):
         def ticket(self) -> list[Any]:
@@ -358,6 +360,7 @@ def test_shipped_objects_seed_nothing_unless_they_have_code_of_a_users() -> None
     assert seeded == []
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("keeps_calls", [False, True])
 def test_a_fault_record_on_one_object_shifts_no_values(*, keeps_calls: bool) -> None:
     log = SandboxedLog()
@@ -440,6 +443,7 @@ with SANDBOX:
 """
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("module", ["numpy.random", pytest.param("torch", marks=pytest.mark.slow)])
 def test_a_global_generator_is_seeded_even_if_the_call_imports_it(module: str) -> None:
     if importlib.util.find_spec(module) is None:
@@ -481,6 +485,7 @@ def test_a_function_that_one_test_has_mocked_is_redirected_in_the_next(monkeypat
         assert is_redirected(real)
 
 
+@pytest.mark.thorough
 def test_the_constructors_and_the_method_of_one_command_draw_different_values() -> None:
     with local():
         diaries = concoord.replicated(Diary).options(name="diaries").keyed()

@@ -25,6 +25,7 @@ def test_empty_payloads_are_refused() -> None:
         frame(b"")
 
 
+@pytest.mark.thorough
 @given(st.lists(st.binary(min_size=1, max_size=60), max_size=6), st.integers(1, 30), st.integers(1, 30))
 def test_a_blocking_reader_gets_the_same_payloads(values: list[bytes], read_bytes: int, piece_bytes: int) -> None:
     parts = [part for value in values for part in (frame(value), *cut(Attached(b"head", value), piece_bytes))]

@@ -45,6 +45,7 @@ def ends_with_a_documented_error(step: Step) -> bool:
     return isinstance(step.error, documented) and step.peer is None
 
 
+@pytest.mark.thorough
 @given(st.binary(max_size=300) | values.map(msgspec.msgpack.encode))
 def test_garbage_is_a_protocol_violation(payload: bytes) -> None:
     for side in sides():

@@ -33,6 +33,7 @@ def is_clean(story: Story) -> bool:
     return story.log.applied.next_deadline_ns is None and not any(each.holdings for each in sessions)
 
 
+@pytest.mark.thorough
 @EXCLUSIVE
 @pytest.mark.parametrize("successor", ["another:next", "hung:next"])
 def test_a_hung_holder_loses_its_grant_and_cannot_extend_or_release_its_successors(
@@ -238,6 +239,7 @@ def test_after_a_forced_release_the_old_holder_is_told_and_frees_nothing(cls: ty
     assert is_clean(story)
 
 
+@pytest.mark.thorough
 @EXCLUSIVE
 def test_a_holder_can_extend_its_ttl_until_that_is_over(cls: type, acquire: str, release: str) -> None:
     story = RestoredStory(cls)
@@ -358,6 +360,7 @@ def test_only_the_latest_expired_grants_are_remembered(monkeypatch: pytest.Monke
     assert [story.does("a", "lost", token)["a.lost"] for token in tokens] == [RuntimeError, True, True]
 
 
+@pytest.mark.thorough
 @settings(max_examples=40)
 @given(st.lists(st.tuples(st.sampled_from(["a:1", "a:2", "b:1"]), st.integers(1, 2), st.integers(0, 3)), max_size=25))
 def test_permits_agree_with_a_model_of_threads_that_acquire_and_release(steps: list[tuple[str, int, int]]) -> None:

@@ -318,6 +318,7 @@ def restored(executor: StateMachine) -> StateMachine:
     return another
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("name", FAMILIES)
 def test_a_restored_object_answers_as_the_original_does(name: str, seed: int) -> None:
@@ -359,6 +360,7 @@ def test_an_object_keeps_nothing_about_callers_that_have_long_ended(name: str) -
     assert {tuple(callers_in(instance)) for _, instance in executor.objects.instances()} == {()}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", [name for name in FAMILIES if name not in ("guards", "counter")])
 def test_no_method_changes_a_primitive_in_a_read(name: str) -> None:
     """A user's ``@readonly`` method may call any of them, and runs on one replica alone."""

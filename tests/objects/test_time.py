@@ -92,6 +92,7 @@ def test_timers_that_multiply_are_a_fault_of_their_object(monkeypatch: pytest.Mo
     assert MARKER.position().object_id == story.object_id
 
 
+@pytest.mark.thorough
 def test_a_snapshot_may_have_the_timer_of_an_object_that_is_gone() -> None:
     story = RestoredStory(Clock)
     for _ in range(40):  # So many that the deletion does not search them.
@@ -101,6 +102,7 @@ def test_a_snapshot_may_have_the_timer_of_an_object_that_is_gone() -> None:
     assert story.passes(1) == {}
 
 
+@pytest.mark.thorough
 def test_a_timer_does_not_keep_a_deleted_object_in_memory() -> None:
     story = Story(Clock)
     story.call("a", "start", 1e6)
@@ -124,6 +126,7 @@ class Careless(Clock):
         concoord.call_later(1, lambda: queue.put("late"))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("raised", [KeyError("sku"), SystemExit("sku")], ids=repr)
 def test_a_callback_that_raises_keeps_its_changes_and_is_reported(
     raised: BaseException, caplog: pytest.LogCaptureFixture
@@ -199,6 +202,7 @@ def replace_timer_and_fail(clock: Any) -> None:
     raise ValueError("pending timer")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("old", [Clock, PartialClock])
 @pytest.mark.parametrize(
     ("new", "migrate"),
@@ -337,6 +341,7 @@ class Bucket:
         self.ledger.append((self.now_s, n, is_grant))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(8))
 def test_a_limiter_agrees_with_a_model_and_no_interval_exceeds_the_rate(seed: int) -> None:
     rng, story = random.Random(seed), (Story if seed else RestoredStory)(RateLimiter, RATE, BURST)

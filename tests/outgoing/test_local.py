@@ -38,7 +38,8 @@ def ensemble() -> Iterator[LocalEnsemble]:
         yield started
 
 
-@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.thorough
+@pytest.mark.parametrize("restarts", [pytest.param(False, marks=pytest.mark.promise), True])
 def test_programs_do_as_in_an_actor(restarts: bool, tmp_path: Path) -> None:
     with local(restart_every_call=restarts):
         handle = Programs.remote(str(tmp_path))
@@ -98,6 +99,7 @@ def test_the_caller_gets_the_tasks_own_exception(ensemble: LocalEnsemble) -> Non
         ray.get(Runner.remote().call.remote(refuse, 1), timeout=60)
 
 
+@pytest.mark.thorough
 def test_only_the_error_of_a_dropped_ref_is_reported(ensemble: LocalEnsemble, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shelf, "GRACE_S", 0.0)
     monkeypatch.setattr(loop, "_SURVEY_S", 0.0)

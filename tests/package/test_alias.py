@@ -44,6 +44,7 @@ def test_concoords_samples_have_their_modules_too(name: str) -> None:
     assert getattr(import_module(f"concoord.object.{name.lower()}"), name) is getattr(samples, name)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("module", ["concoord.object.rlock", "concoord_ray.objects.rlock"])
 def test_the_module_of_a_class_can_be_imported_first(module: str, tmp_path: Path) -> None:
     code = f"import concoord_ray; import {module}; print({module}.RLock.__name__)"

@@ -136,6 +136,7 @@ def test_a_full_queue_drops_lines_and_reports_their_number(
     received.receiver.close()
 
 
+@pytest.mark.thorough
 def test_a_stalled_receiver_does_not_block_logging_or_get_lines_twice(
     log: Callable[..., ProcessLog],
 ) -> None:
@@ -176,6 +177,7 @@ def test_a_handler_that_gives_up_removes_itself(
     until(lambda: not any(isinstance(each, NetworkHandler) for each in logging.getLogger().handlers))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "junk",
     [

@@ -218,6 +218,7 @@ def restore_and_run(make: Callable[[], Any], change: Callable[[Any], Any]) -> No
         client.call(holder, "run")
 
 
+@pytest.mark.thorough
 def test_a_new_process_can_restore_arrays(tmp_path: Path) -> None:
     log = RestoredLog()
     client = log.open()
@@ -232,6 +233,7 @@ def table() -> Any:
     return pd.DataFrame({"a": [1, 2, 3], "b": [1.0, 2.0, 3.0], "c": ["x", "y", "z"]})
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "view",
     [
@@ -361,6 +363,7 @@ class Ledger:
         return f"{shown!r} {self.seen()}"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(10))
 def test_a_replica_restored_many_times_equals_one_that_was_never_restored(seed: int) -> None:
     rng = random.Random(seed)

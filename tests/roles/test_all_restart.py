@@ -71,6 +71,7 @@ def test_the_log_is_kept_for_a_disk_that_is_briefly_full() -> None:
         assert here.client.call(increment) == 51
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("fault", "limit"), [("full", {"disk_retry_s": 0.01}), ("stalled", {"max_log_bytes": 4000})])
 def test_the_log_is_not_kept_for_long_nor_until_it_stops_calls(fault: str, limit: dict[str, Any]) -> None:
     with members(**QUICK, **limit) as here:

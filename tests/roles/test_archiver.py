@@ -41,6 +41,8 @@ from tests.state_machine.log import calling
 from tests.support.certificates import use
 from tests.support.members import PATIENCE_S, Members, members
 
+pytestmark = pytest.mark.thorough
+
 
 class Archived:
     """An ensemble with one counter, and its archive."""
@@ -110,6 +112,7 @@ def refuse(*_: object) -> None:
     raise ArchiveUnavailable("The bucket is down.")
 
 
+@pytest.mark.promise
 def test_after_a_flush_the_archive_has_every_call_of_its_time_and_no_secret(archived: Archived) -> None:
     archived.add(20)
     between_ns = time.time_ns()

@@ -100,6 +100,7 @@ def ray() -> Ray:
     return Ray()
 
 
+@pytest.mark.thorough
 async def test_the_registry_lists_the_incarnation_that_reports(ray: Ray, monkeypatch: pytest.MonkeyPatch) -> None:
     registry = await a_registry(ray)
     first = await an_acceptor(ray)
@@ -132,6 +133,7 @@ async def test_the_directory_names_a_silent_member_as_late(ray: Ray, monkeypatch
     await registry.stop()
 
 
+@pytest.mark.thorough
 async def test_a_member_leaves_a_silent_registry_for_its_successor(ray: Ray, monkeypatch: pytest.MonkeyPatch) -> None:
     first = await a_registry(ray)
     acceptor = await an_acceptor(ray)
@@ -146,6 +148,7 @@ async def test_a_member_leaves_a_silent_registry_for_its_successor(ray: Ray, mon
         await role.stop()
 
 
+@pytest.mark.thorough
 async def test_a_registry_ends_when_ray_has_started_another(ray: Ray, monkeypatch: pytest.MonkeyPatch) -> None:
     ended: list[Member] = []
     monkeypatch.setattr(registry_module, "exit_broken", lambda member, _: ended.append(member))

@@ -404,6 +404,7 @@ def test_objects_that_share_state_through_a_deleted_one_still_wake_each_other(is
     assert [result(r) for r in replies if (r.session, r.seq) == (consumer.session, waiting)] == ["a"]
 
 
+@pytest.mark.thorough
 def test_calls_look_only_at_objects_in_which_calls_wait(log: Log, client: Client) -> None:
     """The cost of a call must not grow with the number of objects in its object's group."""
     hub = client.create(Feeder)

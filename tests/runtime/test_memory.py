@@ -69,6 +69,7 @@ def test_a_memory_error_of_a_guard_goes_to_the_waiting_callers(client: Client) -
     assert isinstance(error(told), MemoryError)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("method", "kind"),
     [("give", TypeError), ("give_reduced", TypeError), ("fail", ValueError), ("fail_itself", OutOfMemoryError)],

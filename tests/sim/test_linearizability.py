@@ -273,6 +273,7 @@ def random_call(rng: random.Random, model: Model) -> tuple[str, tuple[int, ...],
     )
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "model",
     [Register(0), Counter(), Mutex(), Mutex(tokens=True), Semaphore(1), Semaphore(2, bounded=True)],
@@ -395,6 +396,7 @@ def test_a_stale_read_in_a_busy_register_is_found() -> None:
     assert len(check([*answered, write, stale], Register(0))) == 1
 
 
+@pytest.mark.thorough
 def test_the_search_stays_small_with_many_unanswered_calls() -> None:
     opens = [call(n, "write", n, at=(n, None)) for n in range(100)]
     reads = [call(1000, "read", at=(1000 + 2 * n, 1001 + 2 * n), result=n) for n in range(100)]

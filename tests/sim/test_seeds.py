@@ -29,7 +29,6 @@ def counts_of_sound_runs(kind: Kind, seeds: int) -> Counter[str]:
     return summary.counts
 
 
-@pytest.mark.promise
 @pytest.mark.slow
 @pytest.mark.timeout(PATIENCE_S)
 @pytest.mark.parametrize(
@@ -37,7 +36,7 @@ def counts_of_sound_runs(kind: Kind, seeds: int) -> Counter[str]:
     [
         (Kind.FULL, WHOLE),
         (Kind.THREADING, WHOLE),
-        (Kind.LOCKS, WHOLE // 2),
+        pytest.param(Kind.LOCKS, WHOLE // 2, marks=pytest.mark.promise),
         (Kind.GRANTS, WHOLE // 2),
         (Kind.WORK, WHOLE // 4),
         (Kind.BUGS, WHOLE // 4),
@@ -51,8 +50,8 @@ def counts_of_sound_runs(kind: Kind, seeds: int) -> Counter[str]:
         (Kind.IDLE, WHOLE // 4),
         (Kind.ORDER, WHOLE // 2),
         (Kind.DEPOSED, max(1, WHOLE // 16)),
-        (Kind.ASYNC, WHOLE // 4),
-        (Kind.OUTBOX, max(1, WHOLE // 8)),
+        pytest.param(Kind.ASYNC, WHOLE // 4, marks=pytest.mark.promise),
+        pytest.param(Kind.OUTBOX, max(1, WHOLE // 8), marks=pytest.mark.promise),
     ],
 )
 def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:
@@ -108,6 +107,7 @@ def test_scenarios_vary_in_disks_gateways_faults_network_and_sizes() -> None:
         assert len(several) > 1
 
 
+@pytest.mark.thorough
 def test_a_run_with_an_empty_plan_has_no_faults() -> None:
     outcome = run(1, Kind.FULL, plan=())
     assert outcome.failure == ""

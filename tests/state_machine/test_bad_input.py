@@ -246,6 +246,7 @@ def test_exceptions_contain_no_memory_addresses() -> None:
     assert "0x" not in f"{raised.args} {vars(raised)} {raised.__cause__}"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("what", "said"),
     [
@@ -342,6 +343,7 @@ def test_recursion_depth_of_methods_is_independent_of_the_callers_stack() -> Non
     assert sys.getrecursionlimit() == before
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("method", ["recurse", "recursed"])
 def test_recursion_depth_of_methods_is_the_same_in_a_new_process_as_later(method: str) -> None:
     """Python specializes code that runs often, and some specialized calls take less of the stack."""

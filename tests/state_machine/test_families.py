@@ -136,6 +136,7 @@ def told(replies: list[Reply]) -> list[tuple[int, int, str]]:
     return [(each.session, each.seq, describe(each).partition(":")[0]) for each in replies]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("cls", "args", "uses"), USES, ids=[each[0].__name__ for each in USES])
 def test_no_caller_can_tell_a_key_from_a_named_object(cls: type, args: tuple[Any, ...], uses: list[Any]) -> None:
     n_dropped = 0
@@ -213,6 +214,7 @@ def test_an_idempotency_key_keeps_its_object_until_it_expires(log: JudgedLog, cl
     assert names(log) == ["all"]
 
 
+@pytest.mark.thorough
 def test_a_lock_stays_while_another_object_refers_to_it(log: JudgedLog, client: Client) -> None:
     locks = family(client, Lock)
     making = replace(creation(Condition, Handle((locks, "1")), name="condition"), family_keys=((locks, "1"),))
@@ -228,6 +230,7 @@ def test_a_lock_stays_while_another_object_refers_to_it(log: JudgedLog, client: 
     assert names(log) == ["all"]
 
 
+@pytest.mark.thorough
 def test_a_chain_of_locks_that_are_taken_in_pairs_leaves_few_behind() -> None:
     client = Log().open()
     locks = family(client, Lock)
@@ -396,6 +399,7 @@ def test_slots_that_were_stamped_before_a_read_do_not_end_its_object() -> None:
     assert [each.number for each in machine.state.rounds.values()] == [1]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("why", ["held", "waiting", "timer", "quarantined", "idempotency key"])
 def test_an_idle_key_stays_while_it_is_needed(log: JudgedLog, client: Client, why: str) -> None:
     class Gate(Worker):
@@ -469,6 +473,7 @@ def test_a_key_that_becomes_idle_among_kept_calls_can_be_resumed(log: JudgedLog,
     assert idle(log, 12) == []
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_upgraded", [False, True])
 def test_a_key_that_expires_among_kept_calls_and_is_called_again_gets_its_next_object(
     log: JudgedLog, client: Client, is_upgraded: bool
@@ -511,6 +516,7 @@ def test_a_quarantined_lock_stays_until_it_is_resumed(log: JudgedLog, client: Cl
     assert names(log) == ["all"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("at_fault", ["first call", "later call", "upgrade"])
 @pytest.mark.parametrize("ending", ["resume", "upgrade"])
 def test_a_fault_in_a_replay_loses_no_call(log: JudgedLog, client: Client, at_fault: str, ending: str) -> None:
@@ -571,6 +577,7 @@ def test_a_creation_uses_up_its_id_even_if_a_key_among_its_arguments_is_refused(
     assert (refused(log.applied.replies[0]), steps) == ("NoSuchObject", [2, 2])
 
 
+@pytest.mark.thorough
 def test_an_upgrade_reaches_all_keys_or_none(log: JudgedLog, client: Client) -> None:
     class Needy(Fixed):
         def __init__(self, lock: Any, more: Any) -> None: ...

@@ -158,6 +158,7 @@ def test_a_fault_has_the_mildest_effect_that_avoids_it_and_callers_learn_what_to
     assert re.findall(r"share state with it \((.+?)\)", told) == ["1"] * is_frozen
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", [FaultKind.OTHER, FaultKind.FINALIZER])
 def test_a_deleted_object_is_freed_unless_its_finalizer_crashes(log: JudgedLog, client: Client, kind: Any) -> None:
     log.blame(bad := client.create(Worker), kind=kind)
@@ -419,6 +420,7 @@ def test_a_quarantine_lasts_while_its_own_kept_call_ends_otherwise_than_its_call
     assert client.call(bad, "add", 0) == (6 if is_forced else 2)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("method", ["pay", "misspelt"], ids=["in one group", "in their own groups"])
 @pytest.mark.parametrize("resumed", range(4))
 def test_objects_that_kept_calls_have_joined_resume_together_as_if_nothing_had_failed(
@@ -537,6 +539,7 @@ def test_a_migration_starts_a_timer_in_an_object_that_cannot_be_loaded(
     assert client.call(bad, "add", 0) == 300
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("discards", [False, True])
 @pytest.mark.parametrize("cls", [Lock, Semaphore])
 def test_a_release_among_kept_calls_is_made_once(log: JudgedLog, client: Client, cls: type, discards: bool) -> None:

@@ -186,6 +186,7 @@ def test_the_timers_of_large_objects_share_one_rate_of_copies(leader: Leader) ->
     assert rings == [4, 4, 4, 3, 42], "one for the call, one for the first timer, and then a megabyte a second"
 
 
+@pytest.mark.thorough
 def test_the_timers_of_an_object_with_many_small_values_wait_for_longer_than_its_size_asks(leader: Leader) -> None:
     box = leader.create(Box, by_state=True)
     instance = leader.machine.objects[box].instance

@@ -128,6 +128,7 @@ def run_in_new_process(
     return data, [Reply(*reply) for reply in replies]
 
 
+@pytest.mark.thorough
 def test_new_processes_continue_from_snapshots_without_the_users_modules(tmp_path: Path, log: RestoredLog) -> None:
     first, second = log.open(), log.open()
     one = first.create(shop.Shop, name="one")

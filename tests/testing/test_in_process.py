@@ -295,6 +295,7 @@ class Prices(concoord.Typed):
         return 10 * exchange_rate(currency)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("autospec", [None, True])
 def test_a_method_uses_the_tests_own_mocks(concoord_local: LocalEnsemble, autospec: bool | None) -> None:
     audit = mock.Mock()
@@ -358,6 +359,7 @@ def test_a_method_that_calls_ray_get_is_still_refused() -> None:
             concoord.replicated(Getter)
 
 
+@pytest.mark.thorough
 def test_the_documented_tests_pass_without_ray(tmp_path: Path) -> None:
     """Each block of the page that begins with a file's name is added to that file."""
     for code in blocks("py", TEXTS[ROOT / "docs" / "your-tests.md"]):

@@ -63,6 +63,7 @@ def get(refs: Any) -> Any:
     return ray.get(refs, timeout=PATIENCE_S)
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("shop")
 def test_an_unknown_and_a_taken_name_are_value_errors() -> None:
     for ensemble in (None, "never-started"):
@@ -91,6 +92,7 @@ def test_an_object_terminates_after_earlier_calls_and_then_fails_like_a_dead_act
     concoord.delete(shop, no_restart=True)
 
 
+@pytest.mark.thorough
 def test_num_returns_gives_a_ref_for_each_item(shop: Any) -> None:
     other: Any = cast("Any", Shop).remote()
     itself, large = other.pair.remote(shop.echo.remote(bytes(200_000)))

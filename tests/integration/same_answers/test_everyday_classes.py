@@ -62,6 +62,7 @@ def compare(
             assert (name, n, handle.step(n), handle.look()) == (name, n, expected.step(n), expected.look())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "cls", [pytest.param(each, marks=[pytest.mark.slow] if each.needs else [], id=each.__name__) for each in CLASSES]
 )

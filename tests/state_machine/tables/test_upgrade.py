@@ -112,6 +112,7 @@ def test_holders_waiters_deadlines_and_grants_stay(client: Client, load: Load) -
     assert result(second.only(first.send(CloseSession()))) is True
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("old", "new", "outcomes"),
     [
@@ -129,6 +130,7 @@ def test_waiting_calls_get_the_new_guards(client: Client, load: Load, old: str, 
     assert all(outcome in describe(reply) for outcome, reply in zip(outcomes, replies, strict=True))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("last_step", "text"),
     [
@@ -158,6 +160,7 @@ def test_a_failed_migration_changes_nothing(client: Client, load: Load, last_ste
     assert len(client.log.machines[0].objects.library.codes) == 2
 
 
+@pytest.mark.thorough
 def test_repeated_and_outdated_upgrades_do_nothing_unless_they_are_forced(client: Client, load: Load) -> None:
     account = client.create(load(FIRST).Account)
     client.call(account, "add")
