@@ -33,7 +33,7 @@ from pkgutil import resolve_name
 from random import SystemRandom
 from types import AsyncGeneratorType, CellType, CodeType, FunctionType, GeneratorType, ModuleType
 from typing import Any, NamedTuple, NoReturn, TypeVar
-from weakref import WeakKeyDictionary
+from weakref import ReferenceType, WeakKeyDictionary
 
 import cloudpickle
 from typing_extensions import override
@@ -98,6 +98,8 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
     _is_state = False
     #: Whether it writes the ``__context__`` of exceptions. Python attaches that unasked, so no trial may fail at it.
     _has_contexts = False
+    #: Whether it writes blinker's signals that have no weak references. The state of release 0.5.0 may have those.
+    takes_signals = False
     #: Collects the handles and the ``ObjectRef``s that were encoded.
     referred: list[Reference] | None = None
 
@@ -136,7 +138,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         if is_generator_manager(kind):
             return _reduce_manager
         if any(type_name(base) == "blinker.base.Signal" for base in kind.__mro__):
-            return _refuse_signal
+            return self._reduce_signal
         if kind.__name__ in random_generators.TYPE_NAMES:
             return _reduce_generator
         return _REDUCERS.get(kind) or self._reducer_of_ref(kind) or _reducer_of_rays_type(kind)
@@ -161,6 +163,15 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         if not self._is_state:
             return reduced
         return with_attributes(reduced, dropped_from_exception(error, with_context=self._has_contexts))
+
+    def _reduce_signal(self, signal: Any) -> Any:
+        held = (value for table in vars(signal).values() if type(table) is dict for value in table.values())
+        if self.takes_signals and not any(issubclass(type(value), ReferenceType) for value in held):
+            return NotImplemented
+        raise TypeError(
+            f"cannot pickle {type(signal).__name__!r} object: blinker finds senders and receivers by their memory "
+            f"addresses, so a copy would lose them. Keep a list of callbacks instead"
+        )
 
     def _reduce_enum_member(self, member: enum.Enum) -> Any:
         kind = type(member)
@@ -250,13 +261,6 @@ def _reduce_text_file(file: io.TextIOWrapper) -> Any:
     if file in (sys.stdout, sys.stderr):
         return NotImplemented
     raise TypeError("An open file cannot be replicated. Pass its path or its contents.")
-
-
-def _refuse_signal(_signal: Any) -> NoReturn:
-    raise TypeError(
-        "a Signal of blinker finds its senders and receivers by their memory addresses, so a copy would lose them. "
-        "Keep a list of callbacks instead"
-    )
 
 
 def is_generator_manager(kind: type) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 import sys
+import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
 from types import ModuleType
@@ -16,7 +17,9 @@ import concoord_ray as concoord
 from concoord_ray.coroutines import asyncio_private, checks
 from concoord_ray.pickling import context_variables, library_sentinels
 from concoord_ray.pickling.values import encode
-from tests.state_machine.log import Log, result
+from concoord_ray.protocol.snapshots import SnapshotFailed
+from tests.coroutines.restored import RebornLog
+from tests.state_machine.log import Log, creation, error, result
 
 
 class UsesLibraries:
@@ -179,3 +182,27 @@ def test_a_signal_that_knows_its_receivers_by_address_is_refused() -> None:
     signal = type("Signal", (), {"__module__": "blinker.base"})
     with pytest.raises(TypeError, match="memory addresses"):
         encode(type("NamedSignal", (signal,), {})())
+
+
+class Emits:
+    def __init__(self, *, at_once: bool) -> None:
+        if at_once:
+            self.connect()
+
+    def connect(self, *, weak: bool = False) -> None:
+        self.signal = type("Signal", (), {"__module__": "blinker.base"})()
+        self.signal.receivers = {1: weakref.ref(self) if weak else abs}
+
+    def send(self, value: int) -> list[int]:
+        return [receiver(value) for receiver in self.signal.receivers.values()]
+
+
+def test_a_snapshot_holds_the_signals_that_the_last_release_could_hold() -> None:
+    client = RebornLog().open()
+    assert "memory addresses" in str(error(client.ask(creation(Emits, at_once=True))))
+    object_id = client.create(Emits, at_once=False)
+    client.call(object_id, "connect")
+    assert client.call(object_id, "send", -1) == [1]
+    client.call(object_id, "connect", weak=True)
+    with pytest.raises(SnapshotFailed, match=r"cannot pickle 'Signal' object.*memory addresses"):
+        client.log.machines[0].snapshot()
