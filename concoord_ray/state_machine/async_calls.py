@@ -172,7 +172,7 @@ def carry_over_tasks(effects: Effects, groups: Iterable[Group], *, is_other_pyth
             if before_migrate is not None or not record.tasks.pending:
                 continue
             if group.codes not in new_codes:
-                parts = Parts((cls for code in group.codes for cls in code.classes.values()), has_items=False)
+                parts = Parts(cls for code in group.codes for cls in code.classes.values())
                 new_codes[group.codes] = coroutines.NewCode(parts.functions)
             with entered(CallContext(effects, session=0, seq=0, caller="", object_id=object_id)):
                 cancelled += new_codes[group.codes].carry_over(record.tasks, is_other_python=is_other_python)

@@ -507,6 +507,30 @@ def test_a_frame_shares_the_inside_of_a_variable_after_an_upgrade(method: str, m
     assert list(map(result, log.pass_time(1))) == [1]
 
 
+def routed(version: int) -> type:
+    async def on_note() -> Any:
+        return await nap(1)
+
+    routes = {"note": on_note}
+
+    class Routed:
+        VERSION = version
+
+        async def route(self) -> Any:
+            return await routes["note"]()
+
+    return Routed
+
+
+def test_an_upgrade_does_not_cancel_an_unchanged_function_in_a_table() -> None:
+    log = Log()
+    client = log.open()
+    object_id = client.create(routed(1))
+    client.park(object_id, "route")
+    client.upgrade(object_id, routed(2))
+    assert list(map(result, log.pass_time(1))) == [1]
+
+
 def test_a_failed_migration_changes_no_variable_though_a_call_is_suspended() -> None:
     limits = [5]
 
