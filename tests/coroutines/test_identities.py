@@ -507,6 +507,49 @@ def test_a_frame_shares_the_inside_of_a_variable_after_an_upgrade(method: str, m
     assert list(map(result, log.pass_time(1))) == [1]
 
 
+def registry(version: int) -> type:
+    jobs: dict[str, Any] = {}
+    idle = SimpleNamespace(name="idle")
+    history: list[Any] = []
+    seen: list[int] = []
+    hooks: list[Any] = []
+
+    def note(value: int) -> None:
+        seen.append(value)
+
+    class Registry:
+        VERSION = version
+
+        async def job(self) -> Any:
+            self.latest = jobs["a"] = {"log": []}
+            self.latest["log"].append(await nap(1))
+            return self.latest == {"log": [1]}
+
+        async def constant(self) -> Any:
+            history.append(idle)
+            await nap()
+            return history[0] is idle
+
+        async def hook(self) -> Any:
+            hooks.append(note)
+            await nap()
+            hooks[0](1)
+            return seen == [1]
+
+    return Registry
+
+
+@pytest.mark.parametrize("migrate", [(), (lambda _: None,)], ids=["upgrade", "migrate"])
+@pytest.mark.parametrize("method", ["job", "constant", "hook"])
+def test_a_changed_variable_shares_its_items_after_an_upgrade(method: str, migrate: tuple[Any, ...]) -> None:
+    log = Log()
+    client = log.open()
+    object_id = client.create(registry(1))
+    client.park(object_id, method)
+    client.upgrade(object_id, registry(2), *migrate)
+    assert list(map(result, log.pass_time(1))) == [True]
+
+
 def routed(version: int) -> type:
     async def on_note() -> Any:
         return await nap(1)

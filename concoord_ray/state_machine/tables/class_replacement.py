@@ -105,7 +105,7 @@ class Rebuild(Reader):
         self._migrates = False
         #: The identities of all that the objects have in their attributes. None unless a task is suspended.
         self._in_attributes: set[int] | None = None
-        #: ``Writer.write_together`` of the variables that the new code takes over. Empty if the group is not loaded.
+        #: ``Writer.write_together`` of the variables that the new code takes over, until that has been read.
         self._carried = b""
         #: Whether the slower unpickler is needed; see ``_NeedsDefaults``.
         self._fills_defaults = False
@@ -155,7 +155,9 @@ class Rebuild(Reader):
         data = writer.write(group, self._old_targets, drops=drops)
         self._stored = {code.id: writer.with_copies(code, group, drops=drops) for code in group.codes}
         if names := self._carried_names():
-            self._carried = writer.write_together(self._library.codes[self._replaced], names, group, drops=drops)
+            code = self._library.codes[self._replaced]
+            stored = self._stored[code.id]
+            self._carried, self._stored[code.id] = writer.write_together(code, stored, names, group, drops=drops)
         if is_suspended and self._migrates:
             self._in_attributes = set(map(identity, values_in([record.instance for record in records])))
         return data
@@ -253,6 +255,9 @@ class Rebuild(Reader):
         """Give these variables of the new code the values that they have in the replaced code."""
         if self._carried:
             together = self._unpickle_value(self._carried)
+            self._carried = b""
+            # All groups may share a copy by way of a variable, but not in their data.
+            self._resolved = {key: value for key, value in self._resolved.items() if key[1][0] != "part"}
             self._resolved |= {(self._replaced, ("copy", name)): value for name, value in together.items()}
         parts = self.parts(self._codes[0])
         for name in names:
@@ -356,7 +361,7 @@ class Rebuild(Reader):
             if is_code or self._is_as_before(code_id, name, value):
                 return value
         copy = self._copy(code_id, name)
-        if len(self._groups) > 1 and type(copy) not in (FunctionType, ModuleType):
+        if len(self._groups) > 1 and not self._carried and type(copy) not in (FunctionType, ModuleType):
             raise WouldShare
         return copy
 

@@ -234,26 +234,44 @@ class Writer:
         parts = self._reader.parts(code)
         stored = code.stored
         changed = stored.find_changed(parts)
-        copies = dict(stored.copies)
+        copies = self._copies(code, (*changed, *self._references.referred[code.id]), user, drops=drops)
+        return msgspec.structs.replace(stored, changed=changed, copies=stored.copies | copies)
+
+    def _copies(self, code: Code, names: Iterable[str], user: Group, *, drops: bool) -> dict[str, bytes]:
+        parts = self._reader.parts(code)
         pickler = self._out_of_order(drops=drops)
         pickler.exports = self._references.without_parts((code,))
-        for name in (*changed, *self._references.referred[code.id]):
+        copies = {}
+        for name in names:
             with deep_stack(), saving(self._effects):
                 copies[name] = bytes(self._retried(partial(pickler.write, user, parts.values[name]), user))
-        return msgspec.structs.replace(stored, changed=changed, copies=copies)
+        return copies
 
-    def write_together(self, code: Code, names: Iterable[str], user: Group, *, drops: bool = False) -> bytes:
+    def write_together(
+        self, code: Code, stored: StoredCode, names: Iterable[str], user: Group, *, drops: bool = False
+    ) -> tuple[bytes, StoredCode]:
         """Return one pickle of these variables by their names, so that their copies share what they share.
 
-        It also has those of ``Exports.unnamed`` that the data written so far refer to.
+        It also has the parts that the data written so far refer to, if they are unnamed or in a changed variable. To
+        other parts it only refers. So ``stored``, the result of ``with_copies``, is returned with copies of those too.
         """
         parts = self._reader.parts(code)
-        unnamed = filter(parts.unnamed.__contains__, self._references.referred[code.id])
-        values = {name: parts.values[name] for name in (*names, *unnamed)}
+        prefixes = tuple(f"{name}[" for name in stored.changed)
+
+        def is_inside(name: str) -> bool:
+            return name in parts.unnamed or f"{name}[".startswith(prefixes)
+
+        referred = self._references.referred[code.id]
+        n_copied = len(referred)
+        values = {name: parts.values[name] for name in (*names, *filter(is_inside, referred))}
+        others = {identity(value): name for name, value in parts.shareable() if not is_inside(name)}
         pickler = self._out_of_order(drops=drops)
-        pickler.exports = self._references.without_parts((code,))
+        pickler.exports = {address: (code.id, ("part", name)) for address, name in others.items()}
+        pickler.exports |= self._references.without_parts((code,))
         with deep_stack(), saving(self._effects):
-            return bytes(self._retried(partial(pickler.write, user, values), user))
+            together = bytes(self._retried(partial(pickler.write, user, values), user))
+        copies = self._copies(code, list(referred)[n_copied:], user, drops=drops)
+        return together, msgspec.structs.replace(stored, copies=stored.copies | copies)
 
     def write_code(
         self, code: Code, user: Group, is_of_group: Callable[[Any], bool], *, drops: bool = False
