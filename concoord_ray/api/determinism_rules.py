@@ -31,7 +31,7 @@ GLOBAL_SEED = Rule("seeds a global generator, which has a new seed in each call"
               "keep a seeded generator in an attribute, such as random.Random(seed)",
               "random: seed; numpy.random: seed; torch: manual_seed", is_sure=False)
 SAME_CONSTANT = Rule("compares a string, a float or a tuple by identity, which a snapshot does not keep",
-                "compare with ==, or use object() or an enum", is_sure=False)
+                "compare with ==, ask math.isnan for a NaN, or use object() or an enum", is_sure=False)
 PROCESS_SETTING = Rule("changes a setting of its process, which later calls and snapshots do not keep",
                  "use a with block in each method that needs it, as in 'with decimal.localcontext()'", """
     decimal: getcontext setcontext; csv: register_dialect; locale: setlocale; numpy: seterr; pandas: set_option;

@@ -224,7 +224,7 @@ def changes_setting(self: Any) -> None:
     settings.level = 2
 
 
-STOP = "stop"
+STOP, MISSING = "stop", math.nan
 UNCERTAIN: list[tuple[Callable[..., Any], str]] = [
     (lambda self, x, seen: id(x) in seen, "id()"),
     (lambda self, name: globals().setdefault(name), "globals()"),
@@ -237,6 +237,12 @@ UNCERTAIN: list[tuple[Callable[..., Any], str]] = [
 @pytest.mark.parametrize(("method", "what"), UNCERTAIN)
 def test_possible_errors_are_found_as_such(method: Callable[..., Any], what: str) -> None:
     assert found(method) == [(what, False)]
+
+
+def test_the_advice_for_a_nan_is_not_to_compare_it() -> None:
+    cls = type("Ledger", (), {"__module__": __name__, "act": lambda self, value: value is MISSING})
+    (finding,) = _findings(cls, {"act": 0})
+    assert "math.isnan" in str(finding)
 
 
 # Correct code.
