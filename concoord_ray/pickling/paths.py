@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Iterator
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
+from weakref import ReferenceType, WeakKeyDictionary, WeakValueDictionary
 
 from concoord_ray.pickling.bytecode import variables_of
 from concoord_ray.pickling.cloudpickle_private import has_class_id, slot_names
@@ -58,6 +59,8 @@ def _globals(module: str, values: dict[str, Any], user: str, seen: set[ModuleTyp
 
 def where_used(cls: type, culprit: Any) -> str:
     """Return words for an error that name the variable through which a class refers to ``culprit``."""
+    if type(culprit) is ReferenceType and issubclass(type(culprit()), (WeakKeyDictionary, WeakValueDictionary)):
+        culprit = culprit()  # Its reference to itself is in the defaults of a callback.
     kind = type_name(type(culprit))
     for variable, path in _search(list(variables_used_by(cls)), culprit):
         if path == variable.name:

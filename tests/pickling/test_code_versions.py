@@ -475,6 +475,7 @@ class Shop:
         ("class A:\n    def f(self): return LOCK", ", which A.f uses, is a _thread.lock"),
         ("class A:\n    locks = [LOCK]", "has a _thread.lock at A.locks[0]"),
         ("class A:\n    def f(self, locks={'a': LOCK}): pass", "A.f has a _thread.lock at locks['a']"),
+        ("import weakref\nclass A:\n    all = weakref.WeakValueDictionary()", "the attribute A.all of the module"),
     ],
 )
 def test_the_error_for_a_class_that_cannot_be_pickled_names_the_cause(load: Load, source: str, told: str) -> None:
