@@ -20,6 +20,7 @@ import copyreg
 import enum
 import functools
 import hashlib
+import io
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable
 from itertools import chain, islice
@@ -53,6 +54,8 @@ _CONTAINERS: dict[int, type] = {
     identity(Counter): dict,
     identity(defaultdict): dict,
 }
+#: The pickled state of these ends with None until anyone looks at their ``__dict__``, as a snapshot does.
+_WITH_LAZY_DICT = functools.partial, io.BytesIO, io.StringIO
 
 #: Returns the parts of a value that is not read through its pickle, such as an array.
 Reader = Callable[[Any], "list[Any]"]
@@ -87,7 +90,8 @@ def describe_type(cls: type, name: str, read: Reader | None = None) -> TypeInfo:
         reduce = _reduce_to_nothing
     else:
         registered = {identity(kind): reducer for kind, reducer in copyreg.dispatch_table.items()}
-        reduce = registered.get(identity(cls), _reduce_by_method)
+        by_method = _reduce_without_empty_dict if issubclass(cls, _WITH_LAZY_DICT) else _reduce_by_method
+        reduce = registered.get(identity(cls), by_method)
     base = _pickling_base(cls)
     members = chain.from_iterable(vars(ancestor).items() for ancestor in cls.__mro__[:-1])  # The last is ``object``.
     cached = {attribute for attribute, member in members if issubclass(type(member), functools.cached_property)}
@@ -113,6 +117,14 @@ def _reduce_to_nothing(_: Any) -> str:
 
 def _reduce_by_method(value: Any) -> Any:
     return value.__reduce_ex__(4)
+
+
+def _reduce_without_empty_dict(value: Any) -> Any:
+    reduced = _reduce_by_method(value)
+    state = reduced[2] if type(reduced) is tuple and len(reduced) > 2 else None
+    if type(state) is tuple and state and type(state[-1]) is dict and not state[-1]:
+        return *reduced[:2], (*state[:-1], None), *reduced[3:]
+    return reduced
 
 
 def _pickling_base(cls: type) -> type:

@@ -12,6 +12,7 @@ import copy
 import dataclasses
 import decimal
 import functools
+import io
 import pickle
 import tracemalloc
 from collections.abc import Callable, Iterator
@@ -29,6 +30,7 @@ from concoord_ray.pickling.state import StatePickler
 from concoord_ray.pickling.state_digests import Sampler, digest_graph
 from concoord_ray.pickling.unpickling import Unpickler
 from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.state_machine.tables.code_parts import whole_digest
 from tests.pickling.test_code_digests import different
 
 
@@ -252,6 +254,15 @@ def test_the_values_of_the_standard_library_are_told_apart_and_survive_a_snapsho
     values = different()
     assert len(set(map(sampled, values))) == len(values)
     assert list(map(sampled, values)) == list(map(sampled, different()))
+
+
+@pytest.mark.parametrize("hashed", [fingerprint, sampled, whole, whole_digest])
+def test_a_look_at_the_attributes_of_a_value_changes_no_hash(hashed: Callable[[Any], bytes]) -> None:
+    """A snapshot takes such a look, and Python then gives the value a ``__dict__``."""
+    for value in (functools.partial(max, 1), io.BytesIO(b"a"), io.StringIO("a"), OSError(2, "gone"), *pythons()):
+        before = hashed(value)
+        getattr(value, "__dict__", None)
+        assert hashed(value) == before, value
 
 
 def test_a_cache_in_an_attribute_counts_as_its_function() -> None:
