@@ -21,7 +21,7 @@ from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive,
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import run
-from concoord_ray.state_machine.tables.code_parts import Parts
+from concoord_ray.state_machine.tables.code_parts import DeepParts
 from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
 from concoord_ray.state_machine.tables.groups import Group
 from concoord_ray.state_machine.tables.method_calls import unless_strays
@@ -172,7 +172,7 @@ def carry_over_tasks(effects: Effects, groups: Iterable[Group], *, is_other_pyth
             if before_migrate is not None or not record.tasks.pending:
                 continue
             if group.codes not in new_codes:
-                parts = Parts(cls for code in group.codes for cls in code.classes.values())
+                parts = DeepParts(cls for code in group.codes for cls in code.classes.values())
                 new_codes[group.codes] = coroutines.NewCode(parts.functions)
             with entered(CallContext(effects, session=0, seq=0, caller="", object_id=object_id)):
                 cancelled += new_codes[group.codes].carry_over(record.tasks, is_other_python=is_other_python)

@@ -7,20 +7,25 @@ import asyncio
 import builtins
 import enum
 import functools
+import operator
 import sys
 import weakref
 from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from pathlib import Path
 from types import FunctionType, SimpleNamespace
 from typing import Any, ClassVar
 
 import pytest
 
+from concoord_ray.state_machine.tables.code_parts import Parts
 from concoord_ray.state_machine.tables.group_data import Reader, Writer
 from tests.coroutines.restored import RebornLog
 from tests.coroutines.test_differential import VirtualLoop
 from tests.coroutines.test_held_values import Recent
+from tests.pickling.releases import Load
 from tests.state_machine.log import Log, calling, error, result, upgrading
 
 
@@ -550,28 +555,70 @@ def test_a_changed_variable_shares_its_items_after_an_upgrade(method: str, migra
     assert list(map(result, log.pass_time(1))) == [True]
 
 
-def routed(version: int) -> type:
-    async def on_note() -> Any:
-        return await nap(1)
+ROUTED = """
+import asyncio, collections, functools, types
 
-    routes = {"note": on_note}
+STEP, NOTES, total = {step}, [], 0
 
-    class Routed:
-        VERSION = version
+async def on_note(_: int):
+    global total
+    NOTES.append(await asyncio.sleep(1, STEP))
+    total += STEP
+    return NOTES, total
 
-        async def route(self) -> Any:
-            return await routes["note"]()
+{table}
 
-    return Routed
+class Routed:
+    async def route(self):
+        return await {handler}(0)
+"""
+#: Where a module keeps a function, and how a method gets it from there.
+HANDLERS = [
+    ("routes = {'note': on_note}", "routes['note']"),
+    ("routes = collections.defaultdict(list, note=[on_note])", "routes['note'][0]"),
+    ("router = types.SimpleNamespace(routes={'note': on_note})", "router.routes['note']"),
+    ("bound = functools.partial(on_note)", "bound"),
+    ("by_type = functools.singledispatch(lambda _: None); by_type.register(int, on_note)", "by_type"),
+]
 
 
-def test_an_upgrade_does_not_cancel_an_unchanged_function_in_a_table() -> None:
-    log = Log()
+@pytest.fixture
+def routed(request: pytest.FixtureRequest, load: Load, tmp_path: Path) -> Callable[[int], type]:
+    """Return a function that loads the class of ``ROUTED`` with a step."""
+
+    def routed(step: int) -> type:
+        table, handler = request.param
+        (folder := tmp_path / str(step)).mkdir()
+        (folder / "routed.py").write_text(source := ROUTED.format(step=step, table=table, handler=handler))
+        return load(source, "routed", str(folder)).Routed  # type: ignore[no-any-return]
+
+    return routed
+
+
+@pytest.mark.parametrize("routed", HANDLERS, indirect=True, ids=operator.itemgetter(1))
+def test_a_handler_goes_on_after_an_upgrade_with_its_changed_globals(routed: Callable[[int], type]) -> None:
+    log = RebornLog()
     client = log.open()
     object_id = client.create(routed(1))
     client.park(object_id, "route")
-    client.upgrade(object_id, routed(2))
-    assert list(map(result, log.pass_time(1))) == [1]
+    assert list(map(result, log.pass_time(1))) == [([1], 1)]
+    client.park(object_id, "route")
+    client.upgrade(object_id, routed(10))
+    assert list(map(result, log.pass_time(1))) == [([1, 1], 11)]
+
+
+@pytest.mark.parametrize("routed", HANDLERS[2:3], indirect=True)
+def test_a_handlers_constant_takes_its_new_value_though_the_last_release_has_no_digest_of_it(
+    routed: Callable[[int], type], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log = Log()
+    client = log.open()
+    with monkeypatch.context() as last_release:
+        last_release.setattr("concoord_ray.state_machine.tables.user_code.DeepParts", Parts)
+        object_id = client.create(routed(1))
+    client.upgrade(object_id, routed(10))
+    client.park(object_id, "route")
+    assert list(map(result, log.pass_time(1))) == [([10], 10)]
 
 
 def test_a_failed_migration_changes_no_variable_though_a_call_is_suspended() -> None:

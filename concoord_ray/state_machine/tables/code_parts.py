@@ -28,7 +28,14 @@ from concoord_ray.pickling.value_parts import PLAIN, is_iterator
 from concoord_ray.pickling.values import is_generator_manager
 from concoord_ray.runtime.class_members import functions_in, nested_code
 from concoord_ray.runtime.safe_repr import identity
-from concoord_ray.state_machine.tables.inner_values import UNORDERED, places_in, shared_attributes, values_in
+from concoord_ray.state_machine.tables.inner_values import (
+    UNORDERED,
+    Place,
+    is_plain_table,
+    places_in,
+    shared_attributes,
+    values_in,
+)
 
 #: A variable is compared with its initial value by a digest. The digest looks at no more than this many values.
 _BUDGET = 20_000
@@ -262,7 +269,41 @@ class CodeVariables(Parts):
         return self._items.are_still_in(self._searched())
 
 
-class Exports(Parts):
+class DeepParts(Parts):
+    """Also finds the functions at any other place in a variable, such as a router's handlers, and all that they use.
+
+    They are added last, so the other parts keep the names that they have in a snapshot of release 0.5.0.
+    """
+
+    def __init__(self, classes: Iterable[Any]) -> None:
+        super().__init__(classes)
+        n_outer_variables, n_searched = len(self.setters), 0
+        while new_names := list(islice(self.values, n_searched, None)):
+            n_searched += len(new_names)
+            n_known_functions = len(self._functions)
+            for name in new_names:
+                self._note_deep_functions(name)
+            for name, function in islice(self._functions, n_known_functions, None):  # The loop appends to it.
+                self._add_function(name, function)
+        #: The variables that only those functions use.
+        self.deep_variables = set(islice(self.setters, n_outer_variables, None))
+
+    def _note_deep_functions(self, name: str) -> None:
+        root = self.values[name]
+        is_variable = name in self.setters and "/" not in name  # A name with a slash is a cache's.
+        if is_variable and not is_plain_table(root, _INNER_VALUES):
+            places: Iterable[Place] = places_in(root, _INNER_VALUES)
+        else:
+            places = (Place(root),)
+        for value, _, steps in places:
+            if type(value) is FunctionType and UNORDERED not in steps:
+                path = f"{name}[{''.join(steps)}]"
+                self._note_functions(path, value)
+                for kind, registered in vars(value)["registry"].items() if is_dispatcher(value) else ():
+                    self._note_functions(f"{path}[{kind.__qualname__}]", registered)
+
+
+class Exports(DeepParts):
     """The classes and parts of a loaded ``Code``, to which pickled data refer. ``group_data`` describes references."""
 
     def __init__(self, code_id: bytes, classes: dict[Any, Any], names: dict[str, Any], slot: int | None) -> None:

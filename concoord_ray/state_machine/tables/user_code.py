@@ -33,7 +33,7 @@ from concoord_ray.runtime.class_members import is_added_method
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.hash_numbers import give_number, numbering, series
 from concoord_ray.runtime.signatures import with_shipped_methods
-from concoord_ray.state_machine.tables.code_parts import CodeVariables, Exports, Parts, whole_digest
+from concoord_ray.state_machine.tables.code_parts import CodeVariables, DeepParts, Exports, Parts, whole_digest
 from concoord_ray.state_machine.tables.shared_values import SharedValues
 from concoord_ray.state_machine.tables.stray_futures import StraySearch
 
@@ -66,15 +66,17 @@ class StoredCode(msgspec.Struct, frozen=True):
     #: The ``whole_digest`` of each of ``Parts.setters`` when the code arrived. None if release 0.2.0 has received it.
     initial_whole: dict[str, bytes] | None = None
 
-    def find_changed(self, parts: Parts) -> tuple[str, ...]:
+    def find_changed(self, parts: DeepParts) -> tuple[str, ...]:
         """Return the names of the variables that have changed since the code arrived. ``parts`` are those of now."""
-        if self.initial_whole is not None:
-            initial = self.initial_whole
-            return tuple(name for name in parts.setters if whole_digest(parts.values[name]) != initial.get(name))
-        changed = [name for name in parts.variables if parts.digest(name) != self.initial.get(name)]
-        # ``initial`` does not show where an iterator was.
-        changed += (name for name in parts.setters if is_iterator(type(parts.values[name])))
-        return tuple(dict.fromkeys(changed))
+        if (initial := self.initial_whole) is not None:
+            changed = [name for name in parts.setters if whole_digest(parts.values[name]) != initial.get(name)]
+        else:
+            changed = [name for name in parts.variables if parts.digest(name) != self.initial.get(name)]
+            # ``initial`` does not show where an iterator was.
+            changed += (name for name in parts.setters if is_iterator(type(parts.values[name])))
+        # Release 0.5.0 kept no digests of these. If they counted as changed, an upgrade could edit no constant.
+        unknown = parts.deep_variables.difference(initial or ())
+        return tuple(name for name in dict.fromkeys(changed) if name not in unknown)
 
 
 class Code:
@@ -125,7 +127,7 @@ class Code:
         # Groups share these objects. A number must not depend on which of them is the first to hash one.
         for obj, number in zip(collector.plain_objects, series(f"{code_id.hex()}/unhashed"), strict=False):
             give_number(obj, number)
-        parts = Parts(collector.classes)
+        parts = DeepParts(collector.classes)
         stored = StoredCode(
             id=code_id,
             full_name=f"{received.__module__}:{received.__qualname__}",
