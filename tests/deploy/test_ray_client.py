@@ -74,6 +74,7 @@ print(lock.acquire(blocking=False))
 """
 
 
+@pytest.mark.weekly
 def test_a_laptop_has_all_that_a_driver_has(tmp_path: Path) -> None:
     pytest.importorskip("grpc")
     run_behind_filters(on_a_laptop, tmp_path)

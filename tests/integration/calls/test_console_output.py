@@ -138,6 +138,7 @@ for storage in storages:
 """
 
 
+@pytest.mark.weekly
 def test_an_unusable_storage_path_is_reported_once(drivers: Drivers, tmp_path: Path) -> None:
     """The error appears once for all members, and without a traceback."""
     (tmp_path / "file").touch()

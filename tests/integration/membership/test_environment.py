@@ -72,6 +72,7 @@ def test_members_inherit_nothing_from_the_job_that_starts_them(cluster: str, dri
         concoord.shutdown("of-a-job")
 
 
+@pytest.mark.weekly
 def test_members_have_the_runtime_env_of_init(
     cluster: str, drivers: Drivers, own_ensemble: MakeEnsemble, tmp_path: Path
 ) -> None:

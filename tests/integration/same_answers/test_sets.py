@@ -64,6 +64,7 @@ def adding(tag: str) -> Callable[[list[str]], list[str]]:
     return lambda old: list({*old, tag})
 
 
+@pytest.mark.weekly
 def test_sets_repeat_through_a_failover_the_death_of_all_members_a_backup_and_a_restore(
     own_ensemble: MakeEnsemble, tmp_path: Path
 ) -> None:

@@ -108,6 +108,7 @@ class Clusters:
         assert kind is not ManifestKind.RELEASE or self.chain.state(last).values == ()
 
 
+@pytest.mark.weekly
 def test_five_clusters_that_end_in_five_ways_keep_one_exact_count(tmp_path: Path) -> None:
     with s3_server(tmp_path) as s3, Drivers("") as drivers:
         clusters = Clusters(drivers, s3.url)

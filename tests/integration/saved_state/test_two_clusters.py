@@ -50,6 +50,7 @@ def check_counts(total: int, outcomes: dict[str, Outcome]) -> None:
 
 
 @pytest.mark.parametrize("takeover_s", [600])
+@pytest.mark.weekly
 def test_an_update_a_takeover_and_a_rollback_go_unnoticed(clusters: tuple[Side, Side], tmp_path: Path) -> None:
     blue, green = clusters
     green(sides.hold_and_wait)
