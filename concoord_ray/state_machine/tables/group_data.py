@@ -298,7 +298,7 @@ class Writer:
         )
         # After a sweep they may be parts of a dropped result. Such a snapshot is not kept.
         unnamed = {} if self.sweeper.swept else self._reader.parts(code).unnamed
-        referred = {name: unnamed[name] for name in self._references.referred.get(code.id, ()) if name in unnamed}
+        referred = {name: unnamed[name] for name in self._references.referred[code.id] if name in unnamed}
         with deep_stack(), saving(self._effects):
             pickler.write(code, referred)
         if pickler.restores_itself and not drops:

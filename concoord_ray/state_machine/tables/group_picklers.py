@@ -11,6 +11,7 @@ import marshal
 import pickle
 import sys
 from collections import deque
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
@@ -56,7 +57,7 @@ class CodeReferences:
     def __init__(self, exports_of: Callable[[Code], Exports]) -> None:
         self._exports_of = exports_of
         #: The names of the functions and variables that the data refer to, by the id of their ``Code``.
-        self.referred: dict[bytes, dict[str, None]] = {}
+        self.referred: defaultdict[bytes, dict[str, None]] = defaultdict(dict)
         #: The name that ``Parts`` gives to each bytecode object, by identity.
         self.bytecode_names: dict[int, str] = {}
         self._by_codes: dict[tuple[Code, ...], _Exports] = {}
@@ -67,7 +68,6 @@ class CodeReferences:
             references: _Exports = {}
             for code in reversed(codes):
                 exports = self._exports_of(code)
-                self.referred.setdefault(code.id, {})
                 self.bytecode_names.update((identity(bytecode), name) for name, bytecode in exports.bytecode.items())
                 # Most groups have one code, whose dict may be large, and need not be copied.
                 references = references | exports.references if references else exports.references

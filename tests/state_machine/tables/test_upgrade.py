@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from concoord_ray.objects import AtomicReference, Map
 from concoord_ray.pickling.opaque_values import make_opaque
 from concoord_ray.protocol.commands import Cancel, CloseSession, Construct, Delete
-from concoord_ray.state_machine.tables.code_parts import Parts, whole_digest
+from concoord_ray.state_machine.tables.code_parts import DeepParts, Parts, whole_digest
 from tests.pickling.releases import Load
 from tests.state_machine.log import Client, Handle, calling, describe, error, refused, result, upgrading
 from tests.state_machine.restored import AlwaysRestoredLog
@@ -270,10 +270,10 @@ def test_in_code_that_release_0_2_0_has_received_each_iterator_counts_as_changed
     made = client.create(type("Ids", (), {"IDS": iter([1, 2]), "SEEN": [], "SIZES": [1]}))
     code: Any = client.log.machines[0].objects[made].code
     code.cls.SEEN.append(1)
-    found = replace(code.stored, initial_whole=None).find_changed(Parts([code.cls]))
+    found = replace(code.stored, initial_whole=None).find_changed(DeepParts([code.cls]))
     assert [name.rpartition(".")[2] for name in found] == ["SEEN", "IDS"]
     next(code.cls.IDS)
-    assert set(code.stored.find_changed(Parts([code.cls]))) == set(found)
+    assert set(code.stored.find_changed(DeepParts([code.cls]))) == set(found)
 
 
 def test_an_opaque_value_is_opened_only_for_its_upgraded_class_or_for_migrate(client: Client, load: Load) -> None:
