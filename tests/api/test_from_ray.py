@@ -63,6 +63,7 @@ def test_a_late_change_of_a_shared_value_is_noticed(
     assert "Cart.items" in capsys.readouterr().err
 
 
+@pytest.mark.thorough
 def test_constants_copies_caches_and_loggers_draw_no_warning(
     load: Load, concoord_local: LocalEnsemble, capsys: pytest.CaptureFixture[str]
 ) -> None:

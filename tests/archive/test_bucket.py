@@ -281,5 +281,6 @@ assert (bucket.exists("a"), second[0].result()) == (False, False)
 """
 
 
+@pytest.mark.thorough
 def test_a_request_waits_for_another_thread_that_is_importing_obstore(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", TWO_FIRST_REQUESTS, f"file://{tmp_path}"], check=True, timeout=60)

@@ -143,6 +143,7 @@ def test_without_a_token_another_user_is_refused(monkeypatch: pytest.MonkeyPatch
             fetch_ticket(where)
 
 
+@pytest.mark.thorough
 def test_an_endpoint_uses_tls_and_names_each_wrong_setting_at_once(
     monkeypatch: pytest.MonkeyPatch, certificates: Path, foreign_certificates: Path
 ) -> None:

@@ -64,6 +64,7 @@ def test_logdaemon_prints_lines_and_writes_them_to_rotating_files(tmp_path: Path
     assert numbers == list(range(numbers[0], 500))
 
 
+@pytest.mark.thorough
 def test_logdaemon_ends_when_its_output_is_closed() -> None:
     with running() as (daemon, address):
         assert daemon.stdout is not None

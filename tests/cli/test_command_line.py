@@ -115,6 +115,7 @@ def test_invalid_addresses_are_refused(capsys: pytest.CaptureFixture[str], addre
     assert address in refusal(capsys, "ls", "--address", address)
 
 
+@pytest.mark.thorough
 def test_an_interrupt_during_imports_ends_the_command_without_a_traceback() -> None:
     script = """
 import os, signal, sys

@@ -315,6 +315,7 @@ def test_a_call_without_a_leader_times_out_without_effect(here: Members) -> None
         here.client.call(calling(counter, "increment"), timeout_s=0.3)
 
 
+@pytest.mark.thorough
 def test_only_one_fast_path_is_opened_at_a_time(here: Members, monkeypatch: pytest.MonkeyPatch) -> None:
     counter, opened, may_open = here.create(Counter).object_id, [], threading.Event()
     shake_hands = FastConnection._shake_hands

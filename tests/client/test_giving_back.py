@@ -248,6 +248,7 @@ def test_a_cancelled_release_is_made_once_there_is_a_leader(impatient: LocalEnse
     assert_comes_free(impatient, lock)
 
 
+@pytest.mark.thorough
 def test_leaving_a_with_block_without_a_leader_releases_later(
     impatient: LocalEnsemble, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -133,6 +133,7 @@ def test_election_leading_resigns_at_the_end_of_the_with_block(ensemble: LocalEn
     assert election.leader() is None
 
 
+@pytest.mark.thorough
 def test_processing_acks_or_nacks_with_the_exception_as_the_reason(ensemble: LocalEnsemble) -> None:
     jobs = ensemble.make(WorkQueue, 2, retry_delay=0)
     jobs.put_many(["bad", "good"])

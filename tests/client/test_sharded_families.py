@@ -183,6 +183,7 @@ def test_the_last_ensemble_is_spared_after_a_failure(ensembles: str, outcomes: A
     assert [each.args[0] for each in do.mock_calls] == [*tried]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("order", list(itertools.permutations("abc"))[1:], ids="".join)
 def test_a_refused_list_leaves_nothing_in_an_ensemble_that_has_lost_its_state(order: tuple[str, ...]) -> None:
     counters()[5].increment()

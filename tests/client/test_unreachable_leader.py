@@ -24,6 +24,7 @@ def test_a_call_is_answered_by_the_only_replica_that_its_client_reaches() -> Non
     assert cluster.leader.core.replica.leader.ballot == ballot
 
 
+@pytest.mark.thorough
 def test_a_holder_that_makes_no_calls_keeps_its_lock() -> None:
     cluster = Cluster()
     client = cluster.client()

@@ -186,6 +186,7 @@ def test_a_shared_object_is_deleted_with_its_last_handle_anywhere(
     assert objects(here) == []
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("here", [{"quorum_timeout_s": 0.5}], indirect=True)
 def test_pickling_a_handle_without_a_leader_raises_quorum_lost(here: LocalEnsemble) -> None:
     counter = here.make(Counter)

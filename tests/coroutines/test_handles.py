@@ -100,6 +100,7 @@ def test_a_timeout_ray_cancel_and_a_cancelled_aio_run_finally(ensemble: LocalEns
     assert meeting.meet("b", 0) == ["holder", "holder", "a", "holder", "b"]
 
 
+@pytest.mark.thorough
 def test_an_upgrade_cancels_only_the_changed_functions(ensemble: LocalEnsemble, meeting: Any) -> None:
     met = meeting.meet.remote("a", 3)
     held = meeting.hold.remote(1000)
@@ -124,6 +125,7 @@ def test_keys_of_a_family_stay_while_a_call_is_suspended(ensemble: LocalEnsemble
     assert rooms["busy"].meet("b", 2) == ray.get(first) == ["a", "b"]
 
 
+@pytest.mark.thorough
 def test_the_actor_of_rays_queue_runs_as_it_is(ensemble: LocalEnsemble, rays_queue: Any) -> None:
     queue: Any = concoord.replicated(type("Queue", (rays_queue._QueueActor,), {})).remote(1)  # type: ignore[attr-defined]
     late = queue.get.remote(timeout=5)

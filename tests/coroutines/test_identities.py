@@ -386,6 +386,7 @@ def gate(version: int) -> type:
     return Gate
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("upgrade", [(), (gate(2),), (gate(2), lambda _: None)], ids=["none", "upgrade", "migrate"])
 def test_a_frame_shares_the_variables_of_its_decorator(upgrade: tuple[Any, ...]) -> None:
     log = RebornLog()

@@ -113,6 +113,7 @@ def test_a_method_that_autoreload_has_replaced_works(module: Any, has_file_name:
     assert shop.price() == 1320
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("has_file_name", [True, False])
 def test_an_upgrade_to_code_without_its_text_is_refused(module: Any, has_file_name: bool) -> None:
     shop = concoord.replicated(module.Shop).remote()

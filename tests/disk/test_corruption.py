@@ -146,6 +146,7 @@ def write_votes_behind_an_old_watermark(data: Path) -> list[int]:
     return offsets
 
 
+@pytest.mark.thorough
 def test_a_flipped_bit_beyond_an_old_watermark_is_known_by_the_later_frames(tmp_path: Path) -> None:
     data = tmp_path / "data"
     offsets = write_votes_behind_an_old_watermark(data)

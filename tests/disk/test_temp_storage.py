@@ -257,6 +257,7 @@ def test_without_room_for_a_smaller_file_the_old_one_goes_on(directory: Path) ->
     voter.assert_survives()
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("disk")
 def test_no_damaged_byte_and_no_cut_makes_an_acceptor_forget(directory: Path) -> None:
     voter = Voter(directory, limits=LIMITS._replace(ring_bytes=200))

@@ -203,6 +203,7 @@ def test_a_timer_prints_in_the_last_caller(here: Members, capsys: pytest.Capture
     assert capsys.readouterr().out == ""
 
 
+@pytest.mark.thorough
 def test_a_timer_without_a_caller_prints_on_the_leader(here: Members, capsys: pytest.CaptureFixture[str]) -> None:
     talker = here.create(Talker).object_id
     with caller(here) as (client, lines):

@@ -77,6 +77,7 @@ def test_timeouts_behind_a_hanging_method_name_it_and_late_grants_are_given_back
     assert leader.measure().counts[metric_definitions.BUSY, ""] >= 1.0
 
 
+@pytest.mark.thorough
 def test_a_call_that_was_parked_late_times_out_with_its_usual_result(here: Members) -> None:
     """For the ensemble it has an hour left, but its caller's time is over."""
     lock = here.create(Lock).object_id

@@ -212,6 +212,7 @@ def test_a_method_that_takes_too_much_memory_is_undone(
     assert call(here, bad, "add") == 1
 
 
+@pytest.mark.thorough
 @pytest.mark.skipif(sys.platform != "linux", reason="memory is measured only on Linux")
 def test_a_node_that_is_full_gets_a_warning_and_no_object_is_blamed(
     here: Members, monkeypatch: pytest.MonkeyPatch
@@ -256,6 +257,7 @@ class Sticky(Lock):
         strike("exit")
 
 
+@pytest.mark.thorough
 def test_a_release_that_crashes_is_refused(here: Members) -> None:
     sticky = here.create(Sticky).object_id
     call(here, sticky, "acquire")
@@ -313,6 +315,7 @@ def test_the_method_that_collects_deadly_garbage_is_not_blamed(here: Members) ->
     assert call(here, here.create(Buggy).object_id, "churn") == 300_000
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("how", ["collect", "signal", "fork"])
 def test_a_method_that_meddles_with_its_process_harms_no_other_object(here: Members, how: str) -> None:
     with pytest.raises(Quarantined) if how == "collect" else contextlib.nullcontext():

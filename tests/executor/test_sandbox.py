@@ -263,6 +263,7 @@ class Diary:
         return [uuid.uuid4().hex, random.random(), float(np.random.rand()), time.time()]
 
 
+@pytest.mark.thorough
 def test_constructors_arguments_guards_timers_and_migrations_draw_from_the_log() -> None:
     log = SandboxedLog()
     client = log.open()
@@ -494,6 +495,7 @@ def test_the_constructors_and_the_method_of_one_command_draw_different_values() 
         assert are_distinct(*diaries["a"].all(), *diaries["b"].all())
 
 
+@pytest.mark.thorough
 def test_a_local_ensemble_moves_the_clocks_of_methods_and_leaves_the_test_alone(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -138,6 +138,7 @@ def test_a_key_keeps_its_arguments_its_cache_and_its_idle_ttl(path: Path) -> Non
     assert holder.call(ids["visits"], CONTAINS, 17) is False
 
 
+@pytest.mark.thorough
 @each_of(OURS)
 def test_ephemeral_items_and_short_lived_names_end(path: Path) -> None:
     holder, ids = resumed(path)

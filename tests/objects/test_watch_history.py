@@ -221,6 +221,7 @@ def test_a_watch_of_a_key_has_its_changes_from_any_version(early: list[Any], lat
         assert story.call("reader", "changes", version, 0, limit=limit, key="a") == wanted[:limit]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("only", [{"key": "mine"}, {"prefix": "m"}])
 @pytest.mark.parametrize("resumes", [False, True])
 def test_other_keys_push_nothing_out_of_a_watch_however_long_it_pauses(only: dict[str, str], resumes: bool) -> None:

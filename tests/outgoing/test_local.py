@@ -144,6 +144,7 @@ def _version(answer: int, gate: Any) -> Any:
     return Versioned
 
 
+@pytest.mark.thorough
 def test_an_upgrade_replaces_the_task_for_later_calls(ensemble: LocalEnsemble) -> None:
     gate = threading.Event()
     first = _version(1, gate.wait)
@@ -185,6 +186,7 @@ def restart(self):
 """
 
 
+@pytest.mark.thorough
 @pytest.mark.filterwarnings("ignore:.*cancelled")
 def test_a_running_job_gets_the_upgraded_task_and_keeps_its_refs(ensemble: LocalEnsemble, tmp_path: Path) -> None:
     def load(version: int) -> Any:

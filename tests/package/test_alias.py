@@ -80,6 +80,7 @@ def test_a_replicated_method_may_import_concoord() -> None:
     story.waits("b", "acquire")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("file", ["concoord.py", "concoord/__init__.py"])
 def test_an_installed_module_called_concoord_comes_first(file: str, tmp_path: Path) -> None:
     (tmp_path / file).parent.mkdir(exist_ok=True)

@@ -128,6 +128,7 @@ def test_a_replicas_own_process_loads_nothing_that_unpickles_or_executes() -> No
     assert "obstore" not in loaded
 
 
+@pytest.mark.thorough
 def test_an_executor_loads_neither_ray_nor_connections() -> None:
     loaded = loaded_by("executor.process")
     assert folders_of(loaded) == {

@@ -229,6 +229,7 @@ def test_idle_connections_do_not_keep_senders_out(received: Received, monkeypatc
             stranger.close()
 
 
+@pytest.mark.thorough
 def test_senders_that_have_fallen_silent_keep_no_other_out(received: Received, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_receiver, "_MAX_SENDERS", 4)
     texts = [f"line {number}" for number in range(8)]

@@ -33,6 +33,7 @@ def test_the_wheel_has_the_files_of_the_package(wheel: Path) -> None:
     assert shipped == in_tree - {"concoord_ray/pytest_plugin.py"} | {"pytest_concoord_ray.py"}
 
 
+@pytest.mark.thorough
 def test_the_wheel_has_the_command_and_the_licence(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         information = {Path(name).name: name for name in archive.namelist() if ".dist-info/" in name}

@@ -202,6 +202,7 @@ class Unwrapping(Map[str, Any]):
         return self[key].payload
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("concoord_local")
 def test_a_users_method_gets_real_values_and_may_change_them_in_place() -> None:
     table, queue = concoord.Map.remote({"a": Job(1), "b": Job(2)}), concoord.PriorityQueue.remote()

@@ -137,6 +137,7 @@ class Tangle:
         return popped, [self.pairs[pair] for pair in set(self.pairs)]
 
 
+@pytest.mark.thorough
 def test_random_histories_with_cycles_go_on_alike_in_another_process(tmp_path: Path) -> None:
     log = RestoredLog()
     client = log.open()

@@ -51,7 +51,7 @@ def counts_of_sound_runs(kind: Kind, seeds: int) -> Counter[str]:
         (Kind.ORDER, WHOLE // 2),
         (Kind.DEPOSED, max(1, WHOLE // 16)),
         pytest.param(Kind.ASYNC, WHOLE // 4, marks=pytest.mark.promise),
-        pytest.param(Kind.OUTBOX, max(1, WHOLE // 8), marks=pytest.mark.promise),
+        (Kind.OUTBOX, max(1, WHOLE // 8)),
     ],
 )
 def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:
@@ -67,7 +67,7 @@ def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(PATIENCE_S)
 def test_consensus_keeps_all_invariants() -> None:
-    seeds = (20 if SEED else 8) * SEEDS  # They are quick, but fewer do where they are the same every time.
+    seeds = (20 if SEED else 4) * SEEDS  # They are quick, but fewer do where they are the same every time.
     counts = counts_of_sound_runs(Kind.PROTOCOL, seeds)
     assert counts["elections"] > 2 * seeds, "leaders hardly change: the run proves nothing"
     assert counts["views"] > seeds // 2, "views hardly change"

@@ -422,6 +422,7 @@ def test_an_idle_key_stays_while_it_is_needed(log: JudgedLog, client: Client, wh
     assert idle(log, 13) == []
 
 
+@pytest.mark.thorough
 def test_an_idle_key_stays_while_another_object_needs_it(log: JudgedLog, client: Client) -> None:
     class Friend(Worker):
         def know(self, others: list[Any]) -> None:
@@ -543,6 +544,7 @@ def test_a_fault_in_a_replay_loses_no_call(log: JudgedLog, client: Client, at_fa
     assert (totals, log.quarantined()) == ([1, 2, 1] if ending == "resume" else fixed[at_fault], set())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", [FaultKind.OTHER, FaultKind.CONSTRUCTOR, FaultKind.REPLY])
 def test_a_fault_in_the_replay_of_a_first_call_stops_only_that_key(log: JudgedLog, client: Client, kind: Any) -> None:
     workers, slot = family(client, Worker), len(log.batches)
@@ -664,6 +666,7 @@ def test_a_restored_key_joins_its_family_again(log: JudgedLog, client: Client) -
     assert ask(client, workers, 1, "add") == 105
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_a_family_is_restored_with_all_its_keys(log: JudgedLog, client: Client, is_shared: bool) -> None:
     workers = family(client, Worker, Handle(client.create(Lock)) if is_shared else None)

@@ -190,6 +190,7 @@ def test_a_fault_record_that_comes_too_late_suspends_the_present_state(log: Judg
     assert re.search(r"crashed on other replicas.*waiting\. Give", describe(log.look(calling(bad, "missing"))))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("ending", ["resume", "upgrade", "delete"])
 def test_the_timers_of_a_suspended_object_wait(log: JudgedLog, client: Client, ending: str) -> None:
     lock = client.create(Lock)
@@ -631,6 +632,7 @@ def test_a_value_that_cannot_be_pickled_is_found_anywhere(
     assert text in spoil(log, client, bad, method).cause
 
 
+@pytest.mark.thorough
 def test_an_object_does_not_go_on_with_none_because_another_is_upgraded(log: JudgedLog, client: Client) -> None:
     lock = client.create(Lock)
     good, bad = client.create(Worker, Handle(lock)), client.create(Reader, Handle(lock))

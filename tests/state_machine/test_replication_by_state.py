@@ -175,6 +175,7 @@ def test_a_counter_that_was_an_argument_causes_no_copies(leader: Leader) -> None
     assert (leader.send(calling(counter, "increment")), leader.held) == ((), ())
 
 
+@pytest.mark.thorough
 def test_the_timers_of_large_objects_share_one_rate_of_copies(leader: Leader) -> None:
     boxes = [leader.create(Box, 1 << 19, name=str(number), by_state=True) for number in range(4)]
     small = leader.create(Box, by_state=True)

@@ -136,6 +136,7 @@ def test_advance_ends_every_kind_of_timeout(concoord_local: LocalEnsemble, pool:
         concoord_local.wait_for_waiters(timeout=0)
 
 
+@pytest.mark.thorough
 def test_threads_and_coroutines_exclude_each_other(pool: ThreadPoolExecutor) -> None:
     def add() -> None:
         for _ in range(25):

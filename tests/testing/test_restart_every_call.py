@@ -89,6 +89,7 @@ def test_advance_raises_if_a_timer_spoils_the_state() -> None:
             ensemble.advance(2)
 
 
+@pytest.mark.thorough
 def test_the_block_raises_what_no_call_has() -> None:
     with pytest.raises(SnapshotFailed, match=r"self\.rows"), local(restart_every_call=True):
         Forgetful.options(name="kept").remote().spoil.remote()

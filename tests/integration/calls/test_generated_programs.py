@@ -40,7 +40,7 @@ def seeds_for(caller: str, count: int) -> range:
     return range(first, first + count)
 
 
-@pytest.mark.promise
+@pytest.mark.slow
 def test_a_few_programs_keep_their_meaning_in_every_caller(ensemble: concoord.Ensemble, drivers: Drivers) -> None:
     runs = {caller: start(caller, drivers, ensemble.name, seeds_for(caller, 2), 2) for caller in CALLERS}
     assert {caller: wait() for caller, wait in runs.items()} == {caller: [] for caller in CALLERS}

@@ -97,6 +97,7 @@ def test_the_object_and_all_in_it_get_the_new_code_and_keep_their_state(client: 
     assert [executor.objects.library.by_id for executor in client.log.machines] == [{}, {}]
 
 
+@pytest.mark.thorough
 def test_holders_waiters_deadlines_and_grants_stay(client: Client, load: Load) -> None:
     account = client.create(load(FIRST).Account)
     holder, hasty, first, second = (client.log.open() for _ in range(4))
@@ -213,6 +214,7 @@ def test_an_object_goes_on_sharing_a_cached_result(client: Client, load: Load) -
     assert client.call(form, "shares") == (True, 2)
 
 
+@pytest.mark.thorough
 def test_other_members_keep_their_class_until_their_own_upgrade(client: Client, load: Load) -> None:
     old = load(FIRST).Account
     one, other = client.create(old), client.create(old)
@@ -259,6 +261,7 @@ def test_an_object_goes_on_sharing_a_global_whose_longer_name_is_gone(client: Cl
     assert client.call(form, "shares") is True
 
 
+@pytest.mark.thorough
 def test_a_large_variable_has_the_digest_that_earlier_snapshots_have_of_it() -> None:
     """With another digest it would count as changed, and an upgrade would copy it over the new code's value."""
     parts = Parts([type("Table", (), {"ROWS": [[n] for n in range(30_000)]})])
