@@ -10,8 +10,7 @@ import copyreg
 import marshal
 import pickle
 import sys
-from collections import deque
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
