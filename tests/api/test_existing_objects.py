@@ -69,6 +69,7 @@ class Plan:
 _LONG = "x" * 1000
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("way", ["remote", "keyed"])
 @pytest.mark.parametrize(
     ("first", "equal", "other"),

@@ -52,6 +52,7 @@ def test_no_order_of_steps_breaks_a_rule(desired_states: tuple[DesiredState, ...
     assert search(desired_states, faults) > 1000
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("function", "right", "wrong", "rule"),
     [

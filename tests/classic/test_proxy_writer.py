@@ -530,6 +530,7 @@ def test_mypy_checks_calls_of_proxies(folder: Path) -> None:
     assert [(file, int(line), code) for file, line, code in errors] == [("program", *error) for error in wrong], said
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("value", "code"),
     [

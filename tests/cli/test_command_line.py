@@ -58,6 +58,7 @@ def test_subcommands_use_the_ensemble_named_default(arguments: list[str]) -> Non
     assert make_parser().parse_args(arguments).name == "default"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("arguments", SUBCOMMANDS)
 def test_every_subcommand_takes_an_address(arguments: list[str]) -> None:
     assert make_parser().parse_args([*arguments, "--address", "192.0.2.1:6379"]).address == "192.0.2.1:6379"

@@ -48,6 +48,7 @@ def delivery() -> Any:
     return queue.processing()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "make",
     [

@@ -142,6 +142,7 @@ def test_the_timeout_of_a_block_also_limits_the_wait_for_a_guard(ensemble: Local
         run_block(ensemble.make(Closed).holding(timeout=0.01), never)
 
 
+@pytest.mark.thorough
 @BOTH_WAYS
 @each_of()
 @pytest.mark.parametrize("cause", [SessionExpired, NoSuchObject])

@@ -63,6 +63,7 @@ def test_each_process_finds_a_key_in_the_same_ensemble(
     assert {family[key].getvalue() for key in range(30, 40)} == {11}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("other", ["b", ["b"], ["a", "b"], ["b", "a", "c"], ["d", "c"], ["0", "c"]], ids=str)
 @pytest.mark.parametrize("is_first", [True, False])
 def test_another_list_is_refused_before_any_call(other: Any, is_first: bool) -> None:

@@ -116,6 +116,7 @@ def test_payloads_in_pieces_are_limited_in_size() -> None:
         parser.feed(b"".join(cut(b"z" * (LIMIT + 1), 300))[: LIMIT + 4 * 4])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("piece_bytes", [1, 100, 5_000, 20_000])
 @pytest.mark.parametrize("other_bytes", [0, 10_000, 100_000])
 def test_pieces_take_little_memory(piece_bytes: int, other_bytes: int) -> None:

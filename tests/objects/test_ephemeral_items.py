@@ -22,6 +22,7 @@ def holdings(story: Story) -> int:
     return sum(len(session.holdings) for session in story.log.machines[0].state.sessions.values())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("cls", "before", "write"),
     [

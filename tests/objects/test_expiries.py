@@ -55,6 +55,7 @@ def test_a_hung_holder_loses_its_grant_and_cannot_extend_or_release_its_successo
     assert is_clean(story)
 
 
+@pytest.mark.thorough
 @EXCLUSIVE
 @pytest.mark.parametrize("how", ["cancel", "end"])
 @pytest.mark.parametrize("after_s", [1, 5])
@@ -90,6 +91,7 @@ def test_lost_tells_of_the_end_of_a_ray_task(cls: type, acquire: str, release: s
     assert story.end("w", task="task") == {"w:1@task.lost": True}
 
 
+@pytest.mark.thorough
 @EXCLUSIVE
 @pytest.mark.parametrize(
     ("ttl", "error"), [(0, ValueError), (-1, ValueError), (float("nan"), ValueError), ("1", TypeError)]
@@ -153,6 +155,7 @@ def test_a_release_frees_only_the_grant_that_it_means(who: str, block: Any, name
         assert names(story) == [each for each in GRANTS if each != meant]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("who", "block", "name", "meant"), MEANT)
 @pytest.mark.parametrize("order", [("other", "inner", "outer"), ("outer", "inner", "other")])
 def test_lost_waits_until_the_grant_that_it_means_has_ended(

@@ -350,6 +350,7 @@ def callers_in(root: object) -> list[Owner | Scope]:
     return [each for each in seen.values() if isinstance(each, (Owner, Scope))]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", FAMILIES)
 def test_an_object_keeps_nothing_about_callers_that_have_long_ended(name: str) -> None:
     log, executor = RandomLog(FAMILIES[name], f"{name}/ended"), StateMachine("here")

@@ -201,6 +201,7 @@ KEPT: dict[str, tuple[Callable[[], Any], Callable[[Any], Any]]] = {
 }  # fmt: skip
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("what", KEPT)
 def test_shared_memory_survives_a_restore(what: str) -> None:
     if what == "a cycle" and sys.version_info[:2] > (3, 13):
@@ -299,6 +300,7 @@ REFUSED: dict[str, Callable[[], Any]] = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", REFUSED)
 def test_views_and_iterators_that_pickle_would_copy_are_refused_by_name(kind: str) -> None:
     log, make = RestoredLog(), REFUSED[kind]

@@ -545,6 +545,7 @@ class _Counting(list[Any]):
         return {}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "graph",
     [
@@ -587,6 +588,7 @@ SAMPLED: dict[str, Callable[[int], Any]] = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", SAMPLED)
 def test_sampled_digests_find_any_difference_with_some_seed(kind: str) -> None:
     make = SAMPLED[kind]

@@ -25,6 +25,7 @@ def clique(last: int) -> list[Any]:
     return nodes
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("answered", "replayed"),
     [
@@ -58,6 +59,7 @@ def test_another_answer_is_a_fault(answered: Any, replayed: Any) -> None:
     assert faults(answered, replayed)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("answered", "replayed"),
     [

@@ -101,6 +101,7 @@ def room(client: Client) -> int:
     return object_id
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "make",
     [

@@ -62,7 +62,6 @@ SEEN = {
 }
 
 
-@pytest.mark.promise
 @pytest.mark.slow
 @pytest.mark.timeout(PATIENCE_S)
 def test_consensus_on_real_files_keeps_all_invariants() -> None:

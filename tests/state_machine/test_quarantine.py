@@ -136,6 +136,7 @@ def test_a_crash_costs_only_the_object_that_was_called(log: JudgedLog, client: C
     assert log.quarantined() == set()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("more", "is_frozen", "text"),
     [

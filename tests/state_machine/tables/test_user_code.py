@@ -39,6 +39,7 @@ class Shop:
 CHANGES = "item nested moved renamed attribute variable closure default of_function result cleared"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("method", ["nothing", *CHANGES.split()])
 def test_every_change_of_a_variable_outdates_the_exports(load: Load, method: str) -> None:
     client = Log().open()
