@@ -41,16 +41,10 @@ def seeds_for(caller: str, count: int) -> range:
 
 
 @pytest.mark.slow
-def test_a_few_programs_keep_their_meaning_in_every_caller(ensemble: concoord.Ensemble, drivers: Drivers) -> None:
-    runs = {caller: start(caller, drivers, ensemble.name, seeds_for(caller, 2), 2) for caller in CALLERS}
-    assert {caller: wait() for caller, wait in runs.items()} == {caller: [] for caller in CALLERS}
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("caller", CALLERS)
 @pytest.mark.weekly
 def test_many_programs_keep_their_meaning(caller: str, ensemble: concoord.Ensemble, drivers: Drivers) -> None:
-    assert start(caller, drivers, ensemble.name, seeds_for(caller, 10)[2:], 3)() == []
+    assert start(caller, drivers, ensemble.name, seeds_for(caller, 10), 3)() == []
 
 
 @pytest.mark.slow
