@@ -41,7 +41,7 @@ from concoord_ray.paxos.messages import Member, Role
 #: (``protocol.version_compatibility``).
 PROTOCOL_VERSION = 3
 #: The protocol that members speak among themselves. Each release has a new one, so members of two releases never mix.
-MEMBER_PROTOCOL = 6
+MEMBER_PROTOCOL = 7
 #: Part of every proof. Development versions lacked this string, so they cannot pass for a release with the same
 #: protocol version.
 _PROOF_DOMAIN = "concoord_ray release"

@@ -23,9 +23,9 @@ from concoord_ray.errors import OtherVersion
 from concoord_ray.protocol.commands import Create, ObjectInfo
 
 #: The release of this package.
-RELEASE = "0.6.0"
+RELEASE = "0.7.0"
 #: The release before it. This one reads its snapshots, and serves its callers, but none of any earlier release.
-LAST_RELEASE = "0.5.0"
+LAST_RELEASE = "0.6.0"
 OLDEST_CALLER = LAST_RELEASE
 #: The release of a peer or a record that names none. All later ones name theirs.
 UNNAMED = "0.3.0"
@@ -42,16 +42,7 @@ class Addition(NamedTuple):
 #: A key is a command (``"Flush"``), a field of a command or of a record in it (``"Delete.is_trial"``), a method of a
 #: shipped class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``). A field counts only if it has
 #: another value than its default, and a keyword only if it is neither None nor False.
-ADDITIONS: dict[str, Addition] = {
-    "Cancel.is_abandoned": Addition("0.6.0", ""),
-    "OpenSession.log_level": Addition("0.6.0", ""),
-    **dict.fromkeys(
-        ("Enlist", "Attach", "Exchange", "AwaitOrders", "FindRefs", "DescribeOutgoing"),
-        Addition("0.6.0", "A method that calls Ray"),
-    ),
-    "Resume.releases_calls": Addition("0.6.0", ""),
-    "Reinstate.enlisted": Addition("0.6.0", ""),
-}
+ADDITIONS: dict[str, Addition] = {}
 
 
 @functools.cache

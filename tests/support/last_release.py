@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-LAST_RELEASE, _COMMIT = "0.5.0", "87698173278bdd577453beeeeb43b5ba9c6a3795"
+LAST_RELEASE, _COMMIT = "0.6.0", "5e1640ab7d3baad24e83db1c69d2cd88ec808886"
 _ROOT = Path(__file__).resolve().parents[2]
 
 

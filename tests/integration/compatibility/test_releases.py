@@ -28,7 +28,7 @@ WITH_THE_OLD_ENSEMBLE = """
 import sys, pytest, ray, concoord_ray as concoord
 ray.init(sys.argv[1], log_to_driver=False)
 for refused in (concoord.shutdown, concoord.recover):
-    with pytest.raises(concoord.OtherVersion, match="'old' has 0.5.0"):
+    with pytest.raises(concoord.OtherVersion, match="'old' has 0.6.0"):
         refused("old")
 """
 BY_STATE = """
