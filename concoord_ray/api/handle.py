@@ -43,7 +43,16 @@ from concoord_ray.client.context_managers import MakeCall
 from concoord_ray.client.current_grant import job_of, origin_of
 from concoord_ray.client.handle_base import HandleBase, checked_timeout
 from concoord_ray.client.idempotency_keys import call_key, check_key
-from concoord_ray.client.pending_call import GIVES_BACK, HAS_SITE, NO_RESULT, PARKS, TAKES, PendingCall, own_reply
+from concoord_ray.client.pending_call import (
+    GIVES_BACK,
+    HAS_SITE,
+    NO_RESULT,
+    PARKS,
+    REGAINS_LOCK,
+    TAKES,
+    PendingCall,
+    own_reply,
+)
 from concoord_ray.client.request_retries import Ending
 from concoord_ray.client.sharded_families import in_each
 from concoord_ray.client_on_ray.ensemble_connection import (
@@ -73,6 +82,7 @@ from concoord_ray.protocol.commands import (
     MethodFlag,
     ObjectInfo,
     Outcome,
+    WaitLoop,
 )
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, home_of, key_of, keyed_name, text_of_key
 from concoord_ray.protocol.lineage import are_related, lineage_of
@@ -307,12 +317,15 @@ class Method(Generic[P, R]):
         this call, and the process's later calls to this object. A loop that gets far ahead of the ensemble is slowed
         down.
 
-        A call that acquires something, such as ``acquire`` or ``get``, is cancelled if every reference to its ObjectRef
-        is gone while it waits, for example after ``ray.get(ref, timeout=...)`` has timed out. If the grant comes before
-        Ray has reported the loss of the references, the caller keeps the grant, since it may have seen that the ref was
-        ready. The call is not cancelled in two cases: after a cancelled ``await``, where Ray keeps its reference until
-        the call has ended, and with a version of Ray that does not report lost references. To limit a wait without
-        these gaps, use ``options(timeout=...)`` or ``asyncio.wait_for(handle.method.aio(...), ...)``.
+        A call that acquires something, such as ``acquire`` or ``get``, is cancelled if an ``await`` of its ref is, as
+        by ``asyncio.wait_for``. Its grant is then given back, and all readers of the ref get TaskCancelledError. To
+        poll such a ref, put it in ``asyncio.shield``. The grant stays if another reader may have seen it already. This
+        works in the process that has made the call, unless that is connected by Ray Client: use ``aio`` there.
+
+        Such a call is also cancelled if every reference to its ObjectRef is gone while it waits, for example after
+        ``ray.get(ref, timeout=...)`` has timed out. But if the grant comes before Ray has reported the loss of the
+        references, the caller keeps the grant, since it may have seen that the ref was ready. To limit a blocking wait
+        without that gap, use ``options(timeout=...)``.
         """
         connection = self._handle.concoord_connection()
         used: list[Any] = []
@@ -488,6 +501,8 @@ def _make_method(handle: Handle[Any], name: str, flags: int) -> Method[..., Any]
     info = handle.concoord_info()
     marks = GIVES_BACK | TAKES if info.about.help else GIVES_BACK  # A user's class may lack one of the marks.
     has_grants = any(method_flags & marks for method_flags in info.methods.values())
+    if name == "wait" and isinstance(info.about.in_caller.get("wait_for"), WaitLoop):  # It is a condition's.
+        flags |= REGAINS_LOCK
     return kind(handle, name, flags | _MAY_MEAN_GRANT if has_grants else flags)
 
 

@@ -46,6 +46,7 @@ def member_notes(
         *placement_warnings.notes_of(observed),
         *_slow_method_notes(load),
         *([furthest.polling] if furthest is not None and furthest.polling else []),
+        *(() if furthest is None else furthest.state_notes),
         *_archive_notes(archive),
         *divergence_texts(furthest, are_warnings=False),
         *clock_notes(reports),

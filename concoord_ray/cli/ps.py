@@ -13,7 +13,7 @@ from concoord_ray.cli.options import add_command, add_limit, add_output_options
 from concoord_ray.cli.output import columns, duration, show
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.logs import printable
-from concoord_ray.protocol.callers import IN_TASK
+from concoord_ray.protocol.callers import DETACHED, IN_TASK
 from concoord_ray.protocol.reports import Deadlock, Holder, ObjectUse, OutgoingCall, Uses, Waiting
 
 #: Enough of a Ray task's id to tell it from others; ``--json`` has the whole id.
@@ -117,6 +117,8 @@ def object_lines(used: Iterable[ObjectUse]) -> list[str]:
     lines = []
     for use in used:
         lines += ["", _heading_of(use)]
+        if use.obstacle:
+            lines.append(f"  {printable(use.obstacle)}")
         for shown, count, verb in ((use.holders, use.n_holders, "hold it"), (use.waiting, use.n_waiting, "wait")):
             lines += [next(table) for _ in shown]
             if count > len(shown):
@@ -182,6 +184,8 @@ def line_of(who: Holder | Waiting) -> str:
 
 def _session_of(who: Holder | Waiting) -> str:
     """Return the session of a holder or waiter, with its process and its thread or task in that process."""
+    if who.session == DETACHED.session:
+        return "detached"
     own, _, ray_task = who.owner.partition(IN_TASK)
     thread, _, task = own.partition("/")
     parts = [who.process.rpartition(", ")[2], f"thread {thread}" if thread else "", f"task {task}" if task else ""]

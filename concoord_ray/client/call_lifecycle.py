@@ -207,6 +207,15 @@ class CallTracker(LeaderConnection):
             # Wake the caller last, or its next call could take effect before this one.
             call.fail(error or CallCancelled("The call was cancelled."))
 
+    def interrupt(self, call: PendingCall) -> None:
+        """End a condition's wait early. Its caller goes on waiting until it has the lock again."""
+        if call.ending is not None:
+            return
+        if call.entry is None:  # The lock was not released yet.
+            self.cancel(call)
+        else:
+            self._send_own(Cancel(call.entry.seq, timed_out=True, regains_lock=True), call.entry.session)
+
     def drop(self, call: PendingCall) -> None:
         """Cancel a call whose ObjectRef is gone.
 

@@ -108,6 +108,11 @@ def error_of(outcome: Outcome, payload: bytes, handles: MakeHandle) -> BaseExcep
     return like_rays.get(kind, kind)(refusal.message)
 
 
+def is_result(ending: Ending | None) -> bool:
+    """Return whether a call has ended with a result, and not with an error."""
+    return isinstance(ending, Reply) and ending.outcome in (PLAIN, Outcome.VALUE)
+
+
 def is_refused_as(ending: Ending, error: type[errors.ConcoordError]) -> bool:
     """Return whether the ensemble refused the call with exactly this error."""
     return (

@@ -21,17 +21,19 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
+from msgspec.structs import replace
 from typing_extensions import override
 
 from concoord_ray.client.call_lifecycle import CallTracker
 from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.caller_names import is_resident
+from concoord_ray.client.calls import is_result
 from concoord_ray.client.fast_path import FastPath, in_background
 from concoord_ray.client.in_flight_limit import CoroutineLine, Window
 from concoord_ray.client.pacing import Mark, Pacer
-from concoord_ray.client.pending_call import GIVES_BACK, NO_RESULT, PARKS, PendingCall
+from concoord_ray.client.pending_call import GIVES_BACK, NO_RESULT, PARKS, REGAINS_LOCK, PendingCall
 from concoord_ray.client.printed_text_display import Printer
 from concoord_ray.client.request_retries import Failed
 from concoord_ray.client.sleep_and_wake import KEEP_CPU_S, PausingTimeout, Sleeper
@@ -41,7 +43,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, new_event_loop
 from concoord_ray.paxos.messages import View
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import Command, ObjectInfo, SetLease
+from concoord_ray.protocol.commands import Call, Command, ObjectInfo, SetLease
 from concoord_ray.roles.member_directory import Boot, Directory, Discovery
 from concoord_ray.thread_pool import ThreadPool
 
@@ -339,13 +341,29 @@ class Client:
             window.enter(call)
             ended = call.awaitable()
             (begin or self.begin)(call)
-            await ended
+            await (self._await_with_lock(call, ended) if call.flags & REGAINS_LOCK else ended)
             return call.result()
         except BaseException:
             self.cancel(call)
             raise
         finally:
             window.leave(call)
+
+    async def _await_with_lock(self, wait: PendingCall, ended: asyncio.Future[None]) -> None:
+        """Await the end of a condition's wait. If that is cancelled, raise only with the lock, as asyncio does."""
+        try:
+            await asyncio.shield(ended)
+        except asyncio.CancelledError:
+            self.on_loop(self.tracker.interrupt, wait)
+            while not ended.done():
+                with contextlib.suppress(asyncio.CancelledError):
+                    await asyncio.shield(ended)
+            wait.needs_no_cancel = wait.is_taken = True
+            was_notified = is_result(wait.ending) and wait.result()
+            if was_notified:  # This caller will not act on the notification, so the next waiter gets it.
+                notify = replace(cast("Call", wait.command), method="notify", args=b"")
+                self.begin(PendingCall(notify, is_blocked=False, about=wait.about))
+            raise
 
     def submit(
         self, command: Command, *, readonly: bool = False, flags: int = 0, wait_s: float | None = None
@@ -440,6 +458,10 @@ class Client:
                 self._loop.call_soon_threadsafe(self._coalescer.run, self._drain)
             except RuntimeError:  # The loop has ended.
                 self._fail_inbox()
+
+    def on_loop_later(self, delay_s: float, step: Callable[[], object]) -> asyncio.TimerHandle:
+        """Do ``on_loop`` after some time. Only the client's own thread may call this, or cancel the result."""
+        return self._loop.call_later(delay_s, self.on_loop, step)
 
     def off_loop(self, callback: Callable[[], object]) -> None:
         """Run a callback on the client's second thread. This is for work that may block, or that runs user code."""

@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 from concoord_ray.client.call_sites import SourceLine, calling_line
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.context_managers import HandleOrProxy, MakeCall
-from concoord_ray.client.pending_call import PARKS
+from concoord_ray.client.pending_call import PARKS, REGAINS_LOCK
 from concoord_ray.runtime.wait_limits import seconds_of
 
 
@@ -64,7 +64,8 @@ class WaitFor:
         for left_s in _timeouts(timeout):
             wait = make("wait", (), {"timeout": left_s})
             wait_s = seconds_of(left_s)
-            is_notified = await client.call_async(wait, flags=PARKS, wait_s=wait_s, line=line, about=self._about)
+            flags = PARKS | REGAINS_LOCK
+            is_notified = await client.call_async(wait, flags=flags, wait_s=wait_s, line=line, about=self._about)
             result = await _evaluate(predicate)
             if result or is_notified is False:
                 break

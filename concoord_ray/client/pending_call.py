@@ -42,6 +42,9 @@ AWAITS_LOSS = int(MethodFlag.AWAITS_LOSS)
 GIVES_BACK = int(MethodFlag.GIVES_BACK)
 TAKES = int(MethodFlag.TAKES)
 MAY_SAVE = int(MethodFlag.MAY_SAVE)
+#: A further flag, which only this process has: the call is a condition's wait, whose caller expects to hold the lock
+#: again even if it is cancelled.
+REGAINS_LOCK = 1 << 28
 #: The calls that are sent with their ``CallSite``.
 HAS_SITE = int(MethodFlag.PARKS | MethodFlag.AUDITED)
 

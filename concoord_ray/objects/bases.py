@@ -2,12 +2,14 @@
 
 Each class can be used in two ways. First, ``concoord.Lock.remote()`` creates a replicated object of the class. Second,
 a user's class can keep an instance in an attribute, usually under ConCoord's name ``threadingobject.DLock``. If a call
-has to wait in such an instance, the primitive's method returns ``PARKED``, which the user's method must return too.
+has to wait in such an instance, the primitive's method returns ``PARKED``, which the user's method must return too
+(``runtime.last_act``).
 """
 
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Callable, Iterable
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
@@ -16,9 +18,10 @@ from typing_extensions import Self, Unpack, override
 
 from concoord_ray.protocol.reports import Inspection
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.runtime.context import CallContext, Primitive
+from concoord_ray.runtime.context import CallContext, Primitive, executing
 from concoord_ray.runtime.inspection import inspect
-from concoord_ray.runtime.methods import COMMAND, readonly
+from concoord_ray.runtime.last_act import check_may_change
+from concoord_ray.runtime.methods import COMMAND, is_readonly, readonly, refuse_block
 from concoord_ray.runtime.typed import Options, Typed, TypedCreator, TypedMethod, method
 from concoord_ray.runtime.waiting import WaitQueue
 
@@ -72,7 +75,7 @@ class Enterable(Generic[T]):
     """Tells type checkers that ``with handle`` gives a ``T``.
 
     At run time, every handle that has ``acquire`` and ``release`` supports ``with``. A class without ``release``
-    declares its block, by ``@with_block`` on ``__enter__``.
+    declares its block, by ``@with_block`` on ``__enter__``. Inside a method, ``with`` on the primitive itself raises.
     """
 
     if TYPE_CHECKING:
@@ -85,16 +88,22 @@ class Enterable(Generic[T]):
 
         async def __aexit__(self, *exception: object) -> None: ...
 
+    else:
+        __enter__ = __exit__ = __aenter__ = __aexit__ = refuse_block
 
-def ignoring_command(function: _F) -> _F:
-    """Let a method accept ``_concoord_command``, in any position or as a keyword, and ignore it.
 
-    Objects that were written for ConCoord pass this argument to primitives, as in
-    ``self.semaphore.acquire(_concoord_command)``. Primitives do not need it: they call ``current()``.
+def operation(function: _F) -> _F:
+    """Prepare a public method of a primitive for the calls that users' methods make.
+
+    It refuses a method that has begun to wait, or that awaits it. And it ignores ``_concoord_command``, in any position
+    or as a keyword: objects that were written for ConCoord pass that, as in ``self.lock.acquire(_concoord_command)``.
     """
+    changes = not is_readonly(function)
 
     @functools.wraps(function)
-    def without_command(*args: Any, **kwargs: Any) -> Any:
+    def checked(*args: Any, **kwargs: Any) -> Any:
+        if changes and (call := executing()) is not None and call.stage:
+            check_may_change(call, args[0], sys._getframe(1))
         if kwargs:
             kwargs.pop(COMMAND, None)
         for argument in args:
@@ -102,7 +111,7 @@ def ignoring_command(function: _F) -> _F:
                 return function(*(other for other in args if other is not argument), **kwargs)
         return function(*args, **kwargs)
 
-    return cast("_F", without_command)
+    return cast("_F", checked)
 
 
 def attribute(getter: Callable[[Any], T]) -> TypedMethod[[], T]:
@@ -117,12 +126,12 @@ class ShippedPrimitive(Primitive, Shipped):
     _queue: WaitQueue
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Apply ``ignoring_command`` to the public methods of our classes. Users' subclasses stay as written."""
+        """Apply ``operation`` to the public methods of our classes. Users' subclasses stay as written."""
         super().__init_subclass__(**kwargs)
         if cls.__module__.startswith(f"{PACKAGE}.objects."):
             for name, member in list(vars(cls).items()):
                 if type(member) is FunctionType and not name.startswith("_"):
-                    setattr(cls, name, ignoring_command(member))
+                    setattr(cls, name, operation(member))
 
     @method
     @readonly

@@ -17,7 +17,7 @@ from typing_extensions import override
 
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects.arguments import extension_s
-from concoord_ray.protocol.callers import Owner, Scope
+from concoord_ray.protocol.callers import DETACHED, Owner, Scope
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, Primitive, current
 
@@ -157,6 +157,8 @@ class Expiries(Primitive):
 
     def remember(self, grant: UnreleasedGrant) -> None:
         """Record a grant that has ended, until its holder tries to release it."""
+        if grant.owner == DETACHED:  # It never ends, so the record would stay for ever. A token or a name needs none.
+            return
         grants = self._expired.setdefault(grant.owner.scope, {})
         grants[grant.number] = grant
         if len(grants) > _MOST_EXPIRED:

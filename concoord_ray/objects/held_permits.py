@@ -4,14 +4,17 @@
 back a second time. So each release is matched to an outstanding grant, and only unmatched grants come back when their
 process ends. A release is matched to the oldest of the grants that it is for (``grant_selection``). If there is none,
 it is matched to the oldest grant of the caller, or else of the caller's process or Ray task. Failing that, and if
-anyone may release, it is matched to the oldest grant of all. A release that matches no grant adds a permit. Wherever
-grants have a ``ttl``, the one that expires first is matched instead of the oldest. So a holder never loses a permit
-earlier than its own ``ttl`` says. The permit of a block or a ``Grant`` is matched last, since it will get its own
-release.
+anyone may release, it is matched to the oldest detached grant, or else to the oldest of all. Wherever grants have a
+``ttl``, the one that expires first is matched instead of the oldest. So a holder never loses a permit earlier than its
+own ``ttl`` says. The permit of a block or a ``Grant`` is matched last, since it will get its own release.
+
+**Reclaimed permits.** Suppose that A ends first. Its permit is then *reclaimed*: it is free again, although B's release
+may still come. The same goes for a permit whose ``ttl`` is over. So a release that matches no grant first **settles** a
+reclaimed permit, and frees nothing. Only a release beyond those adds a permit.
 
 **Cancelled grants.** A grant may be cancelled after a release was matched to it. Its caller never knew of the grant, so
 the result must be as if the grant had never been made: the release is matched to another grant. But if at some moment
-since then no grant was outstanding, the release would have had no grant to match, and so it adds a permit.
+since then no grant was outstanding, the release would have had no grant to match.
 """
 
 from __future__ import annotations
@@ -22,9 +25,9 @@ from typing import Any, cast
 
 from concoord_ray.objects.expiries import Expiries, Expiring, UnreleasedGrant
 from concoord_ray.objects.grant_selection import block_of
-from concoord_ray.protocol.callers import Owner, Scope
+from concoord_ray.protocol.callers import DETACHED, Owner, Scope
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import CallContext, Held, Primitive, Waiter, current
+from concoord_ray.runtime.context import Held, Pin, Primitive, current
 
 
 @stored("OutstandingGrant")
@@ -47,11 +50,17 @@ class OutstandingGrant:
 #: A key selects a set of grants: (scope, name) selects the grants of one caller, (scope,) the grants of one scope, and
 #: () all grants. A call of ``lost`` may also watch (scope, name, number), which selects one grant.
 GrantKey = tuple[Any, ...]
+_OF_DETACHED: GrantKey = (DETACHED.scope,)
 
 
-@stored("Holdings")
+@stored("Holdings", version=2)
 class Holdings:
     """The outstanding grants of one semaphore. Iterates over them, the oldest first."""
+
+    #: The number of reclaimed permits that no release has settled yet.
+    reclaimed = 0
+    #: It is set while some grant is detached.
+    _pin: Pin | None = None
 
     def __init__(self, primitive: Primitive, *, by_anyone: bool) -> None:
         """``primitive`` is the semaphore. With ``by_anyone``, a process may release the grants of other processes."""
@@ -72,10 +81,11 @@ class Holdings:
         """Return the number of outstanding grants, and a report on each grant, the oldest first."""
         return len(self._by_key.get((), ())), (Held(hold.owner, hold.since_ns, depth=hold.left) for hold in self)
 
-    def add(self, call: CallContext | Waiter, amount: int, ttl_s: float | None) -> OutstandingGrant:
-        """Record a grant to a call."""
+    def add(self, owner: Owner, amount: int, ttl_s: float | None) -> OutstandingGrant:
+        """Record a grant."""
         effects = current().effects
-        owner = call.owner
+        if owner == DETACHED and self._pin is None:
+            self._pin = effects.pin(self._primitive)
         self._grants += 1
         hold = OutstandingGrant(self._grants, owner, effects.time_ns, amount)
         for key in _keys(owner):
@@ -129,7 +139,9 @@ class Holdings:
         if preferred:
             choices: list[dict[int, OutstandingGrant]] = [preferred]
         else:
-            keys = [key for key in _keys(owner) if key or self._by_anyone]
+            own, of_scope, of_all = _keys(owner)
+            # A detached grant is meant for another's release. Any other may yet get its own, or end with its holder.
+            keys = (own, of_scope, _OF_DETACHED, of_all) if self._by_anyone else (own, of_scope)
             choices = [self._by_key[key] for key in keys if key in self._by_key]
         # The permit of a block or a ``Grant`` comes last, since it will get its own release.
         for grants in choices:
@@ -176,14 +188,28 @@ class Holdings:
         before = self.total
         for hold in list(self._by_key.get((scope,), {}).values()):
             self._reduce(hold, hold.left)
-        return before - self.total
+        return self._reclaim(before - self.total)
 
     def expire(self, number: int) -> int:
         """Take back the grant with this number, and return how much of it was outstanding."""
         hold = self._by_key[()][number]
         left = hold.left
         self._reduce(hold, left)
-        return left
+        return self._reclaim(left)
+
+    def settle(self, amount: int) -> int:
+        """Settle reclaimed permits with a release of ``amount`` that matches no grant. Return how many there were."""
+        settled = min(amount, self.reclaimed)
+        if settled:
+            current().effects.changing()
+            self.reclaimed -= settled
+        return settled
+
+    def _reclaim(self, amount: int) -> int:
+        """Count permits that have come back without a release, and return their number."""
+        if self._by_anyone:  # Otherwise a release that matches no grant is refused.
+            self.reclaimed += amount
+        return amount
 
     def _widest_key(self, owner: Owner) -> GrantKey:
         """Return the key that selects all grants that a release by this caller can be matched to."""
@@ -207,6 +233,9 @@ class Holdings:
                 del self._by_key[key]
         if (hold.owner.scope,) not in self._by_key:
             current().effects.holds_no_more(hold.owner.scope, self._primitive)
+        if self._pin is not None and _OF_DETACHED not in self._by_key:
+            current().effects.turn_off(self._pin)
+            self._pin = None
 
 
 def _keys(owner: Owner) -> tuple[GrantKey, ...]:

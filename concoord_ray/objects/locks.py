@@ -21,9 +21,9 @@ overtake it.
 
 **Condition.** ``wait`` releases the lock, however many times it was acquired, and waits in the condition's queue. A
 notification, or the timeout, moves the waiter to the lock's queue, and its call is answered when it has the lock again.
-Deviation from ``threading``: a wait that is cancelled, or whose process ends, does not take the lock again, since
-nobody would release the lock. If that wait had been notified, the notification goes to the next waiter, so no
-notification is lost.
+So is a wait whose asyncio task is cancelled, as in asyncio. Deviation from ``threading``: a wait that is cancelled in
+another way, or whose process ends, does not take the lock again, since nobody may be left to release it. If a cancelled
+wait had been notified, the notification goes to the next waiter, so no notification is lost.
 """
 
 from __future__ import annotations
@@ -37,15 +37,16 @@ from typing_extensions import override
 
 from concoord_ray.errors import GrantLost, not_held
 from concoord_ray.objects.arguments import lock_timeout_s, time_limit_s, wait_timeout_s, whole_number
-from concoord_ray.objects.bases import Enterable, Shipped, ShippedPrimitive, ignoring_command
+from concoord_ray.objects.bases import Enterable, Shipped, ShippedPrimitive, operation
 from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, prepare_extension, too_late
 from concoord_ray.objects.grant_selection import block_of, select_grants
-from concoord_ray.protocol.callers import Owner, Scope
+from concoord_ray.protocol.callers import Owner, Scope, detached
 from concoord_ray.protocol.commands import WaitLoop
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Alarm, CallContext, Contention, Held, Primitive, Waiter, current
+from concoord_ray.runtime.context import Alarm, CallContext, Contention, Held, Pin, Primitive, Waiter, current
 from concoord_ray.runtime.inspection import inspect
+from concoord_ray.runtime.last_act import check_may_acquire
 from concoord_ray.runtime.methods import (
     Block,
     FencedGrant,
@@ -62,7 +63,7 @@ from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
 
 
-@stored("LockRequest")
+@stored("LockRequest", version=2)
 class _LockRequest(NamedTuple):
     """The options with which a call asks for a lock. While the call is parked, they are its ``Waiter.note``."""
 
@@ -79,18 +80,14 @@ class _LockRequest(NamedTuple):
     locks: tuple[Lock, ...] = ()
     #: How long the grant lasts at most.
     ttl_s: float | None = None
+    #: Whether the grant outlives its caller.
+    is_detached: bool = False
 
 
 _FORCED = "force_release() took the lock away"
 _RELEASED = "the lock was released, or its holder's session or Ray task ended"
 _REQUEST = _LockRequest()
 _FENCED_REQUEST = _LockRequest(fenced=True)
-
-
-def _with_options(request: _LockRequest, linger: float, ttl: float | None) -> _LockRequest:
-    if linger == 0.0 and ttl is None:
-        return request
-    return request._replace(linger_s=wait_timeout_s(linger) or 0.0, ttl_s=time_limit_s(ttl, "ttl"))
 
 
 @stored("LockGrant")
@@ -112,6 +109,9 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     Use ``with lock as token:``, or with arguments ``with lock.holding(timeout=5, name="nightly build") as token:``.
     """
+
+    #: It is set while the grant is detached.
+    _pin: Pin | None = None
 
     def __init__(self) -> None:
         self._holder: Owner | None = None
@@ -144,6 +144,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         name: str | None = None,
         linger: float = 0.0,
         ttl: float | None = None,
+        detach: bool = False,
     ) -> bool:
         """Acquire the lock and return True.
 
@@ -156,11 +157,14 @@ class Lock(ShippedPrimitive, Enterable[int]):
         With ``ttl``, the caller loses the lock that many seconds after the grant, even if its process lives, unless it
         calls ``extend``. ``lost`` then returns True, and the caller's ``release`` raises GrantLost instead of freeing
         another caller's lock.
+
+        With ``detach``, the grant outlives the caller's process or Ray task, so that another one can release it. It
+        ends only by a release or by its ``ttl``; without a ``ttl``, a crash leaves the lock held. Give the releaser the
+        token of ``acquire_fenced``, or the ``name``, so that a late release cannot free the next holder's lock. An
+        RLock raises ValueError.
         """
-        current().name_caller(name)
-        return cast(
-            "bool", self._acquire(lock_timeout_s(timeout, blocking=blocking), _with_options(_REQUEST, linger, ttl))
-        )
+        request = self._checked(_REQUEST, linger, ttl, detach=detach)
+        return cast("bool", self._ask(lock_timeout_s(timeout, blocking=blocking), request, name))
 
     @method
     @takes
@@ -172,10 +176,11 @@ class Lock(ShippedPrimitive, Enterable[int]):
         name: str | None = None,
         linger: float = 0.0,
         ttl: float | None = None,
+        detach: bool = False,
     ) -> int:
         """Like ``acquire``, but return the grant's fencing token, or 0 if the lock was not granted."""
-        current().name_caller(name)
-        return self._acquire(lock_timeout_s(timeout, blocking=blocking), _with_options(_FENCED_REQUEST, linger, ttl))
+        request = self._checked(_FENCED_REQUEST, linger, ttl, detach=detach)
+        return self._ask(lock_timeout_s(timeout, blocking=blocking), request, name)
 
     @method
     @with_block("acquire_fenced", "release", grant="token")
@@ -357,6 +362,9 @@ class Lock(ShippedPrimitive, Enterable[int]):
     def _begin_grant(self, owner: Owner, request: _LockRequest, token: int) -> None:
         """Make ``owner`` the holder of the lock."""
         effects = current().effects
+        if request.is_detached:
+            owner = detached(owner)
+            self._pin = effects.pin(self)
         self._holder = owner
         self._depth = request.depth
         self._token = token
@@ -428,7 +436,8 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     @override
     def _would_hold(self, waiter: Waiter) -> bool:
-        return waiter.note is not None  # Else it is a call of ``lost``.
+        is_acquire = waiter.note is not None  # Else it is a call of ``lost``.
+        return is_acquire and not waiter.note.is_detached
 
     @override
     def _timed_out(self, waiter: Waiter) -> Any:
@@ -528,6 +537,9 @@ class Lock(ShippedPrimitive, Enterable[int]):
             effects.released(self._since_ns)
         if self._lingering is not None:
             self._lingering.deadline_ns = None
+        if self._pin is not None:
+            effects.turn_off(self._pin)
+            self._pin = None
         self._holder = self._lingering = None
         self._depth = 0
         self._tell_watchers(taken=taken)
@@ -545,6 +557,24 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     def _admit_others_of(self, waiter: Waiter) -> None:
         """Do nothing. ``RLock`` overrides this to grant the lock to the other waiting calls of the waiter's caller."""
+
+    def _checked(self, request: _LockRequest, linger: float, ttl: float | None, *, detach: bool) -> _LockRequest:
+        """Return a request with the options of an ``acquire``. Raises ValueError if they do not go together."""
+        if linger == 0.0 and ttl is None and not detach:
+            return request
+        if detach and isinstance(self, RLock):
+            raise ValueError("an RLock cannot be detached, since only its holder may release it: use a Lock")
+        if detach and linger:
+            raise ValueError("linger has no meaning with detach=True, since the grant outlives its caller: give a ttl")
+        linger_s = wait_timeout_s(linger) or 0.0
+        return request._replace(linger_s=linger_s, ttl_s=time_limit_s(ttl, "ttl"), is_detached=bool(detach))
+
+    def _ask(self, timeout_s: float | None, request: _LockRequest, name: str | None) -> int:
+        """Do ``_acquire`` for a caller that gives this name."""
+        call = current()
+        call.name_caller(name)
+        check_may_acquire(call, self, timeout_s)
+        return self._acquire(timeout_s, request)
 
     def _acquire(self, timeout_s: float | None, request: _LockRequest) -> int:
         """Grant the lock to the current call, or park the call. A ``timeout_s`` of 0 does not wait."""
@@ -645,7 +675,7 @@ class RLock(Lock):
 
 
 @stored("DMultiLock")
-class DMultiLock(Primitive):
+class DMultiLock(Primitive, Enterable[int]):
     """Several locks that a method of a replicated object acquires as one. Their grants share one token.
 
     Callers outside of the ensemble use ``MultiLock``.
@@ -659,7 +689,7 @@ class DMultiLock(Primitive):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {list(self._locks)}>"
 
-    @ignoring_command
+    @operation
     def acquire(self, blocking: bool = True, timeout: float = -1, *, ttl: float | None = None) -> bool:
         """Acquire all locks. Return True, or False if they are not all free within ``timeout`` seconds.
 
@@ -668,13 +698,13 @@ class DMultiLock(Primitive):
         request = _LockRequest(locks=self._locks, ttl_s=time_limit_s(ttl, "ttl"))
         return cast("bool", self._acquire(lock_timeout_s(timeout, blocking=blocking), request))
 
-    @ignoring_command
+    @operation
     def acquire_fenced(self, blocking: bool = True, timeout: float = -1, *, ttl: float | None = None) -> int:
         """Like ``acquire``, but return the fencing token of all grants, or 0 if they were not granted."""
         request = _LockRequest(fenced=True, locks=self._locks, ttl_s=time_limit_s(ttl, "ttl"))
         return self._acquire(lock_timeout_s(timeout, blocking=blocking), request)
 
-    @ignoring_command
+    @operation
     def release(self, token: int | None = None, *, name: str | None = None) -> None:
         """Release all locks, like their own ``release``.
 
@@ -692,7 +722,7 @@ class DMultiLock(Primitive):
             text = f"{len(refused)} of {len(self._locks)} locks were not held any more: {refused[0]}"
             raise GrantLost(text) if any(isinstance(error, GrantLost) for error in refused) else not_held(text)
 
-    @ignoring_command
+    @operation
     def extend(self, seconds: float, token: int | None = None, *, name: str | None = None) -> bool:
         """Extend the ``ttl`` of all locks, like their own ``extend``. If that raises for any lock, extend none."""
         extensions = [
@@ -727,6 +757,7 @@ class DMultiLock(Primitive):
 
     def _acquire(self, timeout_s: float | None, request: _LockRequest) -> int:
         call = current()
+        check_may_acquire(call, self, timeout_s)
         if any(isinstance(lock, RLock) and lock._is_owned_by(call.owner) for lock in self._locks):
             raise RuntimeError(
                 "the caller holds one of these RLocks already, and would wait for itself: release it first"
@@ -803,7 +834,8 @@ class Condition(ShippedPrimitive, Enterable[bool]):
         """Release the lock completely, wait for a notification, and acquire the lock again before returning.
 
         Return True, or False if no notification came within ``timeout`` seconds. Raises RuntimeError if the caller does
-        not own the lock. A wait that is cancelled, or raises OutcomeUnknown, leaves its caller without the lock.
+        not own the lock. If the await of ``wait.aio()`` is cancelled, it has the lock again before it raises, as in
+        asyncio. Any other cancellation, and OutcomeUnknown, leave the caller without the lock.
         """
         call = current()
         self._check_owned(call, "wait on")
@@ -871,6 +903,14 @@ class Condition(ShippedPrimitive, Enterable[bool]):
         return self._lock._readmit(waiter, waiter.note._replace(result=False))
 
     @override
+    def _cut_short(self, waiter: Waiter) -> bool:
+        """End the wait as a timeout would. A waiter that is past that point only needs its lock."""
+        if waiter.queue is self._queue:
+            self._queue.remove(waiter)
+            self._end_wait(waiter, is_notified=False)
+        return True
+
+    @override
     def _gone(self, waiter: Waiter) -> None:
         """If the waiter had been notified, notify the next one instead."""
         if waiter.queue is not self._queue and waiter.note.result:
@@ -893,13 +933,16 @@ class Condition(ShippedPrimitive, Enterable[bool]):
         raise not_held(f"cannot {action} un-acquired lock")
 
     def _notify_first(self) -> None:
-        """Move the first waiter to the lock's queue, or answer its call if the lock is free."""
         waiter = self._queue.pop()
         if waiter is not None:
-            waiter.deadline_ns = None
-            result = self._lock._readmit(waiter, waiter.note)
-            if result is not PARKED:
-                self._queue.wake(waiter, result)
+            self._end_wait(waiter, is_notified=True)
+
+    def _end_wait(self, waiter: Waiter, *, is_notified: bool) -> None:
+        """Move a waiter that has left the queue to the lock's queue, or answer its call if the lock is free."""
+        waiter.deadline_ns = None
+        result = self._lock._readmit(waiter, waiter.note._replace(result=is_notified))
+        if result is not PARKED:
+            self._queue.wake(waiter, result)
 
 
 @stored("Election")

@@ -22,6 +22,7 @@ from concoord_ray.objects.bases import Enterable, ShippedPrimitive
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, KeepsTimes, Waiter, current
+from concoord_ray.runtime.last_act import check_may_acquire
 from concoord_ray.runtime.methods import OnlyByHandle, readonly, takes, with_block
 from concoord_ray.runtime.timer import LONGEST_DELAY_S
 from concoord_ray.runtime.typed import method
@@ -72,6 +73,7 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         n = at_least_one(n)
         if n > self._burst:
             raise self._too_many(n)
+        check_may_acquire(current(), self, timeout_s)
         current().effects.changing()
         if self._queue.turn() is None and self._take(n):
             return True

@@ -4,6 +4,9 @@ New calls queue behind waiting ones, so that neither side starves. The first cal
 it can. A caller that holds the lock, or waits for it, cannot ask for it again. If it could, two read acquires of one
 caller would share one grant, and the first release, or the cancellation of either call, would end the grant for both. A
 writer that asked again would wait for itself.
+
+A thread of a pool may enter a ``with`` block for one request, and serve the next request while that block is still
+open, as it does for a FastAPI dependency. So the block of each job counts as a holder of its own.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from concoord_ray.objects.grant_selection import block_of, select_grants
 from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current
+from concoord_ray.runtime.last_act import check_may_acquire
 from concoord_ray.runtime.methods import Grant, OnlyByHandle, awaits_loss, gives_back, takes, with_block
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import WaitQueue
@@ -33,6 +37,15 @@ class _RWMode(Enum):
 
     READ = "read"
     WRITE = "write"
+
+
+@stored("RWHolder")
+class _RWHolder(NamedTuple):
+    """The key of a hold."""
+
+    owner: Owner
+    #: The job that has entered the block. It is None without a block, since any job of the caller may then release.
+    job: int | None
 
 
 @stored("RWHold")
@@ -60,15 +73,21 @@ class RWLock(ShippedPrimitive):
     """
 
     def __init__(self) -> None:
-        self._holds: dict[Owner, _RWHold] = {}
+        self._holds: dict[_RWHolder, _RWHold] = {}
         #: Waiting calls, each with its ``ttl``.
         self._queue = WaitQueue()
         #: The callers in the queue, and the mode that each waits for.
         self._waiting: dict[Owner, _RWMode] = {}
-        #: Calls of ``lost``, each with the holder that it watches; or with None, if that is its own caller.
+        #: Calls of ``lost``, each with the holder that it watches. Release 0.6.0 stored None for the call's own caller.
         self._watchers = WaitQueue()
         self._expiries: Expiries | None = None
         self._grants = 0
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Accept the state of release 0.6.0 too, whose holds had their owners as keys."""
+        vars(self).update(state)
+        if any(type(holder) is Owner for holder in state["_holds"]):
+            self._holds = {_RWHolder(owner, None): hold for owner, hold in state["_holds"].items()}
 
     def __repr__(self) -> str:
         readers = sum(hold.mode is _RWMode.READ for hold in self._holds.values())
@@ -135,21 +154,19 @@ class RWLock(ShippedPrimitive):
     @awaits_loss
     def lost(self, *, name: str | None = None) -> bool:
         """Wait until a grant ends, and return whether it was taken away, as ``Lock.lost`` does."""
-        call = current()
         grants = select_grants(self._expiries, self._live_grants, name)
         if not grants:
             raise RuntimeError("cannot await the loss of a lock that is not held")
         grant = grants[0]
         if grant.has_expired:
             return True
-        other_holder = None if grant.owner == call.owner else grant.owner
-        return cast("bool", self._watchers.park(self, note=other_holder))
+        return cast("bool", self._watchers.park(self, note=grant.owner))
 
     # The hooks of ``Primitive``.
 
     @override
     def _held(self) -> tuple[int, Iterable[Held]]:
-        return len(self._holds), (Held(owner, hold.since_ns) for owner, hold in self._holds.items())
+        return len(self._holds), (Held(holder.owner, hold.since_ns) for holder, hold in self._holds.items())
 
     @override
     def _contention(self) -> Contention | None:
@@ -183,9 +200,10 @@ class RWLock(ShippedPrimitive):
 
     @override
     def _give_back(self, grant: Any) -> None:
-        hold = self._holds.get(grant.owner)
+        holder = self._holder_of(grant.owner)
+        hold = self._holds.get(holder)
         if hold is not None and hold.number == grant.number:
-            self._drop(grant.owner)
+            self._drop(holder)
             self._admit()
         elif self._expiries is not None:
             self._expiries.forget(grant.number)
@@ -196,8 +214,8 @@ class RWLock(ShippedPrimitive):
 
     @override
     def _release_scope(self, scope: Scope) -> None:
-        for owner in [owner for owner in self._holds if owner.scope == scope]:
-            self._end_hold(owner, taken=True)
+        for holder in [holder for holder in self._holds if holder.owner.scope == scope]:
+            self._end_hold(holder, taken=True)
         self._admit()
 
     @override
@@ -207,7 +225,7 @@ class RWLock(ShippedPrimitive):
 
     def _expire(self, owner: Owner, number: int) -> int:
         """Take the lock from a holder whose ``ttl`` is over."""
-        self._drop(owner, taken=True)
+        self._drop(self._holder_of(owner), taken=True)
         self._admit()
         return 1
 
@@ -217,13 +235,17 @@ class RWLock(ShippedPrimitive):
             return 0
         return max((grant.number for grant in self._expiries.of_scope(owner.scope) if grant.owner == owner), default=0)
 
-    def _live_grants(self, owner: Owner | None) -> Iterable[UnreleasedGrant]:
-        if owner is not None and owner not in self._holds:
-            return ()
-        return (UnreleasedGrant(holder, hold.number, why="") for holder, hold in self._holds.items())
+    def _holder_of(self, owner: Owner) -> _RWHolder:
+        """Return the key of a caller's hold, if it has one: that of its job's block, or else that of no block."""
+        of_block = _RWHolder(owner, block_of(owner).job)
+        return of_block if of_block in self._holds else _RWHolder(owner, None)
+
+    def _live_grants(self, _: Owner | None) -> Iterable[UnreleasedGrant]:
+        return (UnreleasedGrant(holder.owner, hold.number, why="") for holder, hold in self._holds.items())
 
     def _acquire(self, mode: _RWMode, timeout_s: float | None, ttl_s: float | None) -> bool:
         call = current()
+        check_may_acquire(call, self, timeout_s)
         self._check_asks_once(call.owner, mode)
         if len(self._queue) == 0 and self._admits(mode):
             return self._grant(call, mode, ttl_s)
@@ -235,7 +257,8 @@ class RWLock(ShippedPrimitive):
 
     def _release(self, mode: _RWMode) -> None:
         owner = current().owner
-        hold = self._holds.get(owner)
+        holder = self._holder_of(owner)
+        hold = self._holds.get(holder)
         block = block_of(owner)
         # The caller may hold a later grant than the one that it releases, as at the end of a block that has expired.
         if hold is not None and (block.is_exact or self._expiries is not None):
@@ -246,11 +269,11 @@ class RWLock(ShippedPrimitive):
             raise too_late("release", TTL_OVER)
         if hold is None or hold.mode is not mode:
             raise not_held(f"cannot release a {mode.value} lock that the caller does not hold")
-        self._drop(owner)
+        self._drop(holder)
         self._admit()
 
     def _check_asks_once(self, owner: Owner, mode: _RWMode) -> None:
-        held = self._holds.get(owner)
+        held = self._holds.get(self._holder_of(owner))
         awaited = self._waiting.get(owner)
         if held is not None and held.mode is mode:
             raise RuntimeError(f"the caller holds the {mode.value} lock already, and it is not re-entrant")
@@ -283,7 +306,9 @@ class RWLock(ShippedPrimitive):
         effects = current().effects
         effects.changing()
         self._grants += 1
-        self._holds[call.owner] = _RWHold(mode, effects.time_ns, self._grants)
+        block = block_of(call.owner)
+        holder = _RWHolder(call.owner, block.job if block.is_named else None)
+        self._holds[holder] = _RWHold(mode, effects.time_ns, self._grants)
         if ttl_s is not None:
             self._expiries = self._expiries or Expiries(self)
             self._expiries.start(call.owner, self._grants, ttl_s)
@@ -291,23 +316,23 @@ class RWLock(ShippedPrimitive):
         effects.granted(call.session, call.seq, self, _RWGrant(call.owner, self._grants))
         return True
 
-    def _end_hold(self, owner: Owner, *, taken: bool) -> None:
-        hold = self._holds.pop(owner)
+    def _end_hold(self, holder: _RWHolder, *, taken: bool) -> None:
+        if self._watchers:
+            self._tell_watchers(lambda watched: self._holder_of(watched) == holder, taken=taken)
+        hold = self._holds.pop(holder)
         current().effects.released(hold.since_ns)
         if self._expiries is not None:
             self._expiries.stop(hold.number)
-        if self._watchers:
-            self._tell_watchers(lambda watched: watched == owner, taken=taken)
 
     def _tell_watchers(self, is_over: Callable[[Owner], bool], *, taken: bool) -> None:
         """Answer the calls of ``lost`` that watch a holder whose grant ``is_over``."""
         for watcher in self._watchers.take_if(lambda waiter: is_over(waiter.note or waiter.owner)):
             self._watchers.wake(watcher, taken)
 
-    def _drop(self, owner: Owner, *, taken: bool = False) -> None:
+    def _drop(self, holder: _RWHolder, *, taken: bool = False) -> None:
         """End the hold of a caller whose scope goes on, without granting the lock to the next call yet."""
         current().effects.changing()
-        self._end_hold(owner, taken=taken)
-        scope = owner.scope
-        if not any(other.scope == scope for other in self._holds):
+        self._end_hold(holder, taken=taken)
+        scope = holder.owner.scope
+        if not any(other.owner.scope == scope for other in self._holds):
             current().effects.holds_no_more(scope, self)

@@ -1,7 +1,8 @@
 """Semaphores with the methods of those in ``threading``.
 
 Invariants: the first call in the queue waits for more permits than are free; the number of free permits changes only by
-a grant, a release, a cancelled grant, the end of a holder or of a ``ttl``, and ``resize``.
+a grant, a release, a cancelled grant, the end of a holder or of a ``ttl``, and ``resize``; a permit that comes back
+with the end of its holder or of its ``ttl`` does not come back again with the release that was meant for it.
 ``held_permits`` has the rules by which a release is matched to a grant.
 """
 
@@ -17,20 +18,30 @@ from concoord_ray.objects.bases import Enterable, ShippedPrimitive
 from concoord_ray.objects.expiries import UnreleasedGrant, prepare_extension, too_late
 from concoord_ray.objects.grant_selection import block_of, select_grants
 from concoord_ray.objects.held_permits import GrantKey, Holdings
-from concoord_ray.protocol.callers import Owner, Scope
+from concoord_ray.protocol.callers import Owner, Scope, detached
+from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Contention, Held, Waiter, current
+from concoord_ray.runtime.last_act import check_may_acquire
 from concoord_ray.runtime.methods import Grant, OnlyByHandle, awaits_loss, gives_back, readonly, takes, with_block
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue
 
+_RELEASED_TOO_LATE = (
+    "Warning: this release has freed nothing. Its permit had come back already, because the task or process that "
+    "acquired it had ended, or its ttl was over. So more callers than the limit may have run at once. If one task "
+    "acquires and another releases, or if the semaphore counts signals, write acquire(detach=True). With a ttl, choose "
+    "one that is longer than the work.\n"
+)
 
-@stored("PermitRequest")
+
+@stored("PermitRequest", version=2)
 class _PermitRequest(NamedTuple):
-    """The number of permits that a parked ``acquire`` asks for, and their ``ttl``. Kept in ``Waiter.note``."""
+    """The number of permits that a parked ``acquire`` asks for, and its options. Kept in ``Waiter.note``."""
 
     n: int
     ttl_s: float | None
+    is_detached: bool = False
 
 
 @stored("Semaphore")
@@ -38,15 +49,19 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     """A counting semaphore, granted first come, first served.
 
     When a process or Ray task ends, its permits are returned: at once if the end is noticed, else within
-    ``session_ttl_s``.
+    ``session_ttl_s``. If one task acquires a permit and another releases it, write ``acquire(detach=True)``.
 
     As in ``threading``, any process may release. If the releasing process holds no permit, the release frees the permit
     that has been held longest, outside of a block if possible. That permit is not returned a second time when its
-    holder ends. If no permit is held at all, the release adds one. With ``holders_only=True`` a process or Ray task can
+    holder ends. If no permit is held at all, the release counts for one that has come back with its holder's end or its
+    ``ttl``, and only warns. A release beyond those adds a permit. With ``holders_only=True`` a process or Ray task can
     release only what it holds.
 
     In the result of ``inspect``, a holder's ``depth`` is how many permits its call took.
     """
+
+    #: Whether a caller has been warned that its release came too late.
+    _has_warned = False
 
     def __init__(self, value: int = 1, holders_only: bool = False) -> None:
         self._value = _checked_permits(value)
@@ -72,6 +87,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         *,
         name: str | None = None,
         ttl: float | None = None,
+        detach: bool = False,
     ) -> bool:
         """Acquire ``n`` permits at once and return True.
 
@@ -82,20 +98,28 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
 
         With ``ttl``, the caller loses the permits that many seconds after the grant, even if its process lives.
         ``lost`` then returns True, and the caller's ``release`` raises GrantLost instead of freeing other permits.
+
+        With ``detach``, the permits outlive the caller's process or Ray task, so that another one can release them.
+        They come back only by a release or by their ``ttl``; without a ``ttl``, a crash loses them. A semaphore with
+        ``holders_only`` raises ValueError.
         """
-        current().name_caller(name)
+        call = current()
+        call.name_caller(name)
         if type(blocking) is int and blocking > 1:
             raise TypeError(f"acquire({blocking}) would take one permit: write acquire(n={blocking}) for {blocking}")
         timeout_s = semaphore_timeout_s(timeout, blocking=blocking)
         n = at_least_one(n)
         ttl_s = None if ttl is None else time_limit_s(ttl, "ttl")
         self._check_within_bound(n)
+        if detach and self._holders_only:
+            raise ValueError("detach=True cannot be used with holders_only=True, since nobody could release the permit")
+        check_may_acquire(call, self, timeout_s)
         if self._queue.turn() is None and n <= self._value:
-            self._grant(current(), n, ttl_s)
+            self._grant(call, n, ttl_s, is_detached=detach)
             return True
         if timeout_s == 0:
             return False
-        parked: bool = self._queue.park(self, timeout_s=timeout_s, note=_PermitRequest(n, ttl_s))
+        parked: bool = self._queue.park(self, timeout_s=timeout_s, note=_PermitRequest(n, ttl_s, bool(detach)))
         return parked
 
     @method
@@ -129,6 +153,8 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         if name is not None and grants[0].amount < n:
             raise RuntimeError(f"cannot release {n} permits: the grant {name!r} has {grants[0].amount}")
         n_late = 0 if expiries is None else expiries.take_late(grants, n)
+        if n_late:
+            self._holdings.settle(n_late)
         if block.is_named and block.is_exact:  # Others may have released a part of the grant.
             n_late += max(0, n - sum(grant.amount for grant in grants))
         if n > n_late:
@@ -226,7 +252,16 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
 
     @override
     def _would_hold(self, waiter: Waiter) -> bool:
-        return waiter.queue is self._queue
+        return waiter.queue is self._queue and not waiter.note.is_detached
+
+    @override
+    def _obstacle(self) -> tuple[Waiter, str] | None:
+        first = self._queue.first()
+        total = self._value + self._holdings.total
+        # A semaphore without any permits waits for signals, or is closed on purpose.
+        if first is None or not 0 < total < first.note.n:
+            return None
+        return first, f"asks for {first.note.n:,} permits, but the semaphore has only {total:,}"
 
     @override
     def _timed_out(self, waiter: Waiter) -> Any:
@@ -243,10 +278,10 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         """Free the permits of a cancelled call, even if a release was matched to its grant meanwhile."""
         current().effects.changing()
         permits, unmatched = self._holdings.undo(grant)
-        # Without this grant, the releases that now match no other would have been refused by these semaphores.
-        if self._bound is not None or self._holders_only:
-            permits -= unmatched
-        self._free_permits(permits)
+        settled = self._holdings.settle(unmatched)
+        # Without this grant, these semaphores would have refused the other releases that now match nothing.
+        adds_none = self._bound is not None or self._holders_only
+        self._free_permits(permits - (unmatched if adds_none else settled))
 
     @override
     def _losing(self, scope: Scope) -> None:
@@ -260,7 +295,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     @override
     def _is_as_new(self, new: Any) -> bool:
         expiries = self._holdings.expiries
-        is_used = self._holdings.total or self._queue or self._watchers
+        is_used = self._holdings.total or self._holdings.reclaimed or self._queue or self._watchers
         if is_used or (expiries is not None and not expiries.is_empty):
             return False
         return (self._value, self._bound, self._holders_only) == (new._value, new._bound, new._holders_only)
@@ -270,11 +305,15 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         is_foreign = any(grant.owner.scope != call.owner.scope for grant in grants)
         if self._holders_only and (is_foreign or not self._holdings.has(call.owner.scope, n)):
             raise RuntimeError(f"cannot release {n} permits: this process or Ray task does not hold that many")
-        if self._bound is not None and self._value + n > self._bound:
+        if self._bound is not None and self._value + n - self._holdings.reclaimed > self._bound:
             raise ValueError("Semaphore released too many times")
         call.effects.changing()
-        self._holdings.give_back(call.owner, n, [grant.number for grant in reversed(grants)])
-        self._free_permits(n)
+        unmatched = self._holdings.give_back(call.owner, n, [grant.number for grant in reversed(grants)])
+        settled = self._holdings.settle(unmatched) if unmatched else 0
+        if settled and not self._has_warned:
+            self._has_warned = True
+            call.effects.take_output(call, _RELEASED_TOO_LATE.encode(), is_stderr=True, kind=TextKind.WARNING)
+        self._free_permits(n - settled)
 
     def _expire(self, owner: Owner, number: int) -> int:
         """Free the permits of a grant whose ``ttl`` is over."""
@@ -292,11 +331,12 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         if self._bound is not None and n > self._bound:
             raise ValueError(_too_many(n, self._bound))
 
-    def _grant(self, call: CallContext | Waiter, n: int, ttl_s: float | None) -> None:
+    def _grant(self, call: CallContext | Waiter, n: int, ttl_s: float | None, *, is_detached: bool) -> None:
         effects = current().effects
         effects.changing()
         self._value -= n
-        effects.granted(call.session, call.seq, self, self._holdings.add(call, n, ttl_s))
+        holder = detached(call.owner) if is_detached else call.owner
+        effects.granted(call.session, call.seq, self, self._holdings.add(holder, n, ttl_s))
 
     def _free_permits(self, permits: int) -> None:
         self._value += permits
@@ -308,7 +348,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         """Grant permits to the waiting calls in order, until one wants more than are free."""
         while self._value > 0 and (waiter := self._queue.turn()) is not None and waiter.note.n <= self._value:
             self._queue.remove(waiter)
-            self._grant(waiter, waiter.note.n, waiter.note.ttl_s)
+            self._grant(waiter, waiter.note.n, waiter.note.ttl_s, is_detached=waiter.note.is_detached)
             self._queue.wake(waiter, result=True)
 
 

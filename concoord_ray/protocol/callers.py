@@ -119,3 +119,12 @@ class Owner(msgspec.Struct, frozen=True, gc=False):
 @functools.lru_cache(maxsize=4096)
 def _scope_of(session: int, owner: str) -> Scope:
     return Scope(session, owner.partition(IN_TASK)[2])
+
+
+#: The holder of all grants that outlive their callers. No session has the id 0, so this caller never ends.
+DETACHED = Owner(0, "detached")
+
+
+def detached(caller: Owner) -> Owner:
+    """Return ``DETACHED``, with the name and the line by which reports show the caller that has acquired."""
+    return Owner(DETACHED.session, DETACHED.name, caller.label, caller.site)

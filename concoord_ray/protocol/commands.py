@@ -404,6 +404,8 @@ class Cancel(_Command, frozen=True, array_like=True, tag=7):
     #: Nobody has asked for this: the client has given up for lack of a leader. The call leaves its queue as if its
     #: caller had died, so an async method goes on.
     is_abandoned: bool = False
+    #: With ``timed_out``: if the call is a condition's wait, it is answered once it has its lock again.
+    regains_lock: bool = False
 
 
 class EndWait(_Command, frozen=True, array_like=True, tag=37):

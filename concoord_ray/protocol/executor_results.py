@@ -27,13 +27,25 @@ class Divergence(msgspec.Struct, frozen=True, array_like=True, tag=30, tag_field
     is_warning: bool = False
 
 
+class TimedNote(msgspec.Struct, frozen=True):
+    """A note for the status, which applies from the ensemble time ``from_ns`` on if the state stays as it is."""
+
+    text: str
+    from_ns: int = 0
+
+
 class Usage(msgspec.Struct, frozen=True):
-    """How near the replicated state is to its limits."""
+    """How near the replicated state is to its limits, and what else the status says about it."""
 
     #: By the name of a setting, the share of that limit that is in use.
     shares: dict[str, float] = {}
     #: The ensemble time at which all idempotency keys have expired. Only the next calls remove them.
     keys_until_ns: int = 0
+    notes: tuple[TimedNote, ...] = ()
+
+    def notes_at(self, time_ns: int) -> tuple[str, ...]:
+        """Return the texts of the notes that apply at a later ensemble time, if there have been no calls since."""
+        return tuple(note.text for note in self.notes if time_ns >= note.from_ns)
 
     def at(self, time_ns: int) -> dict[str, float]:
         """Return the ``shares`` at a later ensemble time, if there have been no calls since."""

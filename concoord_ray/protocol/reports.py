@@ -34,7 +34,7 @@ class Holder:
 
     ``process`` names the holder's program, pid and host, and ``owner`` names its thread or task in that process.
     ``task``, ``actor``, ``file`` and ``function`` are empty if there is none, or if the method that acquired is not
-    marked as one that may wait.
+    marked as one that may wait. A detached grant has the ``session`` 0.
     """
 
     process: str
@@ -116,6 +116,8 @@ class ObjectUse:
     holders: tuple[Holder, ...] = ()
     #: In the order in which they will be served.
     waiting: tuple[Waiting, ...] = ()
+    #: If a call has waited ten seconds for more permits than there are, a text that names it. Otherwise empty.
+    obstacle: str = ""
 
 
 @dataclass(frozen=True, slots=True)

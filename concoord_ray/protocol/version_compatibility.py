@@ -42,7 +42,16 @@ class Addition(NamedTuple):
 #: A key is a command (``"Flush"``), a field of a command or of a record in it (``"Delete.is_trial"``), a method of a
 #: shipped class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``). A field counts only if it has
 #: another value than its default, and a keyword only if it is neither None nor False.
-ADDITIONS: dict[str, Addition] = {}
+ADDITIONS: dict[str, Addition] = {
+    **dict.fromkeys(
+        (
+            *(f"{cls}.acquire(detach)" for cls in ("BoundedSemaphore", "Lock", "RLock", "Semaphore")),
+            *(f"{cls}.acquire_fenced(detach)" for cls in ("Lock", "RLock")),
+        ),
+        Addition("0.7.0", "acquire(detach=True)"),
+    ),
+    "Cancel.regains_lock": Addition("0.7.0", ""),
+}
 
 
 @functools.cache

@@ -224,6 +224,8 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     polling: str = ""
     #: Replicas: the Ray jobs that need a dispatcher, and have none with a session.
     unserved_jobs: tuple[str, ...] = ()
+    #: Replicas: the notes of ``Usage``. Not in reports to the registries.
+    state_notes: tuple[str, ...] = ()
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=40, tag_field="type"):

@@ -271,6 +271,7 @@ class Messenger(PeerHandler):
             limits={},
             sizes=Sizes(),
             polling="",
+            state_notes=(),
         )
         report = encode(Report(short))
         for registry in self._registries.values():

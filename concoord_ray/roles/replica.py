@@ -339,6 +339,7 @@ class ReplicaRole(MessageHandler):
             return report
         replica = core.replica
         usage = Usage() if supervisor is None else supervisor.status.usage
+        now_ns = core.clock.now_ns(time.monotonic())
         report = replace(
             report,
             view=replica.view,
@@ -353,11 +354,12 @@ class ReplicaRole(MessageHandler):
             tried_slot=core.state.trials.seen_slot,
             last_token=core.batcher.last_token,
             callers=core.callers,
-            limits=report.limits | core.limits | usage.at(core.clock.now_ns(time.monotonic())),
+            limits=report.limits | core.limits | usage.at(now_ns),
             data_fault=self._snapshot_store.fault,
             archive=None if self._archiver is None else self._archiver.report,
             divergences=self._anti_entropy.notes,
-            polling=core.batcher.turns.describe_polling(core.clock.now_ns(time.monotonic())),
+            polling=core.batcher.turns.describe_polling(now_ns),
+            state_notes=usage.notes_at(now_ns),
             clock_jumps=self._monitor.clock_jumps,
             unserved_jobs=self._unserved_jobs,
         )

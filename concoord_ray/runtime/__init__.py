@@ -1,5 +1,7 @@
 """The things that a replicated method can use: its call, time, random numbers, wait queues, timers and decorators.
 
+A call that has to wait is parked in a queue of ``waiting``, and ``last_act`` keeps its method from going on meanwhile.
+
 **Time** comes from the log:
 
 1. A primitive, or a user's ``call_later`` (``timer``), puts an **alarm** into the heap that also has the calls'

@@ -28,6 +28,8 @@ from concoord_ray.runtime.class_members import written_hash
 
 #: The ``CallContext.stage`` in which values are unpickled.
 UNPICKLING = "unpickling"
+#: The deadline of a ``Pin``. Ensemble time never reaches it.
+_NEVER_NS = (1 << 63) - 1
 
 
 @stored("CallContext")
@@ -45,6 +47,7 @@ class CallContext:
         "argument_bytes",
         "draws",
         "effects",
+        "is_parked",
         "may_wait",
         "method",
         "object_id",
@@ -70,6 +73,8 @@ class CallContext:
         #: Whether the method is marked as blocking and has no ``@when`` guard. If True, cancelling the call removes the
         #: items that the method has put into a queue without waiting. If False, those items stay in the queue.
         self.may_wait = False
+        #: Whether the call has begun to wait.
+        self.is_parked = False
         #: The code that ``begin_user_code`` has last begun, and the sandbox's record of the random values drawn since.
         self.stage = ""
         self.draws: Any = None
@@ -133,8 +138,9 @@ class CallContext:
             _current.pop()
 
     def __getstate__(self) -> tuple[None, dict[str, Any]]:
-        """Leave out the random values, if an object has stored its call: they are secret, and not part of the state."""
-        return None, {name: getattr(self, name) for name in self.__slots__ if name not in ("draws", "stage")}
+        """Leave out what only the running call needs, if an object has stored its call. Random values are secret."""
+        left_out = "draws", "is_parked", "stage"
+        return None, {name: getattr(self, name) for name in self.__slots__ if name not in left_out}
 
     def __repr__(self) -> str:
         return f"<concoord command session={self.session:016x} seq={self.seq} object={self.object_id}>"
@@ -316,6 +322,10 @@ class Primitive:
         """Return what the waiting calls need from holders. None if no call waits, or if they wait for anybody."""
         return None
 
+    def _obstacle(self) -> tuple[Waiter, str] | None:
+        """Return a waiting call that no release can satisfy and that holds up later calls, with the reason; or None."""
+        return None
+
     def _timed_out(self, waiter: Waiter) -> Any:
         """Handle the timeout of a waiter, which has already been removed from its queue.
 
@@ -325,6 +335,10 @@ class Primitive:
 
     def _gone(self, waiter: Waiter) -> None:
         """Handle a waiter that left the queue because its call was cancelled."""
+
+    def _cut_short(self, waiter: Waiter) -> bool:
+        """End a wait early whose caller must have its lock again first. Return False if the call can be cancelled."""
+        return False
 
     def _abandoned(self, waiter: Waiter) -> None:
         """Handle a waiter that left the queue because its session ended."""
@@ -484,6 +498,24 @@ class RepeatedAlarm(Alarm):
         self.delay_ns = delay_ns
 
 
+@stored("Pin")
+class Pin(Alarm):
+    """An alarm that never rings. It marks a primitive that has a detached grant, which no session lists.
+
+    The state keeps track of its alarms through snapshots, upgrades and quarantines. So ``ps`` and ``delete`` can always
+    find the primitive by its pin, and its key does not count as idle.
+    """
+
+    __slots__ = ()
+
+    def __init__(self, primitive: Primitive) -> None:
+        super().__init__(primitive, _NEVER_NS)
+
+    @override
+    def _shift_times(self, by: Clocks) -> None:
+        """Do nothing: never is the same in every ensemble."""
+
+
 class Effects(Protocol):
     """The services that the state machine offers to primitives.
 
@@ -550,6 +582,9 @@ class Effects(Protocol):
 
     def alarm(self, primitive: Primitive, seconds: float) -> Alarm:
         """Set an alarm that calls ``primitive._rings`` after ``seconds`` of ensemble time."""
+
+    def pin(self, primitive: Primitive) -> Pin:
+        """Record that a primitive has a detached grant, until ``turn_off`` is called with the result."""
 
     def turn_off(self, alarm: Alarm) -> None:
         """Prevent an alarm from ringing."""

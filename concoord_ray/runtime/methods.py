@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial, wraps
 from inspect import Parameter
 from types import CellType, CodeType, CoroutineType, FunctionType, MethodType
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar, cast
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.commands import BlockCalls, InCaller, MethodFlag, Shape
@@ -16,6 +16,7 @@ from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.accepted_calls import OPERATORS
 from concoord_ray.runtime.class_members import functions_in, getter_of, own_attribute
 from concoord_ray.runtime.context import executing
+from concoord_ray.runtime.last_act import WHAT_TO_WRITE
 from concoord_ray.runtime.safe_repr import read_signature
 from concoord_ray.runtime.typed import DirectMethod
 
@@ -55,11 +56,24 @@ def readonly(method: _F) -> _F:
     """Mark a method that changes nothing. Its calls bypass the log, and are still linearizable.
 
     The method runs only on the leader, after a majority of acceptors has confirmed the leadership. A retry is safe.
+
+    A change that such a method makes would be lost with the leader. So ``@replicated`` refuses one that assigns to an
+    attribute of ``self``, and in ``concoord_local`` a call raises NotDeterministic if it has changed its object.
     """
     if hasattr(method, _GUARD):
         raise TypeError(f"{method.__name__} is guarded by @when, so it cannot be @readonly: a read cannot wait")
     setattr(method, _READONLY, True)
     return method
+
+
+def is_readonly(method: Callable[..., Any]) -> bool:
+    """Return whether a method is marked ``@readonly``."""
+    return hasattr(method, _READONLY)
+
+
+def may_wait(method: Callable[..., Any]) -> bool:
+    """Return whether a method is marked ``@blocking``, or with a mark that implies it."""
+    return hasattr(method, _BLOCKING)
 
 
 def blocking(method: _F) -> _F:
@@ -207,7 +221,15 @@ def in_caller_methods(cls: type, methods: Mapping[str, int]) -> dict[str, InCall
 
 
 class OnlyByHandle(TypeError):
-    """Raised when an ``@in_caller`` method is called on the object itself instead of on its handle."""
+    """Raised when a ``with`` block or an ``@in_caller`` method is used on the object itself, and not on its handle."""
+
+    def __init__(self, text: str = "") -> None:
+        super().__init__(text or f"This works only on a handle, and not inside a replicated method. {WHAT_TO_WRITE}")
+
+
+def refuse_block(*_: object) -> NoReturn:
+    """Raise OnlyByHandle. It stands for a primitive's ``__enter__`` and the like, and is no method of its handle."""
+    raise OnlyByHandle
 
 
 class Block(Protocol[_T_co]):
@@ -372,7 +394,7 @@ def method_flags(cls: type) -> dict[str, int]:
     class_flags = MethodFlag.ON_LOOP if any(map(inspect.iscoroutinefunction, functions)) else MethodFlag.PLAIN
     methods: dict[str, int] = {}
     for name, member in members.items():
-        is_public = not name.startswith("_") or name in OPERATORS
+        is_public = not name.startswith("_") or (name in OPERATORS and member is not refuse_block)
         method = getter_of(member)
         if is_public and callable(method) and not inspect.isclass(method):
             property_flag = MethodFlag.PLAIN if method is member else MethodFlag.PROPERTY

@@ -24,6 +24,7 @@ from typing_extensions import override
 
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Primitive, Waiter, current
+from concoord_ray.runtime.last_act import check_has_caller, check_is_last_act
 
 
 @stored("Parked")
@@ -72,15 +73,18 @@ class WaitQueue:
     def park(self, primitive: Primitive, *, timeout_s: float | None = None, note: Any = None) -> Any:
         """Park the current call, and return ``PARKED``, which the call's method must return too.
 
-        ``timeout_s`` counts in ensemble time.
+        ``timeout_s`` counts in ensemble time. Raises TypeError if the method would go on instead (``last_act``).
         """
         context = current()
+        check_is_last_act(context, primitive)
+        check_has_caller(context)
         now_ns = context.effects.time_ns
         # The deadline must be later than ``now_ns``, which is in the log already. For a deadline equal to ``now_ns``
         # the leader would propose no new time stamp, and the call would never time out.
         deadline_ns = None if timeout_s is None else now_ns + max(1, int(timeout_s * 1e9))
         waiter = Waiter(context, self, primitive, note, now_ns, deadline_ns)
         context.effects.parked(waiter)
+        context.is_parked = True
         self.append(waiter)
         return PARKED
 

@@ -44,6 +44,8 @@ class Cancellation:
         """
         seq = command.seq
         waiter = session.parked.get(seq)
+        if waiter is not None and command.regains_lock and self._cut_short(waiter):
+            return CancelResult.APPLIED
         refusal = refuse(_timeout_error(waiter) if command.timed_out else _CANCELLED)
         if waiter is not None:
             self.withdraw((waiter,), is_abandoned=command.is_abandoned)
@@ -64,6 +66,11 @@ class Cancellation:
             self._outbox.reply_and_keep(session, seq, refusal)
             return CancelResult.GIVEN_BACK
         return CancelResult.APPLIED
+
+    def _cut_short(self, waiter: Waiter) -> bool:
+        """Return whether a waiter's primitive has ended the wait in its own way, so that the call must stay."""
+        with entered(self._effects.own_context()):
+            return begin_hook(self._state, waiter.primitive, "cut_short") and waiter.primitive._cut_short(waiter)
 
     def withdraw_given_up(self, session: Session, acks: tuple[tuple[int, int], ...]) -> bool:
         """Withdraw the parked calls among the acknowledged seqs, and return whether there was one.

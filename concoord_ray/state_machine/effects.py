@@ -17,13 +17,13 @@ from concoord_ray.pickling.context_variables import belongs_to_code, search_libr
 from concoord_ray.pickling.state import named
 from concoord_ray.pickling.trial_pickling import by_identity, is_too_deep, size_of
 from concoord_ray.protocol.applied import Audited, NotesChanged
-from concoord_ray.protocol.callers import Scope
+from concoord_ray.protocol.callers import DETACHED, Scope
 from concoord_ray.protocol.commands import CallKey, MethodFlag
 from concoord_ray.protocol.execution_marker import Marker, mark
 from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.protocol.printed_text import Printed, TextKind
 from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, FaultKind
-from concoord_ray.runtime.context import Alarm, CallContext, Primitive, RepeatedAlarm, Waiter, current
+from concoord_ray.runtime.context import Alarm, CallContext, Pin, Primitive, RepeatedAlarm, Waiter, current
 from concoord_ray.runtime.safe_repr import memo_keeping
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.runtime.waiting import Raised, Shared
@@ -122,6 +122,12 @@ class LogEffects:
             alarm = Alarm(primitive, self.state.clock.time_ns + delay_ns)
         self.state.set_alarm(alarm)
         return alarm
+
+    def pin(self, primitive: Primitive) -> Pin:
+        """Record that a primitive has a detached grant."""
+        pin = Pin(primitive)
+        self.state.set_alarm(pin)
+        return pin
 
     def turn_off(self, alarm: Alarm) -> None:
         """Keep an alarm from ringing."""
@@ -304,6 +310,8 @@ class LogEffects:
 
     def describe(self, session: int) -> str:
         """Return the description of a session's process."""
+        if session == DETACHED.session:
+            return "a detached grant"
         live = self.state.sessions.get(session)
         return "a process that has ended" if live is None else live.description
 

@@ -22,7 +22,7 @@ from concoord_ray.state_machine.outgoing_calls import find_outbox
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.family_records import Rounds
 from concoord_ray.state_machine.tables.garbage_collection import find_unreached
-from concoord_ray.state_machine.tables.groups import Group, object_id_of
+from concoord_ray.state_machine.tables.groups import Group, Record, object_id_of
 
 _ROUNDS_PER_TTL = 8
 #: An object is idle this many rounds after that of its last call.
@@ -61,7 +61,7 @@ class IdleKeys:
             if info.key_text:
                 rounds = state.rounds.get(info.family) or self._begin_rounds(info.family)
                 if rounds is not None:
-                    rounds.note_call(info.object_id)
+                    rounds.note_call(info.object_id, has_tasks=_has_tasks(state.objects[info.object_id]))
         for family_id in touched:
             # A frozen family has no blueprint. Its thaw touches it again.
             if family_id in state.rounds and state.keyed_objects.blueprint(family_id) is not None:
@@ -140,10 +140,17 @@ class IdleKeys:
         return in_use
 
     def _is_idle(self, object_id: int) -> bool:
-        """Return whether an object is long uncalled, and has no quarantine, idempotency key or outgoing call."""
+        """Return whether an object is long uncalled, and has no quarantine, idempotency key, task or outgoing call."""
         state = self._state
         record = state.objects.find_usable(object_id)
         rounds = None if record is None else state.rounds.get(record.info.family)
-        if rounds is None or state.keys.has_any(object_id) or find_outbox(record):
+        if record is None or rounds is None:
+            return False
+        if state.keys.has_any(object_id) or _has_tasks(record) or find_outbox(record):
             return False
         return rounds.number - rounds.called.get(object_id, rounds.number) >= _IDLE_ROUNDS
+
+
+def _has_tasks(record: Record) -> bool:
+    """Return whether an object has an unfinished task. One that waits for an event may have no timer and no caller."""
+    return record.tasks is not None and bool(record.tasks.pending)

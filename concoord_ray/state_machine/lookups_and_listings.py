@@ -23,16 +23,19 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.executor_results import TimedNote
 from concoord_ray.protocol.reports import SessionUses, Uses
-from concoord_ray.runtime.context import Primitive
+from concoord_ray.runtime.context import Effects, Primitive
 from concoord_ray.state_machine.outgoing_reports import count_calls, describe_outgoing, find_refs, list_calls
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, no_such_name, refuse, value
 from concoord_ray.state_machine.tables.groups import Group
-from concoord_ray.state_machine.tables.holders_and_waiters import in_use, page_in_use, uses, wait_graph
+from concoord_ray.state_machine.tables.holders_and_waiters import find_obstacle, in_use, page_in_use, uses, wait_graph
 from concoord_ray.state_machine.tables.object_listings import describe_object, list_page
 from concoord_ray.state_machine.tables.replication_modes import BY_STATE, EXPLANATIONS
-from concoord_ray.state_machine.tables.sessions import Session
+
+#: The status has at most this many notes of each kind.
+_MOST_NOTES = 10
 
 
 def answer_read(state: ReplicatedState, command: Command) -> bytes | Answer:
@@ -62,6 +65,30 @@ def uses_of_session(
     return encode_message(report)
 
 
+def find_status_notes(state: ReplicatedState, effects: Effects) -> tuple[TimedNote, ...]:
+    """Return the notes on calls that hold up all others, and on the keys that unfinished tasks keep."""
+    obstacles = [
+        TimedNote(f"{effects.named(primitive.object_id)} is stuck. {note.text}", note.from_ns)
+        for primitive in in_use(session for session in state.sessions.values() if session.parked)
+        if (note := find_obstacle(primitive, effects.describe)) is not None
+    ]
+    obstacles.sort(key=lambda note: note.from_ns)
+    kept_keys = [
+        TimedNote(
+            f"{effects.named(family_id)} has keys with unfinished tasks: {len(rounds.with_tasks):,}. Its idle_ttl does "
+            f"not delete such a key, so a task that never ends keeps its key for ever."
+        )
+        for family_id, rounds in state.rounds.items()
+        if rounds.with_tasks
+    ]
+    return *obstacles[:_MOST_NOTES], *kept_keys[:_MOST_NOTES]
+
+
+def _all_in_use(state: ReplicatedState) -> dict[Primitive, None]:
+    """Return all primitives that are held or waited for."""
+    return in_use(state.sessions.values()) | dict.fromkeys(state.timers.pinned())
+
+
 def _look_up(state: ReplicatedState, command: Lookup) -> Answer:
     """Answer with an object's ``ObjectInfo``, by id or by name; or with the names of the classes in its group."""
     if command.stored_classes:
@@ -81,10 +108,11 @@ def _list_objects(state: ReplicatedState, command: ListObjects) -> bytes | Answe
 
 def _list_uses(state: ReplicatedState, command: ListUses) -> Answer:
     """Answer with one page of the holders and waiters, of one session or of all, and with where the next one begins."""
-    sessions: Iterable[Session] = state.sessions.values()
     if command.session:
-        sessions = [session for session in sessions if session.id == command.session]
-    used, after = page_in_use(sessions, command.after)
+        all_used = in_use(session for session in state.sessions.values() if session.id == command.session)
+    else:
+        all_used = _all_in_use(state)
+    used, after = page_in_use(all_used, command.after)
     if command.session:
         report = uses_of_session(state, command.session, command.limit, used)
         return report if isinstance(report, Answer) else value((report, after))
@@ -107,7 +135,7 @@ def _describe(state: ReplicatedState, command: DescribeObject) -> bytes | Answer
         by_state = state.modes.in_group(group) & BY_STATE
         return f"It {EXPLANATIONS[max(by_state)]}" if by_state else ""
 
-    report = describe_object(state.objects, command, state.sessions.values(), explain_copies)
+    report = describe_object(state.objects, command, _all_in_use(state), explain_copies)
     if isinstance(report, Answer):
         return report
     own = (report.info.object_id,)

@@ -61,7 +61,7 @@ class Deletion:
         refusal = None
         if info is not None and info.key_text:
             # The holder's release would reach the key's next object, and free another caller's grant.
-            advice = "Even force=True does not delete the object of a key then: end the holder with kill_session"
+            advice = "Even force=True does not delete the object of a key then: release it, or use kill_session"
             refusal = self.refuse_if_held(command.object_id, advice, counts_expired=True)
         elif not command.force:
             advice = "Wait for its release, or take it from its holder with concoord.delete(..., force=True)"
@@ -94,6 +94,8 @@ class Deletion:
                 held_by_object.setdefault(primitive.object_id, []).append(primitive)
                 if counts_expired and primitive.object_id == object_id:
                     yet_to_release.append(session.id)
+        for primitive in state.timers.pinned():
+            held_by_object.setdefault(primitive.object_id, []).append(primitive)
         for record in state.keyed_objects.with_members(object_id):
             holders = self._find_holders(record, held_by_object.get(record.info.object_id, []))
             holder = next(chain(holders, yet_to_release), None)

@@ -26,8 +26,6 @@ class ParkedCalls:
     def park(self, waiter: Waiter) -> None:
         """Record that the current call waits, and set its timeout. An exception here goes to the user's method."""
         state = self._state
-        if not waiter.session:
-            raise RuntimeError("a timer's callback cannot wait, since it has no caller")
         session = state.sessions[waiter.session]
         if waiter.seq in session.parked:
             raise RuntimeError("this call is already waiting: a replicated method can block once, as its last act")

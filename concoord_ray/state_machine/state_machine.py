@@ -106,7 +106,7 @@ from concoord_ray.state_machine.group_copies import GroupCopier
 from concoord_ray.state_machine.guarded_calls import GuardedCalls
 from concoord_ray.state_machine.idempotent_calls import IdempotentCalls
 from concoord_ray.state_machine.idle_keys import IdleKeys
-from concoord_ray.state_machine.lookups_and_listings import answer_read, uses_of_session
+from concoord_ray.state_machine.lookups_and_listings import answer_read, find_status_notes, uses_of_session
 from concoord_ray.state_machine.method_results import MethodResults
 from concoord_ray.state_machine.object_creation import Creation
 from concoord_ray.state_machine.object_deletion import Deletion
@@ -243,7 +243,7 @@ class StateMachine:
         return self._quarantines.describe_all()
 
     def usage(self) -> Usage:
-        """Return how near the state is to its limits. This looks at every session."""
+        """Return how near the state is to its limits, and the notes for the status. This looks at every session."""
         state = self.state
         config = self._config
         # The answers of all sessions together have a limit of their own, and are scaled to that of one session.
@@ -259,7 +259,7 @@ class StateMachine:
         }
         shares = {setting: count / getattr(config, setting) for setting, count in used.items()}
         keys_until_ns = NEVER if state.waiting_keys else state.keys.last_used_ns + int(config.idempotency_ttl_s * 1e9)
-        return Usage(shares, min(keys_until_ns, NEVER))
+        return Usage(shares, min(keys_until_ns, NEVER), find_status_notes(state, self.effects))
 
     # Slots.
 

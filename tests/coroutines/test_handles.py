@@ -125,6 +125,36 @@ def test_keys_of_a_family_stay_while_a_call_is_suspended(ensemble: LocalEnsemble
     assert rooms["busy"].meet("b", 2) == ray.get(first) == ["a", "b"]
 
 
+class Order:
+    def __init__(self) -> None:
+        self.steps: list[str] = []
+        self.approved = asyncio.Event()
+        self.task = asyncio.create_task(self._run())
+
+    async def _run(self) -> None:
+        self.steps.append(f"charged at {concoord.now():.0f}")
+        await self.approved.wait()
+
+    async def approve(self) -> list[str]:
+        self.approved.set()
+        await self.task
+        return self.steps
+
+    def charges(self) -> list[str]:
+        return self.steps
+
+
+def test_a_key_stays_while_its_task_waits_for_an_event(ensemble: LocalEnsemble) -> None:
+    orders = concoord.replicated(Order).options(name="orders", idle_ttl=10).keyed()
+    charges = orders[17].charges()
+    ensemble.advance(100)
+    ensemble.restart()
+    ensemble.advance(100)
+    assert orders[17].approve() == charges
+    ensemble.advance(100)
+    assert 17 not in orders
+
+
 @pytest.mark.thorough
 def test_the_actor_of_rays_queue_runs_as_it_is(ensemble: LocalEnsemble, rays_queue: Any) -> None:
     queue: Any = concoord.replicated(type("Queue", (rays_queue._QueueActor,), {})).remote(1)  # type: ignore[attr-defined]

@@ -195,7 +195,7 @@ def test_every_permit_is_accounted_for_after_random_calls(seed: int) -> None:
         place, draw, n = rng.randrange(3), rng.random(), rng.choice((1, 1, 1, 2, 3))
         client, owner = clients[place], rng.choice(("1", "2", "1@task", "2@task"))
         if draw < 0.5:
-            client.send(calling(signals, "acquire", rng.choice((None, None, 0, 1)), n, owner=owner))
+            client.send(calling(signals, "acquire", rng.choice((None, None, 0, 1)), n, owner=owner, detach=draw < 0.1))
         elif draw < 0.8:
             client.send(calling(signals, "release", n, owner=owner))
         elif draw < 0.95:
@@ -322,7 +322,9 @@ def test_releasing_a_bounded_semaphore_too_often_raises_and_changes_nothing() ->
     assert story.does("a", "release") == {"a": None}
     story.does("dead", "acquire")
     story.end("dead")
+    assert story.does("a", "release") == {"a": None}  # It may have been meant for the dead holder's permit.
     assert story.does("a", "release") == {"a": ValueError}
+    assert story.read("value") == 2
 
 
 def test_inspect_shows_the_holders_and_waiting_callers_of_a_semaphore() -> None:

@@ -236,9 +236,9 @@ def _sets_silently(self: DEvent) -> None:
 
 
 @mutant(DSemaphore, "_grant", Kind.THREADING, "NoLostWakeups Linearizable NothingIsLeftHeld", seeds=50)
-def _grants_without_counting(original: Any, self: DSemaphore, *request: Any) -> None:
+def _grants_without_counting(original: Any, self: DSemaphore, *request: Any, **options: Any) -> None:
     """A semaphore grants a permit without taking it."""
-    original(self, *request)
+    original(self, *request, **options)
     self._value += 1
 
 
@@ -343,6 +343,12 @@ def _only_what_is_out(original: Any, self: Holdings, hold: OutstandingGrant) -> 
     """Cancelling an acquire loses the permits that were released since."""
     hold.returns = {}
     return original(self, hold)  # type: ignore[no-any-return]
+
+
+@mutant(Holdings, "settle", Kind.GRANTS, "NoLostWakeups", seeds=50)
+def _settles_nothing(self: Holdings, amount: int) -> int:
+    """A release adds a permit although its own has come back with the end of its holder."""
+    return 0
 
 
 @mutant(DSemaphore, "_give_back", Kind.GRANTS, "NoLostWakeups NothingIsLeftHeld", seeds=50)

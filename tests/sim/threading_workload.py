@@ -254,10 +254,17 @@ class GrantScripts(Scripts):
             yield Ask(name, "signals", "pass_on", (), command, cancel_after_s=0.0005)
 
     def _await_signal(self, name: str) -> Script:
-        """Acquire permits without releasing them."""
-        arguments = encode_arguments((self._rng.choice((0.01, 0.1, 0.5)), self._rng.choice((1, 1, 2))), {})
-        acquire = Call(self._ids["signals"], "acquire", name, arguments)
-        yield Ask(self._new_process(name), "signals", "acquire", (), acquire, **self._patience())
+        """Acquire permits without releasing them: detached, or for a Ray task that then ends, or for the session."""
+        process = self._new_process(name)
+        holder = self._rng.choice(("detached", "task", "session"))
+        task = process.replace(" ", "-")
+        limits = self._rng.choice((0.01, 0.1, 0.5)), self._rng.choice((1, 1, 2))
+        arguments = encode_arguments(limits, {"detach": holder == "detached"})
+        owner = f"{name}{IN_TASK}{task}" if holder == "task" else name
+        acquire = Call(self._ids["signals"], "acquire", owner, arguments)
+        yield Ask(process, "signals", "acquire", (), acquire, **self._patience())
+        if holder == "task":
+            yield Ask(process, "signals", "end task", (), EndTask(task))
 
     def _permits(self, name: str) -> Script:
         process, n = self._new_process(name), self._rng.randint(1, SHARED_PERMITS)

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from types import CoroutineType, FunctionType, MethodType
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 from concoord_ray.errors import ConcoordError, NoSuchObject
 from concoord_ray.pickling import values
@@ -24,12 +24,15 @@ from concoord_ray.pickling.opaque_values import encode_result
 from concoord_ray.protocol.commands import PLAIN, PLAIN_TYPES, Outcome, Refusal, encode_message, encode_plain
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Primitive
+from concoord_ray.runtime.last_act import WHAT_TO_WRITE
+from concoord_ray.runtime.methods import may_wait
 from concoord_ray.runtime.safe_repr import text_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 
+_CALLABLES = FunctionType, MethodType, type
 _NO_REMOTE = (
-    "{0} has no attribute 'remote', which only Ray's tasks and actors have here. A replicated method has other "
-    "replicated objects themselves, and not handles: call it directly, as in {0}(...)."
+    "{0} has no attribute {1!r} here. A replicated method has other replicated objects themselves, and not their "
+    "handles."
 )
 
 
@@ -108,9 +111,15 @@ def raised(error: BaseException) -> Answer:
         return error.answer
     if not issubclass(type(error), Exception):  # SystemExit and the like must not end the caller.
         error = RuntimeError(f"a replicated method raised {type(error).__name__}({text_of(error)})")
-    if type(error) is AttributeError and error.name == "remote" and type(error.obj) in (FunctionType, MethodType, type):
-        error.args = (_NO_REMOTE.format(cast("Any", error.obj).__name__),)
+    if type(error) is AttributeError and error.name in ("remote", "aio") and type(error.obj) in _CALLABLES:
+        error.args = (_explain_missing(error.name, error.obj),)
     return Answer(Outcome.RAISED, encode_exception(error))
+
+
+def _explain_missing(attribute: str, called: Any) -> str:
+    """Return the error's text for code that has used a method as that of a handle, as in ``lock.acquire.remote()``."""
+    advice = WHAT_TO_WRITE if may_wait(called) else f"Call it directly, as in {called.__name__}(...)."
+    return f"{_NO_REMOTE.format(called.__name__, attribute)} {advice}"
 
 
 def no_such_name(name: str) -> Answer:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import chain
 from typing import Any, NamedTuple
 
-from concoord_ray.runtime.context import Alarm, RepeatedAlarm, Waiter
+from concoord_ray.runtime.context import Alarm, Pin, Primitive, RepeatedAlarm, Waiter
 from concoord_ray.runtime.timer import Timer
 from concoord_ray.state_machine.tables.fair_order import FairOrder
 from concoord_ray.state_machine.tables.groups import object_id_of
@@ -97,6 +97,8 @@ class Deadlines:
         self._overdue: dict[int, _Heap] = {}
         #: It has exactly the objects in ``_overdue``.
         self._fair_order = FairOrder()
+        #: The pins, which never come due.
+        self._pins = _Heap()
         #: The time of the last slot that has handled deadlines.
         self._now_ns = 0
         #: The last result of ``offer_turn``; None if it has to be computed again.
@@ -114,16 +116,21 @@ class Deadlines:
         return sum(map(len, self._heaps()))
 
     def _heaps(self) -> list[_Heap]:
-        return [self._prompt, self._repeated, *self._overdue.values()]
+        return [self._prompt, self._repeated, self._pins, *self._overdue.values()]
 
     def live(self) -> list[Waiter | Alarm]:
         """Return the waiters and alarms that have a deadline, in the order in which they come due."""
         return [timer.target for timer in sorted(chain(*self._heaps())) if timer.is_live]
 
+    def pinned(self) -> list[Primitive]:
+        """Return the primitives that have detached grants, in the order in which they were pinned."""
+        return [timer.target.primitive for timer in sorted(self._pins) if timer.is_live]
+
     def reset(self, live: Iterable[Waiter | Alarm]) -> None:
         """Replace all deadlines by those of these waiters and alarms."""
         self._prompt = _Heap()
         self._repeated = _Heap()
+        self._pins = _Heap()
         self._overdue = {object_id: _Heap() for object_id in self._overdue}  # They keep their places in the order.
         self._offers = None
         for target in live:
@@ -135,7 +142,7 @@ class Deadlines:
         removed = sorted(timer for timer in chain(*self._heaps()) if belongs(timer.target))
         if orders := {timer.order for timer in removed}:
             object_ids = self._overdue.keys() & {object_id_of(timer.target) for timer in removed}
-            for heap in (self._prompt, self._repeated, *map(self._overdue.__getitem__, object_ids)):
+            for heap in (self._prompt, self._repeated, self._pins, *map(self._overdue.__getitem__, object_ids)):
                 heap.keep(lambda timer: timer.order not in orders)
             self._offers = None
         return [timer.target for timer in removed if timer.is_live]
@@ -150,6 +157,8 @@ class Deadlines:
         if type(target) is RepeatedAlarm:
             self._repeated.push(deadline)
             self._offers = None
+        elif type(target) is Pin:
+            self._pins.push(deadline)
         else:
             self._prompt.push(deadline)
 

@@ -34,10 +34,16 @@ class Rounds(msgspec.Struct, array_like=True):
     called: dict[int, int] = {}
     #: The idle objects that the next slots will delete.
     overdue: list[int] = []
+    #: The objects that have an unfinished task, for the status.
+    with_tasks: dict[int, None] = {}
 
-    def note_call(self, object_id: int) -> None:
-        """Record that an object was called in the present round."""
+    def note_call(self, object_id: int, *, has_tasks: bool) -> None:
+        """Record that an object was called in the present round, or that one of its timers or tasks has run."""
         self.called[object_id] = self.number
+        if has_tasks:
+            self.with_tasks[object_id] = None
+        else:
+            self.with_tasks.pop(object_id, None)
 
     def advance(self, now_ns: int, slot: int, applied_below: int) -> bool:
         """Begin the next round if it is time, and return whether it was. ``applied_below`` is the batch's."""
@@ -80,6 +86,7 @@ class FamilyRounds(dict[int, Rounds]):
         self.end(info.object_id)
         if info.family in self:
             self[info.family].called.pop(info.object_id, None)
+            self[info.family].with_tasks.pop(info.object_id, None)
 
 
 class TouchedObjects(dict[int, None]):

@@ -12,26 +12,29 @@ from collections.abc import Callable, Container, Iterable
 from itertools import islice
 
 from concoord_ray.protocol.commands import ObjectInfo
+from concoord_ray.protocol.executor_results import TimedNote
 from concoord_ray.protocol.family_keys import shorten_name
 from concoord_ray.protocol.reports import Contended, ObjectUse, WaitGraph
-from concoord_ray.runtime.context import Contention, Held, Primitive, Waiter
+from concoord_ray.runtime.context import Contention, Held, Primitive, Waiter, current
 from concoord_ray.runtime.inspection import holder_report, waiter_report
 from concoord_ray.state_machine.tables.sessions import Session
 
 #: The maximum number of holders and waiters that one answer lists.
 MOST_ROWS = 2_000
 _MOST_OBJECTS = 2_000
+#: A call that holds up all others is named after this time. A total may be just about to grow.
+_OBSTACLE_AFTER_NS = 10_000_000_000
 
 #: A caller's session and name. A tuple is hashed several times faster than an ``Owner``.
 _Caller = tuple[int, str]
 
 
-def page_in_use(sessions: Iterable[Session], after: int) -> tuple[list[Primitive], int]:
-    """Return the primitives that these sessions use, of the next objects above the id ``after``.
+def page_in_use(used: Iterable[Primitive], after: int) -> tuple[list[Primitive], int]:
+    """Return those of the ``used`` primitives that belong to the next objects above the id ``after``.
 
     Also return the ``after`` of the next page, which is 0 if this is the last.
     """
-    primitives = [primitive for primitive in in_use(sessions) if primitive.object_id > after]
+    primitives = [primitive for primitive in used if primitive.object_id > after]
     if len(primitives) <= _MOST_OBJECTS:
         return primitives, 0
     last_id = sorted([primitive.object_id for primitive in primitives])[_MOST_OBJECTS - 1]
@@ -74,9 +77,9 @@ def _has_holder(primitives: Iterable[Primitive]) -> bool:
     return False
 
 
-def use_of_object(sessions: Iterable[Session], info: ObjectInfo, limit: int) -> ObjectUse:
+def use_of_object(used: Iterable[Primitive], info: ObjectInfo, limit: int) -> ObjectUse:
     """Return the holders and waiters of one object, ``limit`` of each at most."""
-    primitives = [primitive for primitive in in_use(sessions) if primitive.object_id == info.object_id]
+    primitives = [primitive for primitive in used if primitive.object_id == info.object_id]
     return _use_of(info.object_id, info, primitives, limit)
 
 
@@ -179,6 +182,7 @@ def _use_of(
     n_holders = n_waiting = 0
     holders: list[Held] = []
     waiters: list[Waiter] = []
+    obstacle = ""
     for primitive in primitives:
         count, held = primitive._held()
         if only is not None:
@@ -190,6 +194,9 @@ def _use_of(
             waiting = queue if only is None else [waiter for waiter in queue if waiter.session == only]
             n_waiting += len(waiting)
             waiters += islice(waiting, limit)
+        found = find_obstacle(primitive, current().effects.describe)
+        if found is not None and current().effects.time_ns >= found.from_ns:
+            obstacle = found.text
     holders.sort(key=lambda grant: grant.since_ns)
     name, class_name = names_of(info)
     return ObjectUse(
@@ -200,7 +207,26 @@ def _use_of(
         n_waiting=n_waiting,
         holders=tuple(map(holder_report, holders[:limit])),
         waiting=tuple(map(waiter_report, waiters[:limit])),
+        obstacle=obstacle,
     )
+
+
+def find_obstacle(primitive: Primitive, describe: Callable[[int], str]) -> TimedNote | None:
+    """Return a note on the call that holds up all others in a primitive, if there is one.
+
+    ``describe`` names the process of a session.
+    """
+    found = primitive._obstacle()
+    if found is None:
+        return None
+    waiter, reason = found
+    site = waiter.owner.site
+    line = f" at {site.file}:{site.line}" if site is not None and site.file else ""
+    text = (
+        f"The call of {waiter.method} by session {waiter.session} ({describe(waiter.session)}){line} {reason}. All "
+        f"later calls wait behind it. Cancel that call, or raise the total with resize()."
+    )
+    return TimedNote(text, from_ns=waiter.parked_at_ns + _OBSTACLE_AFTER_NS)
 
 
 def in_use(sessions: Iterable[Session]) -> dict[Primitive, None]:

@@ -11,13 +11,13 @@ from concoord_ray.protocol.commands import DescribeObject, ListObjects, encode_m
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.reports import MOST_BYTES, ListedObject, ObjectReport
 from concoord_ray.runtime.brief_repr import BriefRepr, is_repr_affordable
+from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.safe_repr import ADDRESS, text_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, no_such_name
 from concoord_ray.state_machine.tables.groups import Group, Record
 from concoord_ray.state_machine.tables.holders_and_waiters import use_of_object
 from concoord_ray.state_machine.tables.object_table import ObjectTable
-from concoord_ray.state_machine.tables.sessions import Session
 
 #: A page of a listing looks at this many ids, and ends sooner if its names have this many characters.
 _PAGE_IDS = 2000
@@ -70,14 +70,14 @@ def _details_of(record: Record) -> ListedObject:
 
 
 def describe_object(
-    objects: ObjectTable, command: DescribeObject, sessions: Iterable[Session], copies_of: Callable[[Group], str]
+    objects: ObjectTable, command: DescribeObject, used: Iterable[Primitive], copies_of: Callable[[Group], str]
 ) -> ObjectReport | Answer:
     """Answer ``DescribeObject``. ``copies_of`` says how a group is replicated by state."""
     info = objects.info(command.object_id) if command.object_id else objects.find(command.name)
     if info is None:
         return no_such_id(command.object_id) if command.object_id else no_such_name(command.name)
     record = objects[info.object_id]
-    object_use = use_of_object(sessions, info, command.limit)
+    object_use = use_of_object(used, info, command.limit)
     text = "<quarantined>"
     size_bytes = None
     fault = replicated_by_state = ""

@@ -231,6 +231,8 @@ def test_the_wait_graph_says_if_it_is_cut(log: Log, client: Client, other: Clien
         each.park(wanted, "acquire")
     with patch.dict(vars(holders_and_waiters), {"_MOST_OBJECTS": 2, "MOST_ROWS": 4} | {most: 1}):
         graph = decode_wait_graph(ask(log, ListWaits()))
-        page, after = holders_and_waiters.page_in_use(log.machines[0].state.sessions.values(), 0)
+        page, after = holders_and_waiters.page_in_use(
+            holders_and_waiters.in_use(log.machines[0].state.sessions.values()), 0
+        )
     assert (len(page), after) == ((1, left) if most == "_MOST_OBJECTS" else (2, 0))
     assert ([len(each.needs) for each in graph.contended], graph.is_complete) == ([1] * n_listed, not most)

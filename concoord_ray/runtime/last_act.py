@@ -1,0 +1,201 @@
+"""Keep a method from going on past an operation of a primitive that has to wait.
+
+A primitive cannot pause the method that calls it. It parks the call, and returns ``PARKED`` at once. So in::
+
+    self.lock.acquire()
+    self.total += n
+    self.lock.release()
+
+the second line would run without the lock, and the third would free another caller's. Waiting has to be a method's
+**last act**: each function between the ensemble and the primitive must return the operation's result.
+
+Before an operation has any effect, the functions here read the bytecode that follows each of those calls. Replicas have
+one version of Python, so they all find the same. A decorator may do anything before it returns the result, and gets the
+benefit of the doubt. For that case, a call that has begun to wait can do nothing more to a primitive.
+"""
+
+from __future__ import annotations
+
+import dis
+import functools
+import inspect
+import sys
+from collections.abc import Iterator
+from enum import Enum, auto
+from itertools import dropwhile
+from types import CodeType, FrameType
+
+from concoord_ray.protocol.tags import PACKAGE
+from concoord_ray.runtime.context import CallContext
+
+WHAT_TO_WRITE = (
+    "A replicated method cannot pause at a primitive. Only its caller can wait there, if the method ends by returning "
+    "the operation, as in 'return self.lock.acquire()'. Methods run one at a time, so attributes need no lock. To make "
+    "async methods wait for each other, keep an asyncio.Lock, Semaphore or Queue in an object that the jobs share. To "
+    "limit Ray tasks, give them the handle, and write 'with limit:' inside the task. To try without waiting, write "
+    "acquire(blocking=False)."
+)
+
+#: A function that has only this in its closure is an ordinary method, which uses ``super()``.
+_OF_SUPER = ("__class__",)
+#: The instructions that change nothing on the stack, or nothing that matters here.
+_IDLE = frozenset({"NOP", "NOT_TAKEN", "EXTENDED_ARG", "POP_BLOCK"})
+_JUMPS = frozenset({"JUMP_FORWARD", "JUMP_ABSOLUTE", "JUMP_BACKWARD_NO_INTERRUPT"})
+#: The instructions that test whether the top of the stack is true.
+_TESTS = ("POP_JUMP", "JUMP_IF", "TO_BOOL", "UNARY_NOT")
+#: The instructions that leave no result on the stack.
+_WITHOUT_RESULT = ("POP_", "STORE_", "DELETE_", "JUMP_")
+#: Python 3.10 has these in place of SWAP. Each moves the top of the stack down to this depth.
+_ROTATIONS = {"ROT_TWO": 1, "ROT_THREE": 2, "ROT_FOUR": 3}
+
+
+class _Use(Enum):
+    """The ways in which a function can use the result of a call."""
+
+    RETURNED = auto()
+    AWAITED = auto()
+    #: The function ignores the result, or only tests it.
+    DROPPED = auto()
+    OTHER = auto()
+
+
+def check_is_last_act(call: CallContext, primitive: object) -> None:
+    """Raise TypeError unless the user's functions that have called an operation of a primitive return its result."""
+    if not call.stage:  # No code of a user's has begun.
+        return
+    for depth, frame in enumerate(_users_frames()):
+        code = frame.f_code
+        use = _use_of_result(code, frame.f_lasti)
+        gets_benefit_of_doubt = depth > 0 and use is _Use.OTHER and _may_be_decorator(code)
+        if use is not _Use.RETURNED and not gets_benefit_of_doubt:
+            raise TypeError(
+                f"In line {frame.f_lineno}, {code.co_name} would go on past an operation of a "
+                f"{type(primitive).__name__} that may have to wait, so the operation was not done. {WHAT_TO_WRITE}"
+            )
+
+
+def check_may_acquire(call: CallContext, primitive: object, timeout_s: float | None) -> None:
+    """Check an acquire even if it need not wait this time, so that the first test of a wrong method fails."""
+    if call.stage and timeout_s != 0:
+        call.effects.changing()  # A read gets its own error.
+        check_is_last_act(call, primitive)
+        check_has_caller(call)
+
+
+def check_has_caller(call: CallContext) -> None:
+    """Raise RuntimeError if the running code has no caller that could wait."""
+    if not call.session:
+        raise RuntimeError(
+            f"This code has no caller, so it cannot wait in a primitive: it is a timer's callback, a background task, "
+            f"or an async method that has been suspended. {WHAT_TO_WRITE}"
+        )
+
+
+def check_may_change(call: CallContext, primitive: object, caller: FrameType) -> None:
+    """Raise TypeError if a call has begun to wait already, or if ``caller`` awaits the operation that it calls."""
+    name = type(primitive).__name__
+    if call.is_parked:
+        raise TypeError(f"This call is already waiting, so it can do nothing more to a {name}. {WHAT_TO_WRITE}")
+    if not _is_ours(caller) and _use_of_result(caller.f_code, caller.f_lasti) is _Use.AWAITED:
+        raise TypeError(f"The operations of a {name} cannot be awaited, so this one was not done. {WHAT_TO_WRITE}")
+
+
+def _users_frames() -> Iterator[FrameType]:
+    """Yield the frames of the executing call that are not this package's, the innermost first."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_code is not CallContext.run.__code__:
+        if not _is_ours(frame):
+            yield frame
+        frame = frame.f_back
+
+
+def _is_ours(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).startswith(f"{PACKAGE}.")
+
+
+def _may_be_decorator(code: CodeType) -> bool:
+    """Return whether a function may be a decorator's wrapper: it has ``*args``, or a closure."""
+    return bool(code.co_flags & inspect.CO_VARARGS) or code.co_freevars not in ((), _OF_SUPER)
+
+
+@functools.lru_cache(maxsize=1024)
+def _use_of_result(code: CodeType, offset: int) -> _Use:
+    """Return what some bytecode does with the result of the call that it makes at ``offset``."""
+    instructions = list(dis.get_instructions(code))
+    # The offset may be that of a cache entry behind the instruction. Python 3.11 also makes some calls in PRECALL.
+    index = max(index for index, step in enumerate(instructions) if step.offset <= offset)
+    if instructions[index].opname == "PRECALL":
+        index += 1
+    following = list(_path_after(instructions, index))
+    # ``coroutines.compiler`` writes an await as ``$frame.begin(call)``, and some calls as ``$support.name([call])``.
+    receiver, method = _names_before_call(instructions, index)
+    if receiver == "$support" and following[0].opname == "BUILD_LIST":
+        following = list(dropwhile(lambda step: not step.opname.startswith("CALL"), following))[1:]
+    first = following[0].opname if following else ""
+    is_compiled_await = (receiver, method) == ("$frame", "begin") and first.startswith(("PRECALL", "CALL"))
+    if first == "GET_AWAITABLE" or is_compiled_await:
+        return _Use.AWAITED
+    if first.startswith(("POP_TOP", *_TESTS)):
+        return _Use.DROPPED
+    return _Use.RETURNED if _returns_top_of_stack(following) else _Use.OTHER
+
+
+def _path_after(instructions: list[dis.Instruction], index: int) -> Iterator[dis.Instruction]:
+    """Yield the instructions that run after the one at ``index``, if no conditional jump is taken."""
+    index_at = {step.offset: index for index, step in enumerate(instructions)}
+    index += 1
+    for _ in instructions:  # This bounds a loop.
+        if index == len(instructions):
+            return
+        step = instructions[index]
+        index = index_at[step.argval] if step.opname in _JUMPS else index + 1
+        if step.opname not in _JUMPS and step.opname not in _IDLE:
+            yield step
+
+
+def _names_before_call(instructions: list[dis.Instruction], index: int) -> tuple[object, object]:
+    """Return the two names that are loaded just before the expression of the call at ``index``, as in ``a.b(call)``."""
+    steps = [step for step in instructions[: index + 1] if step.opname not in _IDLE]
+    n_pushed = 0
+    while n_pushed < 1 and steps:  # The instructions of an expression leave one value, and no shorter end of them does.
+        step = steps.pop()
+        n_pushed += dis.stack_effect(step.opcode, step.arg, jump=False)
+    return (steps[-2].argval, steps[-1].argval) if len(steps) >= 2 else (None, None)
+
+
+def _returns_top_of_stack(path: list[dis.Instruction]) -> bool:
+    """Return whether these instructions return the value that is on top of the stack before them.
+
+    A ``return`` inside a ``with`` or a ``try`` keeps its value on the stack while the clean-up runs. So this counts the
+    values above that one.
+    """
+    n_above = 0
+    for step in _without_round_trip(path):
+        op = step.opname
+        if op == "RETURN_VALUE":
+            return n_above == 0
+        if op == "SWAP":
+            n_above = {0: step.argval - 1, step.argval - 1: 0}.get(n_above, n_above)
+        elif op in _ROTATIONS:
+            n_above = _ROTATIONS[op] if n_above == 0 else n_above - (n_above <= _ROTATIONS[op])
+        else:
+            n_above += dis.stack_effect(step.opcode, step.arg, jump=False)
+            n_results = 0 if op.startswith(_WITHOUT_RESULT) else 1
+            if n_above < n_results or op == "RETURN_CONST":  # The instruction has used the value up.
+                return False
+    return False
+
+
+def _without_round_trip(path: list[dis.Instruction]) -> list[dis.Instruction]:
+    """Leave out the first instructions if they store a variable and load it again, as in ``ok = ...; return ok``."""
+    if path and path[0].opname == "STORE_FAST_LOAD_FAST":  # Python 3.13 joins the two if they are in one line.
+        stored, loaded = path[0].argval
+        return path[1:] if stored == loaded else path
+    if not path or path[0].opname not in ("STORE_FAST", "STORE_DEREF"):
+        return path
+    # A compiled async function has ``if not $at:`` before each statement.
+    rest = list(dropwhile(lambda step: step.argval == "$at" or step.opname.startswith(_TESTS), path[1:]))
+    is_loaded = (
+        bool(rest) and rest[0].opname.startswith(("LOAD_FAST", "LOAD_DEREF")) and rest[0].argval == path[0].argval
+    )
+    return rest[1:] if is_loaded else path
