@@ -8,9 +8,10 @@ what they stand for in a table (``api.determinism_rules``). It follows the user'
 warning** (``NondeterminismWarning``): ``id``, and changes of globals or of a library's settings.
 
 A false alarm is worse than a miss, because the executor notices what a library does (``executor.side_effects``), and
-replicas compare their states. So the check knows no value that is computed. It does not read ``@readonly`` methods,
-which run on one replica only, nor methods that run in the caller's process, nor installed packages other than the
-class's own. A class method that no other method uses is refused only at a handle (``api.decorator``).
+replicas compare their states. So the check knows no value that is computed. It does not read methods that run in the
+caller's process, nor installed packages other than the class's own. A ``@readonly`` method runs on one replica only, so
+there it looks only for writes to ``self``. A class method that no other method uses is refused only at a handle
+(``api.decorator``).
 """
 
 from __future__ import annotations

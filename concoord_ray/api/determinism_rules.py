@@ -98,6 +98,8 @@ _RULES = (
 NUMPYS_CLOCK = Rule("reads the clock of its replica", "use numpy.datetime64(datetime.now())")
 REMOTE_CALL = Rule("uses .remote on a method of its own", "call it directly, as in self.method(...)", can_run=False)
 SHARED_STATE = Rule("changes something outside of its object", "keep it in an attribute of the object", is_sure=False)
+WRITE_IN_READ = Rule("is @readonly, but changes its object, and only the leader would have that change",
+                "remove @readonly, or move the change to another method. For a cache, use functools.cached_property")
 SHARED_DICT = Rule("lets an object share its attributes with a dict, which are two copies in an argument or a result",
               "define __getattr__ and __setattr__, or use types.SimpleNamespace", is_sure=False)
 # fmt: on

@@ -15,7 +15,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from enum import Enum
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from pathlib import Path
 from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
@@ -28,6 +28,7 @@ from concoord_ray.api.determinism_rules import (
     SAME_CONSTANT,
     SHARED_DICT,
     SHARED_STATE,
+    WRITE_IN_READ,
     Rule,
     find_bans,
 )
@@ -45,6 +46,7 @@ _MAX_FUNCTIONS = 300
 #: are loaded already, since loading is slow.
 _LAZY = ("concoord_ray", "concurrent.futures")
 _LOAD_ATTRIBUTE = ("LOAD_ATTR", "LOAD_METHOD")
+_PICKLING_HOOKS = ("__getstate__", "__reduce__", "__reduce_ex__")
 
 
 class Finding(NamedTuple):
@@ -66,9 +68,12 @@ class Finding(NamedTuple):
 def findings(cls: type, methods: Mapping[str, int]) -> list[Finding]:
     """Return the nondeterministic lines in a class's constructor, methods and ``@when`` conditions.
 
-    ``@readonly`` methods and methods that run in the caller's process are skipped.
+    Methods that run in the caller's process are skipped. In ``@readonly`` methods, only writes to ``self`` count.
     """
-    return list(_scan(cls, methods).findings.values())
+    # A class that chooses what to pickle may keep a cache outside of its state.
+    has_own_pickling = any(name in vars(base) for base in cls.__mro__[:-1] for name in _PICKLING_HOOKS)
+    reads = [] if has_own_pickling else [name for name, flags in methods.items() if flags & MethodFlag.READONLY]
+    return [*_scan(cls, methods).findings.values(), *(finding for name in reads for finding in _writes_of(cls, name))]
 
 
 def unused_class_methods(cls: type, methods: Mapping[str, int]) -> list[str]:
@@ -95,6 +100,39 @@ def _scan(cls: type, methods: Mapping[str, int]) -> _ClassScan:
         if not flags & (MethodFlag.IN_CALLER | MethodFlag.READONLY):
             scan.read_method(name, is_guarded=bool(flags & MethodFlag.GUARDED))
     return scan
+
+
+def _writes_of(cls: type, method: str) -> Iterator[Finding]:
+    """Yield the lines of a method that assign to an attribute of ``self``, or to something in one, or delete it.
+
+    The methods that it calls are not read: whether they write may depend on their arguments.
+    """
+    member = find_definition(cls.__mro__, method)[1]
+    function = next(functions_in(member), None)
+    if function is None or isinstance(member, (classmethod, staticmethod)) or not function.__code__.co_argcount:
+        return
+    code = function.__code__
+    steps = list(_simplified_instructions(code))
+    for index, step in enumerate(steps):
+        is_self = step.op.startswith(("LOAD_FAST", "LOAD_DEREF")) and step.argument == code.co_varnames[0]
+        if is_self and (target := _written_target(steps[index + 1 :])):
+            name = f"{cls.__name__}.{method}"
+            yield Finding(name, code.co_filename, step.line, f"{step.argument}{target} = ...", WRITE_IN_READ)
+
+
+def _written_target(steps: list[_Instruction]) -> str:
+    """Return what these instructions write in the value that was loaded before them, such as ".n"; or else ""."""
+    path = "".join(f".{step.argument}" for step in takewhile(lambda step: step.op == "LOAD_ATTR", steps))
+    padding = [_Instruction("", None, 0, 0)] * 3
+    first, second, third, *_ = steps[path.count(".") :] + padding
+    if first.op in ("STORE_ATTR", "DELETE_ATTR"):
+        return f"{path}.{first.argument}"
+    if first.op in ("COPY", "DUP_TOP") and second.op == "LOAD_ATTR":  # As in ``self.n += 1``.
+        return f"{path}.{second.argument}"
+    has_simple_key = first.op.startswith(("LOAD_FAST", "LOAD_DEREF", "LOAD_CONST", "LOAD_SMALL_INT"))
+    is_augmented = second.op == "DUP_TOP_TWO" or (second.op, second.argument, third.op) == ("COPY", 2, "COPY")
+    writes_item = has_simple_key and (second.op in ("STORE_SUBSCR", "DELETE_SUBSCR") or is_augmented)
+    return f"{path}[...]" if writes_item else ""
 
 
 def _is_public_class_method(cls: type, name: str) -> bool:

@@ -4,6 +4,7 @@
 - ``replica``: the one replica of such an ensemble. ``object_refs``: the ObjectRefs of its calls.
 - ``clock``: the clock of such ensembles, and the rule by which it moves.
 - ``held_locks``: a method's ``threading.RLock`` goes from thread to thread.
+- ``changing_reads``: notices a ``@readonly`` method that changes its object.
 - ``restarts``: what ``restart_every_call`` does.
 - ``mocks``: lets replicated methods in such an ensemble use the test's mocks.
 - ``shared_ensembles``: real ensembles, which the tests of one pytest process share. Only this module needs pytest.

@@ -21,7 +21,10 @@ from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE
 from concoord_ray.roles.wire import WireMessage
+from concoord_ray.state_machine.outbox import as_reply
 from concoord_ray.state_machine.state_machine import StateMachine
+from concoord_ray.state_machine.tables import answers
+from concoord_ray.testing.changing_reads import ReadWatch
 from concoord_ray.testing.held_locks import in_sandbox
 from concoord_ray.testing.restarts import Restarts
 
@@ -101,11 +104,14 @@ class InProcessReplica:
             self.client.call(Acknowledge())
 
     def read(self, entry: Entry) -> Reply:
-        """Answer a read."""
+        """Answer a read. If it has changed its object, the answer is an error."""
         with self._executing():
+            watch = ReadWatch(self.machine, entry)
             reply = self.machine.read(entry)
+            change = watch.find_change()
         assert reply is not None, "every object is loaded, and every slot has a stamp"
-        return reply
+        error = None if change is None else change.report()
+        return reply if error is None else as_reply(entry, answers.raised(error))
 
     def decide(self, *entries: Entry) -> list[Reply]:
         """Execute a slot with these entries. Send its replies to the client, and return them.
