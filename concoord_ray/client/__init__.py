@@ -54,7 +54,7 @@ it, which differ in the record's ``on_end`` and in what cancels them:
   that, a call that cannot park may wait up to 100 ms on the socket of the fast path. Ctrl-C cancels it.
 - ``await`` waits for an asyncio future, and is cancelled with its task.
 - A proxy's ``Future`` is cancelled by ``future.cancel()``.
-- An ``ObjectRef`` is cancelled by ``ray.cancel``, and that of an acquire also by dropping it.
+- An ``ObjectRef`` is cancelled by ``ray.cancel``, and that of an acquire also by dropping it or cancelling its await.
 
 **A ref**, as from ``sem.acquire.remote()``, goes like this:
 
@@ -64,7 +64,8 @@ it, which differ in the record's ``on_end`` and in what cancels them:
    gateway, and returns that task's ref. The task only waits; the gateway never sees the call.
 3. Somebody's ``release`` grants the permit, and the leader replies: ``ANSWERED``. The process posts the reply to the
    gateway under the task's id, ``collect`` returns it, and ``ray.get(ref)`` wakes. If the gateway dies, Ray runs
-   ``collect`` again and the process posts again.
+   ``collect`` again and the process posts again. A task that awaits the ref takes the reply before it is posted
+   (``client_on_ray.awaited_refs``).
 4. Ray tells the process that the ref has resolved: ``DONE``. If Ray says instead that the task was cancelled, or the
    last ref is dropped before step 3, a ``Cancel`` in the log takes the call out of the queue, or releases its permit.
 """

@@ -23,6 +23,7 @@ import ray
 
 from concoord_ray.client.calls import EncodedError, for_reader, handles_in, has_handles, portable
 from concoord_ray.client.pending_call import GIVES_BACK, PARKS, PendingCall
+from concoord_ray.client_on_ray.awaited_refs import AwaitedRef, AwaitedResult
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection
 from concoord_ray.client_on_ray.gateway_refs import Resolved, new_ref
 from concoord_ray.client_on_ray.reference_counting import token_for
@@ -66,6 +67,9 @@ def start_for_ref(
 
     ``handles`` are the handles that the call uses. They keep their objects alive until the ref has resolved.
     ``arguments`` are the refs among its arguments, if there are any.
+
+    A local ensemble makes its own refs. On Ray, a call that waits for its arguments gets a ref of the gateway, so that
+    ``ray.cancel`` can stop it meanwhile. Any other call gets the cheapest ref that will do.
     """
     client = connection.client
     window = client.windows[call.flags & PARKS]
@@ -191,9 +195,27 @@ def _by_driver(
 def by_gateway(connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None]) -> ray.ObjectRef[Any]:
     """Return a ref of the gateway for a call that has started. If the call acquires, dropping the ref cancels it."""
     client = connection.client
+    drop = partial(client.on_loop, client.tracker.drop, call) if call.flags & _TAKES else None
+    # Ray Client has refs of another class, and does not know their ids at once.
+    if not call.flags & (_TAKES | GIVES_BACK) or connection.relay is not None:
+        return _gateways_ref(connection, call, finished, drop)
+    result = AwaitedResult(client, call)
+
+    def resolved() -> None:
+        result.resolved()
+        finished()
+
+    result.follow()
+    return AwaitedRef(_gateways_ref(connection, result.published, resolved, drop), call, result)
+
+
+def _gateways_ref(
+    connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None], drop: Callable[[], None] | None
+) -> ray.ObjectRef[Any]:
+    """Return an ordinary ref that gets a call's ending. ``drop`` is called when the last copy of the ref is gone."""
+    client = connection.client
     relay = connection.relay
     gateway = connection.gateway()
-    drop = partial(client.on_loop, client.tracker.drop, call) if call.flags & _TAKES else None
     deliver = partial(_deliver, connection, gateway, call, finished)
     if relay is not None and drop is not None:  # Ray reports a drop only to the ref's owner, so the relay must own it.
         ref: ray.ObjectRef[Any] = relay.collect(gateway, _is_unseen)

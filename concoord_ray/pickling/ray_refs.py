@@ -18,7 +18,7 @@ from concoord_ray.protocol.outgoing import RefResult, SentRef
 from concoord_ray.protocol.tags import stored, tagged
 from concoord_ray.runtime.context import AlwaysPicklable
 
-_OBJECT_REFS = frozenset({"ObjectRef", "ClientObjectRef", "ReadyRef", "LocalRef", "LocalTaskRef"})
+_OBJECT_REFS = frozenset({"ObjectRef", "ClientObjectRef", "AwaitedRef", "ReadyRef", "LocalRef", "LocalTaskRef"})
 
 
 class RefFunctions(NamedTuple):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import operator
 import sys
 import traceback
 from collections.abc import Callable
@@ -98,3 +99,33 @@ def on_drop(ref: ray.ObjectRef[Any], dropped: Callable[[], None]) -> None:
     """
     with contextlib.suppress(*signs_of_change()):
         find(RAYS_WORKER, _ADD_DROPPED)(ref, lambda _: dropped())
+
+
+class RefAlias(ray.ObjectRef):  # type: ignore[type-arg]
+    """A second ref with the id and the owner of ``original``, so that a subclass can have an await of its own.
+
+    Ray's functions take it for the original, and it is pickled as that.
+    """
+
+    __slots__ = ("original",)
+
+    def __init__(self, original: ray.ObjectRef[Any]) -> None:
+        super().__init__(original.binary(), original.owner_address(), original.call_site(), skip_adding_local_ref=False)
+        self.original = original
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return operator.getitem, ((self.original,), 0)  # A process without this package can load that.
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, ray.ObjectRef) and other.binary() == self.binary()
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash(self.original)
+
+    def __repr__(self) -> str:
+        return repr(self.original)
+
+    __str__ = __repr__

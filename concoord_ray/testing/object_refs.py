@@ -22,6 +22,7 @@ import ray
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.client.request_retries import Failed
+from concoord_ray.client_on_ray.awaited_refs import AwaitedResult
 from concoord_ray.errors import CallCancelled
 from concoord_ray.pickling.exceptions import as_cause, error_text
 from concoord_ray.protocol.client_messages import Reply
@@ -32,7 +33,7 @@ from concoord_ray.testing.replica import InProcessReplica
 
 
 class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
-    """The ObjectRef of one call. As in a real ensemble, dropping it cancels a call that waits for a grant."""
+    """The ObjectRef of one call. As in a real ensemble, dropping it or its await cancels a wait for a grant."""
 
     def __init__(
         self, replica: InProcessReplica, clock: Clock, call: PendingCall, finished: Callable[[], None]
@@ -44,17 +45,30 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
         self.clock = clock
         self._call = call
         self._future: Future[Any] = Future()
-        self._future.set_running_or_notify_cancel()  # Cancelling an ``await`` does not cancel the call.
-        call.on_end = partial(_resolve_ref, client, self._future, finished)
-        if call.flags & MethodFlag.TAKES:
+        self._future.set_running_or_notify_cancel()  # Cancelling an ``await`` does not cancel the future.
+        #: Only for a call that takes something, which a cancelled await has to give back.
+        self._awaited = AwaitedResult(client, call) if call.flags & MethodFlag.TAKES else None
+        #: The call whose ending the ref gets.
+        self._published = call if self._awaited is None else self._awaited.published
+        callbacks = [finished] if self._awaited is None else [self._awaited.resolved, finished]
+        self._published.on_end = partial(_resolve_ref, client, self._future, callbacks)
+        if self._awaited is not None:
+            self._awaited.follow()
             weakref.finalize(self, client.on_loop, client.tracker.drop, call).atexit = False
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("The ObjectRef of a call to a local ensemble cannot be pickled: ray.get it first.")
 
     def __await__(self) -> Generator[Any, None, Any]:
-        awaited = asyncio.wrap_future(self._kept_future())
         call = self._call
+        if self._awaited is not None:
+            self.clock.note_wait(lambda: call.ending is not None)
+            if (yield from self._awaited.wait()):
+                result = call.result()
+                if result is False:  # The task may be polling, and the holder has to get its turn.
+                    yield
+                return result
+        awaited = asyncio.wrap_future(self._kept_future())
         self.clock.note_wait(lambda: call.ending is not None or awaited.done())
         yield from awaited.__await__()
         return self.copy_of_result()
@@ -84,11 +98,11 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
 
     def copy_of_result(self) -> Any:
         """Decode the result of the call anew. Ray, too, gives each reader of a ref a copy of its own."""
-        return self._call.result()
+        return self._published.result()
 
     def wait_if_answered(self) -> None:
         """If the call has ended, wait for the thread that decodes its result."""
-        if self._call.ending is not None and not self._future.done():
+        if self._published.ending is not None and not self._future.done():
             concurrent.futures.wait([self._future])
 
 
@@ -97,8 +111,8 @@ def _cancel_if_waiting(client: Client, call: PendingCall) -> None:
         client.tracker.cancel(call)
 
 
-def _resolve_ref(client: Client, future: Future[Any], finished: Callable[[], None], call: PendingCall) -> None:
-    """Resolve ``future`` with the result of ``call``, and then call ``finished``.
+def _resolve_ref(client: Client, future: Future[Any], callbacks: list[Callable[[], None]], call: PendingCall) -> None:
+    """Resolve ``future`` with the result of ``call``, and then call the ``callbacks``.
 
     Decoding the result runs user code, which must not block the client's loop. So the loop uses another thread for it.
     """
@@ -108,7 +122,8 @@ def _resolve_ref(client: Client, future: Future[Any], finished: Callable[[], Non
             future.set_result(call.result())
         except BaseException as error:  # Whatever the method raised goes to the ref's readers.
             future.set_exception(_as_ray_raises(error, call))
-        finished()
+        for callback in callbacks:
+            callback()
 
     if client.is_on_loop:
         client.off_loop(resolve)

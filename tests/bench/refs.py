@@ -141,22 +141,47 @@ def awaited_calls(ensemble: str, rounds: int) -> list[Row]:
                 times_s.append(time.perf_counter() - began_s)
             return times_s
 
+        async def holds_s(self, semaphore: Any, how: str) -> list[float]:
+            acquire, release = getattr(semaphore.acquire, how), getattr(semaphore.release, how)
+            times_s = []
+            for _ in range(100):
+                began_s = time.perf_counter()
+                await acquire()
+                await release()
+                times_s.append(time.perf_counter() - began_s)
+            return times_s
+
     actor_class: Any = ray.remote(num_cpus=0)(Awaiter)
     awaiter = actor_class.remote()
     counter = concoord.Counter.options(name="awaited hits", ensemble=ensemble).remote()
-    base = "bare await in an async actor"
-    ways = {
-        base: (bare_actor(), "remote"),
+    semaphore = concoord.Semaphore.options(name="awaited permits", ensemble=ensemble).remote(1)
+    bare = bare_actor()
+    increments = {
+        "bare await in an async actor": (bare, "remote"),
         "await .remote() in an async actor": (counter, "remote"),
         "await .aio() in an async actor": (counter, "aio"),
     }
+    by_refs = "acquire and release, await .remote()"
+    holds = {
+        "bare acquire and release, awaited": (bare, "remote"),
+        by_refs: (semaphore, "remote"),
+        "acquire and release, await .aio()": (semaphore, "aio"),
+    }
+    return [
+        *_awaited(awaiter.times_s, increments, rounds, targets={}),
+        *_awaited(awaiter.holds_s, holds, rounds, targets={by_refs: 1.5}),
+    ]
+
+
+def _awaited(timer: Any, ways: dict[str, tuple[Any, str]], rounds: int, targets: dict[str, float]) -> list[Row]:
+    """Measure each way with a method of the awaiting actor. The first way is the counterpart of the others."""
     for way in ways.values():
-        ray.get(awaiter.times_s.remote(*way))  # The warm-up.
+        ray.get(timer.remote(*way))  # The warm-up.
     samples = {name: Samples() for name in ways}
     for _ in range(rounds):
         for name, way in ways.items():
-            samples[name].rounds.append(ray.get(awaiter.times_s.remote(*way)))
-    return rows(samples, base, {})
+            samples[name].rounds.append(ray.get(timer.remote(*way)))
+    return rows(samples, next(iter(ways)), targets)
 
 
 def remote_calls(ensemble: str, rounds: int) -> list[Row]:

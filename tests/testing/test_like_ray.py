@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from concoord_ray.testing import clock
-from tests.testing.programs import LONG_S, PROGRAMS
+from tests.testing.lock_programs import PROGRAMS
+from tests.testing.programs import LONG_S
 
 
 @pytest.mark.timeout(LONG_S)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.testing.programs import PROGRAMS
+from tests.testing.lock_programs import PROGRAMS
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
 
