@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from concoord_ray.runtime.context import current, now, random
@@ -83,6 +84,16 @@ class Register:
         return "secret"
 
 
+def wait_and_then(operation: Callable[..., Any], then: Callable[[Any], Any], *args: Any) -> Any:
+    """Go on past an operation as a decorator may, where ``runtime.last_act`` cannot tell."""
+    result = operation(*args)
+    return then(result)
+
+
+def _have_second_thoughts(_: object) -> None:
+    raise ValueError("I had second thoughts")
+
+
 class Blocker:
     """Methods that block in every way, right and wrong. Two objects may share one lock."""
 
@@ -101,6 +112,9 @@ class Blocker:
     def take_permit(self, _concoord_command: Any) -> bool | Parked:
         return self.semaphore.acquire(_concoord_command)
 
+    def _take(self) -> Any:
+        return self.semaphore.acquire()
+
     def put_permit(self) -> None:
         self.semaphore.release()
 
@@ -110,24 +124,20 @@ class Blocker:
         return "done"
 
     @blocking
+    def return_something_else(self) -> Any:
+        return wait_and_then(self._take, lambda _: "done")
+
+    @blocking
     def block_twice(self) -> Any:
-        self.semaphore.acquire()
-        return self.semaphore.acquire()
+        return wait_and_then(self._take, lambda _: self.semaphore.acquire())
 
     @blocking
     def pretend(self) -> Parked:
         return Parked.PARKED
 
     @blocking
-    def raise_after_parking(self) -> None:
-        self.semaphore.acquire()
-        raise ValueError("I had second thoughts")
-
-    @blocking
-    def wake_myself(self) -> bool | Parked:
-        parked = self.semaphore.acquire()
-        self.semaphore.release()
-        return parked
+    def raise_after_parking(self) -> Any:
+        return wait_and_then(self._take, _have_second_thoughts)
 
     @readonly
     def acquire_in_read(self) -> Any:

@@ -75,7 +75,7 @@ class Pair:
         self.second = DLock()
 
     def both(self) -> bool:
-        self.first.acquire()
+        self.first.acquire(blocking=False)
         return self.second.acquire()
 
     def only_second(self) -> bool:

@@ -52,7 +52,7 @@ class Gate:
 
     @blocking
     def lock_and_wait(self) -> Any:
-        self.lock.acquire()
+        self.lock.acquire(blocking=False)
         return self.opened.wait()
 
     def locked(self) -> Any:

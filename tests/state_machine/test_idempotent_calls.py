@@ -43,7 +43,7 @@ class Till:
         return self.lock.acquire()
 
     def ring_locked(self) -> Any:
-        self.lock.acquire()
+        self.lock.acquire(blocking=False)
         self.lock.release()
         return self.ring()
 

@@ -20,7 +20,7 @@ from tests.state_machine.samples import Blocker, Register
 def test_a_constructor_that_raises_or_waits_or_cannot_be_decoded_leaves_no_object(log: Log, client: Client) -> None:
     undecodable = Create("r", False, b"id", "X", b"no pickle", {}, b"", "main")
     commands = creation(Register, "fail", name="r"), creation(Blocker, wait=True, name="r"), undecodable
-    assert [type(error(client.ask(each))) for each in commands][:2] == [ValueError, RuntimeError]
+    assert [type(error(client.ask(each))) for each in commands][:2] == [ValueError, TypeError]
     assert refused(log.look(Lookup("r"))) == "NoSuchObject"
     assert log.machines[0].state.sessions[client.session].parked == {}
     client.create(Register, name="r")
@@ -82,7 +82,7 @@ def test_a_reconstruction_that_raises_keeps_the_old_object(client: Client) -> No
 def test_a_reconstruction_that_waits_keeps_the_old_object(client: Client, other: Client) -> None:
     blocker = client.create(Blocker)
     seq = other.park(blocker, "take_permit")
-    assert type(error(client.ask(construct_again(blocker, wait=True)))) is RuntimeError
+    assert type(error(client.ask(construct_again(blocker, wait=True)))) is TypeError
     replies = client.send(calling(blocker, "put_permit"))
     assert [result(each) for each in replies if (each.session, each.seq) == (other.session, seq)] == [True]
 

@@ -185,8 +185,9 @@ def test_encoding_a_reply_without_free_memory_raises_a_memory_error(
 @pytest.mark.parametrize(
     ("method", "kind"),
     [
-        ("forget_to_return", RuntimeError),
-        ("block_twice", RuntimeError),
+        ("forget_to_return", TypeError),
+        ("return_something_else", RuntimeError),
+        ("block_twice", TypeError),
         ("pretend", RuntimeError),
         ("raise_after_parking", ValueError),
     ],
@@ -196,14 +197,6 @@ def test_blocking_methods_with_mistakes_raise_and_do_not_wait(method: str, kind:
     assert type(error(client.ask(calling(blocker, method)))) is kind
     assert client.send(calling(blocker, "put_permit"))[0].seq == client.seq
     assert result(client.read(blocker, "describe")) == "<DLock unlocked> <DSemaphore count=1>"
-
-
-def test_a_call_that_wakes_itself_is_answered_once(log: Log, client: Client) -> None:
-    blocker = client.create(Blocker)
-    once = client.entry(calling(blocker, "wake_myself"))
-    (reply,) = log.decide(once)
-    assert result(reply) is True
-    assert log.decide(once) == [reply]
 
 
 @pytest.mark.parametrize("state", ["free", "taken"])
