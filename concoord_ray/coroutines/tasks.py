@@ -441,7 +441,7 @@ class Tasks(Primitive):
 
     def park(self, task: CallTask) -> Any:
         """Let the current call wait for a task, and return ``PARKED``. Raises Overloaded."""
-        parked = self._queue.park(self, note=task)
+        parked = self._queue.park_returned(self, note=task)
         task.was_parked = True
         task.waiters.append(next(reversed(self._queue)))
         return parked

@@ -75,8 +75,12 @@ class WaitQueue:
 
         ``timeout_s`` counts in ensemble time. Raises TypeError if the method would go on instead (``last_act``).
         """
+        check_is_last_act(current(), primitive)
+        return self.park_returned(primitive, timeout_s=timeout_s, note=note)
+
+    def park_returned(self, primitive: Primitive, *, timeout_s: float | None = None, note: Any = None) -> Any:
+        """Do ``park`` without that check, for a call whose method has returned already, as an async one has."""
         context = current()
-        check_is_last_act(context, primitive)
         check_has_caller(context)
         now_ns = context.effects.time_ns
         # The deadline must be later than ``now_ns``, which is in the log already. For a deadline equal to ``now_ns``
