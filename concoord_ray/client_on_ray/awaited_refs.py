@@ -7,7 +7,7 @@ A ref can have other readers: another task that awaits it, a ``ray.get``, or a c
 be undone only if none of them can have seen it, and Ray does not tell who has. So the result is **published**, which
 means that the ref gets it, only when no await is left that could be cancelled:
 
-- If no task awaits the ref when the reply arrives, the result is published at once.
+- If no task awaits the ref when the reply arrives, or is about to, the result is published at once.
 - Otherwise it is published when one of those tasks has woken up and taken it.
 - If one of them is cancelled before that, the call is cancelled, and every reader gets TaskCancelledError.
 
@@ -18,11 +18,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
+import time
+from abc import abstractmethod
 from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any
 
 import ray
+from typing_extensions import override
 
 from concoord_ray.client.calls import is_result
 from concoord_ray.client.client_thread import Client
@@ -37,9 +41,15 @@ logger = logging.getLogger(__name__)
 #: A result is published after this time even if its awaiting task has not woken up. That task's event loop may be
 #: blocked in a ``ray.get`` of this very ref.
 _LONGEST_HOLD_S = 3.0
+#: A ref that is made on an event loop is not published for this time. Its maker has yet to say whether it awaits it.
+_NEW_FOR_S = 0.002
+_CANCELLED = (
+    "An await of this ref was cancelled, as by asyncio.wait_for, and that has cancelled its call. To await the ref "
+    "again after a timeout, write asyncio.wait_for(asyncio.shield(ref), seconds)."
+)
 _TOO_LATE_TO_UNDO = (
-    "The await of %s.remote() was cancelled, but this process keeps what the call has got: its event loop was blocked "
-    "for over %.0f s after the reply, so others may have read the ref. With .aio(), a cancellation is never too late."
+    "An await of %s.remote() was cancelled when others may have read the ref already, so this process keeps what the "
+    "call has got. With .aio(), a cancellation is never too late."
 )
 
 
@@ -66,7 +76,7 @@ class AwaitedResult:
 
     def __init__(self, client: Client, call: PendingCall) -> None:
         self._client = client
-        self._call = call
+        self.call = call
         #: A call that is never sent. It ends with what the ref's readers get, so the ref has to follow this one.
         self.published = PendingCall(call.command)
         #: No means that a cancelled await has come first.
@@ -75,19 +85,35 @@ class AwaitedResult:
         self._is_taken = _Decision()
         #: A function for each task that awaits the ref, which wakes that task.
         self._wakers: list[Callable[[PendingCall], None]] = []
-        self._hold: asyncio.TimerHandle | None = None
-        #: Whether a cancelled await has cancelled the call.
-        self.is_undone = False
+        #: Whether asyncio has just been given the ref, so that a task is about to await it.
+        self._is_expected = False
+        #: Until this time, by ``time.monotonic``, the code that has made the call may be about to await the ref.
+        self._is_new_until_s = 0.0 if asyncio._get_running_loop() is None else math.inf
+        #: The end of the longest hold, once the result is held; and the timer for the next look at it.
+        self._held_until_s: float | None = None
+        self._timer: asyncio.TimerHandle | None = None
 
     def follow(self) -> None:
         """Begin to follow the call, which may have ended already."""
-        self._call.on_end = self._ended  # Before reading ``ending``: ``end`` sets ``ending``, then reads ``on_end``.
-        if self._call.ending is not None:
-            self._publish()
+        self.call.on_end = self._ended  # Before reading ``ending``: ``end`` sets ``ending``, then reads ``on_end``.
+        if self.call.ending is not None:
+            self._ended(self.call)
+
+    def hand_out(self) -> None:
+        """Note that ``.remote()`` is about to return the ref."""
+        self._is_new_until_s = min(self._is_new_until_s, time.monotonic() + _NEW_FOR_S)
+
+    def expect_await(self) -> None:
+        """Hold the result for a task that has yet to take its first step."""
+        loop = asyncio._get_running_loop()
+        if loop is not None and self.published.ending is None:
+            self._is_expected = True
+            # That step comes in the loop's next round. If there is none, somebody has only looked at the ref.
+            loop.call_soon(loop.call_soon, self._expect_no_more)
 
     def wait(self) -> Generator[Any, None, bool]:
         """Await the call's end. Return True if this task may take the result, and False if the ref has an error."""
-        call = self._call
+        call = self.call
         loop = asyncio.get_running_loop()
         ended = loop.create_future()
         wake = partial(waker_of(loop).wake, ended)
@@ -95,69 +121,153 @@ class AwaitedResult:
         try:
             if call.ending is None:
                 yield from ended.__await__()
-        except asyncio.CancelledError:
-            if call.flags & TAKES:
-                self._undo_unless_published()
-            raise
         finally:
             self._wakers.remove(wake)
-        if not (is_result(call.ending) and self._is_published.propose(answer=True)):
+        if not is_result(call.ending) or not call.flags & TAKES:
+            return is_result(call.ending)
+        if not self._is_published.propose(answer=True):
             return False
         if self.published.ending is None:
             self._client.on_loop(self._publish)
         return self._is_taken.propose(answer=True)
 
+    def cancel_await(self) -> bool:
+        """Handle a cancelled await: cancel the call, unless a reader may have seen its result. Return whether it is."""
+        from concoord_ray.pickling.exceptions import encode_exception  # noqa: PLC0415  # It would slow every first call.
+
+        if not self.call.flags & TAKES:
+            return False
+        if not self._is_published.propose(answer=False):
+            self._client.cancel(self.call)
+            error = encode_exception(ray.exceptions.TaskCancelledError(None, _CANCELLED))
+            self._client.on_loop(self.published.end, Reply(0, 0, Outcome.RAISED, error))
+            return True
+        if is_result(self.call.ending) and not self._is_taken.is_made:
+            logger.warning(_TOO_LATE_TO_UNDO, getattr(self.call.command, "method", "a call"))
+        return False
+
     def resolved(self) -> None:
         """Handle that the ref has resolved. If that was to an error of Ray, and no await has the result, cancel."""
         if self.published.is_taken or self._is_taken.propose(answer=False):
-            self._call.is_taken = True
+            self.call.is_taken = True
         else:
-            self._client.cancel(self._call)
+            self._client.cancel(self.call)
+
+    def _expect_no_more(self) -> None:
+        self._is_expected = False
+        if self._timer is not None:
+            self._client.on_loop(self._publish_unless_awaited)
 
     def _ended(self, call: PendingCall) -> None:
-        wakers = tuple(self._wakers)
-        for wake in wakers:
+        for wake in tuple(self._wakers):
             wake(call)
-        if wakers and call.flags & TAKES and is_result(call.ending):
-            self._hold = self._client.on_loop_later(_LONGEST_HOLD_S, self._publish)
+        if call.flags & TAKES and is_result(call.ending) and self._hold_s() > 0:
+            self._client.on_loop(self._publish_unless_awaited)
+        else:
+            self._publish()
+
+    def _hold_s(self) -> float:
+        """Return for how long from now on the result has to be held, as far as can be told now."""
+        now_s = time.monotonic()
+        self._held_until_s = self._held_until_s or now_s + _LONGEST_HOLD_S
+        longest_s = self._held_until_s - now_s
+        if self._is_expected or self._wakers:  # In this order: a task is expected before it awaits.
+            return longest_s
+        return min(longest_s, self._is_new_until_s - now_s, _NEW_FOR_S)
+
+    def _publish_unless_awaited(self) -> None:
+        self._stop_timer()
+        hold_s = self._hold_s()
+        if hold_s > 0 and not self._is_published.is_made:
+            self._timer = self._client.on_loop_later(hold_s, self._publish_unless_awaited)
         else:
             self._publish()
 
     def _publish(self) -> None:
-        if self._hold is not None:
-            self._hold.cancel()
-            self._hold = None
+        self._stop_timer()
         if self._is_published.propose(answer=True):
-            assert self._call.ending is not None
-            self.published.end(self._call.ending)
+            assert self.call.ending is not None
+            self.published.end(self.call.ending)
 
-    def _undo_unless_published(self) -> None:
-        from concoord_ray.pickling.exceptions import encode_exception  # noqa: PLC0415  # It would slow every first call.
-
-        if not self._is_published.propose(answer=False):
-            self.is_undone = True
-            self._client.cancel(self._call)
-            cancelled = Reply(0, 0, Outcome.RAISED, encode_exception(ray.exceptions.TaskCancelledError()))
-            self._client.on_loop(self.published.end, cancelled)
-        elif is_result(self._call.ending) and not self._is_taken.is_made:
-            logger.warning(_TOO_LATE_TO_UNDO, getattr(self._call.command, "method", "a call"), _LONGEST_HOLD_S)
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
 
-class AwaitedRef(RefAlias):
-    """The ref of an acquire or a release. It differs from the gateway's ref only in its await."""
+class NoticesCancellation:
+    """A base for refs with an ``AwaitedResult``, which tells that of each await that is cancelled.
 
-    __slots__ = ("_call", "_result")
+    ``asyncio.gather`` and ``asyncio.wait_for`` put a ref into a new task, which may be cancelled before it has begun to
+    await. So the ref is a coroutine too: asyncio then runs it as that task, and throws the cancellation into it.
+    """
 
-    def __init__(self, ref: ray.ObjectRef[Any], call: PendingCall, result: AwaitedResult) -> None:
-        super().__init__(ref)
-        self._call = call
-        self._result = result
+    __slots__ = ()
+
+    _result: AwaitedResult
+    #: The await of each task that runs this ref as its coroutine.
+    _awaits: dict[object, Generator[Any, None, Any]]
+
+    def hand_out(self) -> None:
+        """Note that ``.remote()`` is about to return this ref."""
+        self._result.hand_out()
+
+    @abstractmethod
+    def _await_result(self) -> Generator[Any, None, Any]:
+        """Await the call's result."""
+
+    def _cancel_await(self) -> None:
+        self._result.cancel_await()
 
     def __await__(self) -> Generator[Any, None, Any]:
         try:
-            may_take = yield from self._result.wait()
+            return (yield from self._await_result())
         except asyncio.CancelledError:
-            if self._result.is_undone:
-                self.original.future()  # This counts as reading the ref's error, which Ray would otherwise print.
+            self._cancel_await()
             raise
-        return self._call.result() if may_take else (yield from self.original.__await__())
+
+    @property
+    def _asyncio_future_blocking(self) -> None:
+        """None says that this is no future. ``asyncio.isfuture`` asks that just before asyncio makes a task of it."""
+        self._result.expect_await()
+
+    def send(self, value: None) -> Any:
+        """Take the next step of the running task."""
+        task = asyncio.current_task()
+        steps = self._awaits.pop(task, None) or self.__await__()
+        awaited = steps.send(value)
+        self._awaits[task] = steps
+        return awaited
+
+    def throw(self, error: Any, *_: object) -> Any:
+        """Raise an exception in the running task's await, which may not have begun. It never goes on after that."""
+        steps = self._awaits.pop(asyncio.current_task(), None)
+        if steps is not None:
+            return steps.throw(error)
+        if isinstance(error, asyncio.CancelledError):
+            self._cancel_await()
+        raise error
+
+    def close(self) -> None:
+        """Do nothing: other tasks may still await the ref."""
+
+
+class AwaitedRef(NoticesCancellation, RefAlias):
+    """The ref of an acquire or a release. It differs from the gateway's ref only in its await."""
+
+    __slots__ = ("_awaits", "_result")
+
+    def __init__(self, ref: ray.ObjectRef[Any], result: AwaitedResult) -> None:
+        super().__init__(ref)
+        self._result = result
+        self._awaits = {}
+
+    @override
+    def _await_result(self) -> Generator[Any, None, Any]:
+        may_take = yield from self._result.wait()
+        return self._result.call.result() if may_take else (yield from self.original.__await__())
+
+    @override
+    def _cancel_await(self) -> None:
+        if self._result.cancel_await():
+            self.original.future()  # This counts as reading the ref's error, which Ray would otherwise print.

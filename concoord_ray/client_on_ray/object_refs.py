@@ -23,7 +23,7 @@ import ray
 
 from concoord_ray.client.calls import EncodedError, for_reader, handles_in, has_handles, portable
 from concoord_ray.client.pending_call import GIVES_BACK, PARKS, PendingCall
-from concoord_ray.client_on_ray.awaited_refs import AwaitedRef, AwaitedResult
+from concoord_ray.client_on_ray.awaited_refs import AwaitedRef, AwaitedResult, NoticesCancellation
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection
 from concoord_ray.client_on_ray.gateway_refs import Resolved, new_ref
 from concoord_ray.client_on_ray.reference_counting import token_for
@@ -67,9 +67,6 @@ def start_for_ref(
 
     ``handles`` are the handles that the call uses. They keep their objects alive until the ref has resolved.
     ``arguments`` are the refs among its arguments, if there are any.
-
-    A local ensemble makes its own refs. On Ray, a call that waits for its arguments gets a ref of the gateway, so that
-    ``ray.cancel`` can stop it meanwhile. Any other call gets the cheapest ref that will do.
     """
     client = connection.client
     window = client.windows[call.flags & PARKS]
@@ -86,15 +83,10 @@ def start_for_ref(
     span = call.start_span()
     try:
         window.enter(call)
-        local_ref = None if connection.make_ref is None else connection.make_ref(call, finished)
-        if arguments is not None and not arguments.fill(call):
-            arguments.begin_when_ready(call)
-            return by_gateway(connection, call, finished) if local_ref is None else local_ref
-        if local_ref is not None:
-            client.begin(call)
-            return local_ref
-        client.pacer.pace(call)
-        return _start_with_cheapest_ref(connection, call, finished)
+        ref = _start(connection, call, finished, arguments)
+        if isinstance(ref, NoticesCancellation):
+            ref.hand_out()
+        return ref
     except BaseException:
         if arguments is not None and call.flags & GIVES_BACK and not arguments.is_used:
             arguments.begin_when_ready(call)  # A release is never cancelled.
@@ -102,6 +94,23 @@ def start_for_ref(
             client.cancel(call)
         finished()
         raise
+
+
+def _start(
+    connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None], arguments: RefArguments | None
+) -> ray.ObjectRef[Any]:
+    """Start a call that has room, and return its ref."""
+    # A local ensemble makes its own refs, before the call starts.
+    local_ref = None if connection.make_ref is None else connection.make_ref(call, finished)
+    if arguments is not None and not arguments.fill(call):
+        # The call waits for its arguments. Only a ref of the gateway lets ``ray.cancel`` stop it meanwhile.
+        arguments.begin_when_ready(call)
+        return by_gateway(connection, call, finished) if local_ref is None else local_ref
+    if local_ref is not None:
+        connection.client.begin(call)
+        return local_ref
+    connection.client.pacer.pace(call)
+    return _start_with_cheapest_ref(connection, call, finished)
 
 
 def _start_with_cheapest_ref(
@@ -205,8 +214,9 @@ def by_gateway(connection: EnsembleConnection, call: PendingCall, finished: Call
         result.resolved()
         finished()
 
+    ref = AwaitedRef(_gateways_ref(connection, result.published, resolved, drop), result)
     result.follow()
-    return AwaitedRef(_gateways_ref(connection, result.published, resolved, drop), call, result)
+    return ref
 
 
 def _gateways_ref(

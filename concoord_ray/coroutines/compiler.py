@@ -17,7 +17,7 @@ Nothing is left on Python's stack. The function's variables are cells that its f
 ``$saved``: the operands that were evaluated before an await, the iterator of a ``for``, the manager of a ``with``, the
 exception that is being handled. A statement without an await is left as it is.
 
-``runtime.last_act`` knows ``$frame.begin``, ``$support`` and ``$at`` by name, to see what a method does with a result.
+``runtime.last_act`` knows these names with a ``$``, by which it sees what a method does with the result of a call.
 
 A generator is compiled in the same way. Each ``yield`` counts as an await, here and in ``syntax``.
 

@@ -12,6 +12,10 @@ own ``ttl`` says. The permit of a block or a ``Grant`` is matched last, since it
 may still come. The same goes for a permit whose ``ttl`` is over. So a release that matches no grant first **settles** a
 reclaimed permit, and frees nothing. Only a release beyond those adds a permit.
 
+A busy semaphore always has some grant to match, and must get back under its limit all the same. So another's release
+settles a reclaimed permit instead of taking that of a block. It does take any other grant, which may be waiting for
+just this release. That grant's holder is then *displaced*: if it releases too, its release settles a reclaimed permit.
+
 **Cancelled grants.** A grant may be cancelled after a release was matched to it. Its caller never knew of the grant, so
 the result must be as if the grant had never been made: the release is matched to another grant. But if at some moment
 since then no grant was outstanding, the release would have had no grant to match.
@@ -47,6 +51,9 @@ class OutstandingGrant:
         self.returns: dict[Owner, int] = {}
 
 
+#: So many displaced holders are remembered. A caller that only hands permits on would otherwise stay for ever.
+_MOST_DISPLACED = 1000
+
 #: A key selects a set of grants: (scope, name) selects the grants of one caller, (scope,) the grants of one scope, and
 #: () all grants. A call of ``lost`` may also watch (scope, name, number), which selects one grant.
 GrantKey = tuple[Any, ...]
@@ -59,6 +66,8 @@ class Holdings:
 
     #: The number of reclaimed permits that no release has settled yet.
     reclaimed = 0
+    #: While there are such permits: how much of each holder's grants the releases of others have taken.
+    _displaced: dict[Owner, int] | None = None
     #: It is set while some grant is detached.
     _pin: Pin | None = None
 
@@ -122,15 +131,39 @@ class Holdings:
     def give_back(self, owner: Owner, amount: int, first: Sequence[int] = ()) -> int:
         """Match a release of ``amount`` to outstanding grants, and return the amount that matched no grant.
 
-        The grants with the numbers in ``first`` are matched before all others.
+        The grants with the numbers in ``first`` are matched before all others. The caller has to ``settle`` the result.
         """
+        to_settle = 0
         while amount > 0 and self._widest_key(owner) in self._by_key:
             hold = self._best_match(owner, first)
             part = min(amount, hold.left)
+            if self.reclaimed > to_settle and hold.owner != owner and hold.number not in first:
+                if spared := self._spare(hold, owner, min(amount, self.reclaimed - to_settle)):
+                    to_settle += spared
+                    amount -= spared
+                    continue
+                self._note_displaced(hold.owner, part)
             amount -= part
             hold.returns[owner] = hold.returns.get(owner, 0) + part
             self._reduce(hold, part)
-        return amount
+        return to_settle + amount
+
+    def _spare(self, hold: OutstandingGrant, releaser: Owner, most: int) -> int:
+        """Return how much of a release settles reclaimed permits, instead of taking this grant of another holder."""
+        if block_of(hold.owner).is_named:
+            return most
+        displaced = self._displaced or {}
+        owed = displaced.pop(releaser, 0)
+        if owed > most:
+            displaced[releaser] = owed - most
+        return min(owed, most)
+
+    def _note_displaced(self, holder: Owner, amount: int) -> None:
+        """Record that another's release takes a part of a holder's grant, while permits are reclaimed."""
+        self._displaced = displaced = self._displaced or {}
+        displaced[holder] = displaced.get(holder, 0) + amount
+        if len(displaced) > _MOST_DISPLACED:
+            del displaced[next(iter(displaced))]
 
     def _best_match(self, owner: Owner, first: Sequence[int]) -> OutstandingGrant:
         """Return the grant to match a release to. The caller must have made sure that there is one."""
@@ -203,6 +236,8 @@ class Holdings:
         if settled:
             current().effects.changing()
             self.reclaimed -= settled
+            if not self.reclaimed:
+                self._displaced = None
         return settled
 
     def _reclaim(self, amount: int) -> int:

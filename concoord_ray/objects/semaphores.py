@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, cast
 
 from typing_extensions import override
 
+from concoord_ray.errors import GrantLost
 from concoord_ray.objects.arguments import at_least_one, semaphore_timeout_s, time_limit_s, whole_number
 from concoord_ray.objects.bases import Enterable, ShippedPrimitive
 from concoord_ray.objects.expiries import UnreleasedGrant, prepare_extension, too_late
@@ -149,7 +150,11 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         block = block_of(call.owner)
         grants: list[UnreleasedGrant] = []
         if expiries is not None or name is not None or block.holder:  # The usual release needs no search.
-            grants = select_grants(expiries, self._holdings.live_grants, name, is_release=True)
+            try:
+                grants = select_grants(expiries, self._holdings.live_grants, name, is_release=True)
+            except GrantLost:  # The grant that it names has come back already, and gets no other release.
+                self._holdings.settle(n)
+                raise
         if name is not None and grants[0].amount < n:
             raise RuntimeError(f"cannot release {n} permits: the grant {name!r} has {grants[0].amount}")
         n_late = 0 if expiries is None else expiries.take_late(grants, n)

@@ -18,7 +18,9 @@ from concoord_ray.protocol.outgoing import RefResult, SentRef
 from concoord_ray.protocol.tags import stored, tagged
 from concoord_ray.runtime.context import AlwaysPicklable
 
-_OBJECT_REFS = frozenset({"ObjectRef", "ClientObjectRef", "AwaitedRef", "ReadyRef", "LocalRef", "LocalTaskRef"})
+_OBJECT_REFS = frozenset(
+    {"ObjectRef", "ClientObjectRef", "AwaitedRef", "ReadyRef", "LocalRef", "LocalAwaitedRef", "LocalTaskRef"}
+)
 
 
 class RefFunctions(NamedTuple):

@@ -111,7 +111,7 @@ def fault_of(
     unpicklable value. An object that ``is_new`` may not have what snapshots hold only for the last release's sake.
     """
     file = ChunkedBytes()
-    pickler = _SingleObjectPickler(file, instance, others, includes_ours=includes_ours)
+    pickler = SingleObjectPickler(file, instance, others, includes_ours=includes_ours)
     pickler.takes_signals = not is_new
     try:
         pickler.dump(instance)
@@ -145,7 +145,7 @@ class TrialSeries:
 
     def _begin(self) -> None:
         self._file = io.BytesIO()
-        self._pickler = _SingleObjectPickler(self._file, None, self._others)
+        self._pickler = SingleObjectPickler(self._file, None, self._others)
         self._unpickler = self._pickler.unpickler(self._file)
 
     def fault_of(self, value: Any) -> Fault | None:
@@ -196,7 +196,7 @@ def _parts_to_try(parent: Any, others: dict[int, Any]) -> Iterator[tuple[str, An
 def _fails_to_load(value: Any, others: dict[int, Any], *, includes_ours: bool = False) -> bool:
     """Return whether a value can be pickled alone, but not unpickled."""
     file = ChunkedBytes()
-    pickler = _SingleObjectPickler(file, value, others, includes_ours=includes_ours)
+    pickler = SingleObjectPickler(file, value, others, includes_ours=includes_ours)
     is_pickled = False
     try:
         pickler.dump(value)
@@ -245,7 +245,7 @@ def size_of(instance: Any, others: dict[int, Any], limit: int) -> int | None:
     """Return the size of an object in a snapshot, without the objects in ``others``; None if it is above ``limit``."""
     file = _LimitedBytes(limit)
     try:
-        _SingleObjectPickler(file, instance, others, includes_ours=True).dump(instance)
+        SingleObjectPickler(file, instance, others, includes_ours=True).dump(instance)
     except _TooLarge:
         return None
     return len(file)
@@ -253,7 +253,7 @@ def size_of(instance: Any, others: dict[int, Any], limit: int) -> int | None:
 
 def pickle_contains(value: Any, is_wanted: Callable[[Any], bool]) -> bool:
     """Return whether the pickle of a value has an object for which ``is_wanted`` is true, or would before it fails."""
-    pickler = _SingleObjectPickler(ChunkedBytes(), value, {}, includes_ours=True)
+    pickler = SingleObjectPickler(ChunkedBytes(), value, {}, includes_ours=True)
     or_nothing(pickler.dump, value)
     return any(is_wanted(pickled) for _, pickled in pickler.memo.copy().values())
 
@@ -263,7 +263,7 @@ def is_too_deep(error: BaseException | None) -> bool:
     return isinstance(error, pickle.PicklingError) and isinstance(error.__cause__, RecursionError)
 
 
-class _SingleObjectPickler(StatePickler):
+class SingleObjectPickler(StatePickler):
     """Pickles one object, and leaves out the replicated objects in ``others`` and the classes sent by value."""
 
     def __init__(
@@ -307,5 +307,5 @@ class _SingleObjectPickler(StatePickler):
 
 
 def _left_out(index: int) -> Any:
-    """Stand for an object that was left out. ``_SingleObjectPickler.load`` replaces this function."""
+    """Stand for an object that was left out. ``SingleObjectPickler.load`` replaces this function."""
     raise pickle.UnpicklingError(f"part {index} is stored separately, and cannot be unpickled alone")

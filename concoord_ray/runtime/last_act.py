@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import dis
 import functools
-import inspect
 import sys
 from collections.abc import Iterator
 from enum import Enum, auto
@@ -36,8 +35,6 @@ WHAT_TO_WRITE = (
     "acquire(blocking=False)."
 )
 
-#: A function that has only this in its closure is an ordinary method, which uses ``super()``.
-_OF_SUPER = ("__class__",)
 #: The instructions that change nothing on the stack, or nothing that matters here.
 _IDLE = frozenset({"NOP", "NOT_TAKEN", "EXTENDED_ARG", "POP_BLOCK"})
 _JUMPS = frozenset({"JUMP_FORWARD", "JUMP_ABSOLUTE", "JUMP_BACKWARD_NO_INTERRUPT"})
@@ -66,7 +63,7 @@ def check_is_last_act(call: CallContext, primitive: object) -> None:
     for depth, frame in enumerate(_users_frames()):
         code = frame.f_code
         use = _use_of_result(code, frame.f_lasti)
-        gets_benefit_of_doubt = depth > 0 and use is _Use.OTHER and _may_be_decorator(code)
+        gets_benefit_of_doubt = depth > 0 and use is _Use.OTHER and not _is_method(frame)
         if use is not _Use.RETURNED and not gets_benefit_of_doubt:
             raise TypeError(
                 f"In line {frame.f_lineno}, {code.co_name} would go on past an operation of a "
@@ -113,9 +110,10 @@ def _is_ours(frame: FrameType) -> bool:
     return str(frame.f_globals.get("__name__")).startswith(f"{PACKAGE}.")
 
 
-def _may_be_decorator(code: CodeType) -> bool:
-    """Return whether a function may be a decorator's wrapper: it has ``*args``, or a closure."""
-    return bool(code.co_flags & inspect.CO_VARARGS) or code.co_freevars not in ((), _OF_SUPER)
+def _is_method(frame: FrameType) -> bool:
+    """Return whether a frame runs a method. Any other function, and ``__call__``, may be a decorator's wrapper."""
+    name = frame.f_code.co_name
+    return name != "__call__" and "self" in frame.f_locals and hasattr(type(frame.f_locals["self"]), name)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -126,11 +124,20 @@ def _use_of_result(code: CodeType, offset: int) -> _Use:
     index = max(index for index, step in enumerate(instructions) if step.offset <= offset)
     if instructions[index].opname == "PRECALL":
         index += 1
+    return _use_after(instructions, index)
+
+
+def _use_after(instructions: list[dis.Instruction], index: int) -> _Use:
+    """Return what is done with the value that the instruction at ``index`` leaves on the stack."""
     following = list(_path_after(instructions, index))
     # ``coroutines.compiler`` writes an await as ``$frame.begin(call)``, and some calls as ``$support.name([call])``.
     receiver, method = _names_before_call(instructions, index)
     if receiver == "$support" and following[0].opname == "BUILD_LIST":
         following = list(dropwhile(lambda step: not step.opname.startswith("CALL"), following))[1:]
+    # It keeps the result of an await in ``$saved[key]``, from where the rest of the statement takes it.
+    if len(following) > 2 and (following[0].argval, following[2].opname) == ("$saved", "STORE_SUBSCR"):
+        loaded_at = _find_load_of_saved(instructions, index, key=following[1].argval)
+        return _Use.DROPPED if loaded_at is None else _use_after(instructions, loaded_at)
     first = following[0].opname if following else ""
     is_compiled_await = (receiver, method) == ("$frame", "begin") and first.startswith(("PRECALL", "CALL"))
     if first == "GET_AWAITABLE" or is_compiled_await:
@@ -151,6 +158,15 @@ def _path_after(instructions: list[dis.Instruction], index: int) -> Iterator[dis
         index = index_at[step.argval] if step.opname in _JUMPS else index + 1
         if step.opname not in _JUMPS and step.opname not in _IDLE:
             yield step
+
+
+def _find_load_of_saved(instructions: list[dis.Instruction], after: int, key: object) -> int | None:
+    """Return the index of the next instruction that loads ``$saved[key]``; None if there is none."""
+    for index in range(after + 2, len(instructions)):
+        table, item, step = instructions[index - 2 : index + 1]
+        if (table.argval, item.argval) == ("$saved", key) and step.opname.startswith("BINARY"):
+            return index
+    return None
 
 
 def _names_before_call(instructions: list[dis.Instruction], index: int) -> tuple[object, object]:

@@ -1,26 +1,38 @@
-"""Notice a ``@readonly`` method that changes its object, by a digest of the object before the read and after it.
+"""Notice a ``@readonly`` method that changes its object, by a pickle of the object before the read and after it.
 
 A real ensemble cannot afford that. There only the leader would have the change, and a failover would undo it.
+
+Equal pickles prove that nothing has changed, and are quick to make. But equal values may have different pickles, so a
+difference is confirmed with the digests by which replicas compare their states.
 """
 
 from __future__ import annotations
 
+import io
 import warnings
 from collections import defaultdict
-from collections.abc import Callable
 from itertools import islice
+from operator import length_hint
 from typing import Any, NamedTuple
+
+from typing_extensions import override
 
 from concoord_ray.api.determinism import NondeterminismWarning
 from concoord_ray.errors import NotDeterministic
 from concoord_ray.pickling.cloudpickle_private import slot_names
 from concoord_ray.pickling.state_digests import digest_graph
+from concoord_ray.pickling.trial_pickling import SingleObjectPickler
+from concoord_ray.pickling.value_parts import is_iterator
 from concoord_ray.protocol.commands import Call, Entry
 from concoord_ray.protocol.decoding import decode_command
+from concoord_ray.runtime.stack_and_memory_limits import or_nothing
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.group_picklers import saving
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.inner_values import values_in
+
+#: The factories of defaultdicts that always make the same value. Another one may read the clock, for example.
+_CONSTANT_FACTORIES = (bool, dict, float, int, list, set, str)
 
 
 class ChangeByRead(NamedTuple):
@@ -52,51 +64,79 @@ class ChangeByRead(NamedTuple):
         return None
 
 
+class _ObjectPickle(SingleObjectPickler):
+    """The pickle of an object at one moment."""
+
+    def __init__(self, instance: Any) -> None:
+        file = io.BytesIO()
+        super().__init__(file, instance, {})
+        #: The object's defaultdicts, each with its size at that moment.
+        self.tables: list[tuple[defaultdict[Any, Any], int]] = []
+        self.dump(instance)
+        self.data = file.getvalue()
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        if type(obj) is defaultdict:
+            self.tables.append((obj, len(obj)))
+        return super().reducer_override(obj)
+
+    def is_like(self, other: _ObjectPickle) -> bool:
+        """Return whether another pickle is of an equal object."""
+        return self.data == other.data or _digest(self._copy()) == _digest(other._copy())
+
+    def digest_attributes(self) -> dict[str, object]:
+        """Return a digest of each attribute, by its name."""
+        instance = self._copy()
+        in_slots = {name: getattr(instance, name, None) for name in slot_names(type(instance))}
+        return {name: _digest(value) for name, value in (getattr(instance, "__dict__", {}) | in_slots).items()}
+
+    def _copy(self) -> Any:
+        return self.unpickler(io.BytesIO(self.data)).load()
+
+
 class ReadWatch:
     """Remembers the object of a read that is about to run. It watches only the classes of users."""
 
     def __init__(self, machine: StateMachine, entry: Entry) -> None:
         self._effects = machine.effects
+        self._before: _ObjectPickle | None = None
         command = decode_command(entry.command)
-        record = _object_of(machine, command) if type(command) is Call else None
-        self._instance = None if record is None else record.instance
-        if record is None or type(command) is not Call:
-            return
-        self._method = f"{record.info.class_name}.{command.method}"
-        with saving(self._effects):
-            # Only this digest decides. It leaves out what no snapshot has, such as a cached property.
-            self._digest = digest_graph(self._instance)
-            self._attribute_digests = self._digest_attributes()
-            self._sizes = [(value, len(value)) for value in values_in([self._instance]) if type(value) is defaultdict]
+        if type(command) is Call and (record := _object_of(machine, command)) is not None:
+            self._instance = record.instance
+            self._method = f"{record.info.class_name}.{command.method}"
+            with saving(self._effects):
+                # An object that cannot be pickled is not watched. Its snapshot reports that.
+                self._before = or_nothing(_ObjectPickle, self._instance) or None
 
     def find_change(self) -> ChangeByRead | None:
         """After the read, return what it has changed; None if it has changed nothing."""
-        if self._instance is None:
+        if self._before is None:
             return None
         with saving(self._effects):
-            if digest_graph(self._instance) == self._digest:
-                return None
-            before = self._attribute_digests
-            after = self._digest_attributes()
-            changed = [f"self.{name}" for name in before | after if before.get(name) != after.get(name)]
-            return ChangeByRead(self._method, " and ".join(changed) or "its object", self._has_only_looked_up())
+            return or_nothing(self._compare_with, self._before) or None
 
-    def _digest_attributes(self) -> dict[str, bytes | None]:
-        instance = self._instance
-        in_slots = {name: getattr(instance, name, None) for name in slot_names(type(instance))}
-        return {name: digest_graph(value) for name, value in (getattr(instance, "__dict__", {}) | in_slots).items()}
+    def _compare_with(self, before: _ObjectPickle) -> ChangeByRead | None:
+        after = _ObjectPickle(self._instance)
+        if before.is_like(after):
+            return None
+        old = before.digest_attributes()
+        new = after.digest_attributes()
+        changed = " and ".join(f"self.{name}" for name in old | new if old.get(name) != new.get(name))
+        return ChangeByRead(self._method, changed or "its object", self._has_only_looked_up(before))
 
-    def _has_only_looked_up(self) -> bool:
+    def _has_only_looked_up(self, before: _ObjectPickle) -> bool:
         """Return whether the object is as before, but for new keys of defaultdicts that have their default values."""
-        added = [(table, key, table[key]) for table, size in self._sizes for key in islice(table, size, None)]
-        if not all(_is_default(value, table.default_factory) for table, _, value in added):
+        added = [(table, key, table[key]) for table, size in before.tables for key in islice(table, size, None)]
+        if not all(_may_be_default(value, table.default_factory) for table, _, value in added):
             return False
-        for table, key, _ in added:
-            del table[key]
-        is_as_before = digest_graph(self._instance) == self._digest
-        for table, key, value in added:  # A real leader keeps them too.
-            table[key] = value
-        return is_as_before
+        try:
+            for table, key, _ in added:
+                del table[key]
+            return before.is_like(_ObjectPickle(self._instance))
+        finally:
+            for table, key, value in added:  # A real leader keeps them too.
+                table[key] = value
 
 
 def _object_of(machine: StateMachine, read: Call) -> Record | None:
@@ -105,8 +145,14 @@ def _object_of(machine: StateMachine, read: Call) -> Record | None:
     return None if record is None or record.info.is_family or record.code.is_shipped else record
 
 
-def _is_default(value: Any, factory: Callable[[], Any] | None) -> bool:
-    """Return whether a value is what a defaultdict's factory makes, perhaps after further lookups in it."""
+def _digest(copy: Any) -> tuple[bytes | None, bytes | None]:
+    """Return a digest of a copy, and use up its iterators. That of replicas leaves out how far an iterator has come."""
+    iterators = [value for value in values_in([copy]) if is_iterator(type(value))]
+    return digest_graph(copy), digest_graph([(length_hint(iterator), next(iterator, None)) for iterator in iterators])
+
+
+def _may_be_default(value: Any, factory: Any) -> bool:
+    """Return whether a value may be what a defaultdict's factory has made, perhaps after further lookups in it."""
     if type(value) is defaultdict:
-        return all(_is_default(inner, value.default_factory) for inner in value.values())
-    return factory is not None and digest_graph(value) == digest_graph(factory())
+        return all(_may_be_default(inner, value.default_factory) for inner in value.values())
+    return factory not in _CONSTANT_FACTORIES or (type(value) is factory and not value)

@@ -23,7 +23,7 @@ from typing_extensions import override
 from concoord_ray.api import import_time_handles
 from concoord_ray.api.sessions import kill_session
 from concoord_ray.client.client_thread import Client
-from concoord_ray.client.pending_call import GIVES_BACK, PARKS, PendingCall
+from concoord_ray.client.pending_call import GIVES_BACK, PARKS, TAKES, PendingCall
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, standing_in
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.settings import config_of
@@ -36,7 +36,7 @@ from concoord_ray.runtime.timer import LONGEST_DELAY_S
 from concoord_ray.testing.clock import Clock
 from concoord_ray.testing.local_tasks import LocalTasks
 from concoord_ray.testing.mocks import sharing_mocks
-from concoord_ray.testing.object_refs import LocalRef, known_to_ray
+from concoord_ray.testing.object_refs import LocalAwaitedRef, LocalRef, known_to_ray
 from concoord_ray.testing.replica import InProcessReplica
 from concoord_ray.testing.restarts import without_warnings_of_old_states
 
@@ -142,7 +142,8 @@ class _LocalConnection(EnsembleConnection):
         client.with_refs.add(call)
         # A call whose argument has an error does not go through ``begin``.
         client.clock.note_call(call, client.replica)
-        return LocalRef(client.replica, client.clock, call, finished)
+        kind = LocalAwaitedRef if call.flags & TAKES else LocalRef
+        return kind(client.replica, client.clock, call, finished)
 
     @override
     def is_usable(self) -> bool:

@@ -18,25 +18,31 @@ from typing import Any, NoReturn
 from unittest import mock
 
 import ray
+from typing_extensions import override
 
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.client.request_retries import Failed
-from concoord_ray.client_on_ray.awaited_refs import AwaitedResult
+from concoord_ray.client_on_ray.awaited_refs import AwaitedResult, NoticesCancellation
 from concoord_ray.errors import CallCancelled
 from concoord_ray.pickling.exceptions import as_cause, error_text
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import MethodFlag, Outcome
+from concoord_ray.protocol.commands import Outcome
 from concoord_ray.runtime.safe_repr import summary_of
 from concoord_ray.testing.clock import Clock
 from concoord_ray.testing.replica import InProcessReplica
 
 
 class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
-    """The ObjectRef of one call. As in a real ensemble, dropping it or its await cancels a wait for a grant."""
+    """The ObjectRef of one call."""
 
     def __init__(
-        self, replica: InProcessReplica, clock: Clock, call: PendingCall, finished: Callable[[], None]
+        self,
+        replica: InProcessReplica,
+        clock: Clock,
+        call: PendingCall,
+        finished: Callable[[], None],
+        published: PendingCall | None = None,
     ) -> None:
         """Create the ref before the call starts. ``finished`` is called when the call has ended."""
         super().__init__(os.urandom(ray.ObjectRef.size()), skip_adding_local_ref=True)
@@ -46,28 +52,15 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
         self._call = call
         self._future: Future[Any] = Future()
         self._future.set_running_or_notify_cancel()  # Cancelling an ``await`` does not cancel the future.
-        #: Only for a call that takes something, which a cancelled await has to give back.
-        self._awaited = AwaitedResult(client, call) if call.flags & MethodFlag.TAKES else None
         #: The call whose ending the ref gets.
-        self._published = call if self._awaited is None else self._awaited.published
-        callbacks = [finished] if self._awaited is None else [self._awaited.resolved, finished]
-        self._published.on_end = partial(_resolve_ref, client, self._future, callbacks)
-        if self._awaited is not None:
-            self._awaited.follow()
-            weakref.finalize(self, client.on_loop, client.tracker.drop, call).atexit = False
+        self._published = call if published is None else published
+        self._published.on_end = partial(_resolve_ref, client, self._future, finished)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("The ObjectRef of a call to a local ensemble cannot be pickled: ray.get it first.")
 
     def __await__(self) -> Generator[Any, None, Any]:
         call = self._call
-        if self._awaited is not None:
-            self.clock.note_wait(lambda: call.ending is not None)
-            if (yield from self._awaited.wait()):
-                result = call.result()
-                if result is False:  # The task may be polling, and the holder has to get its turn.
-                    yield
-                return result
         awaited = asyncio.wrap_future(self._kept_future())
         self.clock.note_wait(lambda: call.ending is not None or awaited.done())
         yield from awaited.__await__()
@@ -106,13 +99,43 @@ class LocalRef(ray.ObjectRef):  # type: ignore[type-arg]
             concurrent.futures.wait([self._future])
 
 
+class LocalAwaitedRef(NoticesCancellation, LocalRef):
+    """The ObjectRef of a call that takes something. As on Ray, dropping it or cancelling its await cancels the call."""
+
+    def __init__(
+        self, replica: InProcessReplica, clock: Clock, call: PendingCall, finished: Callable[[], None]
+    ) -> None:
+        client = replica.client
+        self._result = result = AwaitedResult(client, call)
+        self._awaits = {}
+
+        def resolved() -> None:
+            result.resolved()
+            finished()
+
+        super().__init__(replica, clock, call, resolved, result.published)
+        weakref.finalize(self, client.on_loop, client.tracker.drop, call).atexit = False
+        result.follow()
+
+    @override
+    def _await_result(self) -> Generator[Any, None, Any]:
+        call = self._call
+        self.clock.note_wait(lambda: call.ending is not None)
+        if not (yield from self._result.wait()):
+            return (yield from LocalRef.__await__(self))
+        result = call.result()
+        if result is False:  # The task may be polling, and the holder has to get its turn.
+            yield
+        return result
+
+
 def _cancel_if_waiting(client: Client, call: PendingCall) -> None:
     if call.ending is None:
         client.tracker.cancel(call)
 
 
-def _resolve_ref(client: Client, future: Future[Any], callbacks: list[Callable[[], None]], call: PendingCall) -> None:
-    """Resolve ``future`` with the result of ``call``, and then call the ``callbacks``.
+def _resolve_ref(client: Client, future: Future[Any], finished: Callable[[], None], call: PendingCall) -> None:
+    """Resolve ``future`` with the result of ``call``, and then call ``finished``.
 
     Decoding the result runs user code, which must not block the client's loop. So the loop uses another thread for it.
     """
@@ -122,8 +145,7 @@ def _resolve_ref(client: Client, future: Future[Any], callbacks: list[Callable[[
             future.set_result(call.result())
         except BaseException as error:  # Whatever the method raised goes to the ref's readers.
             future.set_exception(_as_ray_raises(error, call))
-        for callback in callbacks:
-            callback()
+        finished()
 
     if client.is_on_loop:
         client.off_loop(resolve)

@@ -8,6 +8,7 @@ import pytest
 
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects import BoundedSemaphore, Lock, RLock, Semaphore
+from concoord_ray.protocol.callers import BlockId
 from concoord_ray.protocol.commands import Delete, Entry, ListUses, OpenSession, encode_message
 from concoord_ray.protocol.printed_text import decode_output
 from concoord_ray.protocol.reports import ObjectUse, decode_uses
@@ -41,6 +42,39 @@ def test_the_release_of_a_permit_that_has_come_back_adds_none(tell: type[Story],
         assert story.read("value") == 2
     assert story.does("child", "release") == {"child": None if cls is Semaphore else ValueError}
     assert story.read("value") == (3 if cls is Semaphore else 2)
+
+
+@EACH_STORY
+@pytest.mark.parametrize("in_block", [False, True])
+@pytest.mark.parametrize("process", ["own process", "one process"])
+def test_a_semaphore_that_stays_busy_gets_back_under_its_limit(
+    tell: type[Story], process: str, *, in_block: bool
+) -> None:
+    story = tell(Semaphore, 2)
+
+    def user(number: int, method: str) -> int:
+        """Call as one of many users, and return how many acquires that has granted."""
+        who = f"user {number}:main" if process == "own process" else f"server:{number}"
+        block = BlockId(who.partition(":")[2], number + 10, job=number + 10, is_named=True) if in_block else None
+        return list(story.does(who, method, within=block).values()).count(True)
+
+    story.does("submitter", "acquire", n=2)
+    story.end("submitter")
+    n_inside = sum(user(number, "acquire") for number in range(12))
+    for _ in range(2):
+        n_inside += list(story.does("child", "release").values()).count(True)
+    for number in range(6):
+        n_inside += user(number, "release") - 1
+    assert (n_inside, story.read("value")) == (2, 0)
+
+
+def test_an_earlier_crash_does_not_keep_a_release_from_freeing_the_permit_that_it_is_for() -> None:
+    story = Story(Semaphore, 1)
+    story.does("crashed", "acquire")
+    story.end("crashed")
+    for _ in range(3):
+        assert story.does("submitter", "acquire") == {"submitter": True}
+        story.does("child", "release")
 
 
 def test_such_a_release_warns_once_and_names_the_remedy() -> None:
@@ -104,6 +138,14 @@ def test_a_detached_grant_ends_by_its_ttl_and_its_name_makes_a_late_release_harm
     assert story.waits_for(2) == {"next": True}
     assert story.does("child", "release", name="shard 1") == {"child": GrantLost}
     assert story.read("locked") is True
+
+
+def test_a_late_release_by_name_leaves_nothing_to_settle() -> None:
+    story = Story(BoundedSemaphore, 1)
+    story.does("submitter", "acquire", detach=True, ttl=1, name="shard 1")
+    story.waits_for(2)
+    assert story.does("child", "release", name="shard 1") == {"child": GrantLost}
+    assert story.does("child", "release") == {"child": ValueError}
 
 
 @pytest.mark.parametrize("cls", [Lock, Semaphore])

@@ -37,6 +37,16 @@ def counted(method: Callable[..., Any]) -> Callable[..., Any]:
     return wrapper
 
 
+def counted_async(method: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    async def wrapper(self: Any, *args: Any) -> Any:
+        result = await method(self, *args)
+        self.n_calls += 1
+        return result
+
+    return wrapper
+
+
 def released_afterwards(method: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(method)
     def wrapper(self: Any, *args: Any) -> Any:
@@ -123,6 +133,35 @@ class Ledger:
             await asyncio.sleep(1)
         ok = self.lock.acquire()
         return ok  # noqa: RET504
+
+    async def _take_async(self) -> Any:
+        return self.lock.acquire()
+
+    async def good_by_an_async_helper(self) -> Any:
+        return await self._take_async()
+
+    async def good_by_an_async_helper_and_a_variable(self) -> Any:
+        ok = await self._take_async()
+        return ok  # noqa: RET504
+
+    @counted_async
+    async def good_behind_an_async_decorator(self) -> Any:
+        return self.lock.acquire()
+
+    async def bad_by_an_async_helper(self) -> None:
+        await self._take_async()
+        self.total += 1
+
+    async def bad_by_an_async_helper_before_the_return(self) -> Any:
+        ok = await self._take_async()
+        self.total += 1
+        return ok
+
+    def bad_with_any_arguments(self, *amounts: int) -> Any:
+        ok = self._take()
+        if ok:
+            self.total += 1 + sum(amounts)
+        return ok
 
     def bad_statement(self) -> int:
         self.lock.acquire()

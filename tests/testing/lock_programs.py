@@ -126,6 +126,22 @@ def a_grant_that_has_arrived_is_undone_if_its_task_has_not_woken_up() -> list[An
     return [asyncio.run(main()), items.get(timeout=LONG_S)]
 
 
+@gives("job")
+def a_task_that_is_cancelled_before_it_has_begun_to_await_takes_nothing() -> Any:
+    items: Any = concoord.Queue.remote()
+
+    async def main() -> None:
+        gathering = asyncio.gather(items.get.remote())
+        items.put("job")  # The loop is busy, and the item arrives meanwhile.
+        time.sleep(SHORT_S)  # noqa: ASYNC251
+        gathering.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await gathering
+
+    asyncio.run(main())
+    return items.get(timeout=LONG_S)
+
+
 @gives([True, True, True])
 def a_grant_that_one_task_has_seen_stays_if_another_is_cancelled() -> list[Any]:
     lock = concoord.Lock.remote()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import time
 from collections import defaultdict
 from typing import Any
 
@@ -64,8 +65,10 @@ class Catalogue:
         self.items = [3, 1, 2]
         self.tags: Any = defaultdict(list)
         self.nested: Any = defaultdict(functools.partial(defaultdict, int))
-        self.ids: Any = defaultdict(functools.partial(next, iter([1, 2, 3])))
         self.n = 0
+        self.serials = itertools.count()
+        self.turns = iter(["a", "b"])
+        self.visits: Any = defaultdict(lambda: {"at": time.time()})
 
     def _bump(self) -> None:
         self.n += 1
@@ -83,12 +86,16 @@ class Catalogue:
         self.tags["new"].append(1)
 
     @concoord.readonly
-    def by_a_factory(self) -> Any:
-        return self.ids["new"]
+    def by_counting(self) -> int:
+        return next(self.serials)
+
+    @concoord.readonly
+    def by_iterating(self) -> str:
+        return next(self.turns)
 
     @concoord.readonly
     def look_up(self) -> Any:
-        return self.tags["missing"], self.nested["a"]["b"]
+        return self.tags["missing"], self.nested["a"]["b"], list(self.visits["new"])
 
     @functools.cached_property
     def _largest(self) -> int:
@@ -102,7 +109,13 @@ class Catalogue:
 @pytest.mark.parametrize("is_key", [False, True])
 @pytest.mark.parametrize(
     ("method", "attribute"),
-    [("by_a_helper", "n"), ("by_sorting", "items"), ("by_a_new_key", "tags"), ("by_a_factory", "ids")],
+    [
+        ("by_a_helper", "n"),
+        ("by_sorting", "items"),
+        ("by_a_new_key", "tags"),
+        ("by_counting", "serials"),
+        ("by_iterating", "turns"),
+    ],
 )
 def test_a_local_ensemble_names_the_attribute_that_a_read_has_changed(
     method: str, attribute: str, *, is_key: bool
@@ -119,7 +132,7 @@ def test_a_local_ensemble_names_the_attribute_that_a_read_has_changed(
 def test_the_lookup_of_a_missing_key_only_warns() -> None:
     catalogue = Catalogue.remote()  # type: ignore[attr-defined]
     with pytest.warns(concoord.NondeterminismWarning, match=r"defaultdict in self\.tags and self\.nested"):
-        assert catalogue.look_up() == ([], 0)
+        assert catalogue.look_up() == ([], 0, ["at"])
 
 
 def test_a_cache_that_is_not_pickled_may_be_filled() -> None:
