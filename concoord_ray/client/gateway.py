@@ -23,7 +23,7 @@ from typing import Any
 import msgspec
 from typing_extensions import override
 
-from concoord_ray.client.calls import for_reader
+from concoord_ray.client.calls import EncodedError, for_reader
 from concoord_ray.client.leader_connection import LeaderConnection
 from concoord_ray.client.process_watching import Watches
 from concoord_ray.client.request_retries import Ending, Failed
@@ -71,6 +71,9 @@ class _Mailbox(msgspec.Struct):
 
 class GatewayRole(LeaderConnection):
     """The gateway of one node. It sends requests to the leader only to open sessions, and to end those of the dead."""
+
+    #: What ``collect`` raises for a call that has failed. The actors' module may not import it: members load that too.
+    error_of_call = EncodedError
 
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
         super().__init__(boot, process, discovery)

@@ -435,8 +435,13 @@ class GatewayActor(RoleActor):
         (``client_on_ray.gateway_refs``).
         """
         gateway = await self._gateway()
-        value = await gateway.collect(str(self._context.get_task_id()))
-        return (value, None) if self._context.get_task_name() == WITH_RECEIPT else value
+        receipt = None
+        try:
+            value = await gateway.collect(str(self._context.get_task_id()))
+        except gateway.error_of_call as error:
+            # Readers of the ref get a returned RayTaskError like a raised one, but without the gateway's own frames.
+            value = receipt = ray.exceptions.RayTaskError("collect", str(error), error.with_traceback(None))
+        return (value, receipt) if self._context.get_task_name() == WITH_RECEIPT else value
 
     async def post(self, key: str, result: Result, tokens: list[object]) -> None:
         """Deliver a result to the ``collect`` task whose id is ``key``.

@@ -56,6 +56,27 @@ def test_a_difficult_exception_arrives_whole(name: str, call: Call) -> None:
     raising.check_arrival(name, call)
 
 
+def test_the_error_of_a_ref_from_the_gateway_shows_only_the_users_frames() -> None:
+    class Late:
+        def __init__(self) -> None:
+            self.is_time = asyncio.Event()
+
+        async def fail(self) -> None:
+            await self.is_time.wait()
+            raise KeyError("late")
+
+        def go(self) -> None:
+            self.is_time.set()
+
+    late = concoord.replicated(Late).remote()
+    ref = late.fail.remote()
+    late.go()
+    with pytest.raises(KeyError) as raised:
+        ray.get(ref)
+    assert isinstance(raised.value, ray.exceptions.RayTaskError)
+    assert re.findall(r'File "(.*)", line \d+, in (\w+)', str(raised.value)) == [(__file__, "fail")]
+
+
 def test_a_difficult_exception_keeps_its_type_when_its_ref_is_passed_on_or_awaited() -> None:
     async def awaited() -> None:
         await failed
