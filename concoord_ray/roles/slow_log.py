@@ -138,7 +138,7 @@ class SlowLog:
                 if session:
                     by_session.append((session_names.get(session, f"session {session}"), time_s))
         methods = tuple(
-            MethodTime(name, share, self._longest_s(name))
+            MethodTime(self._with_object_name(name), share, self._longest_s(name))
             for name, share in _largest(by_method, length_s)
             if share >= _LEAST_SHARE
         )
@@ -154,7 +154,7 @@ class SlowLog:
         """Count a slow call that has run for ``duration_s`` so far, and warn of its method if that is due."""
         period = self._periods[-1]
         method = _name_of(position)
-        self.in_the_way = method
+        self.in_the_way = self._with_object_name(method)
         self._since_slow_s = 0.0
         period.slow_s[method] += duration_s - self._counted_s
         period.longest_s[method] = max(duration_s, period.longest_s.get(method, 0.0))
@@ -165,8 +165,16 @@ class SlowLog:
         if counted_s >= _REPORT_FROM_S and not any(method in recent.reported for recent in self._periods):
             period.reported.add(method)
             longest_s = self._longest_s(method)
-            finding = f"{method} has run for {slow_s:.1f} s lately, up to {longest_s:.2f} s a call."
+            finding = f"{self.in_the_way} has run for {slow_s:.1f} s lately, up to {longest_s:.2f} s a call."
             self._lines.append(f"{finding} {advice_on(method)}")
+
+    def _with_object_name(self, method: str) -> str:
+        """Return a method's name with the description of its object in place of "object ID", once that is known."""
+        activity, _, number = method.rpartition(" of object ")
+        if not (activity and number.isdecimal()):
+            return method
+        names = ChainMap(*(period.objects for period in self._periods))
+        return f"{activity} of {names.get(int(number), f'object {number}')}"
 
     def _longest_s(self, method: str) -> float:
         return max(period.longest_s.get(method, 0.0) for period in self._periods)

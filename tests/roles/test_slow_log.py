@@ -75,3 +75,14 @@ def test_the_load_names_the_busiest_objects_and_callers_as_far_as_the_executor_h
     load = log.load()
     assert dict(load.objects) == pytest.approx({"the map": 0.7, "object 8": 0.3})
     assert dict(load.callers) == pytest.approx({"session 1 (flood.py)": 0.6, "session 2": 0.3})
+
+
+def test_slow_pickling_is_shown_with_the_name_of_its_object() -> None:
+    log = SlowLog(0.1)
+    run(log, "__getstate__", 0.5, kind=FaultKind.PICKLING)
+    log.learn_names({7: "Map, object 7 called 'flags'"}, {})
+    named = "pickling of Map, object 7 called 'flags'"
+    assert [each.method for each in log.load().methods] == [named]
+    run(log, "__getstate__", 2.0, kind=FaultKind.PICKLING)
+    (line,) = log.take_lines()
+    assert line.startswith(f"{named} has run")
