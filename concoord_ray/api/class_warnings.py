@@ -13,7 +13,7 @@ from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection
 from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.pickling.class_names import found_at
 from concoord_ray.pickling.code_versions import required_packages
-from concoord_ray.pickling.constructor_arguments import texts_differ
+from concoord_ray.pickling.constructor_arguments import differing_fields, is_field, texts_differ
 from concoord_ray.protocol.commands import Create, ObjectInfo
 from concoord_ray.protocol.family_keys import IDLE_TTL
 
@@ -38,6 +38,8 @@ _SETTINGS: dict[str, Callable[[Any], bool]] = {
     "sklearn.get_config": lambda config: config.get("transform_output", "default") == "default",
     "torch.get_default_dtype": lambda dtype: str(dtype) == "torch.float32",
 }
+#: ``ArgumentsIgnored`` shows at most this many of the fields in which an argument differs.
+_MOST_FIELDS = 5
 #: The classes for which ``warn_of_edit`` has warned.
 _warned: WeakSet[type] = WeakSet()
 #: For each class, the ``run_id`` of the last ensemble that was checked for the libraries that the class uses.
@@ -69,10 +71,14 @@ def warn_of_edit(cls: type, creation: Create, info: ObjectInfo) -> None:
 def warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:
     """Warn if an existing object was created with other arguments than those in ``texts``."""
     existing = {IDLE_TTL: "None", **info.given}
-    differing = [name for name, text in texts.items() if texts_differ(existing.get(name, text), text)]
+    arguments = {name: text for name, text in texts.items() if not is_field(name)}
+    differing = [name for name, text in arguments.items() if texts_differ(existing.get(name, text), text)]
     if differing:
-        made = ", ".join(f"{name}={existing[name]}" for name in differing)
-        ignored = ", ".join(f"{name}={texts[name]}" for name in differing)
+        shown = [
+            part for name in differing for part in differing_fields(name, existing, texts)[:_MOST_FIELDS] or [name]
+        ]
+        made = ", ".join(f"{name}={existing.get(name, '<missing>')}" for name in shown)
+        ignored = ", ".join(f"{name}={texts.get(name, '<missing>')}" for name in shown)
         text = f"The {info.class_name} called {info.name!r} exists and was created with {made}; {ignored} is ignored."
         if info.is_family and differing != [IDLE_TTL]:
             text += " The family's configure(...) changes the arguments for its next objects."

@@ -31,7 +31,7 @@ from concoord_ray.client.pending_call import GIVES_BACK
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, connection_to
 from concoord_ray.client_on_ray.reference_counting import CountedReference, watch_end
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.pickling.constructor_arguments import argument_texts, default_texts
+from concoord_ray.pickling.constructor_arguments import argument_texts, with_default_texts
 from concoord_ray.pickling.ray_refs import deposit_refs
 from concoord_ray.pickling.references import check_ensemble, family_keys
 from concoord_ray.pickling.trial_pickling import unloadable_variable
@@ -234,7 +234,7 @@ class ReplicatedClass(Generic[P, H_co]):
             args=encoded,
             owner=current_owner(),
             origin=f"{self._cls.__module__}.{self._cls.__qualname__}",
-            given={} if self._name is None else default_texts(self._cls) | (texts or {}),
+            given={} if self._name is None else with_default_texts(self._cls, texts or {}),
             about=described.about,
             is_family=is_family,
             uses_asyncio=described.uses_asyncio,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import sys
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -229,13 +230,28 @@ def start_or_attach(
     if (local := stand_in()) is not None:
         return Ensemble(local.start(name, {**defaults, **given}).plan)
     if find_relay() is None and not ray.is_initialized():
-        ray.init()
+        _start_ray()
+    if _has_terminal() and current_plan(name) is None:
+        sys.stderr.write(f"concoord: starting the ensemble {name!r}. This takes some seconds.\n")
     if (relay := find_relay()) is not None:  # There the cluster's variables count too, and paths are the cluster's.
         given |= {setting: value for setting, value in settings.items() if value is not None}
         started = relay.run(start_or_attach, name, given, defaults, timeout_s, desired)
         connection_to(name, started.id).client.wait_until_open(timeout_s)
         return started
     return Ensemble(start_and_await_leader(name, config, given, desired, time.monotonic() + timeout_s))
+
+
+def _start_ray() -> None:
+    """Call ``ray.init``, which is silent until it is done."""
+    if _has_terminal():
+        sys.stderr.write("concoord: starting Ray, or connecting to it.\n")
+    ray.init()
+
+
+def _has_terminal() -> bool:
+    """Return whether somebody watches this process's standard error. A program may have put anything in its place."""
+    isatty = getattr(sys.stderr, "isatty", None)
+    return isatty is not None and bool(isatty())
 
 
 def shutdown(name: str | None = None, *, force: bool = False, timeout_s: float = 120.0) -> None:
@@ -312,7 +328,7 @@ def attach_or_init(ensemble: str) -> EnsembleConnection:
     """
     connection = find_connection(ensemble)
     if connection is None and not ray.is_initialized():
-        ray.init()  # The cluster that this connects to may have the ensemble.
+        _start_ray()  # The cluster that this connects to may have the ensemble.
         connection = find_connection(ensemble)
     if connection is None:
         check_implicit_start(ensemble)

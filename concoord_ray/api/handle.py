@@ -35,7 +35,7 @@ from concoord_ray.api.actor_compatibility import (
     with_num_returns,
 )
 from concoord_ray.client import calls
-from concoord_ray.client.call_sites import SourceLine, calling_line, own_site
+from concoord_ray.client.call_sites import SourceLine, calling_line, own_site, warn_if_awaited
 from concoord_ray.client.caller_names import current_owner
 from concoord_ray.client.calls import sent_arguments
 from concoord_ray.client.client_thread import Client
@@ -245,6 +245,8 @@ class Method(Generic[P, R]):
             wait_s=wait_s,
             about=self._handle._info,
         )
+        if asyncio._get_running_loop() is not None:
+            warn_if_awaited(self._name, result)
         return result
 
     def aio(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
@@ -431,11 +433,13 @@ class _GivingBack(Method[P, R]):
             call = PendingCall(command, flags=self._flags, timeout_s=self._timeout_s, about=self._handle._info)
             client.run(call)
             result: R = call.result()
-            return result
         except BaseException:
             if call is None or call.ending is None:
                 self._finish_in_background(call, args, kwargs)
             raise
+        if asyncio._get_running_loop() is not None:
+            warn_if_awaited(self._name, result)
+        return result
 
     def _finish_in_background(self, call: PendingCall | None, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Complete a releasing call in the background, after its caller was interrupted, for example by Ctrl-C."""

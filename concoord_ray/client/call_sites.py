@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
+import opcode
 import os
 import sys
+import warnings
 from types import FrameType
 
 from concoord_ray.protocol.callers import CallSite
@@ -15,6 +18,10 @@ _BETWEEN = (__file__.rsplit(os.sep, 2)[0] + os.sep, contextlib.__file__)
 _ENTERING = ("__enter__", "__aenter__")
 #: A site is in the log and in the state, so only this many of the last characters of each text are kept.
 _MOST_CHARACTERS = 200
+#: The instruction with which ``await`` begins.
+_GET_AWAITABLE = bytes([opcode.opmap["GET_AWAITABLE"]])
+#: An instruction has two bytes. From Python 3.11 on, some zeros follow a call: fewer than this many.
+_CACHE_BYTES = 32
 
 #: A file, the number of a line, the function that has the line, and whether the line enters a ``with`` block.
 SourceLine = tuple[str, int, str, bool]
@@ -31,6 +38,25 @@ def calling_line() -> SourceLine:
         in_block = in_block or code.co_name in _ENTERING
         frame = frame.f_back
     return "", 0, "", False
+
+
+def warn_if_awaited(method: str, result: object) -> None:
+    """Point to ``.aio`` if the user's code is about to await the result of a blocking call, which cannot be awaited.
+
+    Python's own TypeError follows, but only names the type of the result. Call this directly from the method that the
+    user has called: it counts frames. It only warns, because a builtin such as ``min`` may have made the call.
+    """
+    frame = sys._getframe(1).f_back
+    if frame is None or not frame.f_code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR):
+        return
+    start = frame.f_lasti + 2
+    following = frame.f_code.co_code[start : start + _CACHE_BYTES].lstrip(b"\0")
+    if following.startswith(_GET_AWAITABLE) and not inspect.isawaitable(result):
+        text = (
+            f"{method}() has blocked, and has returned its result, which cannot be awaited. Write: await "
+            f"handle.{method}.aio(...)"
+        )
+        warnings.warn(text, RuntimeWarning, stacklevel=3)
 
 
 def own_site() -> CallSite:

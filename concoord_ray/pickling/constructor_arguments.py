@@ -2,14 +2,21 @@
 
 A short plain value, or a handle, is its repr. The repr of anything else may hide a difference, or differ between equal
 values, so it is only shown, and followed by a hash that is compared.
+
+The text of a large configuration is cut, and may not show where it differs. So its first *fields* have texts too, under
+names such as ``config.retries`` or ``options['rate']``. Only the warning uses them, once a hash has shown a difference.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import re
+from collections import deque
 from collections.abc import Callable
+from enum import Enum
+from itertools import islice
 from types import CodeType
 from typing import Any
 
@@ -21,11 +28,17 @@ from concoord_ray.pickling.ray_refs import ReplicatedRef, is_ref_of_ray
 from concoord_ray.pickling.ray_tasks import is_task_of_ray, task_parts
 from concoord_ray.pickling.tracebacks import own_constants
 from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
-from concoord_ray.runtime.brief_repr import BriefRepr
+from concoord_ray.runtime.brief_repr import BriefRepr, has_repr, shown_attributes
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.safe_repr import ADDRESS, read_signature
 
 _LONGEST_TEXT = 80
+#: Every handle of the object carries the texts, so only this many fields of an argument are looked at.
+_MOST_FIELDS = 64
+#: The name of an empty text which says that an argument has more fields. One that is missing may then be among those.
+_INCOMPLETE = "{}..."
+#: The packages whose values count as one field.
+_OF_SIMPLE_VALUES = ("datetime", "decimal", "pathlib", "uuid")
 #: A comparison leaves out all before a hash, the end of a whole float, and the ensemble in an old handle.
 _NOT_COMPARED = re.compile(r"^.* (?=\(hash \w+\)$)|\.0$| in '[^']*'(?=>$)", re.DOTALL)
 
@@ -39,7 +52,14 @@ def argument_texts(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], inf
         given = dict(read_signature(cls).bind(*args, **kwargs).arguments)
     except (TypeError, ValueError):  # The class has no signature, or its constructor will refuse the arguments.
         given = {"args": args, "kwargs": kwargs}
-    return _texts(given, info_of)
+    return _texts_with_fields(given, info_of)
+
+
+def with_default_texts(cls: type, texts: dict[str, str]) -> dict[str, str]:
+    """Return the texts of the given arguments, and of the defaults for the other parameters."""
+    defaults = default_texts(cls)
+    # A given argument need not have the fields of its default.
+    return {name: text for name, text in defaults.items() if _parameter_of(name) not in texts or name in texts} | texts
 
 
 def default_texts(cls: type) -> dict[str, str]:
@@ -49,7 +69,7 @@ def default_texts(cls: type) -> dict[str, str]:
     except (TypeError, ValueError):
         return {}
     bound.apply_defaults()
-    return _texts(bound.arguments, lambda _: None)
+    return _texts_with_fields(bound.arguments, lambda _: None)
 
 
 def texts_differ(stored: str, text: str) -> bool:
@@ -57,6 +77,82 @@ def texts_differ(stored: str, text: str) -> bool:
     if "... (SHA-256 " in stored:
         return False
     return _NOT_COMPARED.sub("", stored) != _NOT_COMPARED.sub("", text)
+
+
+def is_field(name: str) -> bool:
+    """Return whether the text with this name is of a part of an argument, and not of a whole one."""
+    return name != _parameter_of(name)
+
+
+def differing_fields(parameter: str, stored: dict[str, str], texts: dict[str, str]) -> list[str]:
+    """Return the names of the fields in which an argument differs, as far as the texts tell. One side may lack them."""
+    theirs, ours = (
+        [name for name in side if is_field(name) and _parameter_of(name) == parameter] for side in (stored, texts)
+    )
+    changed = [name for name in ours if name in stored and texts_differ(stored[name], texts[name])]
+    if changed or not (theirs and ours) or _INCOMPLETE.format(parameter) in (*theirs, *ours):
+        return changed
+    return [name for name in (*theirs, *ours) if (name in stored) != (name in texts)]
+
+
+def _parameter_of(name: str) -> str:
+    return re.split(r"[.\[]", name, maxsplit=1)[0]
+
+
+def _texts_with_fields(values: dict[str, Any], info_of: InfoOf) -> dict[str, str]:
+    """Return the texts of arguments, and those of the fields of each argument that is not shown whole."""
+    texts = _texts(values, info_of)
+    for name, text in list(texts.items()):
+        is_shown_whole = "..." not in text and "<" not in text and len(text) < _LONGEST_TEXT
+        if not is_shown_whole and (fields := _fields_of(name, values[name], info_of)):
+            texts |= _field_texts(name, fields, info_of)
+    return texts
+
+
+def _field_texts(parameter: str, fields: dict[str, Any], info_of: InfoOf) -> dict[str, str]:
+    """Return the texts of an argument's fields, and of theirs in turn. The outer ones come first."""
+    leaves = {}
+    todo = deque(fields.items())
+    for _ in range(_MOST_FIELDS):
+        if not todo:
+            break
+        name, value = todo.popleft()
+        if inner := _fields_of(name, value, info_of):
+            todo += inner.items()
+        elif _is_simple(value) or info_of(value) is not None:
+            leaves[name] = value
+    return _texts(leaves, info_of) | ({_INCOMPLETE.format(parameter): ""} if todo else {})
+
+
+def _fields_of(name: str, value: Any, info_of: InfoOf) -> dict[str, Any]:
+    """Return the first items of a dict or list, or the public attributes of a record, by their names under ``name``."""
+    if _normalized(info_of, value) is not value:  # A handle, or a value of Ray.
+        return {}
+    most = _MOST_FIELDS + 1
+    if isinstance(value, dict):
+        items = islice(value.items(), most)
+        return {f"{name}[{key!r}]": item for key, item in items if _is_short_key(key)}
+    if isinstance(value, tuple) and hasattr(value, "_fields"):
+        return {f"{name}.{key}": item for key, item in zip(value._fields, value, strict=False)}
+    if isinstance(value, (list, tuple)):
+        return {f"{name}[{index}]": item for index, item in enumerate(islice(value, most))}
+    kind = type(value)
+    is_record = dataclasses.is_dataclass(kind) or hasattr(kind, "model_dump") or kind.__name__.endswith("Namespace")
+    if is_record or not has_repr(value):
+        attributes = islice(shown_attributes(value).items(), most)
+        return {f"{name}.{key}": item for key, item in attributes if not str(key).startswith("_")}
+    return {}
+
+
+def _is_simple(value: Any) -> bool:
+    """Return whether a value has no parts. Hashing any other field could repeat the work for the whole argument."""
+    is_empty = type(value) in (dict, list, tuple) and not value
+    package = str(type(value).__module__).partition(".")[0]
+    return is_empty or type(value) in PLAIN_TYPES or isinstance(value, Enum) or package in _OF_SIMPLE_VALUES
+
+
+def _is_short_key(key: Any) -> bool:
+    return len(key) <= _LONGEST_TEXT if type(key) is str else type(key) is int and key.bit_length() <= 64
 
 
 def _texts(values: dict[str, Any], info_of: InfoOf) -> dict[str, str]:

@@ -27,8 +27,19 @@ def no_method(info: ObjectInfo, method: str) -> AttributeError:
     """Return the error for a method that an object does not have."""
     since = f" in version {info.version}, to which it was upgraded" if info.version > 1 else ""
     is_queue = "qsize" in info.methods and "get_many" in info.methods
-    instead = f". Write {_OF_RAYS_QUEUE[method]}" if is_queue and method in _OF_RAYS_QUEUE else ""
-    return AttributeError(f"{info.class_name!r} object has no public method {method!r}{since}{instead}")
+    instead = f". Write {_OF_RAYS_QUEUE[method]}" if is_queue and method in _OF_RAYS_QUEUE else _guess(info, method)
+    # With a ``name``, Python's traceback would add a second guess.
+    return AttributeError(f"{info.class_name!r} object has no public method {method!r}{since}{instead}", name=None)
+
+
+def _guess(info: ObjectInfo, method: str) -> str:
+    """Return a sentence that names the method which a misspelt name may stand for, or nothing."""
+    if method.startswith("_"):  # Libraries look for such names all the time.
+        return ""
+    import difflib  # noqa: PLC0415  # It would slow every first call.
+
+    similar = difflib.get_close_matches(method, info.methods, n=1)
+    return f". Did you mean {similar[0]!r}?" if similar else ""
 
 
 def only_for_callers(info: ObjectInfo, method: str) -> NotDeterministic:

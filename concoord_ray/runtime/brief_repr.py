@@ -5,9 +5,14 @@ Python's ``repr`` shows a part once for each path to it, so that of a hundred da
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import gc
 import reprlib
-from types import FunctionType, ModuleType
+from collections import deque
+from collections.abc import Callable, Collection
+from itertools import islice
+from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
 from typing_extensions import override
@@ -19,6 +24,15 @@ _MOST_PARTS = 20_000
 _CHARACTERS_PER_PART = 64
 #: A ``BriefRepr`` shows at most this many values.
 _MOST_SHOWN = 200
+#: A value with fewer parts ``is_small``.
+_MOST_SMALL_PARTS = 300
+#: The builtin containers, each with the brackets around its items.
+_BRACKETS: dict[type, str] = {dict: "{}", set: "{}", frozenset: "{}", list: "[]", deque: "[]", tuple: "()"}
+_CONTAINERS = tuple(_BRACKETS)
+#: A ``StateRepr`` shows so many items of each container, so many characters of each text, and so many of a line.
+_SHOWN_ITEMS = 10
+_TEXT_CHARACTERS = 100
+_LINE_CHARACTERS = 200
 
 
 def is_repr_affordable(value: Any) -> bool:
@@ -27,13 +41,35 @@ def is_repr_affordable(value: Any) -> bool:
     A large value is shown only by a ``__repr__`` that somebody has written for it, which is usually a summary, and only
     if most of its parts are not repeats.
     """
+    n_parts, n_repeats = _count_parts(value, _MOST_PARTS)
+    if n_parts < _MOST_PARTS:
+        return True
+    method = type(value).__repr__
+    is_written = type(method) is FunctionType and not hasattr(method, "__wrapped__")  # That of a dataclass has one.
+    return is_written and 2 * n_repeats < n_parts
+
+
+def has_repr(value: Any) -> bool:
+    """Return whether a value has another repr than that of ``object``, which shows only its class and its address."""
+    kind: Any = type(value)
+    return kind.__repr__ is not object.__repr__
+
+
+def is_small(value: Any) -> bool:
+    """Return whether a value has so few parts that even the reprs of many such values take no time."""
+    n_parts, _ = _count_parts(value, _MOST_SMALL_PARTS)
+    return n_parts < _MOST_SMALL_PARTS
+
+
+def _count_parts(value: Any, most: int) -> tuple[int, int]:
+    """Return how many parts a repr would show, and how many of them are repeats. The count ends at about ``most``."""
     n_parts = 0
     n_repeats = 0
     seen: set[int] = set()
     #: The identities of the enclosing values. Python shows a reference to one of them as "...".
     path: dict[int, None] = {}
     todo = [(value, 0)]
-    while todo and n_parts < _MOST_PARTS:
+    while todo and n_parts < most:
         part, depth = todo.pop()
         while len(path) > depth:
             path.popitem()
@@ -41,19 +77,50 @@ def is_repr_affordable(value: Any) -> bool:
         key = identity(part)
         if key in path or kind.__repr__ is object.__repr__ or issubclass(kind, (type, FunctionType, ModuleType)):
             continue
-        inner = gc.get_referents(part)[:_MOST_PARTS]
-        size = len(part) // _CHARACTERS_PER_PART if kind is str or kind is bytes else len(inner)
+        base = _container_base(kind)
+        if base is not None and base.__len__(part) >= most:  # Even listing its parts would take long.
+            inner, size = [], most
+        else:
+            inner = gc.get_referents(part)[:most]
+            is_text = kind is str or kind is bytes or kind is bytearray
+            size = len(part) // _CHARACTERS_PER_PART if is_text else len(inner)
         n_parts += size
         if key in seen:
             n_repeats += size
         seen.add(key)
         path[key] = None
         todo += ((child, depth + 1) for child in inner)
-    if n_parts < _MOST_PARTS:
-        return True
-    method = type(value).__repr__
-    is_written = type(method) is FunctionType and not hasattr(method, "__wrapped__")  # That of a dataclass has one.
-    return is_written and 2 * n_repeats < n_parts
+    return n_parts, n_repeats
+
+
+def _container_base(kind: type) -> Any:
+    """Return the builtin container that a class is or derives from, or None."""
+    if not issubclass(kind, _CONTAINERS):
+        return None
+    return next(base for base in _CONTAINERS if issubclass(kind, base))
+
+
+def attributes_of(value: Any) -> dict[str, Any]:
+    """Return the attributes that an object has in its ``__dict__`` and in its slots. Do not change the result."""
+    attributes: dict[str, Any] = {}
+    for base in reversed(type(value).__mro__):
+        for name, member in vars(base).items():
+            if type(member) is MemberDescriptorType and not name.startswith("__"):
+                with contextlib.suppress(AttributeError):  # The slot is empty.
+                    attributes[name] = member.__get__(value)
+    with contextlib.suppress(AttributeError):  # It has only slots.
+        in_dict: dict[str, Any] = object.__getattribute__(value, "__dict__")
+        return attributes | in_dict if attributes else in_dict
+    return attributes
+
+
+def shown_attributes(value: Any) -> dict[str, Any]:
+    """Return an object's attributes, without the fields that a dataclass keeps out of its repr, such as a password."""
+    attributes = attributes_of(value)
+    if not dataclasses.is_dataclass(type(value)):
+        return attributes
+    hidden = {field.name for field in dataclasses.fields(value) if not field.repr}
+    return {name: attribute for name, attribute in attributes.items() if name not in hidden}
 
 
 class BriefRepr(reprlib.Repr):
@@ -69,3 +136,65 @@ class BriefRepr(reprlib.Repr):
     @override
     def repr_instance(self, x: Any, level: int) -> str:
         return super().repr_instance(x, level) if is_repr_affordable(x) else f"<{type(x).__name__}>"
+
+
+class StateRepr(BriefRepr):
+    """Shows the beginning of a value, and says how much is left out. It takes no longer for a large value.
+
+    ``reprlib`` would sort a whole dict or set, and would not look into an object that has no repr.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.maxlevel = 4
+        self.maxstring = self.maxother = self.maxlong = _TEXT_CHARACTERS
+
+    def line(self, value: Any) -> str:
+        """Return the text of a value, cut to about a line."""
+        text = self.repr(value)
+        return text if len(text) <= _LINE_CHARACTERS else f"{text[:_LINE_CHARACTERS]}..."
+
+    @override
+    def repr1(self, x: Any, level: int) -> str:
+        self._n_shown += 1
+        kind = type(x)
+        if self._n_shown > _MOST_SHOWN:
+            return "..."
+        if kind in (str, bytes, bytearray) and len(x) > _TEXT_CHARACTERS:
+            return f"{x[:_TEXT_CHARACTERS]!r}... ({len(x):,} in all)"
+        base = _container_base(kind)
+        if base is not None and (kind is base or not is_small(x)):
+            return self._container(x, base, level)
+        if not has_repr(x) or (dataclasses.is_dataclass(kind) and not is_small(x)):
+            return self.with_attributes(x, level)
+        return repr(x)[:_LINE_CHARACTERS] if is_small(x) else f"<{kind.__name__}>"
+
+    def with_attributes(self, x: Any, level: int) -> str:
+        """Return an object's class and its first attributes."""
+        attributes = shown_attributes(x)
+
+        def show(name: str, level: int) -> str:
+            return f"{name}={self.repr1(attributes[name], level)}"
+
+        return type(x).__name__ + self.enclosed("()", attributes, show, level)
+
+    def enclosed(self, brackets: str, items: Collection[Any], show: Callable[[Any, int], str], level: int) -> str:
+        """Return the first ``items`` in brackets, each as ``show`` gives it, and the number of the others."""
+        texts = [show(item, level - 1) for item in islice(items, _SHOWN_ITEMS if level > 0 else 0)]
+        if len(items) > len(texts):
+            texts.append(f"... {len(items) - len(texts):,} more")
+        return f"{brackets[0]}{', '.join(texts)}{brackets[1]}"
+
+    def _container(self, x: Any, base: type, level: int) -> str:
+        def show_pair(pair: tuple[Any, Any], level: int) -> str:
+            return f"{self.repr1(pair[0], level)}: {self.repr1(pair[1], level)}"
+
+        if base is dict:
+            text = self.enclosed("{}", x.items(), show_pair, level)
+        else:
+            text = self.enclosed(_BRACKETS[base], x, self.repr1, level)
+        if type(x) is tuple and len(x) == 1:
+            return f"{text[:-1]},)"
+        if type(x) in (dict, list, tuple) or (type(x) is set and x):
+            return text
+        return f"{type(x).__name__}({text if x else ''})"

@@ -98,7 +98,8 @@ def test_any_argument_that_differs_is_warned_of(way: str, first: Any, equal: Any
     }
     for name, create in ways.items():
         assert create(first) == create(equal)  # A warning would be an error.
-        with pytest.warns(concoord.ArgumentsIgnored, match=f"(?s)with {name}=.{{1,120}}; {name}=.{{1,120}} is ignored"):
+        shown = rf"{name}\S*=.{{1,120}}"  # The whole argument, or a part of it.
+        with pytest.warns(concoord.ArgumentsIgnored, match=f"(?s)with {shown}; {shown} is ignored"):
             create(other)
 
 

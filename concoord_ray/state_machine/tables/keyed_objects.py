@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from concoord_ray.pickling.constructor_arguments import argument_texts, default_texts
+from concoord_ray.pickling.constructor_arguments import argument_texts, with_default_texts
 from concoord_ray.pickling.trial_pickling import by_identity, check_picklable
 from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, IDLE_TTL, FamilyKey, keyed_name, text_of_key
@@ -120,7 +120,8 @@ class KeyedObjects:
         blueprint = Blueprint(cls, args, kwargs, instances)
         check_picklable(blueprint, by_identity(instances))
         infos = {identity(record.instance): record.info for record in shared}
-        texts = default_texts(cls) | argument_texts(cls, args, kwargs, lambda argument: infos.get(identity(argument)))
+        texts = argument_texts(cls, args, kwargs, lambda argument: infos.get(identity(argument)))
+        texts = with_default_texts(cls, texts)
         if IDLE_TTL in family.info.given:
             texts[IDLE_TTL] = family.info.given[IDLE_TTL]
         members = self.with_members(family.info.object_id)
