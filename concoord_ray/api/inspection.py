@@ -9,8 +9,18 @@ from concoord_ray.api.lookup import checked_positive, reader_of
 from concoord_ray.api.names import checked_object_name, or_default
 from concoord_ray.client.pagination import all_uses
 from concoord_ray.client_on_ray.ensemble_connection import ask
+from concoord_ray.pickling.opaque_values import decode_result
 from concoord_ray.protocol.commands import DescribeObject, ListUses, ListWaits, ObjectInfo
-from concoord_ray.protocol.reports import ObjectReport, Uses, WaitGraph, decode_report, decode_uses, decode_wait_graph
+from concoord_ray.protocol.reports import (
+    ObjectReport,
+    StateEntry,
+    Uses,
+    WaitGraph,
+    decode_report,
+    decode_uses,
+    decode_wait_graph,
+)
+from concoord_ray.runtime.brief_repr import StateRepr
 
 
 def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
@@ -30,10 +40,12 @@ def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
 
 
 def inspect(name: str | int, *, ensemble: str | None = None, limit: int = 100) -> ObjectReport:
-    """Return a report on one object: its class, methods, repr and size, its holders, waiters and deadlocks.
+    """Return a report on one object: its class, methods, state and size, its holders, waiters and deadlocks.
 
-    In place of a name it takes an id, as ``concoord ls --all`` shows them. The object's ``__repr__`` runs on the
-    leader, as a ``@readonly`` method does. Raises NoSuchObject if there is no such object. Linearizable, safe to retry.
+    In place of a name it takes an id, as ``concoord ls --all`` shows them. ``state`` has the first ``limit``
+    attributes, or entries of a map or set, as shortened text; 200 at most. The ``__repr__`` of the object and of its
+    values runs on the leader, as a ``@readonly`` method does, unless they are large. Raises NoSuchObject if there is no
+    such object. Linearizable, safe to retry.
     """
     if type(name) is int:
         object_id = checked_positive(name)
@@ -44,6 +56,7 @@ def inspect(name: str | int, *, ensemble: str | None = None, limit: int = 100) -
     question = DescribeObject(name, checked_positive(limit), object_id)
     _, answer = ask(or_default(ensemble), question, about=ObjectInfo(object_id, name, class_name="", methods={}))
     report = decode_report(answer)
+    report = dataclasses.replace(report, state=tuple(map(_with_value_shown, report.state)))
     if not report.use.n_holders:  # Then nobody waits for a holder of this object.
         return report
     deadlocks = tuple(
@@ -52,6 +65,17 @@ def inspect(name: str | int, *, ensemble: str | None = None, limit: int = 100) -
         if any(use.object_id == report.info.object_id for use in deadlock.objects)
     )
     return dataclasses.replace(report, deadlocks=deadlocks)
+
+
+def _with_value_shown(entry: StateEntry) -> StateEntry:
+    """Return an entry with the text of its pickled value. The replicas may lack the libraries to make that text."""
+    if not entry.pickled:
+        return entry
+    try:
+        text = StateRepr().line(decode_result(entry.pickled, lambda _, info: info))
+    except Exception as error:  # This process may lack them too, and the value's ``__repr__`` is user code.
+        text = f"<a pickled value that cannot be shown here: {type(error).__name__}>"
+    return StateEntry(entry.name, text)
 
 
 def _read_wait_graph(ensemble: str | None) -> WaitGraph:

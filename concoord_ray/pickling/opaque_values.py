@@ -100,6 +100,11 @@ class OpaqueValue(Closed):
             self.parts = (value,)
         return value
 
+    @property
+    def is_self_contained(self) -> bool:
+        """Whether the value has no replicated object or ref in it, so that a copy of it keeps nothing alive."""
+        return all(type(part) in (bytes, bytearray, _OpaqueClass) for part in self.parts)
+
     def versions(self) -> list[Version]:
         """Return the versions of the classes in the bytes, except for those that were sent by name."""
         return [part.version for part in self.parts if type(part) is _OpaqueClass]

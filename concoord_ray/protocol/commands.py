@@ -447,6 +447,8 @@ class ListObjects(_Command, frozen=True, array_like=True, tag=10):
     family: int = 0
     #: Whether to return a ``reports.ListedObject`` in place of each name.
     details: bool = False
+    #: The page has only the objects that ``reports.has_text`` finds this in. An ensemble of 0.6.0 ignores it.
+    containing: str = ""
 
 
 class Flush(_Command, frozen=True, array_like=True, tag=47):
@@ -528,6 +530,8 @@ class DescribeObject(_Command, frozen=True, array_like=True, tag=15):
     limit: int
     #: If this is given, it counts instead of ``name``.
     object_id: int = 0
+    #: Whether the caller wants only the size. The report then has no repr, state, holders or waiters.
+    only_size: bool = False
 
 
 class EndSession(_Command, frozen=True, array_like=True, tag=16):

@@ -221,6 +221,11 @@ class ListedObject:
     line: int
 
 
+def has_text(described: ListedObject | ObjectInfo, text: str) -> bool:
+    """Return whether an object's name or class contains a text, in upper or lower case."""
+    return text.casefold() in f"{described.name or ''}\n{described.class_name}".casefold()
+
+
 @dataclass(frozen=True, slots=True)
 class TimerFailure:
     """The last exception that a callback of an object's timers has raised."""
@@ -232,6 +237,19 @@ class TimerFailure:
     traceback: str
 
 
+@dataclass(frozen=True, slots=True)
+class StateEntry:
+    """One attribute of an object, or one entry of a map or set, as shortened text."""
+
+    #: The attribute's name, or the repr of the key.
+    name: str
+    #: The repr of the value. It is empty for the member of a set.
+    text: str
+    #: A value that the replicas keep as bytes. ``concoord.inspect`` makes ``text`` of it, and leaves this empty.
+    pickled: bytes = b""
+
+
+@with_defaults_for_old_pickles
 @dataclass(frozen=True, slots=True)
 class ObjectReport:
     """A description of one object: its class, its state as text, its size, and who holds or waits for it."""
@@ -255,6 +273,9 @@ class ObjectReport:
     #: The number of unfinished calls of Ray tasks and actors, and the oldest of them.
     n_outgoing: int = 0
     outgoing: tuple[OutgoingCall, ...] = ()
+    #: The first attributes or entries of the object, and the number of all. An ensemble of 0.6.0 reports none.
+    state: tuple[StateEntry, ...] = ()
+    n_state: int = 0
 
     @property
     def version(self) -> int:

@@ -24,7 +24,7 @@ from concoord_ray.pickling.trial_pickling import fault_of
 from concoord_ray.runtime import brief_repr
 from concoord_ray.runtime.hash_numbers import hash_keys_again
 from concoord_ray.state_machine.tables import code_parts
-from concoord_ray.state_machine.tables.object_listings import short_repr
+from concoord_ray.state_machine.tables.state_preview import preview, short_repr
 from tests.state_machine.log import Log
 
 _MOST_CALLS = 600_000
@@ -120,7 +120,7 @@ WALKS: dict[str, Callable[[Any], object]] = {
     "fingerprint": fingerprint,
     "fields of a model": lambda value: fingerprints._as_in_json(value, {}),
     "constructor": lambda value: argument_texts(Holder, (value,), {}, lambda _: None),
-    "inspect": lambda value: (short_repr(Holder(value)), short_repr(Task(0, value))),
+    "inspect": lambda value: (short_repr(Holder(value)), short_repr(Task(0, value)), preview(Holder(value), 10)),
     "exception": in_exception,
     "keys after a read": lambda value: hash_keys_again([value]),
     "path": lambda value: path_to(value, ...),

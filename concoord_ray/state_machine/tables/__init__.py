@@ -5,6 +5,7 @@
 ``guard_evaluation`` parks a ``@when`` call until its guard holds, ``method_calls`` runs the method, and
 ``constructors`` creates objects. ``answers`` encodes each result or error, and ``sessions`` keeps it for a retry.
 ``deadlines`` has the timeouts and timers, and offers the repeated ones to the leader in a ``fair_order``.
+``object_listings``, ``holders_and_waiters`` and ``state_preview`` report on the objects, for ``ps`` and ``inspect``.
 
 ``log_clock``, ``deadlines``, ``pending_grants``, ``idempotency_keys``, ``handle_references``, ``quarantine_cases``,
 ``given_up_checks``, ``replication_modes`` and ``copy_ledger`` own the other parts. ``state_machine.state`` lists all.

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any
 
 from concoord_ray.pickling.trial_pickling import by_identity, size_of
 from concoord_ray.protocol.callers import Creator, job_id_of
 from concoord_ray.protocol.commands import DescribeObject, ListObjects, encode_message
 from concoord_ray.protocol.execution_marker import mark
-from concoord_ray.protocol.reports import MOST_BYTES, ListedObject, ObjectReport
-from concoord_ray.runtime.brief_repr import BriefRepr, is_repr_affordable
-from concoord_ray.runtime.safe_repr import ADDRESS, text_of
+from concoord_ray.protocol.reports import MOST_BYTES, ListedObject, ObjectReport, StateEntry, has_text
+from concoord_ray.runtime.safe_repr import text_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, no_such_name
 from concoord_ray.state_machine.tables.groups import Group, Record
@@ -25,11 +23,6 @@ _PAGE_CHARACTERS = 100_000
 #: The rest of a ``ListedObject`` counts as this many characters.
 _DETAILS_CHARACTERS = 300
 
-#: Characters shown of an object's repr.
-_REPR_CHARACTERS = 2_000
-#: Characters shown of each attribute, if the object has no repr of its own.
-_ATTRIBUTE_CHARACTERS = 100
-
 
 def list_page(objects: ObjectTable, command: ListObjects) -> bytes:
     """Answer ``ListObjects``."""
@@ -40,6 +33,8 @@ def list_page(objects: ObjectTable, command: ListObjects) -> bytes:
     for last_id in objects.ids_between(command.after, below, _PAGE_IDS):
         record = objects.record(last_id)
         if record is None or (command.family and record.info.family != command.family):
+            continue
+        if command.containing and not has_text(record.info, command.containing):
             continue
         name = record.info.key_text if command.family else record.info.name
         if not name and not command.unnamed:
@@ -77,15 +72,23 @@ def describe_object(
     if info is None:
         return no_such_id(command.object_id) if command.object_id else no_such_name(command.name)
     record = objects[info.object_id]
-    object_use = use_of_object(sessions, info, command.limit)
-    text = "<quarantined>"
+    object_use = use_of_object(() if command.only_size else sessions, info, command.limit)
+    text = "" if record.is_usable else "<quarantined>"
+    state: tuple[StateEntry, ...] = ()
+    n_state = 0
     size_bytes = None
     fault = replicated_by_state = ""
     if record.is_usable:
         mark(info.object_id, f"{info.class_name}.__repr__")
         size_bytes, fault = _measure(record)
-        text = short_repr(record.instance)
         replicated_by_state = copies_of(record.group)
+    if record.is_usable and not command.only_size:
+        # It loads all shipped classes, which would slow the start of every executor.
+        from concoord_ray.state_machine.tables.state_preview import preview, short_repr  # noqa: PLC0415
+
+        text = short_repr(record.instance, is_large=size_bytes is None and not fault)
+        if not info.is_family:  # Its instance only says how to create the objects of its keys.
+            state, n_state = preview(record.instance, command.limit)
     return ObjectReport(
         info=info,
         origin=record.code.origin,
@@ -95,6 +98,8 @@ def describe_object(
         fault=fault,
         timer_failure=record.timer_failure,
         replicated_by_state=replicated_by_state,
+        state=state,
+        n_state=n_state,
     )
 
 
@@ -107,20 +112,3 @@ def _measure(record: Record) -> tuple[int | None, str]:
         if is_out_of_memory(error):
             raise
         return None, f"{type(error).__name__}: {text_of(error)}"
-
-
-def short_repr(instance: Any) -> str:
-    """Return an object's repr, shortened. If its class defines no repr, show the class name and the attributes."""
-    try:
-        text = repr(instance) if is_repr_affordable(instance) else object.__repr__(instance)
-    except BaseException as error:  # User code: the rest of the report is still given.
-        if is_out_of_memory(error):
-            raise
-        return f"<__repr__ raised {type(error).__name__}: {text_of(error)}>"
-    if text == object.__repr__(instance):
-        brief = BriefRepr()
-        brief.maxstring = brief.maxother = _ATTRIBUTE_CHARACTERS
-        attributes = (f"{name}={brief.repr(value)}" for name, value in getattr(instance, "__dict__", {}).items())
-        text = f"{type(instance).__name__}({', '.join(attributes)})"
-    text = ADDRESS.sub("", text)  # Addresses differ between replicas.
-    return text if len(text) <= _REPR_CHARACTERS else f"{text[:_REPR_CHARACTERS]}... ({len(text)} characters)"

@@ -56,3 +56,14 @@ def test_a_page_ends_with_the_name_that_fills_it(log: Log, client: Client, monke
     pages = (decode_plain(result(log.look(each))) for each in commands)
     expected = [([1, 3, 4], 4, 6), ([2, 3], 0, 4), ([5], 0, 6), ([], 0, 6)]
     assert [([each for each, _ in found], after, below) for found, after, below in pages] == expected
+
+
+def test_a_listing_can_be_limited_to_a_text_in_the_name_or_class(log: Log, client: Client) -> None:
+    for name in ("Hits", "misses", None):
+        client.create(Counter, name=name)
+
+    def ids_with(text: str) -> list[int]:
+        listed = list_all(lambda command: result(log.look(command)), ListObjects(unnamed=True, containing=text))
+        return [object_id for object_id, _ in listed]
+
+    assert (ids_with("hiT"), ids_with("counter"), ids_with("none")) == ([1], [1, 2, 3], [])
