@@ -115,7 +115,7 @@ def try_here() -> None:
         losses = [note for note in concoord.status().notes if note.startswith("With Ray")]
         assert not losses, losses
     finally:
-        _command("shutdown")
+        _command("shutdown", "--yes")
     assert _command("ls") == ""
     ray.shutdown()
 

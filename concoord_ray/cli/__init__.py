@@ -1,7 +1,8 @@
 """Run the ``concoord`` command. Each module in ``SUBCOMMANDS`` adds its subcommands with ``add_parser``.
 
 Exit codes: 0 for success; 1 if the ensemble cannot carry out the command (``status``: no leader, or no
-majority); 2 if the command line is wrong, or names something that does not exist.
+majority); 2 if the command line is wrong, or names something that does not exist. ``call`` also exits with 1 if
+the method raises, and ``lock`` passes on the exit code of its program.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ SUBCOMMANDS = {
     "ls": "cli.ls",
     "ps": "cli.ps",
     "inspect": "cli.inspect",
+    "call": "cli.call",
+    "lock": "cli.lock",
     "resume": "cli.resume_and_delete",
     "delete": "cli.resume_and_delete",
     "resize": "cli.resize_restart_drain",
@@ -129,9 +132,18 @@ def _reserve_stdout() -> TextIO:
     All other output, including what Ray prints from Python or C++, goes to standard error from now on.
     """
     sys.stdout.flush()
-    results = os.fdopen(os.dup(sys.stdout.fileno()), "w", encoding=sys.stdout.encoding)
+    results = os.fdopen(os.dup(sys.stdout.fileno()), "w", encoding=sys.stdout.encoding, errors="backslashreplace")
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
     return results
+
+
+def _message_of(error: ConcoordError, options: argparse.Namespace | None) -> str:
+    """Return an error's message in the words of the shell. Those of ConCoord's tools, with other flags, stay."""
+    if options is None or not SUBCOMMANDS[options.command].startswith("cli."):
+        return str(error)
+    from concoord_ray.cli.wording import for_shell  # noqa: PLC0415  # It needs Ray.
+
+    return for_shell(str(error), getattr(options, "name", None))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -139,7 +151,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     is_process = arguments is None  # A test gives arguments, and keeps its signals, environment and output.
     arguments = sys.argv[1:] if arguments is None else arguments
     command = next((argument for argument in arguments if not argument.startswith("-")), None)
+    program: Sequence[str] = ()
+    if command == "lock" and "--" in arguments:  # argparse would also drop a "--" among the program's own arguments.
+        dashes = arguments.index("--")
+        arguments, program = arguments[:dashes], arguments[dashes + 1 :]
     results = sys.stdout
+    options = None
     try:
         if is_process:  # Delay Ctrl-C: an interrupted import may print a traceback, and go on.
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
@@ -151,13 +168,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         options = make_parser(command).parse_args(arguments)
         if is_process:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
-            if getattr(options, "json", False):
+            if getattr(options, "json", False) or getattr(options, "reserves_stdout", False):
                 results = _reserve_stdout()
         options.results = results
+        options.program = program
         exit_code: int = options.run(options)
         sys.stdout.flush()
     except ConcoordError as error:
-        print(f"concoord {command}: {error}", file=sys.stderr)
+        print(f"concoord {command}: {_message_of(error, options)}", file=sys.stderr)
         return 2 if isinstance(error, (ConfigurationError, NoSuchObject)) else 1
     except KeyboardInterrupt:
         return 128 + signal.SIGINT

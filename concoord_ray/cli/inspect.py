@@ -12,13 +12,18 @@ import msgspec
 from rich.filesize import decimal
 
 from concoord_ray.api import ensemble, inspection
-from concoord_ray.cli.options import OBJECT_HELP, add_command, add_limit, add_output_options, meanings_of
+from concoord_ray.cli.options import OBJECT_HELP, add_command, add_number, add_output_options, meanings_of
 from concoord_ray.cli.output import columns, show
 from concoord_ray.cli.ps import deadlock_lines, object_lines, outgoing_lines
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.logs import printable
+from concoord_ray.pickling.constructor_arguments import is_field
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.protocol.reports import MOST_BYTES, ObjectReport
+
+#: The text shows so many characters of an object's repr, and of a key. ``--json`` has more.
+_REPR_CHARACTERS = 300
+_NAME_CHARACTERS = 50
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
@@ -28,30 +33,31 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         anywhere,
         "inspect",
         _inspect,
-        help="show one object: its class, methods, size and repr, who holds it and who waits in it",
-        description="Show one object: its class and where that comes from, its methods, size and repr, who holds it "
-        "and who waits in it. Its __repr__ runs on the leader.",
+        help="show one object: its state, class, methods and size, who holds it and who waits in it",
+        description="Show one object: its first attributes or entries, its class and where that comes from, its "
+        "methods and size, who holds it and who waits in it. Its __repr__ runs on the leader.",
     )
     parser.add_argument("object", metavar="OBJECT", help=OBJECT_HELP)
-    add_limit(parser)
+    add_number(parser, "--limit", 10, (1, 100_000), "list so many attributes or entries, holders and waiters")
     add_output_options(parser)
 
 
 def _inspect(options: argparse.Namespace) -> int:
     """Print the report on one object."""
     connect(options.address)
-    show(options, partial(_report, meanings_of(options)[0], options), report_as_text, report_as_plain)
+    look = partial(report_on, meanings_of(options)[0], options.name, options.limit)
+    show(options, look, report_as_text, report_as_plain)
     return 0
 
 
-def _report(target: str | int, options: argparse.Namespace) -> ObjectReport:
+def report_on(target: str | int, name: str, limit: int) -> ObjectReport:
     """Return the report on an object. A family, and an object that is too large to measure, have their last size."""
-    report = inspection.inspect(target, ensemble=options.name, limit=options.limit)
+    report = inspection.inspect(target, ensemble=name, limit=limit)
     is_too_large = report.size_bytes is None
     if not (is_too_large or report.info.is_family):
         return report
     least_bytes = MOST_BYTES if is_too_large else 0  # A smaller size would be from before the object grew.
-    for size in ensemble.status(options.name).sizes.largest:
+    for size in ensemble.status(name).sizes.largest:
         if size.object_id == report.info.object_id and size.size_bytes > least_bytes:
             return dataclasses.replace(report, size_bytes=size.size_bytes)
     return report
@@ -68,12 +74,14 @@ def report_as_plain(report: ObjectReport) -> dict[str, Any]:
         "version": info.about.class_id.hex(),
         "version_number": info.version,
         "methods": {name: _kind(flags) for name, flags in info.methods.items()},
-        "arguments": info.given,
+        "arguments": {name: text for name, text in info.given.items() if not is_field(name)},
         "size_bytes": report.size_bytes,
         "fault": report.fault or None,
         "replicated_by_state": report.replicated_by_state or None,
         "timer_failure": None if report.timer_failure is None else dataclasses.asdict(report.timer_failure),
         "repr": report.text,
+        "state": [{"name": entry.name, "value": entry.text} for entry in report.state],
+        "n_state": report.n_state,
         "deadlocks": msgspec.to_builtins(report.deadlocks),
         "n_outgoing": report.n_outgoing,
         "outgoing": msgspec.to_builtins(report.outgoing),
@@ -86,16 +94,17 @@ def report_as_text(report: ObjectReport) -> str:
     info = report.info
     kinds = {name: _kind(flags) for name, flags in sorted(info.methods.items())}
     methods = [f"{name} ({kind})" if kind else name for name, kind in kinds.items()]
-    lines = columns(
-        (
-            ("class", report.origin),
-            ("source", info.about.place or "comes with concoord_ray"),
-            ("version", f"{info.version} ({info.about.class_id.hex()[:6]})"),
-            ("methods", ", ".join(methods)),
-            ("size", _size_as_text(report)),
-            ("repr", report.text),
-        )
-    )
+    rows = [
+        ("class", report.origin),
+        ("source", info.about.place or "comes with concoord_ray"),
+        ("version", f"{info.version} ({info.about.class_id.hex()[:6]})"),
+        ("methods", ", ".join(methods)),
+        ("size", _size_as_text(report)),
+    ]
+    repeats_state = report.state and report.text.startswith(f"{info.class_name}({report.state[0].name}=")
+    if report.text and not repeats_state:
+        rows.append(("repr", _cut(report.text, _REPR_CHARACTERS)))
+    lines = columns(rows) + _state_lines(report)
     if report.replicated_by_state:
         lines = [*lines, "", printable(report.replicated_by_state)]
     if (failure := report.timer_failure) is not None:
@@ -105,6 +114,19 @@ def report_as_text(report: ObjectReport) -> str:
     _, *use_lines = object_lines([report.use])  # Without the empty line that begins a block.
     use_lines += outgoing_lines(report.outgoing, report.n_outgoing)
     return "\n".join([*use_lines, *deadlock_lines(report.deadlocks), "", *lines])
+
+
+def _state_lines(report: ObjectReport) -> list[str]:
+    """Return a block with a line for each attribute or entry that the report has."""
+    if not report.state:
+        return []
+    rows = [(_cut(entry.name, _NAME_CHARACTERS), entry.text) for entry in report.state]
+    n_more = report.n_state - len(rows)
+    return ["", "State:", *columns(rows, "  "), *([f"  ... and {n_more:,} more"] if n_more else [])]
+
+
+def _cut(text: str, most_characters: int) -> str:
+    return text if len(text) <= most_characters else f"{text[:most_characters]}..."
 
 
 def _size_as_text(report: ObjectReport) -> str:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import re
 from collections.abc import Callable
 from typing import Any
 
 from concoord_ray.api import lookup
+from concoord_ray.api.handle import Handle
 from concoord_ray.api.names import or_default
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.run_plan import Plan
@@ -18,6 +20,9 @@ RunCommand = Callable[[argparse.Namespace], int]
 #: ``add_command``, with its first two arguments given.
 AddCommand = Callable[..., argparse.ArgumentParser]
 OBJECT_HELP = "its name or its id, as 'concoord ls --all' shows them"
+OBJECT_OR_KEY_HELP = "its name, or '#ID'; for a key of a family, 'NAME[KEY]'"
+#: The name of a key's object. The shell removes the quotes of a string, so they may be missing.
+_KEYED = re.compile(r"""(?P<family>.+?)\[(?:(?P<number>0|-?[1-9][0-9]*)|(['"]?)(?P<string>.*)\3)\]""", re.DOTALL)
 
 
 def add_command(
@@ -55,8 +60,13 @@ def add_timeout(parser: argparse.ArgumentParser, text: str) -> None:
 
 
 def add_number(parser: argparse.ArgumentParser, flag: str, default: Any, bounds: tuple[float, int], use: str) -> None:
-    """Add an option that takes a whole number within ``bounds``; or seconds, if ``default`` is a float."""
+    """Add an option that takes a whole number within ``bounds``; or seconds, if ``default`` is a float.
+
+    For an option that is None unless it is given, ``default`` is the type itself, ``int`` or ``float``.
+    """
     kind = type(default)
+    if kind is type:
+        kind, default = default, None
     least, most = bounds
 
     def parse(text: str) -> Any:
@@ -66,7 +76,8 @@ def add_number(parser: argparse.ArgumentParser, flag: str, default: Any, bounds:
         raise argparse.ArgumentTypeError(f"{text!r}: give a number from {least:g} to {most:g}")
 
     metavar = "N" if kind is int else "SECONDS"
-    parser.add_argument(flag, type=parse, default=default, metavar=metavar, help=f"{use}; default: %(default)g")
+    text = use if default is None else f"{use}; default: %(default)g"
+    parser.add_argument(flag, type=parse, default=default, metavar=metavar, help=text)
 
 
 def existing_plan(name: str) -> Plan:
@@ -78,6 +89,22 @@ def existing_plan(name: str) -> Plan:
             f"{', '.join(gcs.plan_names()) or 'none'}."
         )
     return plan
+
+
+def find_handle(options: argparse.Namespace) -> Handle[Any]:
+    """Return the handle for the argument OBJECT: a name, '#ID', or 'FAMILY[KEY]'. Raises NoSuchObject.
+
+    A key need not have an object yet, since its first call creates one.
+    """
+    text: str = options.object
+    if keyed := _KEYED.fullmatch(text):
+        with contextlib.suppress(NoSuchObject):  # An ordinary object may have brackets in its name.
+            family: Any = lookup.get(keyed["family"], ensemble=options.name)
+            if family.concoord_info().is_family:
+                handle: Handle[Any] = family[int(keyed["number"]) if keyed["number"] else keyed["string"]]
+                return handle
+    # A plain number is a name here: 'concoord lock 17' must not take whichever object has that id.
+    return lookup.handle_of(meanings_of(options)[0] if text.startswith("#") else text, options.name)
 
 
 def meanings_of(options: argparse.Namespace) -> list[str | int]:

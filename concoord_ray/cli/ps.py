@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import re
 from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import PurePath
@@ -20,6 +21,8 @@ from concoord_ray.protocol.reports import Deadlock, Holder, ObjectUse, OutgoingC
 _TASK_CHARACTERS = 16
 #: So many deadlocks are printed, and so many waits of each; ``--json`` has all.
 _MOST_OF_DEADLOCKS = 10
+#: A call in an async method has the name "suspended in Class.method at file:line". ``--json`` has the file's folders.
+_FOLDERS_OF_AWAIT = re.compile(r"(?<= at )/.*/(?=[^/]+:\d+$)")
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
@@ -172,7 +175,7 @@ def _name_of(who: Holder | Waiting) -> str:
         runs_in = f"task {who.task}"
     else:
         runs_in, _, _ = who.process.partition(", ")  # The program comes before "pid ... on ...".
-    return runs_in if who.name is None else f"{who.name} ({runs_in})"
+    return runs_in if who.name is None else f"{_FOLDERS_OF_AWAIT.sub('', who.name)} ({runs_in})"
 
 
 def line_of(who: Holder | Waiting) -> str:

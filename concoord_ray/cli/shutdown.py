@@ -3,11 +3,22 @@
 from __future__ import annotations
 
 import argparse
+import sys
 from typing import Any
 
 from concoord_ray.api import ensemble
+from concoord_ray.api.names import or_default
 from concoord_ray.cli.options import add_command, existing_plan
+from concoord_ray.client.pagination import all_uses, list_all
+from concoord_ray.client_on_ray.ensemble_connection import ask
 from concoord_ray.client_on_ray.ray_connection import connect
+from concoord_ray.errors import ConcoordError, ConfigurationError
+from concoord_ray.protocol.commands import Command, ListObjects, ListUses
+from concoord_ray.protocol.reports import decode_uses
+
+#: An ensemble is often stopped because it does not answer, so each question to it waits only this long.
+_PATIENCE_S = 5.0
+_SHOWN_NAMES = 10
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
@@ -20,15 +31,54 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         help="stop an ensemble, and forget its objects unless it has storage or an archive",
         description="Stop an ensemble. The Ray cluster goes on. With storage its data stay on the disks, and 'concoord "
         "init' with the same --storage starts it again. With an archive, any cluster can start it again. Without "
-        "either, all of its objects are forgotten.",
+        "either, all of its objects are forgotten; if it has named ones, this asks first.",
     )
+    parser.add_argument("-y", "--yes", action="store_true", help="do not ask before objects are lost")
     parser.add_argument("--force", action="store_true", help="stop even if the archive cannot be brought up to date")
 
 
 def _shutdown(options: argparse.Namespace) -> int:
-    """Stop the ensemble."""
+    """Stop the ensemble. Return 1 if the user declines."""
     connect(options.address)
-    existing_plan(options.name)
+    config = existing_plan(options.name).config
+    may_lose_objects = not (options.yes or config.storage or config.archive)
+    if may_lose_objects and (loss := _describe_loss(options.name)) and not _is_confirmed(options.name, loss):
+        print(f"Ensemble {options.name!r} goes on.", file=sys.stderr)
+        return 1
     ensemble.shutdown(options.name, force=options.force)
     print(f"Ensemble {options.name!r} is stopped.")
     return 0
+
+
+def _describe_loss(name: str) -> str:
+    """Return what a shutdown would erase. It is empty if no object has a name, or is held or waited for."""
+
+    def read(command: Command) -> Any:
+        return ask(name, command, timeout_s=_PATIENCE_S)[1]
+
+    try:
+        names = [object_name for _, object_name in list_all(read, ListObjects())]
+        uses = all_uses(read, ListUses(limit=1), decode_uses)
+    except ConcoordError as error:
+        return f"all of its objects, which cannot be listed now ({type(error).__name__})"
+    if not (names or uses.n_used):
+        return ""
+    loss = f"{uses.n_objects:,} {'object' if uses.n_objects == 1 else 'objects'}"
+    if names:
+        shown = [repr(object_name) for object_name in names[:_SHOWN_NAMES]]
+        loss += f": {', '.join(shown)}"
+        if uses.n_objects > len(shown):
+            loss += f" and {uses.n_objects - len(shown):,} more"
+    if uses.n_used:
+        loss += f". Held or waited for right now: {uses.n_used:,}"
+    return loss
+
+
+def _is_confirmed(name: str, loss: str) -> bool:
+    """Ask the user whether to go on. Raises ConfigurationError if there is no terminal to ask on."""
+    warning = f"Ensemble {name!r} has no storage or archive, so stopping it erases {loss}."
+    backup = "concoord backup FILE" + ("" if name == or_default() else f" --name {name}")
+    if not (sys.stdin and sys.stdin.isatty()):
+        raise ConfigurationError(f"{warning} Nothing was stopped. Save them with '{backup}', and add --yes to go on.")
+    print(f"{warning}\n'{backup}' would save them.\nErase them? [y/N] ", end="", file=sys.stderr, flush=True)
+    return sys.stdin.readline().strip().lower() in ("y", "yes")

@@ -1,7 +1,11 @@
-"""``concoord web``: show live on a web page what ``concoord status`` and ``concoord ps`` print.
+"""``concoord web``: show live on a web page what ``concoord status``, ``ps`` and ``inspect`` print.
 
 The server is read-only. It serves one page without external assets, and the page's data as JSON at ``/state``. All
 viewers share the same queries to the ensemble. While nobody views the page, the ensemble is not queried.
+``/objects`` has a page of the list of all objects, and ``/object`` one of them.
+
+Only ``/object`` has values, which may be secret. Another site in the same browser cannot read them: no answer allows
+other origins, and a site that has pointed its own domain at this server (DNS rebinding) shows by its Host header.
 """
 
 from __future__ import annotations
@@ -13,6 +17,7 @@ import hashlib
 import ipaddress
 import json
 import logging
+import re
 import socket
 import socketserver
 import sys
@@ -23,6 +28,7 @@ from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from urllib.parse import parse_qsl
 
 import msgspec
 from typing_extensions import override
@@ -32,9 +38,11 @@ from concoord_ray.api.health import EnsembleStatus
 from concoord_ray.api.names import or_default
 from concoord_ray.cli.options import add_limit, existing_plan
 from concoord_ray.cli.status import status_as_plain
+from concoord_ray.cli.web_objects import ObjectBrowser
+from concoord_ray.cli.wording import for_shell
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.cluster.gcs import LoggedEvent, find_events
-from concoord_ray.errors import ConfigurationError
+from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
 
 _PAGE = Path(__file__).with_name("web.html").read_text(encoding="utf-8")
 _SCRIPT = _PAGE.partition("<script>")[2].partition("</script>")[0]
@@ -45,6 +53,8 @@ _HEADERS = {
         f"default-src 'none'; script-src 'sha256-{_SCRIPT_HASH}'; style-src 'unsafe-inline'; connect-src 'self'; "
         f"img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
     ),
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
 }
@@ -62,14 +72,17 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "web",
         parents=[anywhere],
         help="serve a page that shows an ensemble live",
-        description="Serve a page that shows live what 'concoord status' and 'concoord ps' do, until Ctrl-C. Nothing "
-        "can be changed there. Whoever reaches the address can read it: there is no password.",
+        description="Serve a page that shows live what 'concoord status', 'ps' and 'inspect' do, until Ctrl-C. "
+        "Nothing can be changed there. Whoever reaches the address can read it: there is no password.",
     )
     parser.add_argument("--name", default=or_default(), help="default: %(default)s")
     parser.add_argument(
         "-a", "--listen", default="127.0.0.1", metavar="ADDRESS", help="default: %(default)s, for this machine alone"
     )
     parser.add_argument("-p", "--port", type=int, default=14080, metavar="PORT", help="default: %(default)s")
+    parser.add_argument(
+        "--show-values", action="store_true", help="show the state of objects also at an address that others can reach"
+    )
     add_limit(parser)
     parser.set_defaults(run=run)
 
@@ -82,13 +95,13 @@ def run(options: argparse.Namespace) -> int:
     status = partial(ensemble.status, options.name)
     uses = partial(_uses, options.name, options.limit)
     state = PageData(options.name, status, uses, partial(find_events, options.name))
-    with Server(options.listen, options.port, state) as server:
+    objects = ObjectBrowser(options.name, options.limit)
+    with Server(options.listen, options.port, state, objects, show_values=options.show_values) as server:
         print(f"Ensemble {options.name!r} is shown at {server.url} until Ctrl-C.", flush=True)
         if not server.is_local:
-            print(
-                "There is no password: whoever reaches it can read the names of objects, hosts and processes.",
-                file=sys.stderr,
-            )
+            names = "the names of objects, hosts and processes"
+            readable = f"{names}, and the state of objects" if options.show_values else names
+            print(f"There is no password: whoever reaches it can read {readable}.", file=sys.stderr)
         server.serve_forever()
     return 0
 
@@ -138,24 +151,28 @@ class PageData:
         uses: Callable[[], Any],
         events: Callable[[], Sequence[LoggedEvent]],
     ) -> None:
-        self._name = name
+        self.name = name
         self._status = Poller(lambda: status_as_plain(status()) | {"events": msgspec.to_builtins(events())})
         self._uses = Poller(uses)
 
     def as_json(self) -> bytes:
         """Return the data as JSON."""
-        return json.dumps({"name": self._name, "status": self._status.latest(), "uses": self._uses.latest()}).encode()
+        return json.dumps({"name": self.name, "status": self._status.latest(), "uses": self._uses.latest()}).encode()
 
 
 class Server(ThreadingHTTPServer):
-    """The HTTP server of ``concoord web``. It serves the web page at ``/``, and the page's data at ``/state``."""
+    """The HTTP server of ``concoord web``. It serves the web page at ``/``, and the page's data as JSON."""
 
     daemon_threads = True
     request_queue_size = _MAX_CONNECTIONS
 
-    def __init__(self, address: str, port: int, state: PageData) -> None:
+    def __init__(
+        self, address: str, port: int, state: PageData, objects: ObjectBrowser, *, show_values: bool = False
+    ) -> None:
         """Raises ConfigurationError if it cannot listen at the address."""
         self.state = state
+        self.objects = objects
+        self._show_values = show_values
         self._connections: list[socket.socket] = []
         try:
             self.is_local = address == "localhost" or ipaddress.ip_address(address).is_loopback
@@ -195,13 +212,37 @@ class Server(ThreadingHTTPServer):
         Without this check a page from elsewhere, under a domain that resolves to this machine, could read local data
         (DNS rebinding).
         """
-        before_port, _, port = host.rpartition(":")
-        name = before_port if port.isdigit() else host
-        return not self.is_local or name in ("localhost", "127.0.0.1", "[::1]", self._host(self.server_name))
+        return not self.is_local or _name_in(host) in ("localhost", "127.0.0.1", "[::1]", self._host(self.server_name))
+
+    def why_no_values(self, host: str) -> str:
+        """Return why a request with this Host header gets no values; empty if it does."""
+        if not (self.is_local or self._show_values):
+            return "Values are hidden, because others can reach this page. 'concoord web --show-values' shows them."
+        name = _name_in(host)
+        try:
+            ipaddress.ip_address(name.strip("[]"))
+        except ValueError:  # Any other domain may be that of a site which has pointed it here.
+            if name not in ("localhost", socket.gethostname().lower()):
+                return f"Values are hidden under this host name. Open the page by its IP address, or as {self.url}"
+        return ""
 
     @staticmethod
     def _host(address: str) -> str:
         return f"[{address}]" if ":" in address else address
+
+
+def _name_in(host: str) -> str:
+    """Return a Host header without its port."""
+    before_port, _, port = host.lower().rpartition(":")
+    return before_port if port.isdigit() else host.lower()
+
+
+def _id_in(query: dict[str, str], name: str) -> int:
+    """Return the id of an object in a request, or 0 if there is none. Raises ConfigurationError if it is no id."""
+    text = query.get(name, "0")
+    if not re.fullmatch(r"[0-9]{1,18}", text):
+        raise ConfigurationError(f"{name} must be the id of an object.")
+    return int(text)
 
 
 class PageHandler(BaseHTTPRequestHandler):
@@ -214,15 +255,39 @@ class PageHandler(BaseHTTPRequestHandler):
     timeout = _REQUEST_S
 
     def do_GET(self) -> None:
-        """Send the web page for ``/``, or its data as JSON for ``/state``."""
+        """Send the web page for ``/``, or a part of its data as JSON."""
+        path, _, query = self.path.partition("?")
         if not self.server.accepts(self.headers.get("Host", "")):
             self._answer(403, "text/plain", b"This page is for this machine alone.\n")
-        elif self.path == "/":
+        elif path == "/":
             self._answer(200, "text/html", _PAGE.encode())
-        elif self.path == "/state":
+        # Another site could not read the answer, but could keep the ensemble busy, or time a filter to guess names.
+        elif self.headers.get("Sec-Fetch-Site", "none") not in ("same-origin", "none"):
+            self._answer(403, "text/plain", b"These data are only for the page itself.\n")
+        elif path == "/state":
             self._answer(200, "application/json", self.server.state.as_json())
+        elif path == "/objects":
+            self._answer_query(self._list_objects, query)
+        elif path == "/object":
+            self._answer_query(self._show_object, query)
         else:
-            self._answer(404, "text/plain", b"There is only / and /state.\n")
+            self._answer(404, "text/plain", b"There is only /, /state, /objects and /object.\n")
+
+    def _list_objects(self, query: dict[str, str]) -> dict[str, Any]:
+        return self.server.objects.page(query.get("filter", ""), _id_in(query, "after"))
+
+    def _show_object(self, query: dict[str, str]) -> dict[str, Any]:
+        note = self.server.why_no_values(self.headers.get("Host", ""))
+        return {"text": self.server.objects.text_of(_id_in(query, "id"), with_values=not note), "note": note}
+
+    def _answer_query(self, look: Callable[[dict[str, str]], dict[str, Any]], query: str) -> None:
+        """Send the result of ``look`` as JSON, or else its error."""
+        try:
+            code, result = 200, look(dict(parse_qsl(query)))
+        except ConcoordError as error:
+            code = 404 if isinstance(error, (ConfigurationError, NoSuchObject)) else 503
+            result = {"error": for_shell(str(error), self.server.state.name)}
+        self._answer(code, "application/json", json.dumps(result).encode())
 
     def _answer(self, code: int, kind: str, body: bytes) -> None:
         self.send_response(code)
@@ -230,8 +295,9 @@ class PageHandler(BaseHTTPRequestHandler):
             self.send_header(name, value)
         self.send_header("Content-Type", f"{kind}; charset=utf-8")
         self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
+        with contextlib.suppress(ConnectionError):  # The viewer has left, or has asked for something else meanwhile.
+            self.end_headers()
+            self.wfile.write(body)
 
     def log_message(self, *_: object) -> None:
         """Log no requests."""

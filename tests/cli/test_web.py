@@ -13,8 +13,11 @@ from typing import Any
 
 import pytest
 
+import concoord_ray as concoord
 from concoord_ray.api.health import EnsembleStatus, MemberStatus
+from concoord_ray.api.names import or_default
 from concoord_ray.cli.web import PageData, Server
+from concoord_ray.cli.web_objects import PAGE_ROWS, ObjectBrowser
 from concoord_ray.cluster.gcs import LoggedEvent
 from concoord_ray.errors import ConfigurationError, QuorumLost
 
@@ -45,12 +48,21 @@ def ensemble() -> Ensemble:
 
 @pytest.fixture
 def server(ensemble: Ensemble) -> Iterator[Server]:
-    with Server("127.0.0.1", 0, PageData("default", lambda: STATUS, ensemble.uses, lambda: [EVENT])) as server:
+    with serving(ensemble) as server:
+        yield server
+
+
+@contextlib.contextmanager
+def serving(ensemble: Ensemble, *, show_values: bool = False) -> Iterator[Server]:
+    state = PageData("default", lambda: STATUS, ensemble.uses, lambda: [EVENT])
+    with Server("127.0.0.1", 0, state, ObjectBrowser(or_default(), 10), show_values=show_values) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
-        yield server
-        server.shutdown()
-        thread.join()
+        try:
+            yield server
+        finally:
+            server.shutdown()
+            thread.join()
 
 
 def get(server: Server, path: str, **headers: str) -> tuple[int, str, str]:
@@ -110,6 +122,67 @@ def test_requests_for_another_host_name_are_refused(server: Server) -> None:
     assert get(server, "elsewhere")[0] == 404
 
 
+def test_other_sites_get_no_data(server: Server) -> None:
+    for path in ("state", "objects", "object?id=1"):
+        assert [get(server, path, **{"Sec-Fetch-Site": site})[0] for site in ("cross-site", "same-site")] == [403, 403]
+    assert get(server, "", **{"Sec-Fetch-Site": "cross-site"})[0] == 200, "a link to the page works"
+
+
+def test_the_objects_come_in_pages_and_can_be_filtered(concoord_local: object, server: Server) -> None:
+    def page(query: str) -> Any:
+        return json.loads(get(server, f"objects?{query}")[2])
+
+    hits = concoord.Counter.options(name="Hits").keyed()
+    for key in range(PAGE_ROWS):
+        hits[key].increment()
+    _unnamed = concoord.Set.remote(["x" * 2_000_000])
+    first = page("")
+    second = page(f"after={first['next']}")
+    names = [row["name"] for row in first["rows"] + second["rows"]]
+    assert names == ["Hits", *(f"Hits[{key}]" for key in range(PAGE_ROWS)), None]
+    assert (len(first["rows"]), second["next"]) == (PAGE_ROWS, None)
+    assert 0 < first["rows"][1]["size_bytes"] < 1_000
+    assert [row["name"] for row in page("filter=hiTS%5B7")["rows"]] == ["Hits[7]"]
+    (large,) = page("filter=set")["rows"]
+    assert (large["class_name"], large["size_bytes"], large["least_bytes"]) == ("Set", None, 1 << 20)
+    assert [get(server, path)[0] for path in ("objects?after=-1", "object?id=999", "object")] == [404] * 3
+
+
+class Vault:
+    def __init__(self) -> None:
+        self.password = "swordfish"
+        concoord.call_later(0, self.fail)
+
+    def fail(self) -> None:
+        raise ValueError(self.password)
+
+
+@pytest.mark.parametrize(
+    ("is_local", "show_values", "host", "has_values"),
+    [
+        (True, False, "localhost:80", True),
+        (False, False, "192.0.2.1:80", False),
+        (False, False, "localhost:80", False),
+        (False, True, "192.0.2.1:80", True),
+        (False, True, "[2001:db8::1]:80", True),
+        (False, True, "evil.example:80", False),
+    ],
+)
+def test_values_are_shown_only_on_loopback_or_on_request(
+    concoord_local: Any, ensemble: Ensemble, *, is_local: bool, show_values: bool, host: str, has_values: bool
+) -> None:
+    concoord.replicated(Vault).options(name="vault").remote()
+    with pytest.raises(concoord.ConcoordError, match="timers"):
+        concoord_local.advance(1)
+    with serving(ensemble, show_values=show_values) as server:
+        server.is_local = is_local
+        body = get(server, "object?id=1", Host=host)[2]
+        assert "swordfish" not in get(server, "objects", Host=host)[2]
+    shown = json.loads(body)
+    assert "Exceptions in its timers: 1" in shown["text"]
+    assert ("password  'swordfish'" in body, "swordfish" in body, not shown["note"]) == (has_values,) * 3
+
+
 def test_the_oldest_connections_make_way_for_new_ones(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("concoord_ray.cli.web._MAX_CONNECTIONS", 3)
     with contextlib.ExitStack() as opened:
@@ -121,8 +194,8 @@ def test_the_oldest_connections_make_way_for_new_ones(server: Server, monkeypatc
 
 def test_an_unusable_address_or_port_raises_configuration_error(server: Server) -> None:
     with pytest.raises(ConfigurationError, match="Choose another by -p"):
-        Server("127.0.0.1", server.server_port, server.state)
+        Server("127.0.0.1", server.server_port, server.state, server.objects)
     with pytest.raises(ConfigurationError, match="Choose another by -p"):
-        Server("127.0.0.1", 70_000, server.state)
+        Server("127.0.0.1", 70_000, server.state, server.objects)
     with pytest.raises(ConfigurationError, match="give an IP address"):
-        Server("nowhere.example", 0, server.state)
+        Server("nowhere.example", 0, server.state, server.objects)

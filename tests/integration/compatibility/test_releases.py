@@ -107,7 +107,7 @@ def test_callers_of_both_releases_use_the_ensembles_of_both(releases: Releases) 
         shown = re.compile(f"Release {RELEASE}; callers: [0-9]+ of {LAST_RELEASE}")
         until(lambda: shown.search(releases.command(new, "status", "--wait-ready", "--name", "new")))
     releases.command(old, "shutdown", "--name", "old")
-    releases.command(new, "shutdown", "--name", "new")
+    releases.command(new, "shutdown", "--name", "new", "--yes")
 
 
 @pytest.mark.weekly

@@ -59,7 +59,10 @@ def test_commands_start_inspect_and_stop_an_ensemble(cluster: str) -> None:
         assert lost.returncode == 1
         assert "NO MAJORITY" in lost.stdout
     finally:
-        stopped = command(cluster, "shutdown", "--name", "shell")
+        unasked = command(cluster, "shutdown", "--name", "shell")
+        stopped = command(cluster, "shutdown", "--name", "shell", "--yes")
+    assert unasked.returncode == 2
+    assert "erases all of its objects, which cannot be listed now" in unasked.stderr
     assert stopped.stdout == "Ensemble 'shell' is stopped.\n"
     assert "shell" not in command(cluster, "ls").stdout.splitlines()
 

@@ -98,7 +98,7 @@ def test_commands_find_inspect_and_free_a_stuck_lock_and_print_json(
         failed = command(cluster, *arguments)
         assert (failed.returncode, failed.stdout, said in failed.stderr) == (2, "", True), failed
     lock.release()
-    tested_elsewhere = {"archive"}
+    tested_elsewhere = {"call", "archive"}
     assert set(found) | tested_elsewhere == {each for each in SUBCOMMANDS if "--json" in help_of(each, capsys)}
 
 

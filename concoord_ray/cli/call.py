@@ -1,0 +1,146 @@
+"""``concoord call``: call a method of an object, and print the result."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import pprint
+import sys
+from collections import deque
+from collections.abc import Sequence
+from typing import Any, NoReturn
+
+import msgspec
+
+from concoord_ray.api.handle import Handle, Method
+from concoord_ray.cli.options import OBJECT_OR_KEY_HELP, add_command, find_handle
+from concoord_ray.client_on_ray.ray_connection import connect
+from concoord_ray.errors import ConcoordError, ConfigurationError
+from concoord_ray.logs import printable
+from concoord_ray.pickling.exceptions import RemoteTraceback
+from concoord_ray.protocol.commands import MethodFlag
+from concoord_ray.runtime.brief_repr import attributes_of, has_repr
+
+
+def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
+    """Add the subcommand."""
+    parser = add_command(
+        subparsers,
+        anywhere,
+        "call",
+        _call,
+        help="call a method of an object, and print the result",
+        description="Call a method of an object, and print the result. The exit code is 1 if the method raises. What "
+        "the call acquires is released when this command ends; to hold a lock, use 'concoord lock'.",
+        epilog="Examples: concoord call flags set beta true; concoord call 'orders[17]' approve by=ann",
+    )
+    parser.add_argument("object", metavar="OBJECT", help=OBJECT_OR_KEY_HELP)
+    parser.add_argument("method", metavar="METHOD", help="one of those that 'concoord inspect' lists")
+    parser.add_argument(
+        "arguments",
+        nargs="*",
+        default=[],
+        metavar="ARG",
+        help="JSON, or else a string; KEY=VALUE for a keyword. '\"17\"' and '\"a=b\"' are strings",
+    )
+    parser.add_argument("--json", action="store_true", help="for programs: print the result as JSON")
+    parser.set_defaults(reserves_stdout=True)
+
+
+def _call(options: argparse.Namespace) -> int:
+    """Make the call. Return 1 if the method raises."""
+    args, kwargs = parse_arguments(options.arguments)
+    connect(options.address)
+    method = _method_of(find_handle(options), options.method)
+    try:
+        result = method(*args, **kwargs)
+    except Exception as error:
+        if not isinstance(error.__cause__, RemoteTraceback):  # The method has not raised this.
+            raise
+        print(printable(error.__cause__.text.rstrip(), "\n\t"), file=sys.stderr)
+        return 1
+    if options.json:
+        print(_as_json(result), file=options.results, flush=True)
+    elif result is not None:
+        text = _as_text(result)
+        # A pipe gets a string as it is. A terminal would obey the control characters in it.
+        print(printable(text, "\n\t") if options.results.isatty() else text, file=options.results, flush=True)
+    return 0
+
+
+def parse_arguments(texts: Sequence[str]) -> tuple[list[Any], dict[str, Any]]:
+    """Return the positional and the keyword arguments that these words stand for. Raises ConfigurationError."""
+    args = []
+    kwargs: dict[str, Any] = {}
+    for text in texts:
+        keyword, equals, value = text.partition("=")
+        if not (equals and keyword.isidentifier()):
+            args.append(_parse_value(text))
+        elif keyword in kwargs:
+            raise ConfigurationError(f"The keyword {keyword!r} is given twice. Leave one out.")
+        else:
+            kwargs[keyword] = _parse_value(value)
+    return args, kwargs
+
+
+def _parse_value(text: str) -> Any:
+    """Return the value of a JSON text, or else the text itself."""
+    try:
+        return json.loads(text, parse_constant=_refuse_constant)
+    except ValueError as error:
+        # The shell has probably removed quotes. Storing the rest as a string would go unnoticed.
+        if text.startswith(("{", "[", '"')):
+            raise ConfigurationError(
+                f"The argument {text!r} begins like JSON, but is not: {error}. Put JSON into single quotes, as in "
+                f"""'{{"a": 1}}'. If you mean a string, write '{json.dumps(text)}'."""
+            ) from None
+        return text
+
+
+def _refuse_constant(word: str) -> NoReturn:
+    raise ValueError(f"JSON has no {word}")  # Python's parser would take "NaN" and "Infinity" for numbers.
+
+
+def _method_of(handle: Handle[Any], name: str) -> Method[..., Any]:
+    """Return the method with this name. Raises ConfigurationError unless a shell can call it."""
+    info = handle.concoord_info()
+    if info.is_family:
+        raise ConfigurationError(f"{info.name!r} is a family. Name one of its keys, as in '{info.name}[17]'.")
+    if info.methods.get(name, 0) & MethodFlag.IN_CALLER:
+        raise ConfigurationError(f"{name} works only in a Python program. To hold a lock, use 'concoord lock'.")
+    try:
+        return handle.__getattr__(name)  # ``getattr`` would also find the handle's own attributes, such as ``name``.
+    except AttributeError as error:
+        text = f"{str(error).rstrip('.')}{'' if str(error).endswith('?') else '.'}"
+        raise ConfigurationError(f"{text} Its methods: {', '.join(sorted(info.methods))}.") from None
+
+
+def _as_text(result: Any) -> str:
+    """Return a string as it is, and any other result as Python writes it."""
+    if isinstance(result, str):
+        return result
+    if not has_repr(result):
+        attributes = ", ".join(f"{name}={value!r}" for name, value in attributes_of(result).items())
+        return f"{type(result).__name__}({attributes})"
+    return pprint.pformat(result, width=120, compact=True, sort_dicts=False)
+
+
+def _as_json(result: Any) -> str:
+    try:
+        return msgspec.json.encode(result, enc_hook=_as_plain).decode()
+    except (TypeError, ValueError, RecursionError) as error:
+        raise ConcoordError(
+            f"The call was executed, but its result cannot be written as JSON: {error}. It is: {_as_text(result)}"
+        ) from None
+
+
+def _as_plain(value: Any) -> Any:
+    """Return what stands in JSON for a value of a type that JSON lacks: a list, its attributes, or else its repr."""
+    kind = type(value)
+    if hasattr(kind, "tolist"):  # An array, or one of NumPy's numbers.
+        return value.tolist()
+    if hasattr(kind, "model_dump"):  # A model of pydantic.
+        return value.model_dump()
+    if isinstance(value, deque):
+        return list(value)
+    return repr(value) if has_repr(value) else attributes_of(value)

@@ -1,0 +1,134 @@
+"""``concoord lock``: run a program while this process holds a lock, or a permit of a semaphore."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import queue
+import shutil
+import sys
+import threading
+from pathlib import PurePath
+from typing import Any
+
+from concoord_ray.api import shipped
+from concoord_ray.api.handle import Handle
+from concoord_ray.cli.options import OBJECT_OR_KEY_HELP, add_command, add_number, existing_plan, find_handle
+from concoord_ray.cli.program import GRACE_S, running
+from concoord_ray.client_on_ray.ray_connection import connect
+from concoord_ray.errors import (
+    CallTimeout,
+    ConcoordError,
+    ConfigurationError,
+    GrantLost,
+    NoSuchObject,
+    ObjectExists,
+)
+
+#: The variable in which the program gets its fencing token.
+TOKEN_VARIABLE = "CONCOORD_FENCING_TOKEN"
+_USAGE = "concoord lock [options] OBJECT -- COMMAND [ARG ...]"
+
+
+def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
+    """Add the subcommand. ``main`` puts the words after "--" into the option ``program``."""
+    parser = add_command(
+        subparsers,
+        anywhere,
+        "lock",
+        _lock,
+        usage=_USAGE,
+        help="run a program under a lock or a semaphore",
+        description="Wait for a lock, run a program, and release the lock. The lock is created if it does not exist. "
+        f"The program gets this command's signals, and a lock's fencing token in ${TOKEN_VARIABLE}. If the lock is "
+        f"lost, it gets SIGTERM, and SIGKILL {GRACE_S:g} s later. It never outlives this command. The exit code is "
+        "the program's, or 1 if the lock was lost or did not come in time.",
+    )
+    parser.add_argument("object", metavar="OBJECT", help=OBJECT_OR_KEY_HELP)
+    parser.add_argument("misplaced", nargs="*", default=[], help=argparse.SUPPRESS)
+    add_number(parser, "--permits", int, (1, 1_000_000), "use a semaphore, which lets so many programs run at once")
+    add_number(parser, "--timeout", float, (0, 31_536_000), "give up if the lock is not free by then; 0 does not wait")
+    parser.set_defaults(reserves_stdout=True)
+
+
+def _lock(options: argparse.Namespace) -> int:
+    """Run the program under the lock, and return its exit code."""
+    if options.misplaced or not options.program:
+        raise ConfigurationError(f"Write the program after two dashes: {_USAGE}")
+    if shutil.which(options.program[0]) is None:
+        raise ConfigurationError(f"There is no program {options.program[0]!r} that you may run. Check its path.")
+    environment = dict(os.environ)  # Connecting sets variables that are not meant for the program.
+    connect(options.address)
+    # 'concoord ps' shows the name. It has none of the program's arguments, which may be secret.
+    grant = _find_or_create(options).holding(options.timeout, name=PurePath(options.program[0]).name)
+    if not grant.acquire():
+        raise CallTimeout(
+            f"{options.object!r} was not free within {options.timeout:g} s, so the program was not run. "
+            f"'concoord ps' shows who holds it."
+        )
+    if (token := getattr(grant, "token", None)) is not None:  # A semaphore has none.
+        environment[TOKEN_VARIABLE] = str(token)
+    losses: queue.SimpleQueue[str] = queue.SimpleQueue()
+    threading.Thread(target=_await_loss, args=(grant, losses), name="concoord-lost", daemon=True).start()
+    with running(options.program, environment, options.results) as program:
+        exit_code = program.wait(until=lambda: not losses.empty())
+        if exit_code is None:
+            raise GrantLost(f"{options.object!r} was lost, so the program was stopped: {losses.get()}")
+    _release(grant, options.object)
+    return exit_code
+
+
+def _find_or_create(options: argparse.Namespace) -> Any:
+    """Return the handle of the lock or semaphore. Raises ConfigurationError if the object is of another kind."""
+    existing_plan(options.name)
+    try:
+        handle = find_handle(options)
+    except NoSuchObject:
+        # Nobody can choose an id. A lock that is named like a key would not exclude those who use the family later.
+        if options.object.startswith("#") or options.object.endswith("]"):
+            raise
+        handle = _create(options)
+    info = handle.concoord_info()
+    if info.is_family:
+        raise ConfigurationError(f"{info.name!r} is a family. Name one of its keys, as in '{info.name}[17]'.")
+    if not {"holding", "lost", "release"} <= info.methods.keys():
+        raise ConfigurationError(f"{options.object!r} is a {info.class_name}, not a lock or semaphore. Name another.")
+    # A program that expects to be one of two must not run as one of ten.
+    permits = info.given.get("value") if "resize" in info.methods else None
+    if options.permits is not None and permits != str(options.permits):
+        kind = f"a {info.class_name}" if permits is None else f"a semaphore that was created with {permits} permits"
+        raise ConfigurationError(f"{options.object!r} is {kind}. Leave out --permits to use it, or name another.")
+    return handle
+
+
+def _create(options: argparse.Namespace) -> Handle[Any]:
+    """Create the lock or semaphore, or return the object that another process has just created under that name."""
+    cls, arguments = ("Lock", ()) if options.permits is None else ("Semaphore", (options.permits,))
+    try:
+        handle: Handle[Any] = (
+            getattr(shipped, cls).options(name=options.object, ensemble=options.name).remote(*arguments)
+        )
+    except ObjectExists:
+        return find_handle(options)
+    return handle
+
+
+def _await_loss(grant: Any, losses: queue.SimpleQueue[str]) -> None:
+    """Wait until the grant has ended, and put the reason into ``losses``."""
+    try:
+        is_taken = grant.lost()
+    except Exception as error:  # Nobody watches the grant any more, so the program must not go on.
+        losses.put(str(error))
+    else:
+        taken = "it was taken away or deleted, or this process could not reach the ensemble for too long."
+        losses.put(taken if is_taken else "another process has released it.")
+
+
+def _release(grant: Any, name: str) -> None:
+    """Release the grant after the program has ended. Raises GrantLost if it had not lasted until now."""
+    try:
+        grant.release()
+    except GrantLost as error:
+        raise GrantLost(f"{name!r} was lost, perhaps before the program ended: {error}") from None
+    except ConcoordError as error:  # The program has done its work, so its exit code still counts.
+        print(f"concoord lock: {name!r} stays held until this process's session ends: {error}", file=sys.stderr)

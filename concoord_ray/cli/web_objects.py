@@ -1,0 +1,83 @@
+"""The list of all objects on the page of ``concoord web``, and the view of one.
+
+The list comes a page at a time, and only the objects on that page are measured. Every read is short, so the ensemble's
+other calls go on between them. Viewers take turns, so that many cost the ensemble no more than one busy viewer.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import threading
+from itertools import islice
+from typing import Any
+
+import msgspec
+
+from concoord_ray.api.lookup import reader_of
+from concoord_ray.cli.inspect import report_as_text, report_on
+from concoord_ray.client.pagination import list_all
+from concoord_ray.errors import NoSuchObject
+from concoord_ray.protocol.commands import DescribeObject, ListObjects
+from concoord_ray.protocol.reports import MOST_BYTES, ListedObject, ObjectReport, decode_report, has_text
+
+PAGE_ROWS = 20
+_HIDDEN = "hidden"
+
+
+class ObjectBrowser:
+    """Answers the page's questions about the objects of one ensemble."""
+
+    def __init__(self, name: str, limit: int) -> None:
+        """``limit`` is as for ``concoord inspect``."""
+        self._name = name
+        self._limit = limit
+        self._read = reader_of(name)
+        self._turn = threading.Lock()
+
+    def page(self, wanted: str, after: int) -> dict[str, Any]:
+        """Return the next objects above the id ``after`` that have ``wanted`` in their name or class, in any case."""
+        with self._turn:
+            rows = list_all(self._read, ListObjects(unnamed=True, after=after, details=True, containing=wanted))
+            objects = (msgspec.convert(row, ListedObject) for _, row in rows)
+            matching = (each for each in objects if has_text(each, wanted))  # An ensemble of 0.6.0 sends all.
+            found = list(islice(matching, PAGE_ROWS + 1))
+            shown = found[:PAGE_ROWS]
+            return {
+                "rows": [row for each in shown if (row := self._row_of(each)) is not None],
+                "next": shown[-1].object_id if len(found) > PAGE_ROWS else None,
+            }
+
+    def text_of(self, object_id: int, *, with_values: bool) -> str:
+        """Return what ``concoord inspect`` prints for an object. Raises NoSuchObject."""
+        with self._turn:
+            report = report_on(object_id, self._name, self._limit)
+        return report_as_text(report if with_values else _without_values(report))
+
+    def _row_of(self, listed: ListedObject) -> dict[str, Any] | None:
+        """Return an object's row with its size, or None if it was deleted just now."""
+        try:
+            report = decode_report(self._read(DescribeObject("", 1, listed.object_id, only_size=True)))
+        except NoSuchObject:
+            return None
+        is_too_large = report.size_bytes is None and not report.fault and report.text != "<quarantined>"
+        return {
+            "object_id": listed.object_id,
+            "name": listed.name,
+            "class_name": listed.class_name,
+            "is_family": report.info.is_family,
+            "size_bytes": report.size_bytes,
+            "least_bytes": MOST_BYTES if is_too_large else None,
+        }
+
+
+def _without_values(report: ObjectReport) -> ObjectReport:
+    """Return a report without the texts that may show the object's state. The message of an exception may too."""
+    failure = report.timer_failure
+    return dataclasses.replace(
+        report,
+        text="",
+        state=(),
+        n_state=0,
+        fault=report.fault and _HIDDEN,
+        timer_failure=failure and dataclasses.replace(failure, traceback=_HIDDEN),
+    )

@@ -1,0 +1,110 @@
+"""``concoord call``: its arguments, results and errors."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+import concoord_ray as concoord
+from concoord_ray.cli.call import parse_arguments
+from tests.cli.conftest import Shell
+
+
+@dataclass
+class Receipt:
+    total: int
+    tags: set[str]
+
+
+class Customer:
+    def __init__(self) -> None:
+        self.city = "Ithaca"
+
+
+class Order:
+    def __init__(self) -> None:
+        self.by = ""
+
+    def approve(self, by: str = "nobody") -> str:
+        self.by = by
+        return f"approved by {by}"
+
+    def parts(self) -> list[Any]:
+        return [Receipt(3, {"tea"}), Customer()]
+
+    def loop(self) -> list[Any]:
+        looped: list[Any] = []
+        looped.append(looped)
+        return looped
+
+    def fail(self) -> None:
+        raise concoord.NoSuchObject("no to= here")
+
+
+@pytest.fixture
+def orders(concoord_local: object) -> Any:
+    return concoord.replicated(Order).options(name="orders").keyed()
+
+
+def test_arguments_are_json_or_strings() -> None:
+    words = ["true", "-5", '"17"', "007", "NaN", "", "http://a?b=c", '"a=b"', '{"a": [null]}', "by=ann", "n=2", "q=a=b"]
+    args = [True, -5, "17", "007", "NaN", "", "http://a?b=c", "a=b", {"a": [None]}]
+    assert parse_arguments(words) == (args, {"by": "ann", "n": 2, "q": "a=b"})
+
+
+@pytest.mark.parametrize(("words", "text"), [(["{a: 1}"], "begins like JSON"), (["a=1", "a=2"], "given twice")])
+def test_doubtful_arguments_are_refused(words: list[str], text: str) -> None:
+    with pytest.raises(concoord.ConfigurationError, match=text):
+        parse_arguments(words)
+
+
+def test_a_flag_is_set_and_read(shell: Shell) -> None:
+    flags = concoord.Map.options(name="flags").remote()
+    assert shell("call", "flags", "set", "beta", "true") == (0, "", "")
+    assert flags.get("beta") is True
+    assert shell("call", "flags", "get", "beta") == (0, "True\n", "")
+    assert shell("call", "#1", "get", "beta", "--json") == (0, "true\n", "")
+    assert shell("call", "flags", "get", "gamma", "--json") == (0, "null\n", "")
+    assert shell("call", "1", "size")[0] == 2, "a plain number is a name"
+
+
+@pytest.mark.parametrize(("text", "key"), [("17", 17), ("'17'", "17"), ('"a"', "a"), ("a b", "a b"), ("007", "007")])
+def test_the_first_call_of_a_key_creates_its_object(shell: Shell, orders: Any, text: str, key: Any) -> None:
+    assert shell("call", f"orders[{text}]", "approve", "by=ann") == (0, "approved by ann\n", "")
+    assert list(orders.keys()) == [key]
+
+
+def test_results_of_users_classes_are_printed_as_json(shell: Shell, orders: Any) -> None:
+    _, output, _ = shell("call", "orders[1]", "parts", "--json")
+    assert json.loads(output) == [{"total": 3, "tags": ["tea"]}, {"city": "Ithaca"}]
+    exit_code, output, errors = shell("call", "orders[1]", "loop", "--json")
+    assert (exit_code, output) == (1, "")
+    assert "The call was executed" in errors
+    assert "It is: [<Recursion" in errors
+
+
+def test_any_exception_of_the_method_gives_exit_code_1_and_its_own_traceback(shell: Shell, orders: Any) -> None:
+    exit_code, output, errors = shell("call", "orders[1]", "fail")
+    assert (exit_code, output) == (1, "")
+    assert errors.count("  File ") == 1
+    assert errors.endswith("NoSuchObject: no to= here\n")
+
+
+@pytest.mark.parametrize(
+    ("words", "text"),
+    [
+        (["orders[1]", "aprove"], "Did you mean 'approve'? Its methods: approve, fail, loop, parts."),
+        (["orders[1]", "name"], "no public method 'name'"),
+        (["orders", "approve"], "Name one of its keys"),
+        (["books", "holding"], "use 'concoord lock'"),
+        (["odrers[1]", "approve"], "No object is called 'odrers[1]'. 'concoord ls --name "),
+    ],
+)
+def test_a_wrong_object_or_method_gives_exit_code_2(shell: Shell, orders: Any, words: list[str], text: str) -> None:
+    concoord.Lock.options(name="books").remote()
+    exit_code, output, errors = shell("call", *words)
+    assert (exit_code, output) == (2, "")
+    assert text in errors

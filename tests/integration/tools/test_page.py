@@ -1,0 +1,109 @@
+"""The page of ``concoord web`` in a real browser."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+import ray
+
+import concoord_ray as concoord
+from concoord_ray.cli.web_objects import PAGE_ROWS
+from tests.integration.tools.test_operator import running
+from tests.integration.waiting import until
+from tests.support.browser import Browser, chromium
+
+pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.usefixtures("ensemble")]
+
+MARKUP = "<img src=x onerror='document.title=1'></b><script>document.title=1</script>"
+#: For the browser this domain is the test's machine, as after DNS rebinding.
+OTHER_SITE = "other.example"
+
+
+@pytest.fixture(scope="module")
+def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    with chromium(tmp_path_factory.mktemp("browser"), f"--host-resolver-rules=MAP {OTHER_SITE} 127.0.0.1") as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def url(cluster: str, ensemble: object, browser: Browser) -> Iterator[str]:
+    with running(cluster, "web", "-p", "0", "--limit", "100") as process:
+        assert process.stdout is not None
+        yield next(word for word in process.stdout.readline().split() if word.startswith("http"))
+
+
+def filter_by(browser: Browser, url: str, text: str) -> None:
+    browser.open(url)
+    until(lambda: browser.texts("#objects:not([hidden])"))
+    browser.type("#filter", text)
+
+
+def test_markup_in_names_and_values_is_shown_as_text(browser: Browser, url: str) -> None:
+    name = f"page {MARKUP}"
+    concoord.Map.options(name=name).remote({MARKUP: MARKUP})
+    filter_by(browser, url, "page <IMG")
+    until(lambda: browser.texts("#rows b") == [name])
+    _, class_name, size = browser.texts("#rows button > *")
+    assert (class_name, size.split()[1]) == ("Map", "bytes")
+    browser.click("#rows button")
+    until(lambda: "State:" in browser.texts("#view-text")[0])
+    assert browser.texts("#view-name") == [name]
+    assert browser.texts("#view-text")[0].endswith(f"  {MARKUP!r}")
+    assert browser.texts("img, main script, dialog script") == []
+
+
+def test_the_keys_of_a_family_come_in_pages(browser: Browser, url: str) -> None:
+    hits = concoord.Counter.options(name="page hits").keyed()
+    for key in range(PAGE_ROWS + 2):
+        hits[key].increment()
+    names = [f"page hits[{key}]" for key in range(PAGE_ROWS + 2)]
+    filter_by(browser, url, "page hits[")
+    until(lambda: browser.texts("#rows b") == names[:PAGE_ROWS] and browser.texts("#next:enabled"))
+    browser.click("#next")
+    until(lambda: browser.texts("#rows b") == names[PAGE_ROWS:])
+    assert browser.texts("#next:enabled") == []
+    browser.click("#previous")
+    until(lambda: browser.texts("#rows b") == names[:PAGE_ROWS])
+    concoord.delete(hits)
+
+
+def test_a_call_that_awaits_is_shown_by_its_caller_and_the_name_of_the_file(browser: Browser, url: str) -> None:
+    class Gate:
+        async def enter(self) -> None:
+            await asyncio.Event().wait()
+
+    gate = concoord.replicated(Gate).remote()
+    ref = gate.enter.remote()
+    browser.open(url)
+    (row,) = until(lambda: [text for text in browser.texts("#uses li") if "Gate.enter" in text])
+    assert "Gate.enter at test_page.py:" in row
+    assert str(Path(__file__).parent) not in row
+    assert not any("Gate.enter" in title for title in browser.texts("#uses b"))
+    ray.cancel(ref)
+
+
+def test_another_site_cannot_read_values(browser: Browser, url: str, tmp_path: Path) -> None:
+    secrets = concoord.Map.options(name="page secrets").remote({"password": "swordfish"})
+    path = f"object?id={concoord.inspect(str(secrets.name)).info.object_id}"
+    read = "return fetch(arguments[0]).then(answer => answer.text(), error => error.name)"
+    browser.open(url)
+    assert "swordfish" in browser.run(read, path)
+
+    browser.open(f"http://{OTHER_SITE}:{urlsplit(url).port}/{path}")
+    assert browser.texts("body")[0].strip() == "This page is for this machine alone."
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=str(tmp_path))) as site:
+        threading.Thread(target=site.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            for host in (OTHER_SITE, "127.0.0.1"):
+                browser.open(f"http://{host}:{site.server_port}/")
+                assert browser.run(read, url + path) == "TypeError"
+        finally:
+            site.shutdown()
