@@ -51,6 +51,8 @@ ADDITIONS: dict[str, Addition] = {
         Addition("0.7.0", "acquire(detach=True)"),
     ),
     "Cancel.regains_lock": Addition("0.7.0", ""),
+    "DescribeObject.only_size": Addition("0.7.0", ""),
+    "ListObjects.containing": Addition("0.7.0", ""),
 }
 
 

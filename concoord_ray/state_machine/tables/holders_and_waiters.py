@@ -224,7 +224,7 @@ def find_obstacle(primitive: Primitive, describe: Callable[[int], str]) -> Timed
     line = f" at {site.file}:{site.line}" if site is not None and site.file else ""
     text = (
         f"The call of {waiter.method} by session {waiter.session} ({describe(waiter.session)}){line} {reason}. All "
-        f"later calls wait behind it. Cancel that call, or raise the total with resize()."
+        f"later calls wait behind it. Cancel that call, or raise the total with the semaphore's resize method."
     )
     return TimedNote(text, from_ns=waiter.parked_at_ns + _OBSTACLE_AFTER_NS)
 
