@@ -1,4 +1,4 @@
-"""Second names of modules: ConCoord's, for objects that were written for it, and those in ``former_modules``.
+"""Second names of modules: ConCoord's, for objects that were written for it.
 
 ``import concoord`` gives this package, and ``concoord.threadingobject.dsemaphore`` gives the module that has
 ``DSemaphore``. ``concoord.object.bank`` gives ``classic.samples``. No module is loaded twice. This works in every
@@ -17,8 +17,6 @@ from importlib.util import find_spec
 from types import ModuleType
 
 from typing_extensions import override
-
-from concoord_ray.former_modules import RENAMED
 
 _PACKAGE = __name__.partition(".")[0]
 
@@ -41,7 +39,7 @@ class _AliasLoader(Loader):
 
 
 class AliasFinder(MetaPathFinder):
-    """Finds ``concoord`` and its modules, and this package's renamed modules.
+    """Finds ``concoord`` and its modules.
 
     It must come first in ``sys.meta_path``, because Python's own finders would load the files a second time.
     """
@@ -61,8 +59,6 @@ class AliasFinder(MetaPathFinder):
     def _resolve(self, alias: str) -> str | None:
         """Return the real name of a module, or None if ``alias`` is no second name of one of ours."""
         top, _, inner = alias.partition(".")
-        if top == _PACKAGE and inner in RENAMED:
-            return f"{_PACKAGE}.{RENAMED[inner]}"
         if top != "concoord":
             return None
         # A submodule is ours if the imported ``concoord`` is this package.

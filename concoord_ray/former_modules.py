@@ -1,10 +1,10 @@
 """The former modules of functions and classes that have moved, under which pickles still name them.
 
-A pickle names a function or class by its module. A stored class may be older than the move, and release 0.5.0 still
-writes the former names: for the relay of Ray Client, for the tasks of ``recover``, and in a decorated class.
+A pickle names a function or class by its module. A stored class keeps its bytes from one release to the next, so it may
+be older than the move. The former modules use ``find_moved`` as their ``__getattr__``.
 
-Ray reads some of these pickles, so the names must be importable. ``aliases`` supplies the modules that are
-gone, and those that still exist use ``find_moved`` as their ``__getattr__``. This release writes only present names.
+The last release and this one write only present names. If you move something that goes to a task or an actor of the
+last release, that release must find it too (``tests/formats/test_former_modules.py``).
 """
 
 from __future__ import annotations
@@ -34,17 +34,7 @@ MOVED: dict[str, dict[str, str]] = {
         "resume": "api.resuming",
     },
     "api.recovery": {"backup": "api.backups", "restore": "api.restoring"},
-    "cluster.gcs": {"Plan": "cluster.run_plan", "Rescued": "cluster.run_plan"},
     "pickling.code_versions": {"StateProperty": "pickling.function_caches", "_new_cache": "pickling.function_caches"},
-}
-#: The modules that are gone, each with the one that has its pickled names now.
-RENAMED = {
-    "api.restarting": "api.restart_members",
-    "caller": "client_on_ray",
-    "caller.object_refs": "client_on_ray.object_refs",
-    "caller.relay": "client_on_ray.relay",
-    "disk.files": "disk.snapshot_format",
-    "disk.log_files": "disk.decided_log_files",
 }
 
 

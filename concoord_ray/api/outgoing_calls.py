@@ -10,7 +10,7 @@ import msgspec
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, connection_to, in_cluster, stand_in
 from concoord_ray.cluster import dispatchers, gcs
 from concoord_ray.cluster.run_plan import Plan
-from concoord_ray.errors import ConcoordError, NoSuchObject, OtherVersion
+from concoord_ray.errors import ConcoordError, NoSuchObject
 from concoord_ray.protocol.callers import job_id_of
 from concoord_ray.protocol.commands import DescribeOutgoing, Enlist
 from concoord_ray.protocol.outgoing import OutgoingSummary
@@ -27,7 +27,7 @@ def enlist(connection: EnsembleConnection, object_id: int) -> None:
 
     That cannot wait for the first call: this job may have ended by then, and Ray would have deleted its files.
     """
-    with suppress(OtherVersion, NoSuchObject):  # An older ensemble refuses the call itself, if there ever is one.
+    with suppress(NoSuchObject):
         _start(connection, [connection.client.call(Enlist(object_id))])
 
 
@@ -60,11 +60,8 @@ def _start(connection: EnsembleConnection, jobs: list[str]) -> None:
 
 
 def read_summary(connection: EnsembleConnection, timeout_s: float | None = None) -> OutgoingSummary:
-    """Ask the leader about outgoing calls and refs. An ensemble of the last release has none."""
-    try:
-        answer = connection.client.call(DescribeOutgoing(), readonly=True, timeout_s=timeout_s)
-    except OtherVersion:
-        return OutgoingSummary()
+    """Ask the leader about outgoing calls and refs."""
+    answer = connection.client.call(DescribeOutgoing(), readonly=True, timeout_s=timeout_s)
     return msgspec.msgpack.decode(answer, type=OutgoingSummary)
 
 

@@ -145,7 +145,7 @@ class CallTracker(LeaderConnection):
         self._gateways_news = Serving()
         #: The ``QUEUED`` calls: those that wait for ObjectRefs, for their turn or a session, and for a retry.
         self._held_calls = HeldCalls()
-        self._order = CallOrder(may_reads_follow=lambda: not self.requests.is_other_release)  # Not with 0.5.0.
+        self._order = CallOrder()
         self._overloaded: dict[PendingCall, None] = {}
         #: The calls that are ``SENT``, ``ANSWERED`` and ``CANCELLING``.
         self._sent: dict[Key, PendingCall] = {}

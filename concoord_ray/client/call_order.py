@@ -26,7 +26,6 @@ from __future__ import annotations
 
 import heapq
 from collections import OrderedDict
-from collections.abc import Callable
 
 from concoord_ray.client.pending_call import GIVES_BACK, MAY_SAVE, PARKS, PendingCall
 from concoord_ray.protocol.commands import Call
@@ -38,9 +37,7 @@ _Calls = OrderedDict[PendingCall, None]
 class CallOrder:
     """The calls that wait to be sent, and the pipelined calls that were sent and may not have had their turn."""
 
-    def __init__(self, may_reads_follow: Callable[[], bool]) -> None:
-        """``may_reads_follow`` returns whether the leader heeds the ``Entry.after`` of a read."""
-        self._may_reads_follow = may_reads_follow
+    def __init__(self) -> None:
         #: Whether there is no such call, so that a new call cannot overtake any. Any thread may read this.
         self.is_clear = True
         #: The ``place`` of the call that was made last, and of the write or pipelined read that was sent last.
@@ -200,7 +197,7 @@ class CallOrder:
             if not self._writes:
                 return True
             # Only one read is tried: if it comes too soon, any behind it would run in vain.
-            return not self._reads and not _is_shipped(call) and self._may_reads_follow()
+            return not self._reads and not _is_shipped(call)
         if self._reads:
             return False
         # A call that was put back waits for the later ones that are under way, so that ``_writes`` stays sorted.

@@ -153,7 +153,7 @@ class GatewayRole(LeaderConnection):
         super().connected(member)
         if member.role is Role.CLIENT and self._greeting is not None:
             self._clients[member] = time.monotonic()
-            serving = Serving(self.leader, self.requests.leading, has_receipts=True)
+            serving = Serving(self.leader, self.requests.leading)
             self.messenger.send(member, serving if self._greeting == Serving() else self._greeting)
 
     @override

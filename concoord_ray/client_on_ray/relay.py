@@ -111,7 +111,7 @@ class RelayActor:
     ) -> list[Any]:
         """Start a gateway's ``collect``, and return its ref, in a list. ``next_event`` says what becomes of it.
 
-        ``has_receipts`` is ignored. Callers pass it because a relay of release 0.5.0 needs it.
+        ``has_receipts`` is ignored. Callers of the last release pass it.
         """
         del has_receipts
         loop = asyncio.get_running_loop()
@@ -186,7 +186,7 @@ class Relay:
     def collect(self, gateway: Any, is_unseen: Callable[[BaseException | None], bool]) -> ray.ObjectRef[Any]:
         """Return the ref of a gateway's ``collect``. The relay owns it, and the caller has to ``follow`` it."""
         ref: ray.ObjectRef[Any]
-        (ref,) = self._wait(self._actor.collect.options(max_task_retries=-1), gateway, is_unseen, has_receipts=True)
+        (ref,) = self._wait(self._actor.collect.options(max_task_retries=-1), gateway, is_unseen)
         return ref
 
     def follow(self, key: str, resolved: Resolved, dropped: Callable[[], None], run: Callable[[Any], None]) -> None:

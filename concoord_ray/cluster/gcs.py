@@ -39,7 +39,6 @@ from concoord_ray.cluster.layout import Layout
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, OtherVersion
-from concoord_ray.former_modules import find_moved
 from concoord_ray.net.handshake import PROTOCOL_VERSION
 from concoord_ray.paxos.messages import Member, Role, View, ordinal_of
 from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE, UNNAMED, is_older
@@ -561,9 +560,3 @@ def _gateway_key(plan: Plan, index: int | str) -> str:
 
 def _origin_key(plan: Plan) -> str:
     return f"origin:{plan.name}:{plan.run_id}"
-
-
-if not TYPE_CHECKING:  # Type checkers would otherwise accept any name of this module.
-
-    def __getattr__(name: str) -> object:
-        return find_moved(__name__, name)

@@ -217,7 +217,7 @@ class Votes(msgspec.Struct, frozen=True):
     format: int = 0
     #: If that was an earlier release: ``OlderLog.needed_below`` of its votes.
     needed_below: int = 0
-    #: The format of the release that has read the data; 0 for 0.5.0. For its own data, ``needed_below`` stays 0.
+    #: The format of the release that has read the data. For its own data, ``needed_below`` stays 0.
     reader_format: int = 0
 
     @property

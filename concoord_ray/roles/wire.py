@@ -105,7 +105,7 @@ class Serving(msgspec.Struct, frozen=True, array_like=True, tag=46, tag_field="t
     leader: Member | None = None
     #: That replica's announcement.
     leading: Leading | None = None
-    #: Always set. Without it, a caller of release 0.5.0 would use no receipts (``client_on_ray.gateway_refs``).
+    #: Ignored. Gateways of the last release send it, so the position is taken.
     has_receipts: bool = False
 
 

@@ -30,7 +30,7 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.decoding import decode_command
-from concoord_ray.protocol.version_compatibility import LAST_RELEASE, OLDEST_CALLER, RELEASE
+from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations
 from tests.client.test_call_lifecycle import SESSION, Process
@@ -164,17 +164,6 @@ def test_a_read_that_was_tried_too_soon_waits_for_the_writes_reply(caller: Calle
     assert (caller.out(), caller.after("r1")) == (["r1"], [])
 
 
-def test_no_read_is_tried_behind_a_write_with_a_leader_of_the_last_release(caller: Caller) -> None:
-    for name in ("w1", "r1", "w2"):
-        caller.make(name, about=USERS)
-    caller.out()
-    caller.receive(NotLeader(None, has_quorum=True))
-    caller.receive(Leading(LAST_RELEASE, LAST_RELEASE))
-    for name in ("w1", "r1", "w2"):
-        assert caller.out() == [name]
-        caller.reply(name)
-
-
 def test_a_read_that_is_answered_before_an_earlier_one_is_made_again(caller: Caller) -> None:
     calls = [caller.make(name) for name in ("r1", "r2", "r3", "w1")]
     caller.out()
@@ -269,7 +258,7 @@ def test_a_call_that_is_sent_again_is_not_overtaken_by_the_next(caller: Caller) 
 
 def test_a_pipelined_read_that_was_not_sent_is_not_early() -> None:
     read = PendingCall(Call(1, "r1", "1", b""), readonly=True, is_blocked=False)
-    assert not CallOrder(lambda: True).is_early(read)
+    assert not CallOrder().is_early(read)
 
 
 def test_a_write_that_came_too_early_is_sent_again_behind_the_refused_one(caller: Caller) -> None:

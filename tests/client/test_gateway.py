@@ -75,7 +75,7 @@ async def test_a_shutdown_tells_clients_and_fails_what_they_leave(sent: Sent, mo
     one.receive(CLIENT, [Post("b", FIVE)])
     await one.leave()
     one.connected(OTHER)
-    assert sent == [(CLIENT, Serving(has_receipts=True)), (CLIENT, ShuttingDown()), (OTHER, ShuttingDown())]
+    assert sent == [(CLIENT, Serving()), (CLIENT, ShuttingDown()), (OTHER, ShuttingDown())]
     assert await one.collect("b") == 5
     for early_or_late in (waiting, one.collect("c")):
         with pytest.raises(OutcomeUnknown):
@@ -97,7 +97,7 @@ def test_a_gateway_without_clients_retires_unless_its_own_node_has_members(
     one.tick(time.monotonic() + 2 * LONG_S)
     one.connected(OTHER)
     assert one.has_retired.is_set() is retires
-    assert ((OTHER, Serving(has_receipts=True)) not in sent) is retires
+    assert ((OTHER, Serving()) not in sent) is retires
 
 
 def test_a_gateway_opens_a_session_and_the_first_call_follows_the_handshake(sent: Sent) -> None:

@@ -190,14 +190,14 @@ def test_an_object_stays_replicated_by_state(path: Path) -> None:
     assert [made.copy.objects for made in machine.take_applied().events_of(CopyMade)] == [(ids["dice"],)]
 
 
-@each_of([path for path in OF_THIS_RELEASE if path in OURS])
+@each_of(OURS)
 def test_plain_objects_keep_their_hashes_and_a_call_its_generator_and_context(path: Path) -> None:
     holder, ids = resumed(path)
     assert holder.call(ids["theatre"], "has_its_order") is True
     assert list(map(result, holder.send(calling(ids["theatre"], "charge", "2.665")))) == [None, ("2.67", 0)]
 
 
-@each_of([path for path in OF_THIS_RELEASE if path in OURS])
+@each_of(OURS)
 def test_the_next_dispatcher_gets_only_the_unfinished_call(path: Path) -> None:
     dispatcher, ids = resumed(path)
     term = result(dispatcher.ask(Attach("", "here")))
@@ -263,8 +263,7 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
         visits: Any = concoord.upgrade(here._handle(here.executor.objects.find("visits")), app.Visit)
         assert visits[17].greet()[0] == "welcome 17"
         for cls in (app.Kitchen, app.Codes, app.Dice, app.Theatre, app.Courier):
-            if (info := here.executor.objects.find(cls.__name__.lower())) is not None:  # Format 5 lacks the last two.
-                concoord.upgrade(here._handle(info), cls)
+            concoord.upgrade(here._handle(here.executor.objects.find(cls.__name__.lower())), cls)
         again = StateMachine(here.client.boot.ensemble)
         again.restore(here.executor.snapshot())
         assert len(again.objects.instances()) == len(again.objects)

@@ -20,20 +20,20 @@ from tests.support.last_release import unpack_last_release
 
 #: The functions and classes that go by name to a Ray task, or to the relay of Ray Client, and back.
 SENT = (
-    "api.decorator:_Copying",
+    "api.creation:_Copying",
     "api.ensemble:_shut_down",
     "api.ensemble:start_or_attach",
     "api.health:gather_status",
     "api.resizing:resize",
-    "caller.object_refs:_is_unseen",
-    "caller.relay:RelayActor",
-    "caller.relay:_as_ray_raises",
+    "client_on_ray.object_refs:_is_unseen",
+    "client_on_ray.relay:RelayActor",
+    "client_on_ray.relay:_as_ray_raises",
     "cluster.environment:start_gateway",
-    "cluster.gcs:Plan",
-    "cluster.gcs:Rescued",
+    "cluster.run_plan:Plan",
+    "cluster.run_plan:Rescued",
     "cluster.settings:check_implicit_start",
-    "disk.files:OtherFormat",
-    "disk.log_files:read_saved",
+    "disk.snapshot_format:OtherFormat",
+    "disk.decided_log_files:read_saved",
 )
 #: Loads our pickles, and answers with its own of these names and of all public ones.
 _IN_LAST_RELEASE = """

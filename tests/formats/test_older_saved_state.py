@@ -290,7 +290,8 @@ def test_a_node_with_the_last_release_cannot_vouch_for_its_votes(
     stopped.write(OF_A_CRASH["a call"])
     ((node, data),) = stopped.scan()
     as_it_reports = {
-        index: votes and replace(votes, reader_format=0, needed_below=0) for index, votes in data.acceptors.items()
+        index: votes and replace(votes, reader_format=LAST_FORMAT, needed_below=0)
+        for index, votes in data.acceptors.items()
     }
     monkeypatch.setattr(stopped, "scan", lambda: [(node, replace(data, acceptors=as_it_reports))])
     with pytest.raises(ConfigurationError, match=f"Install concoord_ray {RELEASE} on every node"):
