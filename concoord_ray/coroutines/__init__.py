@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from concoord_ray.coroutines.loop import Callback, running
     from concoord_ray.coroutines.lost_values import drop_unpicklable
     from concoord_ray.coroutines.pickles import Vanished
-    from concoord_ray.coroutines.tasks import CallTask, Tasks, cancel_unless_begun, is_of_one_object, task_of
+    from concoord_ray.coroutines.tasks import CallTask, Tasks, task_of
     from concoord_ray.coroutines.upgrades import NewCode
 
 #: All that the state machine uses, with its modules. They are imported on first use, since importing asyncio would slow
@@ -48,8 +48,6 @@ _MODULES = {
     "CallTask": "tasks",
     "Tasks": "tasks",
     "task_of": "tasks",
-    "cancel_unless_begun": "tasks",
-    "is_of_one_object": "tasks",
     "NewCode": "upgrades",
     "Frame": "frames",
     "Vanished": "pickles",
@@ -64,9 +62,8 @@ __all__ = [
     "NewCode",
     "Tasks",
     "Vanished",
-    "cancel_unless_begun",
     "drop_unpicklable",
-    "is_of_one_object",
+    "is_task_or_pending_future",
     "reducer_of",
     "running",
     "task_of",
@@ -78,6 +75,14 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     globals()[name] = getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
     return globals()[name]
+
+
+def is_task_or_pending_future(value: Any) -> bool:
+    """Return whether a value leads to one object's tasks, or will once it is awaited."""
+    asyncio = sys.modules.get("asyncio")
+    if asyncio is None or not issubclass(type(value), asyncio.Future):
+        return False
+    return isinstance(value, asyncio.Task) or not value.done()
 
 
 def reducer_of(value: Any) -> Any:

@@ -79,8 +79,6 @@ class Task(Future, Owned):
     _n_refusals = 0
     #: During a step: the futures and tasks that it has made.
     new_futures: list[Future]
-    #: During a step: the futures and tasks that it has left in globals and the like, and has had a TypeError for.
-    _strays: Sequence[Any] = ()
 
     def __init__(self, owner: Tasks, coroutine: Any, method: str) -> None:
         super().__init__(loop=LOOP)
@@ -214,20 +212,15 @@ class Task(Future, Owned):
         try:
             context.run(self._advance, error, context)
         except asyncio.CancelledError as cancellation:
-            self._note_strays()
             asyncio.Future.cancel(self, next(iter(cancellation.args), None))
         except BaseException as failure:  # User code may raise anything.
             if is_out_of_memory(failure):
                 raise
-            self._note_strays()
             self._waits = asyncio_private.waits_for(self)
             asyncio.Future.set_exception(self, failure)
         finally:
             del self.new_futures
             asyncio_private.swap_current_task(LOOP, outer)
-        if self._strays:  # Only now, since a ``finally`` may have wanted to take them out itself.
-            del self._strays
-            current().effects.remove_strays(self.owner.object_id)
         if self.done():
             self.coroutine = None
             if self.context is not None:
@@ -258,8 +251,6 @@ class Task(Future, Owned):
     def _keep(self, context: Context) -> RefusedAwait | None:
         """Make the task that was just suspended fit for a snapshot, or return why its await has to be refused."""
         frames = self.frames
-        if text := self._note_strays():
-            return RefusedAwait(users_frame(frames), text)
         if context:
             kept = keep_context(frames, context)
             if isinstance(kept, RefusedAwait):
@@ -270,21 +261,7 @@ class Task(Future, Owned):
             self._n_refusals = 0
         return refusal
 
-    def _note_strays(self) -> str:
-        """Add to ``_strays``. Return the text of the error if there is a new one, and else ""."""
-        new = [
-            stray
-            for stray in current().effects.find_strays(self.owner.object_id)
-            if all(stray.value is not old for old in self._strays)
-        ]
-        if not new:
-            return ""
-        self._strays = [*self._strays, *(stray.value for stray in new)]
-        return str(new[0].text)
-
     def _finish(self, result: Any) -> None:
-        if text := self._note_strays():
-            raise TypeError(text)
         if self._must_cancel:  # It was cancelled during its last step.
             asyncio.Future.cancel(self, self._message)
         else:
@@ -533,18 +510,6 @@ class Tasks(Primitive):
 
 async def _await(awaitable: Any) -> Any:
     return await awaitable
-
-
-def is_of_one_object(value: Any) -> bool:
-    """Return whether a value leads to an object's tasks, or will once it is awaited."""
-    kind = type(value)
-    return issubclass(kind, (Task, Callback)) or (issubclass(kind, asyncio.Future) and not value.done())
-
-
-def cancel_unless_begun(value: Any) -> None:
-    """Cancel a value if it is a task that has not taken its first step."""
-    if isinstance(value, Task) and not any(frame.position for frame in value.frames):
-        value.cancel()
 
 
 def task_of(callback: Callback) -> Task | None:

@@ -180,9 +180,13 @@ class DroppingPickler(StatePickler):
             text = summary_of(error)
             is_refused = "cannot pickle" in text and f"{kind.__name__}' " in text
             if (is_refused or kind.__module__ in ("builtins", "_io")) and self._may_drop(obj):
-                self._dropped.append(kind)
-                return type(None), ()
+                return self._drop(obj)
             raise
+
+    def _drop(self, obj: Any) -> Any:
+        """Return the reduction that puts None in a value's place."""
+        self._dropped.append(type(obj))
+        return type(None), ()
 
     def _may_drop(self, obj: Any) -> bool:
         """Return whether an unpicklable value may be dropped. A subclass can protect some."""

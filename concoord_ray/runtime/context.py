@@ -563,12 +563,6 @@ class Effects(Protocol):
     def answer(self, waiter: Waiter, result: Any) -> None:
         """Answer the call of a waiter that was taken out of its queue."""
 
-    def find_strays(self, object_id: int) -> list[Any]:
-        """Return a ``Stray`` for each task or future that an object has left in a global or the like."""
-
-    def remove_strays(self, object_id: int) -> None:
-        """Take those out of their variables."""
-
     def changing_tasks(self) -> None:
         """Do ``changing`` for a task or a callback of the event loop, which ``migrate`` may change too."""
 

@@ -46,8 +46,7 @@ class ReadOnlyEffects(Effects):
     """The effects for code that may change nothing, such as a ``@readonly`` method. Every change raises TypeError."""
 
     changing = _refusal("acquire, release or wake")
-    find_strays = _passed_on("find_strays")
-    changing_tasks = remove_strays = _refusal("cancel a task or a callback")
+    changing_tasks = _refusal("cancel a task or a callback")
     next_token = _refusal("draw a token")
     new_ids = _refusal("draw ids")
     alarm = _refusal("set an alarm")

@@ -24,7 +24,6 @@ from concoord_ray.state_machine.tables.answers import run
 from concoord_ray.state_machine.tables.code_parts import DeepParts
 from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
 from concoord_ray.state_machine.tables.groups import Group
-from concoord_ray.state_machine.tables.method_calls import unless_strays
 from concoord_ray.state_machine.tables.user_code import Code
 
 #: No new round begins after this many steps, which take some 15 ms.
@@ -123,8 +122,6 @@ class CallbackRunner:
         self.resumed = None if task is None else task.owner.waiter_of(task)
         error = run(context, _call_and_drop_result, (callback.function, callback.args, callback.context))
         self.resumed = None
-        if task is None:
-            error = unless_strays(state.objects.record(object_id), context, error)
         state.clock.tick(object_id)
         if error is not None:
             kind = "callback" if task is None else "task"

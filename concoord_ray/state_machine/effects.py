@@ -41,7 +41,6 @@ from concoord_ray.state_machine.tables.inbound_references import InboundReferenc
 from concoord_ray.state_machine.tables.inner_values import places_in
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.sessions import Session
-from concoord_ray.state_machine.tables.stray_futures import find_strays, remove_strays
 
 #: How much of a cached result is pickled, to find out whether a snapshot can hold it.
 _TRIED_BYTES = 1 << 16
@@ -201,15 +200,6 @@ class LogEffects:
         if record.tasks is None:
             record.tasks = coroutines.Tasks(object_id)
         return record.tasks
-
-    def find_strays(self, object_id: int) -> list[Any]:
-        """Return the ``stray_futures`` in the variables of an object's code."""
-        record = self.state.objects.record(object_id)
-        return [] if record is None else find_strays(record.stray_searches)
-
-    def remove_strays(self, object_id: int) -> None:
-        """Take those out of their variables. The object must exist."""
-        remove_strays(self.state.objects[object_id].stray_searches)
 
     def store_result(self, object_id: int, method: str, key: CallKey, result: Any) -> None:
         """Store the result of an async call that was suspended, for the repeats of its idempotency key."""

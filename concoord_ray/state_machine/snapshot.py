@@ -40,10 +40,10 @@ from concoord_ray.protocol.snapshots import (
     split_header,
 )
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
-from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.safe_repr import identity, summary_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.state_machine.state import ReplicatedState, StoredState
+from concoord_ray.state_machine.tables.code_parts import is_state
 from concoord_ray.state_machine.tables.group_data import Reader, Writer
 from concoord_ray.state_machine.tables.groups import (
     Deleted,
@@ -311,7 +311,7 @@ class _Draft:
 
     def _pickle_code(self, code: Code, users: list[Group]) -> StoredCode:
         def is_of_group(obj: Any) -> bool:
-            return identity(obj) in self._instances or issubclass(type(obj), Primitive)
+            return identity(obj) in self._instances or is_state(obj)
 
         loaded = [group for group in users if group.data is None]
         first_user = (loaded or users)[0]

@@ -19,7 +19,7 @@ from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, run, value
 from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
 from concoord_ray.state_machine.tables.groups import object_id_of
-from concoord_ray.state_machine.tables.method_calls import loop_for, unless_strays
+from concoord_ray.state_machine.tables.method_calls import loop_for
 from concoord_ray.state_machine.tables.sessions import Session
 
 #: The maximum increase in the number of one object's timers within one slot. Timers that each set two more would
@@ -130,7 +130,7 @@ class Timers:
         record = state.objects.record(object_id)
         context = self._effects.own_context()
         with loop_for(record):
-            error = unless_strays(record, context, run(context, timer._rings, (alarm,)))
+            error = run(context, timer._rings, (alarm,))
         if error is not None:
             self._notes.report_background_error(object_id, timer._name, error)
         state.clock.tick(object_id)

@@ -183,10 +183,10 @@ class Clock:
             sleep(_POLL_S / 10)
         return True
 
-    def check_restarts(self) -> None:
-        """Do ``InProcessReplica.check_restarts`` for all ensembles, also those that have been stopped."""
+    def check_snapshots(self) -> None:
+        """Do ``InProcessReplica.check_snapshots`` for all ensembles, also those that have been stopped."""
         for replica in self._replicas:
-            replica.check_restarts()
+            replica.check_snapshots()
 
     def is_deadlocked(self) -> bool:
         """Return whether nothing is left that could end a wait of this thread: no deadline, and no other thread."""

@@ -83,9 +83,10 @@ class _SteppingClient(Client):
         self.begin(call)
         while not call.wait(_LOOK_AGAIN_S):
             if call.flags & PARKS and self.clock.is_deadlocked() and call.ending is None:
+                self.replica.check_snapshots()
                 raise ConfigurationError(_FOR_EVER.format(method=getattr(call.command, "method", "This call")))
         if not call.flags & GIVES_BACK:
-            self.replica.check_restarts()
+            self.replica.check_snapshots()
 
     @property
     @override
@@ -237,7 +238,7 @@ class LocalEnsemble:
         for replica in self._clock.replicas:
             replica.acknowledge()
         self._clock.advance(round(seconds * 1e9))
-        self._clock.check_restarts()
+        self._clock.check_snapshots()
 
     def restart(self) -> None:
         """Write the whole state to a snapshot, and go on from that snapshot, as a replica does after a crash.
@@ -292,6 +293,7 @@ def local(*, restart_every_call: bool = False, **settings: Any) -> Iterator[Loca
 
     With ``restart_every_call``, the ensemble goes on from a snapshot after every call, timer and round of tasks.
     If that fails, SnapshotFailed is raised by the next blocking call or ``advance`` to end, or else by the block.
+    A task in a global or a class attribute raises it in the same way, also without that option.
     """
     with (
         without_warnings_of_old_states() if restart_every_call else contextlib.nullcontext(),
@@ -303,4 +305,4 @@ def local(*, restart_every_call: bool = False, **settings: Any) -> Iterator[Loca
         import_time_handles.created_again(in_every_ensemble=True),
     ):
         yield LocalEnsemble(ensembles.clock)
-        ensembles.clock.check_restarts()
+        ensembles.clock.check_snapshots()

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 
 from concoord_ray.client.client_thread import Client
+from concoord_ray.coroutines import is_task_or_pending_future
 from concoord_ray.errors import ConcoordError
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.paxos.messages import Member, Role
@@ -31,6 +32,8 @@ logger = logging.getLogger(__name__)
 LEADER = Member(Role.REPLICA, 0, 1)
 #: How often a thread that waits for the client's loop checks whether the client was closed.
 _POLL_S = 0.05
+#: After each slot, about this many values of each global and class attribute are searched for tasks.
+_SEARCHED_VALUES = 40
 
 
 class InProcessReplica:
@@ -41,7 +44,11 @@ class InProcessReplica:
 
     def __init__(self, client: Client, *, restarts: bool = False) -> None:
         """Start the ``client``, and connect it to this replica. With ``restarts``, that restarts after every slot."""
-        self.restarts = Restarts(self.restart) if restarts else None
+        self.restarts = Restarts(self.restart, self._note_failure) if restarts else None
+        #: The failure of a snapshot that is still to be raised.
+        self._failure: SnapshotFailed | None = None
+        #: The texts of all such failures so far, since each is raised once.
+        self._known_failures: set[str] = set()
         self.client = client
         self.machine = self._new_machine()
         #: Ensemble time. It moves only by ``move_to``.
@@ -113,9 +120,11 @@ class InProcessReplica:
         Raises ConcoordError for a fault that would lead to a fault record. The client is closed then: the slot is half
         executed, and there is no standby to go back to.
         """
-        if self.restarts is None:
-            return self._execute(entries, is_for_call=bool(entries))
         with self._executing():
+            if self.restarts is None:
+                replies = self._execute(entries, is_for_call=bool(entries))
+                self._look_for_tasks_in_variables()
+                return replies
             self.restarts.begin_slot(self.machine, has_entries=bool(entries))
             replies = list(self._execute(entries, is_for_call=bool(entries)))
             while self.restarts.end_slot():
@@ -157,11 +166,31 @@ class InProcessReplica:
             self.send(*applied.replies)
         return applied.replies
 
-    def check_restarts(self) -> None:
-        """Do ``Restarts.check``, once the slot that is being executed has had its restart."""
-        if self.restarts is not None:
-            with self._lock:
-                self.restarts.check()
+    def _look_for_tasks_in_variables(self) -> None:
+        """Note the failure of a snapshot if a global or the like has a task in it.
+
+        The task may be there only for a moment, so a real ensemble could run for days before a snapshot meets it.
+        """
+        codes = self.machine.objects.library.codes.values()
+        if any(code.find_in_variables(is_task_or_pending_future, _SEARCHED_VALUES) for code in codes if code.classes):
+            try:
+                self.machine.snapshot()
+            except SnapshotFailed as failure:
+                self._note_failure(failure)
+
+    def _note_failure(self, failure: SnapshotFailed) -> None:
+        # This may be the thread of the client or of the clock, where the test would not see the error.
+        if self._failure is None and str(failure) not in self._known_failures:
+            self._known_failures.add(str(failure))
+            self._failure = failure
+
+    def check_snapshots(self) -> None:
+        """Raise SnapshotFailed if the snapshot after a slot has failed, and that was not raised yet."""
+        with self._lock:  # The slot that is being executed has to have its snapshot first.
+            failure = self._failure
+            self._failure = None
+        if failure is not None:
+            raise failure
 
     def next_deadline_ns(self) -> int | None:
         """Return the ensemble time at which the next timer or timeout of a method is due; None if there is none."""

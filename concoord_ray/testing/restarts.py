@@ -45,11 +45,9 @@ class _NextRound(Primitive):
 class Restarts:
     """The restarts of one replica."""
 
-    def __init__(self, restart: Callable[[], None]) -> None:
+    def __init__(self, restart: Callable[[], None], on_failure: Callable[[SnapshotFailed], None]) -> None:
         self._restart = restart
-        #: A failure that is still to be raised; and the texts of all so far, since each is raised once.
-        self._failure: SnapshotFailed | None = None
-        self._known_failures: set[str] = set()
+        self._on_failure = on_failure
         #: Whether no call and no round has run since the last restart.
         self._is_fresh = False
         self._has_put_off = False
@@ -67,18 +65,10 @@ class Restarts:
         try:
             self._restart()
         except SnapshotFailed as failure:
-            # This may be the thread of the client or of the clock, where the test would not see the error.
             # A state that the next round may yet put right is no failure.
-            if self._failure is None and not self._has_put_off and str(failure) not in self._known_failures:
-                self._known_failures.add(str(failure))
-                self._failure = failure
+            if not self._has_put_off:
+                self._on_failure(failure)
         return self._has_put_off
-
-    def check(self) -> None:
-        """Raise SnapshotFailed if a restart has failed, and that was not raised yet."""
-        failure, self._failure = self._failure, None
-        if failure is not None:
-            raise failure
 
     def _put_off(self, machine: StateMachine, callbacks: list[coroutines.Callback]) -> bool:
         """Put a round off until after a restart, if that is of use. Return whether it is."""

@@ -16,8 +16,7 @@ things apart:
 - The **core**, in MessagePack, has sessions, timers, idempotency keys, and the names of objects. Waiters and held
   primitives are inside objects, so the core has only indexes into their groups' data.
 - The **code** (``user_code``) has each version of a user's class once, with all that it reaches. Only this depends on
-  the version of Python. Data refer to its ``code_parts`` and ``inner_values``; it never refers to data
-  (``stray_futures``).
+  the version of Python. Data refer to its ``code_parts`` and ``inner_values``; it never refers to data.
 - The ``group_data`` are one pickle for each group, which refers to code by name, and to our classes by tag
   (``protocol.tags``).
 

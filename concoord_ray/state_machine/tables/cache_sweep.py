@@ -137,9 +137,16 @@ class CacheSweeper:
         self._trials = self._trials or TrialSeries(self._records)
         fault = self._trials.fault_of(value)
         is_unpicklable = fault is not None and not fault.is_depth  # A snapshot writes a deep value out of order.
-        must_drop = is_unpicklable or (is_in_code and pickle_contains(value, self._is_state))
+        must_drop = is_unpicklable or (is_in_code and self._has_idle_state(value))
         self._has_dropped |= must_drop
         return must_drop
+
+    def _has_idle_state(self, value: Any) -> bool:
+        """Return whether a value has state in it, and no task waits in it."""
+        # To drop a lock with a waiter would let a second holder in. It stays, and gets the object quarantined.
+        if pickle_contains(value, coroutines.is_task_or_pending_future):
+            return False
+        return pickle_contains(value, self._is_state)
 
     def _is_state(self, obj: Any) -> bool:
         """Return whether a value is a primitive or of a replicated class, so that code must not refer to it."""

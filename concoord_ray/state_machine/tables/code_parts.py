@@ -17,6 +17,7 @@ from itertools import chain, islice
 from types import CellType, CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple, TypeVar
 
+from concoord_ray import coroutines
 from concoord_ray.coroutines.source import is_imported
 from concoord_ray.pickling.bytecode import bind, variables_of
 from concoord_ray.pickling.code_digests import digest
@@ -27,6 +28,7 @@ from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.value_parts import PLAIN, is_iterator
 from concoord_ray.pickling.values import is_generator_manager
 from concoord_ray.runtime.class_members import functions_in, nested_code
+from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.state_machine.tables.inner_values import (
     UNORDERED,
@@ -399,7 +401,9 @@ class Exports(DeepParts):
         for name, namespace in self.namespaces.items():
             references[identity(namespace)] = "globals", name
         for name, value in self.shareable():
-            references[identity(value)] = "part", name
+            # State in a variable gets its object quarantined. The data must still have it, for the upgrade.
+            if not is_state(value):
+                references[identity(value)] = "part", name
         for name, cell in reversed(self.cells.items()):
             references[identity(cell)] = "cell", name
         name_of_class = {identity(cls): name for name, cls in self._names.items()}
@@ -445,6 +449,25 @@ def whole_digest(value: Any, budget: int = _WHOLE_BUDGET) -> bytes:
 def _position(value: Any) -> list[Any] | None:
     """Return the values to digest in place of an iterator; None for any other value."""
     return list(value.__reduce__()[1:]) if is_iterator(type(value)) else None
+
+
+def is_state(value: Any) -> bool:
+    """Return whether a value belongs to one replicated object, so that no variable of the code may hold it."""
+    return issubclass(type(value), Primitive) or coroutines.is_task_or_pending_future(value)
+
+
+def describe_variable(name: str) -> str:
+    """Return the words for a variable with a name such as "shop:Shop.__init__(items)" or "shop:PRICES"."""
+    variable_name, _, _ = name.partition("[")  # The name of an item goes on with its key.
+    module, _, path = variable_name.rstrip("'").partition(":")
+    if "/" in path:
+        return f"the cache of {path.partition('/')[0]}"
+    if path.endswith(")"):
+        function, _, variable = path.removesuffix(")").partition("(")
+        return f"the default or outer variable {variable!r} of {function}"
+    if "." in path:
+        return f"the attribute {path}"
+    return f"the global {path!r} of the module {module}"
 
 
 def _unused_name(name: str, names: Mapping[str, Any]) -> str:

@@ -6,9 +6,6 @@ adds something unpicklable, the next snapshot finds that, and the object's group
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterator
-
 import msgspec
 
 from concoord_ray.pickling.trial_pickling import by_identity, check_picklable
@@ -22,7 +19,6 @@ from concoord_ray.state_machine.tables.groups import Group, Record
 from concoord_ray.state_machine.tables.keyed_objects import KeyedObjects, not_one_object
 from concoord_ray.state_machine.tables.method_calls import loop_for
 from concoord_ray.state_machine.tables.object_table import ObjectTable, refuse_unusable
-from concoord_ray.state_machine.tables.stray_futures import refuse_strays
 from concoord_ray.state_machine.tables.user_code import Code, StoredCode
 
 
@@ -52,7 +48,7 @@ class Constructors:
         context.begin_user_code()
         cls = record.code.cls
         others = [self._objects[other_id].instance for other_id in given]
-        with _constructing(record):
+        with loop_for(record):
             record.instance = Blueprint(cls, args, kwargs, others) if command.is_family else cls(*args, **kwargs)
         if command.idle_ttl_s is not None:
             record.instance.idle_ttl_s = command.idle_ttl_s
@@ -156,19 +152,10 @@ class Constructors:
         return last.info.object_id
 
 
-@contextlib.contextmanager
-def _constructing(record: Record) -> Iterator[None]:
-    with loop_for(record):
-        try:
-            yield
-        finally:
-            refuse_strays(record.stray_searches)
-
-
 def _construct_keyed(record: Record, context: CallContext, blueprint: Blueprint) -> None:
     if record.group.has_user_code:
         context.begin_user_code()
-    with _constructing(record):
+    with loop_for(record):
         record.instance = blueprint.construct(record.code.cls)
     if not blueprint.is_checked:
         check_picklable(record.instance, by_identity(blueprint.shared))

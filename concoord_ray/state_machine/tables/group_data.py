@@ -58,6 +58,7 @@ from concoord_ray.state_machine.tables.group_picklers import (
     DataPickler,
     DroppingCodePickler,
     DroppingDataPickler,
+    DroppingVariablePickler,
     OutOfOrderPickler,
     Reference,
     StoredCodePickler,
@@ -138,7 +139,8 @@ class Writer:
             if not drops:
                 return self._retried(partial(self._write, group, value), group, targets)
             self.sweeper.sweep(group, targets)
-            return self._out_of_order(drops=True).write_apart_from_code(group, value)
+            pickler = DroppingDataPickler(self.dropped, self._effects, self._references)
+            return pickler.write_apart_from_code(group, value)
         except MemoryError:
             raise
         except BaseException as error:  # User code may raise anything.
@@ -184,10 +186,13 @@ class Writer:
         self.n_values = pickler.n_values
         return data
 
-    def _out_of_order(self, *, drops: bool = False) -> DataPickler:
-        if drops:
-            return DroppingDataPickler(self.dropped, self._effects, self._references)
+    def _out_of_order(self) -> DataPickler:
         return OutOfOrderPickler(self._effects, self._references)
+
+    def _for_variables(self, *, drops: bool) -> DataPickler:
+        if drops:
+            return DroppingVariablePickler(self.dropped, self._effects, self._references)
+        return self._out_of_order()
 
     def write_copy(self, group: Group, targets: Sequence[Any]) -> tuple[bytes, bytes]:
         """Return a group's data, and the cached results that they refer to, which other replicas may not have.
@@ -239,7 +244,7 @@ class Writer:
 
     def _copies(self, code: Code, names: Iterable[str], user: Group, *, drops: bool) -> dict[str, bytes]:
         parts = self._reader.parts(code)
-        pickler = self._out_of_order(drops=drops)
+        pickler = self._for_variables(drops=drops)
         pickler.exports = self._references.without_parts((code,))
         copies = {}
         for name in names:
@@ -265,7 +270,7 @@ class Writer:
         n_copied = len(referred)
         values = {name: parts.values[name] for name in (*names, *filter(is_inside, referred))}
         others = {identity(value): name for name, value in parts.shareable() if not is_inside(name)}
-        pickler = self._out_of_order(drops=drops)
+        pickler = self._for_variables(drops=drops)
         pickler.exports = {address: (code.id, ("part", name)) for address, name in others.items()}
         pickler.exports |= self._references.without_parts((code,))
         with deep_stack(), saving(self._effects):

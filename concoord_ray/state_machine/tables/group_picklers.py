@@ -9,7 +9,6 @@ from __future__ import annotations
 import copyreg
 import marshal
 import pickle
-import sys
 from collections import defaultdict, deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -36,7 +35,7 @@ from concoord_ray.runtime.context import CallContext, Effects, Primitive, entere
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import deep_stack
-from concoord_ray.state_machine.tables.code_parts import Exports
+from concoord_ray.state_machine.tables.code_parts import Exports, describe_variable, is_state
 from concoord_ray.state_machine.tables.groups import Group, Record
 from concoord_ray.state_machine.tables.user_code import Code, state_in_code
 
@@ -222,7 +221,7 @@ class DataPickler(StatePickler):
         if address in self.by_name:
             _, known = self.by_name[address]
             return known
-        if address in self.exports:
+        if address in self.exports and address not in self._records:
             return supplied, ("code", *self._reference(address))
         if obj is self._effects:
             return supplied, ("effects",)
@@ -309,7 +308,10 @@ class CollectionPickler(DataPickler):
         return self._refer_or_note
 
     def _refer_or_note(self, obj: Any) -> Any:
-        return self._reference(identity(obj)) if identity(obj) in self.exports else self._sets.note(obj)
+        address = identity(obj)
+        if address in self.exports and address not in self._records:
+            return self._reference(address)
+        return self._sets.note(obj)
 
 
 class OutOfOrderPickler(CollectionPickler):
@@ -387,10 +389,11 @@ class StoredCodePickler(StatePickler):
         try:
             self.dump((code.cls, list(code.classes.values()), unnamed, _CORRECTIONS))
         except TypeError as error:
-            stray = next(code.strays.find(sys.maxsize), None)  # The search after each step has a limit.
-            if stray is None:
+            found = code.find_in_variables(self._is_of_group)
+            if found is None:
                 raise
-            raise TypeError(stray.text) from error
+            name, value = found
+            raise state_in_code(describe_variable(name), value) from error
         self._sets.dump_layouts(self)
 
     @override
@@ -413,8 +416,22 @@ class DroppingDataPickler(DroppingPickler, OutOfOrderPickler):
         return identity(obj) not in self._records
 
 
+class DroppingVariablePickler(DroppingDataPickler):
+    """Pickles as much of a variable as can be pickled, with None in place of the state that a method has put there."""
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        if identity(obj) in self._records or is_state(obj):
+            return self._drop(obj)
+        return super().reducer_override(obj)
+
+
 class DroppingCodePickler(DroppingPickler, StoredCodePickler):
-    """Pickles as much of a ``Code`` as can be pickled."""
+    """Pickles as much of a ``Code`` as can be pickled, with None in place of state."""
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        return self._drop(obj) if self._is_of_group(obj) else super().reducer_override(obj)
 
 
 class _Pickling(ReadOnlyEffects):

@@ -27,7 +27,6 @@ from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.runtime.context import Alarm, Primitive
 from concoord_ray.runtime.guards import GuardQueue
 from concoord_ray.state_machine.tables.answers import Answer, RevocableGrant
-from concoord_ray.state_machine.tables.stray_futures import StraySearch
 from concoord_ray.state_machine.tables.user_code import Code, Library
 
 #: The id of an object, and the index of a target in the data of that object's group.
@@ -279,11 +278,6 @@ class Record:
     def is_usable(self) -> bool:
         """Whether the object is loaded, and neither frozen nor suspended."""
         return self.suspension is None and self.group.is_running
-
-    @property
-    def stray_searches(self) -> list[StraySearch]:
-        """The searches to make after the object's code has run. It needs none until it uses the event loop."""
-        return [] if self.tasks is None else [code.strays for code in self.group.codes if code.classes]
 
     def may_be_of_class(self, origin: str) -> bool:
         """Return whether the class ``origin``, as "module.Class", may be a version of a class that the object has had.

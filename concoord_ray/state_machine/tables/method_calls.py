@@ -21,14 +21,12 @@ from concoord_ray.runtime.accepted_calls import OPERATORS, no_method, only_for_c
 from concoord_ray.runtime.context import CallContext, Waiter
 from concoord_ray.runtime.methods import run_to_completion, with_command
 from concoord_ray.runtime.safe_repr import identity
-from concoord_ray.runtime.waiting import PARKED
 from concoord_ray.state_machine.tables.answers import Answer, raised, run, value
 from concoord_ray.state_machine.tables.argument_decoding import ArgumentDecoder
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.guard_evaluation import GuardEvaluator
 from concoord_ray.state_machine.tables.keyed_objects import KeyedObjects
 from concoord_ray.state_machine.tables.object_table import ObjectTable, refuse_unusable
-from concoord_ray.state_machine.tables.stray_futures import refuse_strays
 
 #: The flags as plain ints, because each operation on an enum flag takes half a microsecond.
 _READONLY = int(MethodFlag.READONLY)
@@ -92,7 +90,7 @@ class MethodCaller:
             return run(context, self._invoke, (record, context, command))
         invoke = self._invoke_or_park if flags & _GUARDED else self._invoke
         with coroutines.running() if flags & _ON_LOOP else nullcontext():
-            return unless_strays(record, context, run(context, invoke, (record, context, command)))
+            return run(context, invoke, (record, context, command))
 
     def run_ready(self, object_id: int, context_of: Callable[[Waiter], CallContext]) -> tuple[Waiter, str, Any] | None:
         """Run the next waiting call whose guard holds. Return (waiter, method, result), or None if none is ready.
@@ -110,7 +108,7 @@ class MethodCaller:
         if ready.error is not None:
             return ready.waiter, ready.call.method, raised(ready.error)
         with loop_for(record):
-            result = unless_strays(record, context, run(context, self._invoke, (record, context, ready.call)))
+            result = run(context, self._invoke, (record, context, ready.call))
         return ready.waiter, ready.call.method, result
 
     def encode_result(self, object_id: int, result: Any) -> Answer:
@@ -231,15 +229,6 @@ def loop_for_methods(methods: dict[str, int]) -> AbstractContextManager[None]:
     # All of them have this flag, or none has. A class without any can only work in the background.
     flags = next(iter(methods.values()), _ON_LOOP)
     return coroutines.running() if flags & _ON_LOOP else nullcontext()
-
-
-def unless_strays(record: Record | None, context: CallContext, outcome: Any) -> Any:
-    """Return the outcome of an object's code; or a TypeError as an ``Answer`` if that has left ``stray_futures``."""
-    # A task looks for itself, and a read cannot make any.
-    if record is None or record.tasks is None or outcome is PARKED or not context.effects.is_in_log:
-        return outcome
-    error = run(context, refuse_strays, (record.stray_searches,))
-    return outcome if error is None else error
 
 
 def _start_coroutine(coroutine: Any, flags: int, context: CallContext) -> Any:

@@ -20,6 +20,7 @@ from concoord_ray.pickling.code_versions import sent_version
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.runtime.context import CallContext, entered
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
+from concoord_ray.state_machine.tables.code_parts import describe_variable
 
 #: The values are compared after this many calls of each method, and from then on at most once in the interval.
 _FIRST_CALLS = 3
@@ -67,16 +68,7 @@ def _digest(value: Any) -> bytes:
 
 
 def _warning(name: str) -> str:
-    """Return the warning for a variable with a name such as "shop:Shop.__init__(items)" or "shop:PRICES"."""
-    module, _, path = name.rstrip("'").partition(":")
-    if path.endswith(")"):
-        function, _, variable = path.removesuffix(")").partition("(")
-        place = f"the default or outer variable {variable!r} of {function}"
-    elif "." in path:
-        place = f"the attribute {path}"
-    else:
-        place = f"the global {path!r} of the module {module}"
     return (
-        f"Warning: a method has changed {place}. All objects of this class share that value, while each Ray actor "
-        f"would have its own. Unless they should share it, create or copy it in __init__.\n"
+        f"Warning: a method has changed {describe_variable(name)}. All objects of this class share that value, while "
+        f"each Ray actor would have its own. Unless they should share it, create or copy it in __init__.\n"
     )

@@ -43,7 +43,6 @@ from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.guard_evaluation import regroup_waiting_calls
 from concoord_ray.state_machine.tables.method_calls import loop_for_methods
 from concoord_ray.state_machine.tables.object_table import ObjectTable, TableEffects
-from concoord_ray.state_machine.tables.stray_futures import StraySearch, find_strays, refuse_strays, remove_strays
 from concoord_ray.state_machine.tables.user_code import Code, Library
 
 #: How many steps may run before ``migrate``, for each that is ready at first. A task may ignore its cancellation.
@@ -188,10 +187,7 @@ def _migrate(migrating: _Migrating, records: Sequence[Record], command: Upgrade,
             migrate = rebuild.receive(command.migrate)
             context.begin_user_code()  # Only now, since unpickling may have seeded the generators or drawn from them.
             with loop_for_methods(command.methods):
-                try:
-                    context.run(migrate, (instance,))
-                finally:
-                    context.run(refuse_strays, (migrating.stray_searches,))
+                context.run(migrate, (instance,))
         mark(object_id, "__getstate__", FaultKind.PICKLING)
         check_picklable(instance, others)
     deleted = [loaded.instances.get(object_id) for object_id in rebuild.group.deleted]
@@ -268,11 +264,6 @@ class _Migrating(ReadOnlyEffects):
         #: The alarms that ``migrate`` has set. They are turned off if the upgrade fails.
         self.alarms: list[Alarm] = []
 
-    @property
-    def stray_searches(self) -> list[StraySearch]:
-        """The ``Record.stray_searches`` of the copy."""
-        return [self._code.strays] if self.loaded.tasks else []
-
     def commit(self) -> None:
         """Swap the copy in."""
         self.rebuild.swap(self.loaded)
@@ -333,14 +324,6 @@ class _Migrating(ReadOnlyEffects):
             self.loaded.tasks[object_id] = coroutines.Tasks(object_id)
             self.loaded.tasks[object_id].note_upgrade(self._code.id, [])
         return self.loaded.tasks[object_id]
-
-    @override
-    def find_strays(self, object_id: int) -> list[Any]:
-        return find_strays(self.stray_searches)
-
-    @override
-    def remove_strays(self, object_id: int) -> None:  # type: ignore[override]
-        remove_strays(self.stray_searches)
 
     @override
     def id_of(self, object_id: int, instance: Any) -> int:

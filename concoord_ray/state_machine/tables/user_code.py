@@ -12,8 +12,9 @@ Invariant: a ``Code`` is in the ``Library`` exactly while some group lists it. T
 from __future__ import annotations
 
 import io
+import sys
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import msgspec
@@ -33,9 +34,16 @@ from concoord_ray.runtime.class_members import is_added_method
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.hash_numbers import give_number, numbering, series
 from concoord_ray.runtime.signatures import with_shipped_methods
-from concoord_ray.state_machine.tables.code_parts import CodeVariables, DeepParts, Exports, Parts, whole_digest
+from concoord_ray.state_machine.tables.code_parts import (
+    CodeVariables,
+    DeepParts,
+    Exports,
+    Parts,
+    describe_variable,
+    whole_digest,
+)
+from concoord_ray.state_machine.tables.inner_values import places_in
 from concoord_ray.state_machine.tables.shared_values import SharedValues
-from concoord_ray.state_machine.tables.stray_futures import StraySearch
 
 #: The prefix of the name of a class that was defined in a function.
 LOCAL = "<locals>"
@@ -93,7 +101,6 @@ class Code:
         "names",
         "shared",
         "stored",
-        "strays",
         "unnamed",
         "users",
     )
@@ -115,7 +122,6 @@ class Code:
         self.unnamed: dict[str, Any] = {}
         self._variables: CodeVariables | None = None
         self.shared = SharedValues({})
-        self.strays = StraySearch(None, (), Parts(()))
         #: The reference count, which ``Library.retain`` and ``Library.release`` maintain.
         self.users = 0
 
@@ -169,7 +175,7 @@ class Code:
         """Raise TypeError if a class attribute or global refers to the new object ``instance``, or to a primitive."""
         for name, value in Parts(self.classes.values()).values.items():
             if value is instance or issubclass(type(value), Primitive):
-                raise state_in_code(name, value)
+                raise state_in_code(describe_variable(name), value)
 
     def all_names(self) -> dict[str, Any]:
         """Return ``names``, plus the classes that were defined inside functions and whose names are unique."""
@@ -187,6 +193,17 @@ class Code:
             self._variables = CodeVariables(self.classes.values())
         return self._variables
 
+    def find_in_variables(self, is_wanted: Callable[[Any], bool], limit: int = sys.maxsize) -> tuple[str, Any] | None:
+        """Return the name of a variable with a wanted value in it, and that value. None if there is no such variable.
+
+        The search covers about ``limit`` values of each variable, the newest first.
+        """
+        for name, variable in self.find_variables().by_name.items():
+            for place in places_in(variable, limit):
+                if is_wanted(place.value):
+                    return name, place.value
+        return None
+
     def set(self, cls: type, classes: Iterable[Any]) -> None:
         """Store the unpickled main class ``cls``, and all ``classes`` that were sent by value with it."""
         self.cls = cls
@@ -195,7 +212,6 @@ class Code:
         self.names = {version_of(sent).full_name: sent for sent in reversed(self.classes.values())}
         self.names.pop("", None)
         parts = Parts(self.classes.values(), has_items=False)
-        self.strays = StraySearch(cls, self.classes.values(), parts)
         # A name with a slash is a cache's. A variable that had changed before a snapshot has had its warning.
         watched = (name for name in parts.setters if "/" not in name and name not in self.stored.changed)
         self.shared = SharedValues({name: parts.values[name] for name in watched})
