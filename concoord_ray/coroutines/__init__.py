@@ -15,7 +15,7 @@ None of Python's frames is kept. So a restored replica resumes a frame exactly a
 runs no ``finally``. A value that no snapshot can hold becomes a TypeError (``refused_awaits``, ``lost_values``).
 
 A ``yield`` is one more place at which a frame stops, so ``generators`` last across an await, and ``@contextmanager``
-with them. A task also keeps its context variables (``contexts``), and what ``libraries`` know of it.
+with them. A task also keeps its context variables (``contexts``).
 
 **The primitives are asyncio's own**, not classes of ours. They then have the fairness and the corner cases of the
 user's version of Python, a user's subclass works, and nothing in asyncio has to be patched, which matters in a local

@@ -13,7 +13,6 @@ import dis
 import functools
 import gc
 import sys
-import weakref
 from collections.abc import Iterator, Sequence
 from types import (
     AsyncGeneratorType,
@@ -194,14 +193,6 @@ def is_unretrieved(future: Any) -> bool:
     return bool(future._log_traceback)
 
 
-def weak_tables_with(key: Any) -> Iterator[Any]:
-    """Yield each ``WeakKeyDictionary`` that has a key. The callback of its reference refers to it by a default."""
-    for reference in weakref.getweakrefs(key):
-        for default in getattr(getattr(reference, "__callback__", None), "__defaults__", None) or ():
-            if type(default) is weakref.ref and isinstance(table := default(), weakref.WeakKeyDictionary):
-                yield table
-
-
 # The trial.
 
 
@@ -238,13 +229,11 @@ def _try_futures(loop: Any) -> dict[str, bool]:
     outer = swap_current_task(loop, future)
     current = asyncio.current_task(loop)
     swap_current_task(loop, outer)
-    table = weakref.WeakKeyDictionary({future: 1})
     outcomes = {
         "swap_current_task": current is future,
         "state_of": state_of(future)[:-1] == ("PENDING", None, None, False, None, [print]),
         "attributes_of": attributes_of(future) == {"mark": 1},
         "unwrapped": unwrapped(future.__await__()) is future,
-        "weak_tables_with": list(weak_tables_with(future)) == [table],
     }
     gathered = asyncio.gather(future)
     with contextlib.closing(asyncio.wait([future])) as waiting:

@@ -20,10 +20,19 @@ from collections.abc import Callable, Iterator
 from contextvars import Context, ContextVar, Token
 from functools import partial
 from itertools import chain, islice
-from types import BuiltinMethodType, CellType, CoroutineType, FunctionType, MethodType, ModuleType, TracebackType
+from types import (
+    BuiltinMethodType,
+    CellType,
+    CoroutineType,
+    FunctionType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+    TracebackType,
+)
 from typing import Any, NamedTuple
 
-from concoord_ray.coroutines import asyncio_private, contexts, libraries
+from concoord_ray.coroutines import asyncio_private, contexts
 from concoord_ray.coroutines.frames import Frame, arguments_of, has_begun, make_variables_resumable, users_frame
 from concoord_ray.coroutines.generators import FrameGenerator, Yield
 from concoord_ray.coroutines.iterators import WRAPPERS, Replacements, picklable
@@ -240,7 +249,7 @@ def _search(value: Any) -> _Found:
         seen.add(identity(part))
         if call.effects.is_object(call.object_id, part):
             continue
-        libraries.detach_from_thread(part)
+        _detach_from_thread(part)
         if issubclass(kind, FrameGenerator):
             if part.frame is not None and not part.frame.is_waiting:
                 found.generators.append(part.frame)
@@ -249,6 +258,15 @@ def _search(value: Any) -> _Found:
         else:
             found.opaque.append(part)
     return found
+
+
+def _detach_from_thread(value: Any) -> None:
+    """Let tenacity find its progress on any thread, since a local ensemble resumes a task on any.
+
+    It has that in a ``threading.local``. ``pickling.dropped_attributes`` takes it into snapshots.
+    """
+    if str(type(value).__module__).startswith("tenacity.") and "_local" in getattr(value, "__dict__", ()):
+        vars(value)["_local"] = SimpleNamespace(**vars(vars(value)["_local"]))
 
 
 def _unpicklable_type(parts: list[Any]) -> type | None:

@@ -130,12 +130,6 @@ class _Loop(_AbstractLoop):  # type: ignore[misc]
     def create_task(self, coro: Any, *, name: object = None, context: Any = None, **_: object) -> Any:
         return _owner_of(None).create_task(coro, name, context)
 
-    def get_task_factory(self) -> NoReturn:
-        """Refuse a library that makes tasks in its own way. anyio would cancel them in the order of addresses."""
-        raise TypeError(
-            "A replicated method cannot use a task factory, as anyio's task groups do. Use asyncio's tasks."
-        )
-
     def is_running(self) -> bool:
         return True
 

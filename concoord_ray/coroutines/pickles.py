@@ -15,7 +15,7 @@ from itertools import zip_longest
 from types import CellType, CodeType, CoroutineType, FunctionType, TracebackType
 from typing import Any
 
-from concoord_ray.coroutines import asyncio_private, contexts, libraries
+from concoord_ray.coroutines import asyncio_private, contexts
 from concoord_ray.coroutines.compiler import compile_original
 from concoord_ray.coroutines.frames import Definition, arguments_of, has_begun
 from concoord_ray.coroutines.generators import FrameGenerator
@@ -55,7 +55,7 @@ def _reduce_future(future: Any) -> Any:
     if future.get_loop() is not LOOP:
         raise TypeError("it belongs to another event loop than that of replicated objects")
     attributes = asyncio_private.attributes_of(future)
-    state = tuple(asyncio_private.state_of(future)), attributes, *libraries.records_of(future)
+    state = tuple(asyncio_private.state_of(future)), attributes
     # A set may hash the future before it has its attributes.
     return _new_future, (type(future), attributes.get("number")), state, None, None, _fill_future
 
@@ -72,8 +72,7 @@ def _new_future(cls: Any, number: Any) -> Any:
 @stored("fill_future")
 def _fill_future(future: Any, saved: tuple[Any, ...]) -> None:
     """Give a new future its state and its attributes. It uses the base's methods: a task refuses ``set_result``."""
-    fields, attributes, *records = saved
-    libraries.put_back(future, records)
+    fields, attributes, *_ = saved  # Release 0.6.0 has added what libraries knew of a task.
     state = asyncio_private.FutureState(*fields)
     asyncio_private.attributes_of(future).update(attributes)
     if state.state == "CANCELLED":

@@ -122,16 +122,11 @@ class Task(Future, Owned):
         error = asyncio_private.state_of(self._waiting).exception  # That is how ``gather`` passes a cancellation on.
         return self._waiting.cancelled() or isinstance(error, asyncio.CancelledError)
 
-    @property
-    def _fut_waiter(self) -> Any:
-        """The name that ``_waiting`` has in asyncio. anyio reads it before it cancels a task."""
-        return self._waiting
-
     def get_coro(self) -> NoReturn:
         """Refuse, since a frame has taken the place of the coroutine."""
         raise TypeError(
-            "A replicated method cannot use Task.get_coro(), as anyio's streams do: its tasks keep no coroutine. Use "
-            "get_name() to tell tasks apart, and asyncio.Queue for a stream."
+            "A replicated method cannot use Task.get_coro(), since its tasks keep no coroutine. Use get_name() to tell "
+            "tasks apart."
         )
 
     def get_name(self) -> str:

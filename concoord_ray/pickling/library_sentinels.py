@@ -3,9 +3,6 @@
 - **An ``object()``** has nothing but its place.
 - **An instance of one of the library's classes** is written with its attributes too. It comes back as the library's
   own if that is equal, and else as a copy. So a method that has changed it loses nothing that it can reach by ``self``.
-- **A list, dict or set of plain values,** as in ``_marker = []``, comes back in the same way if its group has tasks:
-  a library's suspended function may compare it by identity. For other groups the search is not worth its time, which is
-  up to a quarter of that of pickling. A collection that holds more is a copy, since the state may share its items.
 - **A ``ContextVar``** is also looked for inside the library's instances and dicts (``context_variables``).
 
 The sentinels of code that is sent by value get their names in ``values``.
@@ -15,21 +12,19 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import gc
 import importlib
 import pickle
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from itertools import compress
+from collections.abc import Callable, Iterator
 from types import BuiltinFunctionType, FunctionType, MethodDescriptorType, ModuleType
-from typing import Any, NamedTuple
+from typing import Any
 
 from concoord_ray.pickling.corrections import dict_getter
 from concoord_ray.pickling.dropped_attributes import fill
 from concoord_ray.pickling.fingerprints import NoFingerprint, fingerprint
 from concoord_ray.pickling.sent_by_value import goes_by_value
-from concoord_ray.pickling.value_parts import PLAIN, are_plain
+from concoord_ray.pickling.value_parts import PLAIN
 from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.safe_repr import identity
 
@@ -41,7 +36,6 @@ _Found = dict[int, tuple[Any, Path]]
 _MOST_KEYS = 1000
 _CODE = FunctionType, BuiltinFunctionType, MethodDescriptorType, ModuleType, classmethod, staticmethod, property
 _SKIPPED = PLAIN | set(map(identity, (*_CODE, tuple)))
-_COLLECTIONS = frozenset({list, dict, set})
 
 
 def reduce_object(sentinel: object) -> Any:
@@ -91,33 +85,10 @@ def _fill_copy(value: Any, saved: tuple[Path, Any]) -> None:
         getattr(type(value), "__setstate__", fill)(value, state)
 
 
-class LibraryCollection(NamedTuple):
-    """The persistent id of a library's list, dict or set. It is loaded as that collection, or as a copy."""
-
-    path: Path
-    copy: Any
-
-    def __reduce__(self) -> Any:
-        return _library_collection, tuple(self)
-
-
-def collections_among(values: Sequence[Any]) -> dict[int, LibraryCollection]:
-    """Return the persistent ids of those values that are a library's collections, by identity."""
-    known = _collections(len(sys.modules))
-    # No Python code runs for a value, and only a collection is asked for its identity, which would take too long.
-    collections = compress(values, map(_COLLECTIONS.__contains__, map(type, values)))
-    found = (known[address] for address in known.keys() & map(identity, collections))
-    return {
-        identity(value): LibraryCollection(path, value.copy())
-        for value, path in found
-        if value_at(path) is value and are_plain(gc.get_referents(value))
-    }
-
-
 @stored("library_collection")
-def _library_collection(path: Path, copy: Any) -> Any:
-    value = value_at(path)
-    return value if type(value) is type(copy) and are_plain(gc.get_referents(value)) and value == copy else copy
+def _library_collection(_path: Path, copy: Any) -> Any:
+    """Load a library's list, dict or set that release 0.6.0 has stored. It is a copy from now on, as any other."""
+    return copy
 
 
 # Searching. An import makes a result stale.
@@ -125,17 +96,8 @@ def _library_collection(path: Path, copy: Any) -> Any:
 
 @functools.lru_cache(maxsize=1)
 def _sentinels(_n_modules: int) -> _Found:
-    return _first_places(lambda kind: kind is object)
-
-
-@functools.lru_cache(maxsize=1)
-def _collections(_n_modules: int) -> _Found:
-    return _first_places(lambda kind: type(kind) is type and kind in _COLLECTIONS)  # A metaclass may refuse to hash.
-
-
-def _first_places(is_wanted: Callable[[type], bool]) -> _Found:
     found: _Found = {}
-    for value, path in search(is_wanted):
+    for value, path in search(lambda kind: kind is object):
         found.setdefault(identity(value), (value, path))
     return found
 

@@ -69,7 +69,6 @@ class StatePickler(CodePickler):
     """Pickles replicated state. It is fast enough for a million objects, and preserves the sharing of memory."""
 
     _is_state = True
-    takes_signals = True
 
     def __init__(self, file: Any) -> None:
         # A plain dict is searched by C code. cloudpickle's ChainMap would run Python code for every object.

@@ -1,8 +1,8 @@
 """Pickle the ``Lock`` and ``RLock`` of ``threading``, by which a class that was written for threads guards attributes.
 
 Calls run one at a time, so such a lock is plain data: how often it is held. ``executor.thread_locks`` makes it an error
-to wait for one. The same goes for a ``Condition``, and so for the events, queues and futures that have one inside, as
-``janus.Queue`` does. Only a thread cannot be stored.
+to wait for one. The same goes for a ``Condition``, and so for the events, queues and futures that have one inside.
+Only a thread cannot be stored.
 """
 
 from __future__ import annotations

@@ -84,7 +84,7 @@ def check_picklable(instance: Any, given: dict[int, Any]) -> None:
     constructor's arguments. They are not checked. An object that is merely nested too deeply is accepted (see
     ``Fault.is_depth``).
     """
-    fault = fault_of(instance, given, is_new=True)
+    fault = fault_of(instance, given)
     if fault is not None and not fault.is_depth:
         text = (
             f"{fault.text}. The attributes of a replicated object must be picklable, for its snapshots; a __getstate__ "
@@ -99,20 +99,17 @@ def by_identity(instances: Iterable[Any]) -> dict[int, Any]:
 
 
 @without_collections()
-def fault_of(
-    instance: Any, others: dict[int, Any], *, includes_ours: bool = False, place: str = "", is_new: bool = False
-) -> Fault | None:
+def fault_of(instance: Any, others: dict[int, Any], *, includes_ours: bool = False, place: str = "") -> Fault | None:
     """Return why an object cannot be pickled or unpickled, or None if it can.
 
     The object is pickled alone. The check skips the replicated objects in ``others``, and classes that were sent by
     value. Without ``includes_ours`` it also skips instances of this package's classes, which can be pickled unless a
     user has put something unpicklable into them. So the cost of creating an object does not depend on the size of the
     objects that it was given. If ``place`` is given, the ``Fault`` shows that text instead of the path to the
-    unpicklable value. An object that ``is_new`` may not have what snapshots hold only for the last release's sake.
+    unpicklable value.
     """
     file = ChunkedBytes()
     pickler = _SingleObjectPickler(file, instance, others, includes_ours=includes_ours)
-    pickler.takes_signals = not is_new
     try:
         pickler.dump(instance)
     except MemoryError:

@@ -85,7 +85,7 @@ class Finder:
 
     def persistent_load(self, pid: Any) -> Any:
         """Decode a ``pid`` from a pickler's ``persistent_id``: a tuple of ids to ``resolve``, or the value itself."""
-        if type(pid) is not tuple:  # An array's bytes, or a library's collection.
+        if type(pid) is not tuple:  # An array's bytes, or a library's collection that release 0.6.0 has stored.
             return pid
         if self._resolve is None:
             raise pickle.UnpicklingError("a handle is not allowed in this value")

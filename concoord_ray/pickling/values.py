@@ -33,7 +33,7 @@ from pkgutil import resolve_name
 from random import SystemRandom
 from types import AsyncGeneratorType, CellType, CodeType, FunctionType, GeneratorType, ModuleType
 from typing import Any, NamedTuple, NoReturn, TypeVar
-from weakref import ReferenceType, WeakKeyDictionary
+from weakref import WeakKeyDictionary
 
 import cloudpickle
 from typing_extensions import override
@@ -75,7 +75,7 @@ from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.protocol.payloads import Closed
 from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
 from concoord_ray.runtime.class_members import without_additions
-from concoord_ray.runtime.safe_repr import annotations_of, identity, text_of, type_name
+from concoord_ray.runtime.safe_repr import annotations_of, identity, text_of
 
 _PROTOCOL = 5
 _DECORATING = contextlib.ContextDecorator, contextlib.AsyncContextDecorator
@@ -98,8 +98,6 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
     _is_state = False
     #: Whether it writes the ``__context__`` of exceptions. Python attaches that unasked, so no trial may fail at it.
     _has_contexts = False
-    #: Whether it writes blinker's signals that have no weak references. The state of release 0.5.0 may have those.
-    takes_signals = False
     #: Collects the handles and the ``ObjectRef``s that were encoded.
     referred: list[Reference] | None = None
 
@@ -137,8 +135,6 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
             return self._reduce_cache
         if is_generator_manager(kind):
             return _reduce_manager
-        if any(type_name(base) == "blinker.base.Signal" for base in kind.__mro__):
-            return self._reduce_signal
         if kind.__name__ in random_generators.TYPE_NAMES:
             return _reduce_generator
         return _REDUCERS.get(kind) or self._reducer_of_ref(kind) or _reducer_of_rays_type(kind)
@@ -163,15 +159,6 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         if not self._is_state:
             return reduced
         return with_attributes(reduced, dropped_from_exception(error, with_context=self._has_contexts))
-
-    def _reduce_signal(self, signal: Any) -> Any:
-        held = (value for table in vars(signal).values() if type(table) is dict for value in table.values())
-        if self.takes_signals and not any(issubclass(type(value), ReferenceType) for value in held):
-            return NotImplemented
-        raise TypeError(
-            f"cannot pickle {type(signal).__name__!r} object: blinker finds senders and receivers by their memory "
-            f"addresses, so a copy would lose them. Keep a list of callbacks instead"
-        )
 
     def _reduce_enum_member(self, member: enum.Enum) -> Any:
         kind = type(member)

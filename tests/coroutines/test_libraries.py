@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import importlib
 import sys
-import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
 from types import ModuleType
@@ -17,9 +16,7 @@ import concoord_ray as concoord
 from concoord_ray.coroutines import asyncio_private, checks
 from concoord_ray.pickling import context_variables, library_sentinels
 from concoord_ray.pickling.values import encode
-from concoord_ray.protocol.snapshots import SnapshotFailed
-from tests.coroutines.restored import RebornLog
-from tests.state_machine.log import Log, creation, error, result
+from tests.state_machine.log import Log, result
 
 
 class UsesLibraries:
@@ -35,22 +32,14 @@ class UsesLibraries:
                 assert self.n_attempts == 3
         return self.n_attempts
 
-    async def move_on(self) -> Any:
-        anyio = importlib.import_module("anyio")
-        async with anyio.Lock():
-            with anyio.move_on_after(0.01) as scope:
-                await anyio.sleep(20)
-        return scope.cancelled_caught
-
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("restarts", [False, True])
-@pytest.mark.parametrize(("library", "method", "expected"), [("tenacity", "retry", 3), ("anyio", "move_on", True)])
-def test_a_library_goes_on(library: str, method: str, expected: Any, restarts: bool) -> None:
-    pytest.importorskip(library)
+def test_tenacity_goes_on(restarts: bool) -> None:
+    pytest.importorskip("tenacity")
     with concoord.testing.local(restart_every_call=restarts):
         cls: Any = concoord.replicated(determinism="ignore")(type("Uses", (UsesLibraries,), {}))
-        assert getattr(cls.remote(), method)() == expected
+        assert cls.remote().retry() == 3
 
 
 LIBRARY = """
@@ -71,7 +60,6 @@ class Tracer:
 DEFAULTS = Settings()
 TRACER = Tracer()
 ON_DEMAND = {}
-MARKERS, LIMITS, TAGS = [], {"most": 1}, {"a"}
 
 def variables():
     return Tracer.of_class, TRACER.current, ON_DEMAND.setdefault("key", contextvars.ContextVar("on demand"))
@@ -92,7 +80,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
         monkeypatch.setitem(sys.modules, library.__name__, library)
 
     install()
-    for search in ("_instances", "_sentinels", "_collections"):
+    for search in ("_instances", "_sentinels"):
         vars(library_sentinels)[search].cache_clear()
     return install
 
@@ -103,15 +91,6 @@ class UsesGlobals:
         settings.level = level
         await asyncio.sleep(1)
         return settings.level, settings is the_library().DEFAULTS, unset is the_library().Settings.UNSET
-
-    async def hold_collections(self, most: int) -> Any:
-        names = "MARKERS", "LIMITS", "TAGS"
-        held = {name: getattr(the_library(), name) for name in names}
-        self.limits = held["LIMITS"]
-        self.limits["most"] = most
-        await asyncio.sleep(1)
-        assert self.limits is held["LIMITS"]
-        return self.limits["most"], [name for name in names if held[name] is getattr(the_library(), name)]
 
     async def trace(self) -> list[int]:
         for number, variable in enumerate(the_library().variables()):
@@ -126,8 +105,6 @@ class UsesGlobals:
     [
         pytest.param(("hold", 1), (1, True, True), id="its own instance"),
         pytest.param(("hold", 2), (2, False, True), id="a copy of a changed instance"),
-        pytest.param(("hold_collections", 1), (1, ["MARKERS", "LIMITS", "TAGS"]), id="its own collections"),
-        pytest.param(("hold_collections", 2), (2, ["MARKERS", "TAGS"]), id="a copy of a changed collection"),
         pytest.param(("trace",), [0, 1, 2], id="context variables"),
     ],
 )
@@ -176,33 +153,3 @@ def test_another_asyncio_costs_only_the_classes_that_use_it(monkeypatch: pytest.
         with pytest.raises(concoord.ConfigurationError, match=r"Sleeps uses asyncio.*is_bare_yield"):
             concoord.replicated(Sleeps).remote()
         assert concoord.replicated(Plain).remote().one() == 1
-
-
-def test_a_signal_that_knows_its_receivers_by_address_is_refused() -> None:
-    signal = type("Signal", (), {"__module__": "blinker.base"})
-    with pytest.raises(TypeError, match="memory addresses"):
-        encode(type("NamedSignal", (signal,), {})())
-
-
-class Emits:
-    def __init__(self, *, at_once: bool) -> None:
-        if at_once:
-            self.connect()
-
-    def connect(self, *, weak: bool = False) -> None:
-        self.signal = type("Signal", (), {"__module__": "blinker.base"})()
-        self.signal.receivers = {1: weakref.ref(self) if weak else abs}
-
-    def send(self, value: int) -> list[int]:
-        return [receiver(value) for receiver in self.signal.receivers.values()]
-
-
-def test_a_snapshot_holds_the_signals_that_the_last_release_could_hold() -> None:
-    client = RebornLog().open()
-    assert "memory addresses" in str(error(client.ask(creation(Emits, at_once=True))))
-    object_id = client.create(Emits, at_once=False)
-    client.call(object_id, "connect")
-    assert client.call(object_id, "send", -1) == [1]
-    client.call(object_id, "connect", weak=True)
-    with pytest.raises(SnapshotFailed, match=r"cannot pickle 'Signal' object.*memory addresses"):
-        client.log.machines[0].snapshot()

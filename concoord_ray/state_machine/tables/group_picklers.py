@@ -22,7 +22,6 @@ from concoord_ray.pickling.cloudpickle_private import copies_function, with_glob
 from concoord_ray.pickling.code_versions import PYTHON
 from concoord_ray.pickling.corrections import Corrections, correct, count_keys
 from concoord_ray.pickling.dropped_attributes import context_of, halves, reduce_container
-from concoord_ray.pickling.library_sentinels import LibraryCollection, collections_among
 from concoord_ray.pickling.set_layouts import SetRecorder
 from concoord_ray.pickling.state import DroppingPickler, StatePickler, runs_to_restore
 from concoord_ray.protocol.chunks import ChunkedBytes
@@ -163,8 +162,6 @@ class DataPickler(StatePickler):
         self.n_values = 0
         #: The ``count_keys`` of those data, if they have ``restores_itself``.
         self.n_keys = 0
-        #: The persistent ids of the libraries' collections that those data have copied, by identity.
-        self._of_libraries: dict[int, LibraryCollection] = {}
 
     def _hook_for_every_value(self) -> Callable[[Any], Any]:
         """Return the ``persistent_id``, which pickle calls even for lists, dicts and sets."""
@@ -175,17 +172,7 @@ class DataPickler(StatePickler):
         mark(group.first_id, "__getstate__", FaultKind.PICKLING)
         self.exports = self._references.of(group.codes)
         with deep_stack(), saving(self._effects):
-            data = self.write(group, value)
-            return self._write_with_ids(group, value, self._of_libraries) if self._of_libraries else data
-
-    def _write_with_ids(self, group: Group, value: Any, ids: dict[int, LibraryCollection]) -> ChunkedBytes:
-        """Do ``write`` with persistent ids for some values. That is three times as slow."""
-        usual = self.persistent_id
-        self.persistent_id = lambda obj: ids.get(identity(obj)) or usual(obj)
-        try:
             return self.write(group, value)
-        finally:
-            self.persistent_id = usual
 
     def write(self, group: Group, value: Any) -> ChunkedBytes:
         """Pickle ``value``, and then the deleted objects of ``group`` that it refers to."""
@@ -203,8 +190,6 @@ class DataPickler(StatePickler):
             self.dump({object_id: self.reached[object_id] for object_id in alive if object_id in self.reached})
             self.n_values = len(self._sets.met)
             self.n_keys = count_keys(self._sets.met) if self.restores_itself else 0
-            has_tasks = any(record.tasks is not None for record in group.objects.values())
-            self._of_libraries = collections_among(self._sets.met) if has_tasks else {}
             self._sets.dump_layouts(self)
         finally:
             self._sets.clear()
