@@ -12,7 +12,8 @@ Say that a method runs ``await self.changed.wait()``:
 
 Between two steps a frame is only data: a number, and its variables (``kept_values``, ``iterators``, ``pickles``).
 None of Python's frames is kept. So a restored replica resumes a frame exactly as the others do, and a discarded copy
-runs no ``finally``. A value that no snapshot can hold becomes a TypeError (``refused_awaits``, ``lost_values``).
+runs no ``finally``. A value that no snapshot can hold becomes a TypeError: at the await if a quick search finds it
+(``kept_values``, ``refused_awaits``), and else after the next snapshot (``lost_values``).
 
 A ``yield`` is one more place at which a frame stops, so ``generators`` last across an await, and ``@contextmanager``
 with them. A task also keeps its context variables (``contexts``).

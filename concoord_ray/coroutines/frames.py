@@ -75,6 +75,11 @@ class Definition:
         return str(self.namespace.get("__name__"))
 
     @property
+    def is_of_asyncio(self) -> bool:
+        """Whether the function is one of asyncio's, such as ``Condition.wait``."""
+        return self.module.startswith("asyncio.")
+
+    @property
     def is_machinery(self) -> bool:
         """Whether the function only carries out a user's await, so that its lines would tell the user nothing."""
         return self.module.startswith(("asyncio.", f"{__package__}.")) or self.module == contextlib.__name__

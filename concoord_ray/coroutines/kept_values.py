@@ -4,22 +4,30 @@ A value that is known to be harmless is replaced: a traceback by an empty one, a
 can be pickled (``iterators``). Any other is unbound if the function does not seem to read it again, as a leftover
 ``re.Match``. Otherwise the await is refused (``refused_awaits``). The same goes for the generators that a frame holds.
 
-This runs at every suspension, so it looks only at the first ``_BUDGET`` parts of a value. What it misses is found by
-the snapshot, and unbound by ``unbind_unpicklable`` on all replicas in one slot.
+The snapshot cannot do this job alone. It has to drop a value on all replicas in one slot, and is discarded until then,
+so a steady stream of calls with such values would never get one. And by then the await may have taken an item from a
+queue.
+
+So the search runs at a suspension, and has to be cheap. It looks only at the first ``_BUDGET`` parts of a value, asks
+a pickler only about types that it does not know, and is skipped if no user's frame has moved (``Task._advance``). What
+it misses is found by the snapshot, and unbound by ``unbind_unpicklable``.
 """
 
 from __future__ import annotations
 
 import asyncio
 import copyreg
+import datetime as dt
 import decimal
 import gc
 import pickle
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextvars import Context, ContextVar, Token
-from functools import partial
+from enum import Enum
+from functools import lru_cache, partial
 from itertools import chain, islice
+from pathlib import PurePath
 from types import (
     BuiltinMethodType,
     CellType,
@@ -50,6 +58,7 @@ _TRUSTED = (
     *(type, ModuleType, Primitive, AlwaysPicklable, asyncio.Future, asyncio.AbstractEventLoop),
     *(asyncio.Event, asyncio.Lock, asyncio.Condition, asyncio.Semaphore, asyncio.Queue),
     *(ContextVar, decimal.Context, decimal.Decimal, contexts.LOCAL_CONTEXT),
+    *(Enum, dt.date, dt.time, dt.timedelta, PurePath),
 )
 _CONTAINERS = frozenset({list, tuple, set, frozenset, deque})
 _MAPPINGS = frozenset({dict, OrderedDict, defaultdict, Counter})
@@ -149,7 +158,7 @@ def _replace_iterators(frames: list[Frame]) -> None:
         for key in frame.saved.keys() - frame.site.saved:
             del frame.saved[key]
         for key, value in frame.saved.items():
-            if type(value) not in PLAIN_TYPES:
+            if not _is_trusted(type(value)):
                 frame.saved[key] = picklable(value, replacements)
     if not replacements:
         return
@@ -175,7 +184,7 @@ def _losses_of(frame: Frame, holders: list[Frame]) -> list[_Loss]:
     """Return the unpicklable values of a frame, and of the generators that it holds. Those in ``holders`` are done."""
     values: list[tuple[str | int, Any]] = []
     for name, value in _variables(frame):
-        if issubclass(type(value), _TRUSTED):
+        if _is_trusted(type(value)):
             continue
         kept = _without_tracebacks(value)  # As in the arguments of ``__aexit__``.
         frame.cells[name].cell_contents = kept
@@ -183,7 +192,7 @@ def _losses_of(frame: Frame, holders: list[Frame]) -> list[_Loss]:
     values += frame.saved.items()
     losses = []
     for key, value in values:
-        if type(value) in PLAIN_TYPES:
+        if _is_trusted(type(value)):
             continue
         found = _search(value)
         is_needed = isinstance(key, int) or key in frame.site.read_later
@@ -244,20 +253,34 @@ def _search(value: Any) -> _Found:
     found = _Found([], [])
     for part in todo:  # The loop appends to it.
         kind = type(part)
-        if kind in PLAIN_TYPES or identity(part) in seen or issubclass(kind, _TRUSTED):
+        if _is_trusted(kind) or identity(part) in seen:
             continue
         seen.add(identity(part))
-        if call.effects.is_object(call.object_id, part):
+        if kind in _CONTAINERS:
+            inner = part
+        elif kind in _MAPPINGS:
+            inner = chain.from_iterable(part.items())
+        elif call.effects.is_object(call.object_id, part):
             continue
-        _detach_from_thread(part)
-        if issubclass(kind, FrameGenerator):
+        elif issubclass(kind, FrameGenerator):
             if part.frame is not None and not part.frame.is_waiting:
                 found.generators.append(part.frame)
-        elif (inner := _parts_of(part)) is not None:
-            todo += islice(inner, _BUDGET - len(todo))
+            continue
         else:
+            _detach_from_thread(part)
+            inner = _parts_of(part)
+        if inner is None:
             found.opaque.append(part)
+        else:
+            todo += islice(inner, _BUDGET - len(todo))
     return found
+
+
+def _needs_no_search(kind: type) -> bool:
+    return kind in PLAIN_TYPES or issubclass(kind, _TRUSTED)
+
+
+_is_trusted: Callable[[type], bool] = lru_cache(maxsize=256)(_needs_no_search)
 
 
 def _detach_from_thread(value: Any) -> None:
@@ -271,9 +294,11 @@ def _detach_from_thread(value: Any) -> None:
 
 def _unpicklable_type(parts: list[Any]) -> type | None:
     """Return the type of a part that cannot be pickled, or None if all can."""
+    if not parts:
+        return None
     if unloadable := next(filter(_cannot_be_loaded, map(type, parts)), None):
         return unloadable
-    if not parts or current().effects.can_snapshot(parts):  # One pickler for all: to make one takes a while.
+    if current().effects.can_snapshot(parts):  # One pickler for all: to make one takes a while.
         return None
     return next((type(part) for part in parts if not current().effects.can_snapshot(part)), None)
 
@@ -298,10 +323,6 @@ def _cannot_be_loaded(kind: Any) -> bool:
 def _parts_of(value: Any) -> Any:
     """Return the parts on which it depends whether a value can be pickled. None if only a pickler can tell."""
     kind: Any = type(value)
-    if kind in _CONTAINERS:
-        return iter(value)
-    if kind in _MAPPINGS:
-        return chain.from_iterable(value.items())
     if kind is CellType:
         return gc.get_referents(value)
     if kind is Token:
@@ -314,10 +335,18 @@ def _parts_of(value: Any) -> Any:
         return () if has_begun(value) else (*arguments_of(value), *asyncio_private.closure_of(value))
     if issubclass(kind, BaseException) and kind.__reduce__ is BaseException.__reduce__:
         return value.args, vars(value), value.__cause__
-    if kind in _REDUCED or (_is_ordinary(kind) and not issubclass(kind, (list, dict)) and not _cannot_be_loaded(kind)):
+    if _is_reduced_to_parts(kind):
         # All that follows the function which makes the value: its arguments and its state.
         return or_nothing(value.__reduce_ex__, pickle.HIGHEST_PROTOCOL)[1:] or None
     return None
+
+
+@lru_cache(maxsize=256)
+def _is_reduced_to_parts(kind: type) -> bool:
+    """Return whether a value of this type can be pickled if all parts in its ``__reduce__`` can."""
+    if kind in _REDUCED:
+        return True
+    return _is_ordinary(kind) and not issubclass(kind, (list, dict)) and not _cannot_be_loaded(kind)
 
 
 def _without_tracebacks(value: Any) -> Any:

@@ -233,8 +233,10 @@ class Task(Future, Owned):
         frame = self.coroutine
         if error is not None and not frame.position:  # The same.
             raise error
+        in_asyncio = _await_of_asyncio(frame) if frame.position else None
         result = frame.run(error)
-        while frame.awaited is not None and (refusal := self._keep(context)) is not None:
+        while frame.awaited is not None and (refusal := self._keep(context, in_asyncio)) is not None:
+            in_asyncio = None
             self._n_refusals += 1
             withdraw(refusal, self.frames, self.new_futures, self._n_refusals)
             result = frame.run(asyncio.CancelledError())
@@ -243,14 +245,20 @@ class Task(Future, Owned):
         else:
             self._wait_for(self.frames[-1].awaited, context)
 
-    def _keep(self, context: Context) -> RefusedAwait | None:
-        """Make the task that was just suspended fit for a snapshot, or return why its await has to be refused."""
+    def _keep(self, context: Context, was_in_asyncio: Frame | None) -> RefusedAwait | None:
+        """Make the task that was just suspended fit for a snapshot, or return why its await has to be refused.
+
+        ``was_in_asyncio`` is the ``_await_of_asyncio`` from before this step.
+        """
         frames = self.frames
         if context:
             kept = keep_context(frames, context)
             if isinstance(kept, RefusedAwait):
                 return kept
             self.context = kept
+        # ``notify_all`` wakes every ``Condition.wait_for``, and most wait again. Their callers' frames have not moved.
+        if was_in_asyncio is not None and was_in_asyncio is _await_of_asyncio(self.coroutine):
+            return None
         refusal = keep_values(frames)
         if self._n_refusals and refusal is None and not any(frame.refusal for frame in frames):
             self._n_refusals = 0
@@ -501,6 +509,17 @@ class Tasks(Primitive):
     @staticmethod
     def _forget(waiter: Waiter) -> None:
         waiter.note.waiters = [other for other in waiter.note.waiters if other is not waiter]
+
+
+def _await_of_asyncio(outermost: Frame) -> Frame | None:
+    """Return the frame of a chain from which on all are asyncio's. None if the innermost one is not."""
+    first = None
+    for frame in outermost.chain():
+        if not frame.definition.is_of_asyncio:
+            first = None
+        elif first is None:
+            first = frame
+    return first
 
 
 async def _await(awaitable: Any) -> Any:

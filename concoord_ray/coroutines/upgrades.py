@@ -41,7 +41,7 @@ class NewCode:
             changed = [frame for frame in frames if not self._move(frame)]
             if is_other_python:
                 for frame in task.frames:
-                    frame.is_foreign = frame.definition.module.startswith("asyncio.")
+                    frame.is_foreign = frame.definition.is_of_asyncio
                 cancelled.append(task.place)
                 task.interrupt(f"It was suspended in {task.place}, under another version of Python.")
             elif changed:
