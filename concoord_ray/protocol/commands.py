@@ -115,7 +115,7 @@ class OpenSession(_Command, frozen=True, array_like=True, tag=1):
 
     ttl_ns: int
     description: str
-    #: Whether the process shows what its calls print. Callers of release 0.4.0 cannot, so the leader does.
+    #: Whether the process shows what its calls print. If it does not, the leader does.
     shows_output: bool = False
     #: The level of the ``ray.LoggingConfig`` of the process's job; 0 if that has none.
     log_level: int = 0

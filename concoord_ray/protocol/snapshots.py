@@ -36,8 +36,6 @@ STATE_FORMAT = RULES_VERSION
 #: The format of the last release.
 LAST_FORMAT = STATE_FORMAT - 1
 _MAGIC = b"CCST"
-#: Versions before the first release wrote this magic, and numbered their formats separately.
-_DEVELOPMENT_MAGIC = b"CCRS"
 #: Magic, format, and length of the header in bytes.
 _PREFIX = struct.Struct(">4sHI")
 
@@ -88,12 +86,6 @@ def format_of(snapshot: bytes) -> int:
 def split_header(chunks: ChunkedBytes) -> tuple[SnapshotHeader, int]:
     """Return the header, and where the rest begins."""
     prefix = chunks.cut(0, _PREFIX.size)
-    if prefix.startswith(_DEVELOPMENT_MAGIC):
-        raise SnapshotUnusable(
-            "This snapshot was written by a development version of concoord_ray, from before the first release, and no "
-            "release reads it. Nothing was changed. Read the objects' contents with the version that wrote it, and put "
-            "them into a new ensemble."
-        )
     if len(prefix) < _PREFIX.size or not prefix.startswith(_MAGIC):
         raise SnapshotUnusable("These bytes are not a snapshot.")
     _, version, header_bytes = _PREFIX.unpack(prefix)

@@ -215,7 +215,7 @@ def test_a_timer_without_a_caller_prints_on_the_leader(here: Members, capsys: py
 
 
 @pytest.mark.thorough
-def test_the_leader_prints_for_a_caller_of_the_last_release(
+def test_the_leader_prints_for_a_caller_that_shows_no_output(
     ensemble: Members, console: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     here = ensemble

@@ -257,14 +257,11 @@ def test_recover_changes_nothing_if_no_replica_answers(lost: Cluster) -> None:
     assert gcs.is_running(holder())
 
 
-@pytest.mark.parametrize("version", [1, 7])
-def test_a_backup_of_a_development_version_is_refused_before_anything_is_stopped(
-    lost: Cluster, tmp_path: Path, version: int
-) -> None:
+def test_a_backup_with_other_bytes_in_it_is_refused_before_anything_is_stopped(lost: Cluster, tmp_path: Path) -> None:
     path, running = tmp_path / "backup", set(lost.running)
-    write_file(path, b"CCRS" + version.to_bytes(2, "big") + state(OLD, 300)[6:], ensemble=OLD, slot=300)
+    write_file(path, b"else" + state(OLD, 300)[4:], ensemble=OLD, slot=300)
     written = path.read_bytes()
-    with pytest.raises(StorageError, match="development version"):
+    with pytest.raises(StorageError, match="not a snapshot"):
         recovery.recover("here", source=path)
     assert (holder().ensemble, lost.running, path.read_bytes()) == (OLD, running, written)
     assert gcs.is_running(holder())
