@@ -47,12 +47,14 @@ TURN = Turn.TURN
 class Definition:
     """An async function without its closure, which is all that a coroutine tells of it."""
 
-    __slots__ = ("__weakref__", "code", "namespace", "program", "source")
+    __slots__ = ("__weakref__", "code", "is_of_asyncio", "namespace", "program", "source")
 
     def __init__(self, code: CodeType, namespace: dict[str, Any]) -> None:
         self.code = code
         #: The function's globals.
         self.namespace = namespace
+        #: Whether the function is one of asyncio's, such as ``Condition.wait``.
+        self.is_of_asyncio = self.module.startswith("asyncio.")
         source, program = _compiled.get(identity(code)) or self._compile()
         self.source: AsyncSource | None = source
         #: The compiled function. If it cannot be suspended: the reason, or None if it has no await.
@@ -73,11 +75,6 @@ class Definition:
     def module(self) -> str:
         """The name of the function's module."""
         return str(self.namespace.get("__name__"))
-
-    @property
-    def is_of_asyncio(self) -> bool:
-        """Whether the function is one of asyncio's, such as ``Condition.wait``."""
-        return self.module.startswith("asyncio.")
 
     @property
     def is_machinery(self) -> bool:

@@ -60,6 +60,7 @@ _TRUSTED = (
     *(ContextVar, decimal.Context, decimal.Decimal, contexts.LOCAL_CONTEXT),
     *(Enum, dt.date, dt.time, dt.timedelta, PurePath),
 )
+_is_trusted: Callable[[type], bool] = lru_cache(256)(lambda kind: kind in PLAIN_TYPES or issubclass(kind, _TRUSTED))
 _CONTAINERS = frozenset({list, tuple, set, frozenset, deque})
 _MAPPINGS = frozenset({dict, OrderedDict, defaultdict, Counter})
 _SEQUENCES: tuple[Any, ...] = [], (), range(0), reversed([]), deque(), reversed(deque())
@@ -274,13 +275,6 @@ def _search(value: Any) -> _Found:
         else:
             todo += islice(inner, _BUDGET - len(todo))
     return found
-
-
-def _needs_no_search(kind: type) -> bool:
-    return kind in PLAIN_TYPES or issubclass(kind, _TRUSTED)
-
-
-_is_trusted: Callable[[type], bool] = lru_cache(maxsize=256)(_needs_no_search)
 
 
 def _detach_from_thread(value: Any) -> None:

@@ -250,15 +250,15 @@ class Task(Future, Owned):
 
         ``was_in_asyncio`` is the ``_await_of_asyncio`` from before this step.
         """
-        frames = self.frames
         if context:
-            kept = keep_context(frames, context)
+            kept = keep_context(self.frames, context)
             if isinstance(kept, RefusedAwait):
                 return kept
             self.context = kept
         # ``notify_all`` wakes every ``Condition.wait_for``, and most wait again. Their callers' frames have not moved.
         if was_in_asyncio is not None and was_in_asyncio is _await_of_asyncio(self.coroutine):
             return None
+        frames = self.frames
         refusal = keep_values(frames)
         if self._n_refusals and refusal is None and not any(frame.refusal for frame in frames):
             self._n_refusals = 0
@@ -511,14 +511,15 @@ class Tasks(Primitive):
         waiter.note.waiters = [other for other in waiter.note.waiters if other is not waiter]
 
 
-def _await_of_asyncio(outermost: Frame) -> Frame | None:
+def _await_of_asyncio(frame: Frame) -> Frame | None:
     """Return the frame of a chain from which on all are asyncio's. None if the innermost one is not."""
     first = None
-    for frame in outermost.chain():
+    while type(frame) is Frame:  # Every step runs this twice, and ``Frame.chain`` would take twice as long.
         if not frame.definition.is_of_asyncio:
             first = None
         elif first is None:
             first = frame
+        frame = frame.awaited
     return first
 
 
