@@ -12,10 +12,11 @@ Say that a method runs ``await self.changed.wait()``:
 
 Between two steps a frame is only data: a number, and its variables (``kept_values``, ``iterators``, ``pickles``).
 None of Python's frames is kept. So a restored replica resumes a frame exactly as the others do, and a discarded copy
-runs no ``finally``. A value that no snapshot can hold becomes a TypeError (``refused_awaits``, ``lost_values``).
+runs no ``finally``. A value that no snapshot can hold becomes a TypeError: at the await if a quick search finds it
+(``kept_values``, ``refused_awaits``), and else after the next snapshot (``lost_values``).
 
 A ``yield`` is one more place at which a frame stops, so ``generators`` last across an await, and ``@contextmanager``
-with them. A task also keeps its context variables (``contexts``), and what ``libraries`` know of it.
+with them. A task also keeps its context variables (``contexts``).
 
 **The primitives are asyncio's own**, not classes of ours. They then have the fairness and the corner cases of the
 user's version of Python, a user's subclass works, and nothing in asyncio has to be patched, which matters in a local
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
     from concoord_ray.coroutines.loop import Callback, running
     from concoord_ray.coroutines.lost_values import drop_unpicklable
     from concoord_ray.coroutines.pickles import Vanished
-    from concoord_ray.coroutines.tasks import CallTask, Tasks, cancel_unless_begun, is_of_one_object, task_of
+    from concoord_ray.coroutines.tasks import CallTask, Tasks, task_of
     from concoord_ray.coroutines.upgrades import NewCode
 
 #: All that the state machine uses, with its modules. They are imported on first use, since importing asyncio would slow
@@ -48,8 +49,6 @@ _MODULES = {
     "CallTask": "tasks",
     "Tasks": "tasks",
     "task_of": "tasks",
-    "cancel_unless_begun": "tasks",
-    "is_of_one_object": "tasks",
     "NewCode": "upgrades",
     "Frame": "frames",
     "Vanished": "pickles",
@@ -64,9 +63,8 @@ __all__ = [
     "NewCode",
     "Tasks",
     "Vanished",
-    "cancel_unless_begun",
     "drop_unpicklable",
-    "is_of_one_object",
+    "is_task_or_pending_future",
     "reducer_of",
     "running",
     "task_of",
@@ -78,6 +76,14 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     globals()[name] = getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
     return globals()[name]
+
+
+def is_task_or_pending_future(value: Any) -> bool:
+    """Return whether a value leads to one object's tasks, or will once it is awaited."""
+    asyncio = sys.modules.get("asyncio")
+    if asyncio is None or not issubclass(type(value), asyncio.Future):
+        return False
+    return isinstance(value, asyncio.Task) or not value.done()
 
 
 def reducer_of(value: Any) -> Any:

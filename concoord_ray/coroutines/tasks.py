@@ -79,8 +79,6 @@ class Task(Future, Owned):
     _n_refusals = 0
     #: During a step: the futures and tasks that it has made.
     new_futures: list[Future]
-    #: During a step: the futures and tasks that it has left in globals and the like, and has had a TypeError for.
-    _strays: Sequence[Any] = ()
 
     def __init__(self, owner: Tasks, coroutine: Any, method: str) -> None:
         super().__init__(loop=LOOP)
@@ -124,16 +122,11 @@ class Task(Future, Owned):
         error = asyncio_private.state_of(self._waiting).exception  # That is how ``gather`` passes a cancellation on.
         return self._waiting.cancelled() or isinstance(error, asyncio.CancelledError)
 
-    @property
-    def _fut_waiter(self) -> Any:
-        """The name that ``_waiting`` has in asyncio. anyio reads it before it cancels a task."""
-        return self._waiting
-
     def get_coro(self) -> NoReturn:
         """Refuse, since a frame has taken the place of the coroutine."""
         raise TypeError(
-            "A replicated method cannot use Task.get_coro(), as anyio's streams do: its tasks keep no coroutine. Use "
-            "get_name() to tell tasks apart, and asyncio.Queue for a stream."
+            "A replicated method cannot use Task.get_coro(), since its tasks keep no coroutine. Use get_name() to tell "
+            "tasks apart."
         )
 
     def get_name(self) -> str:
@@ -214,20 +207,15 @@ class Task(Future, Owned):
         try:
             context.run(self._advance, error, context)
         except asyncio.CancelledError as cancellation:
-            self._note_strays()
             asyncio.Future.cancel(self, next(iter(cancellation.args), None))
         except BaseException as failure:  # User code may raise anything.
             if is_out_of_memory(failure):
                 raise
-            self._note_strays()
             self._waits = asyncio_private.waits_for(self)
             asyncio.Future.set_exception(self, failure)
         finally:
             del self.new_futures
             asyncio_private.swap_current_task(LOOP, outer)
-        if self._strays:  # Only now, since a ``finally`` may have wanted to take them out itself.
-            del self._strays
-            current().effects.remove_strays(self.owner.object_id)
         if self.done():
             self.coroutine = None
             if self.context is not None:
@@ -245,8 +233,10 @@ class Task(Future, Owned):
         frame = self.coroutine
         if error is not None and not frame.position:  # The same.
             raise error
+        in_asyncio = _await_of_asyncio(frame) if frame.position else None
         result = frame.run(error)
-        while frame.awaited is not None and (refusal := self._keep(context)) is not None:
+        while frame.awaited is not None and (refusal := self._keep(context, in_asyncio)) is not None:
+            in_asyncio = None
             self._n_refusals += 1
             withdraw(refusal, self.frames, self.new_futures, self._n_refusals)
             result = frame.run(asyncio.CancelledError())
@@ -255,36 +245,26 @@ class Task(Future, Owned):
         else:
             self._wait_for(self.frames[-1].awaited, context)
 
-    def _keep(self, context: Context) -> RefusedAwait | None:
-        """Make the task that was just suspended fit for a snapshot, or return why its await has to be refused."""
-        frames = self.frames
-        if text := self._note_strays():
-            return RefusedAwait(users_frame(frames), text)
+    def _keep(self, context: Context, was_in_asyncio: Frame | None) -> RefusedAwait | None:
+        """Make the task that was just suspended fit for a snapshot, or return why its await has to be refused.
+
+        ``was_in_asyncio`` is the ``_await_of_asyncio`` from before this step.
+        """
         if context:
-            kept = keep_context(frames, context)
+            kept = keep_context(self.frames, context)
             if isinstance(kept, RefusedAwait):
                 return kept
             self.context = kept
+        # ``notify_all`` wakes every ``Condition.wait_for``, and most wait again. Their callers' frames have not moved.
+        if was_in_asyncio is not None and was_in_asyncio is _await_of_asyncio(self.coroutine):
+            return None
+        frames = self.frames
         refusal = keep_values(frames)
         if self._n_refusals and refusal is None and not any(frame.refusal for frame in frames):
             self._n_refusals = 0
         return refusal
 
-    def _note_strays(self) -> str:
-        """Add to ``_strays``. Return the text of the error if there is a new one, and else ""."""
-        new = [
-            stray
-            for stray in current().effects.find_strays(self.owner.object_id)
-            if all(stray.value is not old for old in self._strays)
-        ]
-        if not new:
-            return ""
-        self._strays = [*self._strays, *(stray.value for stray in new)]
-        return str(new[0].text)
-
     def _finish(self, result: Any) -> None:
-        if text := self._note_strays():
-            raise TypeError(text)
         if self._must_cancel:  # It was cancelled during its last step.
             asyncio.Future.cancel(self, self._message)
         else:
@@ -531,20 +511,20 @@ class Tasks(Primitive):
         waiter.note.waiters = [other for other in waiter.note.waiters if other is not waiter]
 
 
+def _await_of_asyncio(frame: Frame) -> Frame | None:
+    """Return the frame of a chain from which on all are asyncio's. None if the innermost one is not."""
+    first = None
+    while type(frame) is Frame:  # Every step runs this twice, and ``Frame.chain`` would take twice as long.
+        if not frame.definition.is_of_asyncio:
+            first = None
+        elif first is None:
+            first = frame
+        frame = frame.awaited
+    return first
+
+
 async def _await(awaitable: Any) -> Any:
     return await awaitable
-
-
-def is_of_one_object(value: Any) -> bool:
-    """Return whether a value leads to an object's tasks, or will once it is awaited."""
-    kind = type(value)
-    return issubclass(kind, (Task, Callback)) or (issubclass(kind, asyncio.Future) and not value.done())
-
-
-def cancel_unless_begun(value: Any) -> None:
-    """Cancel a value if it is a task that has not taken its first step."""
-    if isinstance(value, Task) and not any(frame.position for frame in value.frames):
-        value.cancel()
 
 
 def task_of(callback: Callback) -> Task | None:

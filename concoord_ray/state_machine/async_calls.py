@@ -24,7 +24,6 @@ from concoord_ray.state_machine.tables.answers import run
 from concoord_ray.state_machine.tables.code_parts import DeepParts
 from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
 from concoord_ray.state_machine.tables.groups import Group
-from concoord_ray.state_machine.tables.method_calls import unless_strays
 from concoord_ray.state_machine.tables.user_code import Code
 
 #: No new round begins after this many steps, which take some 15 ms.
@@ -116,15 +115,13 @@ class CallbackRunner:
         mark(object_id, f"{state.objects.class_name(object_id)}.{name}")
         state.touched.note(object_id)
         self._notes.note_run(object_id, name)
-        # The callback of a timer must not seem early to the code that has set it.
-        state.clock.tick_until(object_id, callback.lead_ns)
+        if callback.lead_ns:  # The callback of a timer must not seem early to the code that has set it.
+            state.clock.tick_until(object_id, callback.lead_ns)
         context = CallContext(self._effects, session=0, seq=0, caller="", object_id=object_id)
         context.begin_user_code()
         self.resumed = None if task is None else task.owner.waiter_of(task)
         error = run(context, _call_and_drop_result, (callback.function, callback.args, callback.context))
         self.resumed = None
-        if task is None:
-            error = unless_strays(state.objects.record(object_id), context, error)
         state.clock.tick(object_id)
         if error is not None:
             kind = "callback" if task is None else "task"

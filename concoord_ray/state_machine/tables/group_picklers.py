@@ -9,7 +9,6 @@ from __future__ import annotations
 import copyreg
 import marshal
 import pickle
-import sys
 from collections import defaultdict, deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -23,7 +22,6 @@ from concoord_ray.pickling.cloudpickle_private import copies_function, with_glob
 from concoord_ray.pickling.code_versions import PYTHON
 from concoord_ray.pickling.corrections import Corrections, correct, count_keys
 from concoord_ray.pickling.dropped_attributes import context_of, halves, reduce_container
-from concoord_ray.pickling.library_sentinels import LibraryCollection, collections_among
 from concoord_ray.pickling.set_layouts import SetRecorder
 from concoord_ray.pickling.state import DroppingPickler, StatePickler, runs_to_restore
 from concoord_ray.protocol.chunks import ChunkedBytes
@@ -36,7 +34,7 @@ from concoord_ray.runtime.context import CallContext, Effects, Primitive, entere
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import deep_stack
-from concoord_ray.state_machine.tables.code_parts import Exports
+from concoord_ray.state_machine.tables.code_parts import Exports, describe_variable, is_state
 from concoord_ray.state_machine.tables.groups import Group, Record
 from concoord_ray.state_machine.tables.user_code import Code, state_in_code
 
@@ -164,8 +162,6 @@ class DataPickler(StatePickler):
         self.n_values = 0
         #: The ``count_keys`` of those data, if they have ``restores_itself``.
         self.n_keys = 0
-        #: The persistent ids of the libraries' collections that those data have copied, by identity.
-        self._of_libraries: dict[int, LibraryCollection] = {}
 
     def _hook_for_every_value(self) -> Callable[[Any], Any]:
         """Return the ``persistent_id``, which pickle calls even for lists, dicts and sets."""
@@ -176,17 +172,7 @@ class DataPickler(StatePickler):
         mark(group.first_id, "__getstate__", FaultKind.PICKLING)
         self.exports = self._references.of(group.codes)
         with deep_stack(), saving(self._effects):
-            data = self.write(group, value)
-            return self._write_with_ids(group, value, self._of_libraries) if self._of_libraries else data
-
-    def _write_with_ids(self, group: Group, value: Any, ids: dict[int, LibraryCollection]) -> ChunkedBytes:
-        """Do ``write`` with persistent ids for some values. That is three times as slow."""
-        usual = self.persistent_id
-        self.persistent_id = lambda obj: ids.get(identity(obj)) or usual(obj)
-        try:
             return self.write(group, value)
-        finally:
-            self.persistent_id = usual
 
     def write(self, group: Group, value: Any) -> ChunkedBytes:
         """Pickle ``value``, and then the deleted objects of ``group`` that it refers to."""
@@ -204,8 +190,6 @@ class DataPickler(StatePickler):
             self.dump({object_id: self.reached[object_id] for object_id in alive if object_id in self.reached})
             self.n_values = len(self._sets.met)
             self.n_keys = count_keys(self._sets.met) if self.restores_itself else 0
-            has_tasks = any(record.tasks is not None for record in group.objects.values())
-            self._of_libraries = collections_among(self._sets.met) if has_tasks else {}
             self._sets.dump_layouts(self)
         finally:
             self._sets.clear()
@@ -222,7 +206,7 @@ class DataPickler(StatePickler):
         if address in self.by_name:
             _, known = self.by_name[address]
             return known
-        if address in self.exports:
+        if address in self.exports and address not in self._records:
             return supplied, ("code", *self._reference(address))
         if obj is self._effects:
             return supplied, ("effects",)
@@ -309,7 +293,10 @@ class CollectionPickler(DataPickler):
         return self._refer_or_note
 
     def _refer_or_note(self, obj: Any) -> Any:
-        return self._reference(identity(obj)) if identity(obj) in self.exports else self._sets.note(obj)
+        address = identity(obj)
+        if address in self.exports and address not in self._records:
+            return self._reference(address)
+        return self._sets.note(obj)
 
 
 class OutOfOrderPickler(CollectionPickler):
@@ -387,10 +374,11 @@ class StoredCodePickler(StatePickler):
         try:
             self.dump((code.cls, list(code.classes.values()), unnamed, _CORRECTIONS))
         except TypeError as error:
-            stray = next(code.strays.find(sys.maxsize), None)  # The search after each step has a limit.
-            if stray is None:
+            found = code.find_in_variables(self._is_of_group)
+            if found is None:
                 raise
-            raise TypeError(stray.text) from error
+            name, value = found
+            raise state_in_code(describe_variable(name), value) from error
         self._sets.dump_layouts(self)
 
     @override
@@ -413,8 +401,22 @@ class DroppingDataPickler(DroppingPickler, OutOfOrderPickler):
         return identity(obj) not in self._records
 
 
+class DroppingVariablePickler(DroppingDataPickler):
+    """Pickles as much of a variable as can be pickled, with None in place of the state that a method has put there."""
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        if identity(obj) in self._records or is_state(obj):
+            return self._drop(obj)
+        return super().reducer_override(obj)
+
+
 class DroppingCodePickler(DroppingPickler, StoredCodePickler):
-    """Pickles as much of a ``Code`` as can be pickled."""
+    """Pickles as much of a ``Code`` as can be pickled, with None in place of state."""
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        return self._drop(obj) if self._is_of_group(obj) else super().reducer_override(obj)
 
 
 class _Pickling(ReadOnlyEffects):
