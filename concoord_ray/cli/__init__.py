@@ -178,6 +178,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(f"concoord {command}: {_message_of(error, options)}", file=sys.stderr)
         return 2 if isinstance(error, (ConfigurationError, NoSuchObject)) else 1
     except KeyboardInterrupt:
+        if is_process and SUBCOMMANDS.get(command or "", "").startswith("cli."):
+            # Python then dies of SIGINT, after its clean-up. Only that makes a shell stop the rest of its script.
+            sys.excepthook = lambda *_: None
+            raise
         return 128 + signal.SIGINT
     except BrokenPipeError:  # The reader has closed the pipe; the interpreter's last flush must not fail.
         os.dup2(os.open(os.devnull, os.O_WRONLY), results.fileno())

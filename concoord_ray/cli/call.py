@@ -21,6 +21,9 @@ from concoord_ray.pickling.exceptions import RemoteTraceback
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime.brief_repr import attributes_of, has_repr
 
+#: Results are printed in this spelling, so users type it. As a string, "False" would switch a flag on.
+_PYTHON_CONSTANTS = {"True": True, "False": False, "None": None}
+
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     """Add the subcommand."""
@@ -85,6 +88,8 @@ def parse_arguments(texts: Sequence[str]) -> tuple[list[Any], dict[str, Any]]:
 
 def _parse_value(text: str) -> Any:
     """Return the value of a JSON text, or else the text itself."""
+    if text in _PYTHON_CONSTANTS:
+        return _PYTHON_CONSTANTS[text]
     try:
         return json.loads(text, parse_constant=_refuse_constant)
     except ValueError as error:
@@ -141,6 +146,8 @@ def _as_plain(value: Any) -> Any:
         return value.tolist()
     if hasattr(kind, "model_dump"):  # A model of pydantic.
         return value.model_dump()
+    if hasattr(kind, "to_dict"):  # A table of pandas, whose repr leaves out rows.
+        return value.to_dict()
     if isinstance(value, deque):
         return list(value)
     return repr(value) if has_repr(value) else attributes_of(value)

@@ -6,6 +6,7 @@ import argparse
 import os
 import queue
 import shutil
+import signal
 import sys
 import threading
 from pathlib import PurePath
@@ -14,7 +15,7 @@ from typing import Any
 from concoord_ray.api import shipped
 from concoord_ray.api.handle import Handle
 from concoord_ray.cli.options import OBJECT_OR_KEY_HELP, add_command, add_number, existing_plan, find_handle
-from concoord_ray.cli.program import GRACE_S, running
+from concoord_ray.cli.program import GRACE_S, inherited_descriptors, running
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.errors import (
     CallTimeout,
@@ -57,8 +58,11 @@ def _lock(options: argparse.Namespace) -> int:
         raise ConfigurationError(f"Write the program after two dashes: {_USAGE}")
     if shutil.which(options.program[0]) is None:
         raise ConfigurationError(f"There is no program {options.program[0]!r} that you may run. Check its path.")
-    environment = dict(os.environ)  # Connecting sets variables that are not meant for the program.
+    # Connecting sets variables and opens files that are not meant for the program.
+    environment = dict(os.environ)
+    descriptors = inherited_descriptors()
     connect(options.address)
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # Ray's handler would print a stack.
     # 'concoord ps' shows the name. It has none of the program's arguments, which may be secret.
     grant = _find_or_create(options).holding(options.timeout, name=PurePath(options.program[0]).name)
     if not grant.acquire():
@@ -70,11 +74,13 @@ def _lock(options: argparse.Namespace) -> int:
         environment[TOKEN_VARIABLE] = str(token)
     losses: queue.SimpleQueue[str] = queue.SimpleQueue()
     threading.Thread(target=_await_loss, args=(grant, losses), name="concoord-lost", daemon=True).start()
-    with running(options.program, environment, options.results) as program:
+    with running(options.program, environment, options.results, descriptors) as program:
         exit_code = program.wait(until=lambda: not losses.empty())
         if exit_code is None:
             raise GrantLost(f"{options.object!r} was lost, so the program was stopped: {losses.get()}")
     _release(grant, options.object)
+    if signal.SIGINT in program.signals and exit_code == 128 + signal.SIGINT:
+        raise KeyboardInterrupt
     return exit_code
 
 

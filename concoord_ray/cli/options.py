@@ -14,6 +14,7 @@ from concoord_ray.api.names import or_default
 from concoord_ray.cluster import gcs
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import ConfigurationError, NoSuchObject
+from concoord_ray.protocol.family_keys import keyed_name, text_of_key
 
 #: Runs a subcommand, and returns its exit code.
 RunCommand = Callable[[argparse.Namespace], int]
@@ -97,21 +98,51 @@ def find_handle(options: argparse.Namespace) -> Handle[Any]:
     A key need not have an object yet, since its first call creates one.
     """
     text: str = options.object
-    if keyed := _KEYED.fullmatch(text):
-        with contextlib.suppress(NoSuchObject):  # An ordinary object may have brackets in its name.
-            family: Any = lookup.get(keyed["family"], ensemble=options.name)
-            if family.concoord_info().is_family:
-                handle: Handle[Any] = family[int(keyed["number"]) if keyed["number"] else keyed["string"]]
-                return handle
+    if found := _family_and_key(options):
+        family, key = found
+        handle: Handle[Any] = family[key]
+        return handle
     # A plain number is a name here: 'concoord lock 17' must not take whichever object has that id.
     return lookup.handle_of(meanings_of(options)[0] if text.startswith("#") else text, options.name)
+
+
+def object_name(options: argparse.Namespace) -> str:
+    """Return the argument OBJECT as a name. The key of a family gets back the quotes that the shell has removed."""
+    found = _family_and_key(options)
+    if found is None:
+        return str(options.object)
+    family, key = found
+    return keyed_name(family.concoord_info().name, text_of_key(key))
+
+
+def _family_and_key(options: argparse.Namespace) -> tuple[Any, str | int] | None:
+    """Return the family and the key that the argument OBJECT names, or None if it names none."""
+    keyed = _KEYED.fullmatch(options.object)
+    if keyed is None:
+        return None
+    try:
+        family: Any = lookup.get(keyed["family"], ensemble=options.name)
+    except NoSuchObject:  # An ordinary object may have brackets in its name.
+        return None
+    if not family.concoord_info().is_family:
+        return None
+    digits = keyed["number"]
+    if digits is None:
+        return family, keyed["string"]
+    # The shell turns orders['42'] into orders[42], whose first call would create a second object.
+    if digits in family and int(digits) not in family:
+        raise ConfigurationError(
+            f"{options.object} has no object, but the key {digits!r}, a string, has one. The shell has probably "
+            f"""removed the quotes: write "{keyed["family"]}['{digits}']"."""
+        )
+    return family, int(digits)
 
 
 def meanings_of(options: argparse.Namespace) -> list[str | int]:
     """Return what the argument OBJECT may mean: a name, an id, or both, if an object has a number as its name."""
     text: str = options.object
     if not text.removeprefix("#").isdecimal():
-        return [text]
+        return [object_name(options)]
     with contextlib.suppress(NoSuchObject):
         lookup.get(text, ensemble=options.name)
         return [text, int(text.removeprefix("#"))]

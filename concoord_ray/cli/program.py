@@ -1,10 +1,10 @@
 """Run a program that does not outlive this process, for ``concoord lock``.
 
-The program has a session of its own, and so a process group that its children share. It can still read and write a
-terminal, but the terminal's Ctrl-C reaches only this process, which passes it on once.
+The program has a POSIX session of its own, which its children share. It can still read and write a terminal, but the
+terminal's Ctrl-C reaches only this process, which passes it on once.
 
-No handler runs after SIGKILL. So a *watcher*, a shell outside of both process groups, reads a pipe from this process,
-and kills the program's group when the pipe closes. The program waits at a *gate*, another pipe, until its watcher runs.
+No handler runs after SIGKILL. So a *watcher*, a process in a third session, reads a pipe from this process, and kills
+the program's session when the pipe closes. The program waits at a *gate*, another pipe, until its watcher runs.
 """
 
 from __future__ import annotations
@@ -13,9 +13,13 @@ import contextlib
 import os
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import TextIO
+
+from concoord_ray.cli import process_sessions
 
 #: The time between SIGTERM and SIGKILL.
 GRACE_S = 5.0
@@ -26,8 +30,6 @@ _PASSED_ON = (
 )
 #: The first argument is the gate's file descriptor, and the others are the program. A shell's ``<&`` takes one digit.
 _GATE = 'read _ <"/dev/fd/$1" && shift && exec "$@"'
-#: The argument is the program's process group. A line in the pipe says that the group has ended.
-_WATCHER = 'read _ || kill -s KILL -- "-$1"'
 
 
 class RunningProgram:
@@ -35,43 +37,57 @@ class RunningProgram:
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self._process = process
+        #: The signals that have been passed on.
+        self.signals: set[int] = set()
 
     def wait(self, until: Callable[[], bool]) -> int | None:
         """Return the program's exit code as a shell reports it, or None as soon as ``until`` returns True."""
-        while (code := self._process.poll()) is None:
+        while (code := self._process.poll()) is None or self._are_children_stopping():
             if until():
                 return None
             time.sleep(_POLL_INTERVAL_S)
         return code if code >= 0 else 128 - code
 
-    def send(self, number: int) -> bool:
-        """Send a signal to the program's process group, and return whether that still has a process."""
-        try:
-            os.killpg(self._process.pid, number)
-        except (ProcessLookupError, PermissionError):  # macOS raises the second if only zombies are left.
-            return False
-        return True
+    def pass_on(self, number: int) -> None:
+        """Send a signal to all processes of the program."""
+        self.signals.add(number)
+        process_sessions.send(self._process.pid, number)
 
     def stop(self) -> None:
         """End all processes that are left of the program: by SIGTERM, and after ``GRACE_S`` by SIGKILL."""
         until_s = time.monotonic() + GRACE_S
-        is_left = self.send(signal.SIGTERM)
-        while is_left and time.monotonic() < until_s:
+        if signal.SIGTERM not in self.signals:  # Many servers take a second one as an order to abort.
+            self.pass_on(signal.SIGTERM)
+        while process_sessions.groups_in(self._process.pid) and time.monotonic() < until_s:
             time.sleep(_POLL_INTERVAL_S)
-            self._process.poll()  # Until it is reaped, it counts as a member of its group.
-            is_left = self.send(0)
-        if is_left:
-            self.send(signal.SIGKILL)
+        process_sessions.kill(self._process.pid)
         self._process.wait()
+
+    def _are_children_stopping(self) -> bool:
+        # A shell script dies of SIGTERM at once, while the step that it runs may still be saving its work.
+        return signal.SIGTERM in self.signals and bool(process_sessions.groups_in(self._process.pid))
+
+
+def inherited_descriptors() -> list[int]:
+    """Return the file descriptors that a child would inherit from this process, beside the three standard ones."""
+    inherited = []
+    for entry in Path("/dev/fd").iterdir():
+        with contextlib.suppress(OSError):  # One of them was the folder's own, and is closed now.
+            if int(entry.name) > 2 and os.get_inheritable(int(entry.name)):
+                inherited.append(int(entry.name))
+    return inherited
 
 
 @contextlib.contextmanager
-def running(command: Sequence[str], environment: Mapping[str, str], stdout: TextIO) -> Iterator[RunningProgram]:
+def running(
+    command: Sequence[str], environment: Mapping[str, str], stdout: TextIO, descriptors: Sequence[int] = ()
+) -> Iterator[RunningProgram]:
     """Start a program, and pass this process's signals on to it. The end of the block stops what is left of it."""
     gate, opener = os.pipe()
     with open(opener, "wb", buffering=0) as gate_opener, open(gate, "rb"):
         line = ["/bin/sh", "-c", _GATE, "concoord lock", str(gate), *command]
-        process = subprocess.Popen(line, env=environment, stdout=stdout, pass_fds=[gate], start_new_session=True)
+        passed = [gate, *descriptors]
+        process = subprocess.Popen(line, env=environment, stdout=stdout, pass_fds=passed, start_new_session=True)
         program = RunningProgram(process)
         with _watching(process.pid), _passing_signals_to(program):
             try:
@@ -82,22 +98,22 @@ def running(command: Sequence[str], environment: Mapping[str, str], stdout: Text
 
 
 @contextlib.contextmanager
-def _watching(group: int) -> Iterator[None]:
-    """Have a process group killed if this process dies within the block."""
-    line = ["/bin/sh", "-c", _WATCHER, "watcher", str(group)]
+def _watching(session: int) -> Iterator[None]:
+    """Have a session killed if this process dies within the block."""
+    line = [sys.executable, "-I", "-S", process_sessions.__file__, str(session)]
     nowhere = subprocess.DEVNULL
     watcher = subprocess.Popen(line, stdin=subprocess.PIPE, stdout=nowhere, stderr=nowhere, start_new_session=True)
     try:
         yield
     finally:
-        watcher.communicate(b"\n")  # The group's number may soon be that of another.
+        watcher.communicate(b"\n")  # The session's number may soon be that of another.
 
 
 @contextlib.contextmanager
 def _passing_signals_to(program: RunningProgram) -> Iterator[None]:
     """Pass signals on to a program within the block. One that is ignored, as under ``nohup``, stays so."""
     before = {
-        number: signal.signal(number, lambda received, _: program.send(received))
+        number: signal.signal(number, lambda received, _: program.pass_on(received))
         for number in _PASSED_ON
         if signal.getsignal(number) is not signal.SIG_IGN
     }

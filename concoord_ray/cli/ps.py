@@ -188,7 +188,7 @@ def line_of(who: Holder | Waiting) -> str:
 def _session_of(who: Holder | Waiting) -> str:
     """Return the session of a holder or waiter, with its process and its thread or task in that process."""
     if who.session == DETACHED.session:
-        return "detached"
+        return "detached: it ends by a call of release, or by its ttl"
     own, _, ray_task = who.owner.partition(IN_TASK)
     thread, _, task = own.partition("/")
     parts = [who.process.rpartition(", ")[2], f"thread {thread}" if thread else "", f"task {task}" if task else ""]

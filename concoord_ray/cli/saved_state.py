@@ -17,7 +17,14 @@ from rich.progress import BarColumn, Progress, TaskID, TaskProgressColumn, TextC
 from concoord_ray.api import backups, recovery, restore_sources, restoring
 from concoord_ray.archive.bucket import checked_url
 from concoord_ray.archive.listing import Contents, list_archives
-from concoord_ray.cli.options import AddCommand, add_command, add_output_options, add_timeout, existing_plan
+from concoord_ray.cli.options import (
+    AddCommand,
+    add_command,
+    add_output_options,
+    add_timeout,
+    existing_plan,
+    object_name,
+)
 from concoord_ray.cli.output import columns, show
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.cluster.progress import OnProgress
@@ -158,9 +165,10 @@ def _restore(options: argparse.Namespace) -> int:
     connect(options.address)
     existing_plan(options.name)
     given = {name: getattr(options, name) for name in ("at", "to", "source")}
+    name = object_name(options)
     with progress_bars() as progress:
-        restoring.restore(options.object, ensemble=options.name, timeout_s=options.timeout, progress=progress, **given)
-    print(f"Object {options.object!r} is back, as {options.to or options.object!r}.")
+        restoring.restore(name, ensemble=options.name, timeout_s=options.timeout, progress=progress, **given)
+    print(f"Object {name!r} is back, as {options.to or name!r}.")
     return 0
 
 

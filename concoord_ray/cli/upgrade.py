@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import sys
+import warnings
 from typing import Any
 
 from concoord_ray import objects
@@ -10,6 +12,7 @@ from concoord_ray.api import lookup, shipped
 from concoord_ray.api.names import or_default
 from concoord_ray.api.upgrading import upgrade
 from concoord_ray.classic.user_classes import load_class, load_function
+from concoord_ray.cli.wording import for_shell
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.errors import ConcoordError
 from concoord_ray.runtime.safe_repr import text_of
@@ -45,11 +48,14 @@ def _upgrade(options: argparse.Namespace) -> int:
     handle = lookup.get(options.object, ensemble=options.name)
     before = handle.concoord_info()
     try:
-        after = upgrade(handle, cls, migrate, classes=classes, force=options.force).concoord_info()
+        with warnings.catch_warnings(record=True) as caught:
+            after = upgrade(handle, cls, migrate, classes=classes, force=options.force).concoord_info()
     except ConcoordError:
         raise
     except Exception as error:  # Whatever the user's code has raised.
         raise ConcoordError(f"Nothing has changed, because of {type(error).__name__}: {text_of(error)}") from error
+    for warning in caught:
+        print(f"concoord upgrade: {for_shell(str(warning.message), options.name)}", file=sys.stderr)
     verb = "stays at" if after == before else "has"
     print(f"{options.object!r} {verb} version {after.version} ({after.class_name}, {after.about.class_id.hex()[:6]}).")
     return 0

@@ -63,7 +63,7 @@ def check_is_last_act(call: CallContext, primitive: object) -> None:
     for depth, frame in enumerate(_users_frames()):
         code = frame.f_code
         use = _use_of_result(code, frame.f_lasti)
-        gets_benefit_of_doubt = depth > 0 and use is _Use.OTHER and not _is_method(frame)
+        gets_benefit_of_doubt = depth > 0 and use is _Use.OTHER and _may_be_wrapper(frame)
         if use is not _Use.RETURNED and not gets_benefit_of_doubt:
             raise TypeError(
                 f"In line {frame.f_lineno}, {code.co_name} would go on past an operation of a "
@@ -110,10 +110,13 @@ def _is_ours(frame: FrameType) -> bool:
     return str(frame.f_globals.get("__name__")).startswith(f"{PACKAGE}.")
 
 
-def _is_method(frame: FrameType) -> bool:
-    """Return whether a frame runs a method. Any other function, and ``__call__``, may be a decorator's wrapper."""
-    name = frame.f_code.co_name
-    return name != "__call__" and "self" in frame.f_locals and hasattr(type(frame.f_locals["self"]), name)
+def _may_be_wrapper(frame: FrameType) -> bool:
+    """Return whether a frame may run a decorator's wrapper. That is no method, and is given its function."""
+    code, variables = frame.f_code, frame.f_locals
+    if code.co_name == "__call__":
+        return True
+    is_method = "self" in variables and hasattr(type(variables["self"]), code.co_name)
+    return not is_method and (bool(code.co_freevars) or any(map(callable, variables.values())))
 
 
 @functools.lru_cache(maxsize=1024)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Callable
 
 import pytest
@@ -21,7 +22,11 @@ def shell(concoord_local: object, monkeypatch: pytest.MonkeyPatch, capfd: pytest
         monkeypatch.setattr(f"concoord_ray.cli.{module}.existing_plan", current_plan)
 
     def run(*arguments: str) -> tuple[int, str, str]:
-        exit_code = main(arguments)
+        handler = signal.getsignal(signal.SIGTERM)
+        try:
+            exit_code = main(arguments)
+        finally:
+            signal.signal(signal.SIGTERM, handler)  # 'concoord lock' sets its own.
         output, errors = capfd.readouterr()
         return exit_code, output, errors
 

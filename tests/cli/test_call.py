@@ -68,6 +68,8 @@ def test_a_flag_is_set_and_read(shell: Shell) -> None:
     assert shell("call", "flags", "get", "beta") == (0, "True\n", "")
     assert shell("call", "#1", "get", "beta", "--json") == (0, "true\n", "")
     assert shell("call", "flags", "get", "gamma", "--json") == (0, "null\n", "")
+    assert shell("call", "flags", "set", "beta", "False") == (0, "", "")
+    assert flags.get("beta") is False
     assert shell("call", "1", "size")[0] == 2, "a plain number is a name"
 
 
@@ -75,6 +77,14 @@ def test_a_flag_is_set_and_read(shell: Shell) -> None:
 def test_the_first_call_of_a_key_creates_its_object(shell: Shell, orders: Any, text: str, key: Any) -> None:
     assert shell("call", f"orders[{text}]", "approve", "by=ann") == (0, "approved by ann\n", "")
     assert list(orders.keys()) == [key]
+    assert "'ann'" in shell("inspect", f"orders[{text}]")[1]
+
+
+def test_a_key_that_has_lost_its_quotes_gets_no_second_object(shell: Shell, orders: Any) -> None:
+    orders["42"].approve()
+    exit_code, _, errors = shell("call", "orders[42]", "approve")
+    assert (exit_code, list(orders.keys())) == (2, ["42"])
+    assert """write "orders['42']".""" in errors
 
 
 def test_results_of_users_classes_are_printed_as_json(shell: Shell, orders: Any) -> None:

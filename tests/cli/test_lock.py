@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import os
 import select
+import signal
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -60,11 +63,43 @@ def test_a_wrong_command_line_gives_exit_code_2(shell: Shell, words: str, text: 
     assert text in errors
 
 
-def test_children_that_ignore_sigterm_end_with_the_program(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_program_inherits_open_files(shell: Shell, tmp_path: Path) -> None:
+    with (tmp_path / "log").open("w") as log:
+        os.set_inheritable(log.fileno(), True)
+        assert shell("lock", "books", "--", "sh", "-c", f"echo hi >/dev/fd/{log.fileno()}")[0] == 0
+    assert (tmp_path / "log").read_text() == "hi\n"
+
+
+def test_a_scripts_step_gets_one_sigterm_and_all_the_time_that_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("concoord_ray.cli.program.GRACE_S", 0.0)
+    step = """
+import signal, time
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+print("runs", flush=True)
+signal.sigwait({signal.SIGTERM})
+time.sleep(0.2)
+print("saved", signal.sigpending())
+"""
+    reading, writing = os.pipe()
+    with os.fdopen(reading) as output:
+        line = ["sh", "-c", '"$@"; echo next step', "sh", sys.executable, "-c", step]
+        with os.fdopen(writing, "w") as stdout, running(line, os.environ, stdout) as program:
+            assert output.readline() == "runs\n"
+            program.pass_on(signal.SIGTERM)
+            assert program.wait(until=lambda: False) == 143
+        assert output.read() == "saved set()\n"
+
+
+@pytest.mark.parametrize("has_own_group", [False, True])
+def test_children_that_ignore_sigterm_end_with_the_program(
+    monkeypatch: pytest.MonkeyPatch, has_own_group: bool
+) -> None:
     monkeypatch.setattr("concoord_ray.cli.program.GRACE_S", 0.05)
     reading, writing = os.pipe()
     with os.fdopen(reading, "rb") as output:
-        line = ["sh", "-c", "trap '' TERM; sleep 100 & exit 3"]
+        group = 0 if has_own_group else "os.getpgrp()"  # ``timeout`` makes a group of its own.
+        start = f"import os, subprocess; subprocess.Popen(['sleep', '100'], preexec_fn=lambda: os.setpgid(0, {group}))"
+        line = ["sh", "-c", "trap '' TERM; \"$@\"; exit 3", "sh", sys.executable, "-c", start]
         with os.fdopen(writing, "w") as stdout, running(line, os.environ, stdout) as program:
             assert program.wait(until=lambda: False) == 3
         assert select.select([output], [], [], PATIENCE_S)[0], "the child still has the pipe open"

@@ -62,6 +62,12 @@ def span() -> Iterator[None]:
     yield
 
 
+def take_and_book(ledger: Ledger) -> Any:
+    ok = ledger._take()
+    ledger.total += 1
+    return ok
+
+
 class Ledger:
     """The "good" methods return an acquire, and the "bad" ones would go on past one."""
 
@@ -162,6 +168,9 @@ class Ledger:
         if ok:
             self.total += 1 + sum(amounts)
         return ok
+
+    def bad_by_a_plain_function(self) -> Any:
+        return take_and_book(self)
 
     def bad_statement(self) -> int:
         self.lock.acquire()

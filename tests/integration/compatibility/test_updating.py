@@ -79,7 +79,7 @@ def test_a_restart_updates_the_ensemble_under_its_old_callers(tmp_path: Path, ha
         total = check_noticed_nothing(old)
         assert f"Release {RELEASE}" in command(old, tmp_path, "status", "--wait-ready")
 
-        command(old, tmp_path, "shutdown")
+        command(old, tmp_path, "shutdown", "--yes")
         old(sides.go_back, way_back)
         assert before <= old(sides.count) < total
 

@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import select
+import shlex
 import signal
 import subprocess
 import sys
@@ -69,8 +70,18 @@ def test_a_signal_reaches_the_program_while_the_lock_is_still_held(cluster: str)
         assert (process.wait(TIMEOUT_S), next_output(process), lock.locked()) == (5, b"", False)
 
 
+def test_ctrl_c_releases_the_lock_and_ends_the_command_by_that_signal(cluster: str) -> None:
+    with locked(cluster, "shell interrupted", "true") as process:
+        process.send_signal(signal.SIGINT)
+        _, errors = process.communicate(timeout=TIMEOUT_S)
+    assert (process.returncode, errors) == (-signal.SIGINT, b""), "a shell goes on with its script after an exit code"
+    assert not concoord.get("shell interrupted").locked()
+
+
 def test_the_program_and_its_children_die_with_a_killed_command(cluster: str) -> None:
-    with locked(cluster, "shell killed", "trap '' TERM HUP") as process:
+    start = "import os, subprocess; subprocess.Popen(['sleep', '1000'], preexec_fn=os.setpgrp)"
+    own_group = shlex.join([sys.executable, "-c", start])  # ``timeout`` makes a process group too.
+    with locked(cluster, "shell killed", f"trap '' TERM HUP; {own_group}") as process:
         process.kill()
         assert next_output(process) == b""
     with concoord.get("shell killed").holding(timeout=TIMEOUT_S):

@@ -1,0 +1,61 @@
+"""Signal all processes of a POSIX session. A process group is too little, since ``timeout`` makes one of its own.
+
+As a script, this file is the watcher of ``cli.program``. So it imports only the standard library.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+_PS_TIMEOUT_S = 30.0
+
+
+def groups_in(session: int) -> set[int]:
+    """Return the process groups that have a live process in a session. A zombie may never be reaped, so it is none."""
+    groups = set()
+    for pid in _all_pids():
+        with contextlib.suppress(OSError):  # The process has ended.
+            if os.getsid(pid) == session and not _is_zombie(pid):
+                groups.add(os.getpgid(pid))
+    return groups
+
+
+def send(session: int, number: int) -> None:
+    """Send a signal to each process of a session, once."""
+    for group in groups_in(session):
+        _send_to_group(group, number)
+
+
+def kill(session: int) -> None:
+    """Send SIGKILL to each process of a session, also in the groups that are made meanwhile."""
+    killed: set[int] = set()
+    while groups := groups_in(session) - killed:
+        for group in groups:
+            _send_to_group(group, signal.SIGKILL)
+        killed |= groups
+
+
+def _send_to_group(group: int, number: int) -> None:
+    with contextlib.suppress(ProcessLookupError, PermissionError):  # It has ended, or belongs to another user.
+        os.killpg(group, number)
+
+
+def _all_pids() -> Iterator[int]:
+    if sys.platform == "linux":  # Many containers have no ``ps``.
+        return (int(process.name) for process in Path("/proc").glob("[0-9]*"))
+    return map(int, subprocess.check_output(["ps", "-A", "-o", "pid="], timeout=_PS_TIMEOUT_S).split())
+
+
+def _is_zombie(pid: int) -> bool:
+    # On macOS, ``getsid`` does not find a zombie. On Linux the state follows the name, which is in brackets.
+    return sys.platform == "linux" and Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].startswith(b"Z")
+
+
+if __name__ == "__main__" and not sys.stdin.readline():  # A line says that the session has ended by itself.
+    kill(int(sys.argv[1]))
