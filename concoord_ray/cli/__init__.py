@@ -146,6 +146,15 @@ def _message_of(error: ConcoordError, options: argparse.Namespace | None) -> str
     return for_shell(str(error), getattr(options, "name", None))
 
 
+def _die_of_sigint() -> None:
+    """End this process by the signal itself. After a mere exit code, a shell would go on with its script."""
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    if "ray" in sys.modules:  # No exit handler will run. This ends the session, and gives back what it holds.
+        sys.modules["ray"].shutdown()
+    sys.stdout.flush()
+    signal.raise_signal(signal.SIGINT)
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command, and return the exit code."""
     is_process = arguments is None  # A test gives arguments, and keeps its signals, environment and output.
@@ -179,9 +188,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 2 if isinstance(error, (ConfigurationError, NoSuchObject)) else 1
     except KeyboardInterrupt:
         if is_process and SUBCOMMANDS.get(command or "", "").startswith("cli."):
-            # Python then dies of SIGINT, after its clean-up. Only that makes a shell stop the rest of its script.
-            sys.excepthook = lambda *_: None
-            raise
+            _die_of_sigint()
         return 128 + signal.SIGINT
     except BrokenPipeError:  # The reader has closed the pipe; the interpreter's last flush must not fail.
         os.dup2(os.open(os.devnull, os.O_WRONLY), results.fileno())

@@ -48,8 +48,10 @@ def _send_to_group(group: int, number: int) -> None:
 
 def _all_pids() -> Iterator[int]:
     if sys.platform == "linux":  # Many containers have no ``ps``.
-        return (int(process.name) for process in Path("/proc").glob("[0-9]*"))
-    return map(int, subprocess.check_output(["ps", "-A", "-o", "pid="], timeout=_PS_TIMEOUT_S).split())
+        pids = [process.name for process in Path("/proc").glob("[0-9]*")]
+    else:
+        pids = subprocess.check_output(["ps", "-A", "-o", "pid="], timeout=_PS_TIMEOUT_S, text=True).split()
+    return map(int, pids)
 
 
 def _is_zombie(pid: int) -> bool:

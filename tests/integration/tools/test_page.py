@@ -74,6 +74,16 @@ def test_the_keys_of_a_family_come_in_pages(browser: Browser, url: str) -> None:
     concoord.delete(hits)
 
 
+def test_a_detached_grant_is_shown_without_a_session(browser: Browser, url: str) -> None:
+    lock = concoord.Lock.remote()
+    lock.acquire(detach=True)
+    browser.open(url)
+    (row,) = until(lambda: [text for text in browser.texts("#uses li") if "detached" in text])
+    assert "ends by a call of release" in row
+    assert "session" not in row
+    lock.release()
+
+
 def test_a_call_that_awaits_is_shown_by_its_caller_and_the_name_of_the_file(browser: Browser, url: str) -> None:
     class Gate:
         async def enter(self) -> None:
