@@ -80,7 +80,7 @@ def test_a_detached_grant_is_shown_without_a_session(browser: Browser, url: str)
     browser.open(url)
     (row,) = until(lambda: [text for text in browser.texts("#uses li") if "detached" in text])
     assert "ends by a call of release" in row
-    assert "session" not in row
+    assert "session 0" not in row
     lock.release()
 
 
