@@ -27,6 +27,8 @@ from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, cast
 
+from typing_extensions import override
+
 from concoord_ray.objects.expiries import Expiries, Expiring, UnreleasedGrant
 from concoord_ray.objects.grant_selection import block_of
 from concoord_ray.protocol.callers import DETACHED, Owner, Scope
@@ -51,8 +53,51 @@ class OutstandingGrant:
         self.returns: dict[Owner, int] = {}
 
 
-#: So many displaced holders are remembered. A caller that only hands permits on would otherwise stay for ever.
+#: So many displaced holders of one scope are remembered. Its threads and asyncio tasks end without notice.
 _MOST_DISPLACED = 1000
+
+
+@stored("DisplacedHolders")
+class DisplacedHolders(Primitive):
+    """How much the releases of others have taken from holders. As a primitive, it is told of their ends."""
+
+    def __init__(self, object_id: int) -> None:
+        self.object_id = object_id
+        self._amounts: dict[Scope, dict[Owner, int]] = {}
+
+    def add(self, holder: Owner, amount: int) -> None:
+        """Record that another's release has taken this amount from a holder."""
+        if holder == DETACHED:  # It makes no release of its own.
+            return
+        amounts = self._amounts.setdefault(holder.scope, {})
+        amounts[holder] = amounts.get(holder, 0) + amount
+        if len(amounts) > _MOST_DISPLACED:
+            del amounts[next(iter(amounts))]
+        current().effects.holds(holder.scope, self)
+
+    def take(self, holder: Owner, most: int) -> int:
+        """Forget up to this amount of what was taken from a holder, and return how much that was."""
+        amounts = self._amounts.get(holder.scope, {})
+        amount = amounts.pop(holder, 0)
+        if amount > most:
+            amounts[holder] = amount - most
+        elif amount and not amounts:
+            self._forget(holder.scope)
+        return min(amount, most)
+
+    def clear(self) -> None:
+        """Forget all holders."""
+        for scope in list(self._amounts):
+            self._forget(scope)
+
+    def _forget(self, scope: Scope) -> None:
+        del self._amounts[scope]
+        current().effects.holds_no_more(scope, self)
+
+    @override
+    def _release_scope(self, scope: Scope) -> None:
+        self._amounts.pop(scope, None)
+
 
 #: A key selects a set of grants: (scope, name) selects the grants of one caller, (scope,) the grants of one scope, and
 #: () all grants. A call of ``lost`` may also watch (scope, name, number), which selects one grant.
@@ -66,8 +111,8 @@ class Holdings:
 
     #: The number of reclaimed permits that no release has settled yet.
     reclaimed = 0
-    #: While there are such permits: how much of each holder's grants the releases of others have taken.
-    _displaced: dict[Owner, int] | None = None
+    #: It has entries only while there are such permits.
+    _displaced: DisplacedHolders | None = None
     #: It is set while some grant is detached.
     _pin: Pin | None = None
 
@@ -142,7 +187,8 @@ class Holdings:
                     to_settle += spared
                     amount -= spared
                     continue
-                self._note_displaced(hold.owner, part)
+                self._displaced = self._displaced or DisplacedHolders(self._primitive.object_id)
+                self._displaced.add(hold.owner, part)
             amount -= part
             hold.returns[owner] = hold.returns.get(owner, 0) + part
             self._reduce(hold, part)
@@ -152,18 +198,7 @@ class Holdings:
         """Return how much of a release settles reclaimed permits, instead of taking this grant of another holder."""
         if block_of(hold.owner).is_named:
             return most
-        displaced = self._displaced or {}
-        owed = displaced.pop(releaser, 0)
-        if owed > most:
-            displaced[releaser] = owed - most
-        return min(owed, most)
-
-    def _note_displaced(self, holder: Owner, amount: int) -> None:
-        """Record that another's release takes a part of a holder's grant, while permits are reclaimed."""
-        self._displaced = displaced = self._displaced or {}
-        displaced[holder] = displaced.get(holder, 0) + amount
-        if len(displaced) > _MOST_DISPLACED:
-            del displaced[next(iter(displaced))]
+        return 0 if self._displaced is None else self._displaced.take(releaser, most)
 
     def _best_match(self, owner: Owner, first: Sequence[int]) -> OutstandingGrant:
         """Return the grant to match a release to. The caller must have made sure that there is one."""
@@ -236,8 +271,8 @@ class Holdings:
         if settled:
             current().effects.changing()
             self.reclaimed -= settled
-            if not self.reclaimed:
-                self._displaced = None
+            if not self.reclaimed and self._displaced is not None:
+                self._displaced.clear()
         return settled
 
     def _reclaim(self, amount: int) -> int:
