@@ -148,6 +148,8 @@ def _as_plain(value: Any) -> Any:
         return value.model_dump()
     if hasattr(kind, "to_dict"):  # A table of pandas, whose repr leaves out rows.
         return value.to_dict()
+    if hasattr(kind, "isoformat"):  # A time of pandas. msgspec knows those of ``datetime``, but no subclasses.
+        return value.isoformat()
     if isinstance(value, deque):
         return list(value)
     return repr(value) if has_repr(value) else attributes_of(value)

@@ -51,7 +51,7 @@ class Priority(enum.Enum):
 
 @dataclass
 class Request:
-    """What a caller asks a scheduler for."""
+    """A request that a caller makes to a scheduler."""
 
     user: str
     resources: dict[str, int]

@@ -96,6 +96,15 @@ def test_results_of_users_classes_are_printed_as_json(shell: Shell, orders: Any)
     assert "It is: [<Recursion" in errors
 
 
+def test_a_table_is_printed_whole_as_json(shell: Shell) -> None:
+    import pandas as pd  # It is slow to import.
+
+    days = pd.date_range("2026-01-01", periods=100)
+    concoord.Map.options(name="tables").remote({"sales": pd.DataFrame({"n": range(100)}, index=days)})
+    _, output, _ = shell("call", "tables", "get", "sales", "--json")
+    assert json.loads(output) == {"n": {day.isoformat(): n for n, day in enumerate(days)}}
+
+
 def test_any_exception_of_the_method_gives_exit_code_1_and_its_own_traceback(shell: Shell, orders: Any) -> None:
     exit_code, output, errors = shell("call", "orders[1]", "fail")
     assert (exit_code, output) == (1, "")
