@@ -147,11 +147,6 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
         return min(4 << 20, self.max_frame_bytes // 4)
 
     @property
-    def copy_piece_bytes(self) -> int:
-        """How many bytes of copies of states one slot carries. Calls of other objects go between the pieces."""
-        return min(256 << 10, self.max_frame_bytes // 4)
-
-    @property
     def retransmit_interval_s(self) -> float:
         """The time before a message without an answer is sent again."""
         return 2.5 * self.heartbeat_interval_s

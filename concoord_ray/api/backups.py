@@ -11,7 +11,7 @@ from pathlib import Path
 from concoord_ray.api.ensemble import current_run, status
 from concoord_ray.api.names import or_default
 from concoord_ray.api.outgoing_calls import read_summary
-from concoord_ray.api.replica_snapshots import live_replicas, snapshot_of_any
+from concoord_ray.api.replica_snapshots import replicas_to_ask, snapshot_of_any
 from concoord_ray.api.restore_sources import split_url
 from concoord_ray.archive.bucket import Bucket, checked_url, is_url
 from concoord_ray.client_on_ray.ensemble_connection import check_has_members, connection_to
@@ -58,8 +58,7 @@ def backup(
         if time.monotonic() > until_s:
             raise QuorumLost(f"There is no leader in the ensemble {name!r} at the moment. Try again a little later.")
         time.sleep(_LOOK_AGAIN_S)
-    # The leader comes last: taking a snapshot would delay its calls.
-    asked = sorted(live_replicas(members), key=lambda replica: replica.is_leader)
+    asked = replicas_to_ask(members)
     # A deposed leader may still report that it leads, and lack the latest slots. So the snapshot must include
     # the highest slot that any replica has applied.
     reached = max(replica.applied_slot or 0 for replica in asked)

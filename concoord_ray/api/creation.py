@@ -53,26 +53,20 @@ H_co = TypeVar("H_co", covariant=True)
 
 
 class _Copying(NamedTuple):
-    """Whether a decorated class is replicated by state. It is pickled with the class."""
+    """Nothing uses this. The classes that release 0.6.0 has pickled contain one, and must still load."""
 
-    #: Whether ``replicate="state"`` was given.
     by_state: bool = False
-    #: Ignored. The last release's pickles have this field.
     suspicion: str = ""
-
-
-_NO_COPYING = _Copying()
 
 
 class ReplicatedClass(Generic[P, H_co]):
     """A decorated class with its options. ``.remote(...)`` creates an object of it in an ensemble."""
 
-    def __init__(self, cls: type[Any], copying: _Copying = _NO_COPYING, /, **options: Any) -> None:
+    def __init__(self, cls: type[Any], /, **options: Any) -> None:
         warning = check_class_options(cls, options, Options.__annotations__)
         if warning and executing() is None:  # Otherwise an executor is importing the module, and has nobody to tell.
             warn_caller(warning, UserWarning)
         self._cls = cls
-        self._copying = copying
         #: The options that were given.
         self.chosen = options
         name = options.get("name")
@@ -101,7 +95,7 @@ class ReplicatedClass(Generic[P, H_co]):
         chosen = self.chosen | {name: value for name, value in options.items() if value is not None}
         if chosen.get("get_if_exists") and chosen.get("name") is None:
             raise ConfigurationError("get_if_exists=True needs a name: options(name=..., get_if_exists=True).")
-        return ReplicatedClass(self._cls, self._copying, **chosen)
+        return ReplicatedClass(self._cls, **chosen)
 
     def remote(self, /, *args: P.args, **kwargs: P.kwargs) -> H_co:
         """Create an object, and return its handle.
@@ -243,7 +237,6 @@ class ReplicatedClass(Generic[P, H_co]):
             ensembles=ensembles if len(ensembles) > 1 else (),
             creator=Creator(own_job(), site.file, site.line),
             ends_with=own_process() if self._name and self.chosen.get("lifetime") == "non_detached" else None,
-            by_state=self._copying.by_state,
         )
         return msgspec.structs.replace(creation, addition=addition_in(creation, "__init__", kwargs))
 
@@ -269,8 +262,6 @@ class ClassWithOptions(NamedTuple):
 
     cls: Any
     options: dict[str, Any]
-    #: Whether ``replicate="state"`` was given.
-    by_state: bool
 
 
 def find_options(cls: Any) -> ClassWithOptions | None:
@@ -279,7 +270,7 @@ def find_options(cls: Any) -> ClassWithOptions | None:
         cls = cls.options()
     if not isinstance(cls, ReplicatedClass):
         return None
-    return ClassWithOptions(cls._cls, cls.chosen, by_state=cls._copying.by_state)
+    return ClassWithOptions(cls._cls, cls.chosen)
 
 
 def _checked_idle_ttl(ttl: Any) -> float | None:

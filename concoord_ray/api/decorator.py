@@ -15,7 +15,6 @@ from types import FrameType, FunctionType
 from typing import (
     TYPE_CHECKING,
     Any,
-    Literal,
     ParamSpec,
     Protocol,
     TypeVar,
@@ -26,7 +25,7 @@ import ray
 
 from concoord_ray.api.actor_compatibility import check_methods
 from concoord_ray.api.class_encoding import attach_sources, keep_from_handles, needs_asyncio
-from concoord_ray.api.creation import LocalClass, ReplicatedClass, _Copying
+from concoord_ray.api.creation import LocalClass, ReplicatedClass
 from concoord_ray.api.determinism import Determinism, check_determinism
 from concoord_ray.api.determinism_scan import findings, unused_class_methods
 from concoord_ray.api.handle import Handle
@@ -52,21 +51,27 @@ T = TypeVar("T")
 P = ParamSpec("P")
 C = TypeVar("C", bound=type[Typed])
 
+_REPLICATE_IS_REMOVED = (
+    "replicate= was removed in 0.7.0: write @concoord.replicated without it. Sets, clocks and random numbers are the "
+    "same on all replicas. Compute any other value that cannot be repeated in the caller and pass it as an argument, "
+    "or in a Ray task: value = await compute.remote(). If an object differs anyway, the leader's state counts, and "
+    "concoord.status() warns of it."
+)
+
 
 class _Attribute(OnClass):
     """One of the attributes ``remote``, ``options``, ``aio``, ``keyed`` and ``__wrapped__`` of a decorated class."""
 
-    def __init__(self, cls: type, name: str, options: Mapping[str, Any], copying: _Copying) -> None:
+    def __init__(self, cls: type, name: str, options: Mapping[str, Any]) -> None:
         super().__init__(cls, name)
         self._options = options
-        self._copying = copying
 
     def __get__(self, instance: Any, owner: type) -> Any:
         if instance is None and vars(owner).get(self.name) is self:
             # ``inspect.signature`` and ``inspect.getsource`` follow ``__wrapped__``, and must see the class itself.
             if self.name == "__wrapped__" and sys._getframe(1).f_globals.get("__name__") == inspect.__name__:
                 raise AttributeError("inspect would take the class for a wrapper, and look at something else")
-            return getattr(ReplicatedClass[..., Handle[Any]](owner, self._copying, **self._options), self.name)
+            return getattr(ReplicatedClass[..., Handle[Any]](owner, **self._options), self.name)
         return self.of_class(instance, owner)
 
 
@@ -155,12 +160,10 @@ def replicated(cls: Callable[P, T]) -> ReplicatedClass[P, Handle[T]]: ...
 
 
 @overload
-def replicated(
-    *, determinism: Determinism = "refuse", replicate: Literal["auto", "state"] = "auto", **options: Unpack[Options]
-) -> _Decorator: ...
+def replicated(*, determinism: Determinism = "refuse", **options: Unpack[Options]) -> _Decorator: ...
 
 
-def replicated(cls: Any = None, *, determinism: Determinism = "refuse", replicate: str = "auto", **options: Any) -> Any:
+def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **options: Any) -> Any:
     """Make a class replicated: its objects exist on every replica of an ensemble, and survive the loss of all but one.
 
     The result is the class itself, with ``remote``, ``options`` and ``aio`` added; see ``ReplicatedClass``. It is an
@@ -168,9 +171,8 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", replicat
     be pickled. Calls are executed one at a time, in the same order on every replica. Clocks and random numbers come
     from the log.
 
-    If calls keep leaving different states on the replicas, as ``id()`` may, a small object is replicated by state: the
-    log carries the leader's state after each call. Of a large one the status warns. ``replicate="state"`` copies from
-    the first call on, so that no difference can be lost with the leader. It works for objects of up to 4 MB.
+    If a call leaves different states on the replicas, as ``id()`` may, the leader's counts, and the others take it
+    over. The object's values may then change in a failover, so the status and the object's callers are warned.
 
     If the arguments contain a handle, the method receives the object itself. If a result contains a replicated object,
     including ``self``, the caller receives a handle of it. An object without a name lives as long as another replicated
@@ -184,6 +186,10 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", replicat
     warning (NondeterminismWarning); see ``concoord_ray.api.determinism``. ``determinism="warn"`` only warns, and
     ``determinism="ignore"`` does not check.
     """
+    if "replicate" in options:
+        if executing() is None:  # Otherwise an executor is importing the module of an object that 0.6.0 has created.
+            raise ConfigurationError(_REPLICATE_IS_REMOVED)
+        del options["replicate"]
 
     def decorate(decorated: Any) -> type:
         if isinstance(decorated, ray.actor.ActorClass):
@@ -191,17 +197,14 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", replicat
         if not isinstance(decorated, type):
             raise ConfigurationError(f"@replicated decorates a class, not {decorated!r}.")
         ReplicatedClass(decorated, **options)  # Checks the options.
-        if replicate not in ("auto", "state"):
-            raise ConfigurationError(f'replicate={replicate!r}: use "auto" or "state".')
         if executing() is None:  # Otherwise an executor is importing the module as a library of some object.
             pin(decorated.__module__)
         check_class(decorated, determinism)
         for attribute, member in list(vars(decorated).items()):
             if make_replicable(member) is not member:
                 setattr(decorated, attribute, make_replicable(member))
-        copying = _Copying(by_state=replicate == "state")
         for attribute in ("remote", "options", "aio", "keyed", "__wrapped__"):
-            setattr(decorated, attribute, _Attribute(decorated, attribute, options, copying))
+            setattr(decorated, attribute, _Attribute(decorated, attribute, options))
         decorated.__init__ = _Constructor(decorated)  # type: ignore[misc]
         return decorated
 

@@ -45,7 +45,7 @@ RAYS_METRICS = Rule("uses Ray's metrics, which are not exported from replicas",
 _RULES = (
     Rule("reads a clock of its own process", "use time.monotonic() or time.time()",
          "time: process_time process_time_ns thread_time thread_time_ns clock_gettime clock_gettime_ns"),
-    Rule("creates an id that depends on its machine or process", "use uuid.uuid4()", "uuid: uuid1 uuid6 uuid7 getnode"),
+    Rule("creates an id that depends on its machine or process", "use uuid.uuid4()", "uuid: uuid6 uuid7 getnode"),
     Rule("draws a different seed on each replica", "remove it: each call begins with a new seed", "torch: seed"),
     Rule("blocks every call of the ensemble", _LATER, "time: sleep"),
     Rule("sleeps or sets a timer in its own process", _LATER, "threading: Timer", can_run=False),

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from concoord_ray.api.closed_ports import closed_port_warnings, find_unreached
 from concoord_ray.api.outgoing_calls import outgoing_notes
 from concoord_ray.api.status_warnings import (
-    divergence_texts,
     member_notes,
     member_warnings,
     notes_on_versions,
@@ -98,8 +97,7 @@ class EnsembleStatus:
     nodes_kept_alive: tuple[str, ...] = ()
     #: Texts for operators, which do not affect ``is_ready``. They explain ``stays_on_head`` and ``nodes_kept_alive``
     #: and how to change them, name each slow method that delays other calls, and say why the archive is behind.
-    #: They also name the objects that are replicated by state because they have differed, jumps of the clock, and
-    #: the node of a present or former leader whose link is slow.
+    #: They also name jumps of the clock, and the node of a present or former leader whose link is slow.
     #: The last ones name members that are starved of CPU, and say what does not work with this version of Ray.
     notes: tuple[str, ...] = ()
     #: How busy the leader's executor has been lately, and the methods that took most of its time.
@@ -118,7 +116,7 @@ class EnsembleStatus:
     near_limits: tuple[str, ...] = ()
     #: The largest objects and families, as of the last snapshot. Empty in a guest's status.
     sizes: Sizes = Sizes()  # noqa: RUF009  # It is frozen.
-    #: Those of the ``warnings`` that name a large object which differs between the replicas, so that its values may
+    #: Those of the ``warnings`` that name an object which differs between the replicas, so that its values may
     #: change in a failover. They do not affect ``is_ready`` either: all other objects are safe.
     drifting: tuple[str, ...] = ()
 
@@ -201,7 +199,7 @@ def _status_of(
     archive = archive_requests.best_report(reports)
     has_ended = archive is not None and archive.is_ending  # Then its leader serves no calls.
     near_limits = limit_warnings(reports, plan.config)
-    drifting = divergence_texts(furthest, are_warnings=True)
+    drifting = () if furthest is None else tuple(warning.text for warning in furthest.divergences)
     tolerance = observed.tolerance()
     return EnsembleStatus(
         name=plan.name,

@@ -23,6 +23,14 @@ def live_replicas(status: EnsembleStatus) -> list[MemberStatus]:
     return sorted(living, key=lambda replica: replica.applied_slot or 0, reverse=True)
 
 
+def replicas_to_ask(status: EnsembleStatus) -> list[MemberStatus]:
+    """Return the live replicas in the order in which to ask them for a snapshot.
+
+    The leader comes last, since it has other work. But if an object differs between the replicas, its state counts.
+    """
+    return sorted(live_replicas(status), key=lambda replica: replica.is_leader, reverse=bool(status.drifting))
+
+
 def snapshot_of_any(plan: Plan, replicas: Sequence[tuple[int, int]], until_s: float) -> tuple[int, bytes]:
     """Return the index and state of the first replica that answers.
 

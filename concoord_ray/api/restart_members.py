@@ -77,8 +77,7 @@ _ASK_AGAIN_S = 0.5
 _ANSWER_S = 10.0
 #: How long step 4 may take beyond the timeout.
 _TIDY_S = 120.0
-#: The old acceptors go on for so long, so that the leader can log its last digests and copies of states (Rules R25,
-#: R28). No snapshot is kept of a state whose copy is not in the log yet (Rule R29).
+#: The old acceptors go on for so long, so that the leader can log its last digests (Rule R25).
 _LAST_SLOT_S = 0.2
 #: Stopped members are restarted after so long, before they end with an error. They then find no others, and stay idle.
 _STOPPED_S = 6.0

@@ -48,7 +48,6 @@ def member_notes(
         *([furthest.polling] if furthest is not None and furthest.polling else []),
         *(() if furthest is None else furthest.state_notes),
         *_archive_notes(archive),
-        *divergence_texts(furthest, are_warnings=False),
         *clock_notes(reports),
         *dict.fromkeys(text for report in reports for text in report.pickling_warnings),
         *_slow_link_notes(reports),
@@ -90,12 +89,6 @@ def _release_warnings(reports: Iterable[MemberReport]) -> list[str]:
     releases = sorted({report.release for report in reports if report.member.role is not Role.GATEWAY})
     text = f"Members have the releases {' and '.join(releases)}, and refuse each other. Call concoord.restart()."
     return [text] if len(releases) > 1 else []
-
-
-def divergence_texts(report: MemberReport | None, *, are_warnings: bool) -> tuple[str, ...]:
-    """Return the warnings, or the notes, about objects that have differed between the replicas."""
-    notes = () if report is None else report.divergences
-    return tuple(note.text for note in notes if note.is_warning == are_warnings)
 
 
 def _slow_method_notes(load: ExecutorLoad) -> list[str]:

@@ -64,7 +64,7 @@ def upgrade(
     decorated = find_options(cls)
     if decorated is None and isinstance(cls, type):  # The decorator has not checked this class.
         check_class(cls, "refuse")
-    cls, options, by_state = decorated or ClassWithOptions(cls, {}, by_state=False)
+    cls, options = decorated or ClassWithOptions(cls, {})
     classes = tuple(classes)
     _check_arguments(cls, classes, migrate)
     handle = handle_of(name_or_handle, ensemble or options.get("ensemble"), options.get("namespace"))
@@ -82,7 +82,6 @@ def upgrade(
         classes=stored_classes,
         force=force,
         site=own_site(),
-        by_state=by_state,
         uses_asyncio=new_class.uses_asyncio,
     )
     if isinstance(handle, SpreadHandle):

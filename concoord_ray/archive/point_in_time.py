@@ -104,7 +104,7 @@ class _Search:
             ends.append(next_stretch.first_slot)
         readings = [reading for segment in segments for reading in readings_in(segment)]
         ends += [slot for slot, at_ns, _ in readings if slot >= stretch.first_slot and at_ns > self._wall_ns]
-        # The copies of the last slots before the cut follow a moment later (Rule R28), perhaps in the next manifest.
+        # The digests of the last slots before the cut follow a moment later (Rule R25), perhaps in the next manifest.
         return _Cut(manifest, segments + self._log_after(following), min(ends))
 
     def _manifests_around(self, stretch: Stretch, next_stretch: Stretch | None) -> tuple[Manifest, Manifest | None]:

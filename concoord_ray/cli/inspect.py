@@ -77,7 +77,7 @@ def report_as_plain(report: ObjectReport) -> dict[str, Any]:
         "arguments": {name: text for name, text in info.given.items() if not is_field(name)},
         "size_bytes": report.size_bytes,
         "fault": report.fault or None,
-        "replicated_by_state": report.replicated_by_state or None,
+        "difference": report.difference or None,
         "timer_failure": None if report.timer_failure is None else dataclasses.asdict(report.timer_failure),
         "repr": report.text,
         "state": [{"name": entry.name, "value": entry.text} for entry in report.state],
@@ -105,8 +105,8 @@ def report_as_text(report: ObjectReport) -> str:
     if report.text and not repeats_state:
         rows.append(("repr", _cut(report.text, _REPR_CHARACTERS)))
     lines = columns(rows) + _state_lines(report)
-    if report.replicated_by_state:
-        lines = [*lines, "", printable(report.replicated_by_state)]
+    if report.difference:
+        lines = [*lines, "", printable(report.difference)]
     if (failure := report.timer_failure) is not None:
         at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(failure.at_s))
         heading = f"Exceptions in its timers: {failure.count}. The last, at {at}:"

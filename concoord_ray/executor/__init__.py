@@ -29,8 +29,8 @@ clients the name, for the errors of calls that time out behind it. If the leader
 replica has passed, the leader makes way for that one (``replication.leadership_transfer``).
 
 **A method that leaves another state than the leader's** is found by the digests in the log
-(``state_machine.divergence_checks``), and repaired by a copy of that state (``replication.anti_entropy``). If a small
-object differs again, such copies follow all its calls (``replication.uncommitted_copies``).
+(``state_machine.divergence_checks``). The leader reports its object in the log (``replication.anti_entropy``), and the
+follower takes the leader's snapshot (``replication.state_replacement``).
 
 **Clocks and random numbers** are the same on every replica:
 

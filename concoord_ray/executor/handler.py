@@ -18,7 +18,7 @@ from concoord_ray.protocol.applied import TurnTaken
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.decoding import command_of, decode_batch
+from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.executor_messages import (
     PIECE_BYTES,
@@ -91,32 +91,29 @@ class RequestHandler:
             self._has_kept_garbage = True
             gc.freeze()
             gc.disable()
-        if job.values or job.plan.copies:
+        if job.values:
             # In the sandbox the clock is slow to read, and a single slot needs none.
             until_s = time.monotonic() + _JOB_S if len(job.values) > 1 else math.inf
-            if job.plan.copies:
-                machine.copies.catch_up(job.plan)
             for value in job.values:
                 batch = decode_batch(value)
                 if batch.turn:
                     self._take_turn(batch, len(batch.turn), job)
                 else:
-                    machine.apply_batch(state.next_slot, batch, job.fault_records, job.plan)
-                if machine.outbox.has_copy:  # The replica decides whether the next slot may build on it.
-                    break
+                    machine.apply_batch(state.next_slot, batch, job.fault_records)
                 if state.next_slot < end_slot and time.monotonic() > until_s:
                     break
             applied = machine.take_applied()
         MARKER.slot = OUTSIDE_LOG
-        held_reads: tuple[int, ...] = ()
-        # A read must see all slots of its job, and no state that is known to differ from the leader's.
+        # A read must see all slots of its job, and no difference from the leader's state that the log has not reported.
         if job.reads and state.next_slot == end_slot and not (applied and applied.events and applied.differences):
-            held_reads = self._read(job, replies)
+            for MARKER.entry, reading in enumerate(job.reads):
+                MARKER.session = reading.entry.session
+                replies.append(machine.read(reading.entry, reading.since_slot))
         if job.keeps_garbage:
             gc.freeze()
             gc.enable()
         mark(0, "")
-        return Executed(applied=applied, replies=replies, names=names, held_reads=held_reads)
+        return Executed(applied=applied, replies=replies, names=names)
 
     def _take_turn(self, batch: Batch, n_timers: int, job: Execute) -> None:
         """Execute a slot with repeated timers, and report how long calls have had to wait for it."""
@@ -124,22 +121,9 @@ class RequestHandler:
         applied = machine.outbox.applied
         n_earlier_replies = len(applied.replies)
         began_s = time.monotonic()
-        machine.apply_batch(machine.next_slot, batch, job.fault_records, job.plan)
+        machine.apply_batch(machine.next_slot, batch, job.fault_records)
         took_ns = int((time.monotonic() - began_s) * 1e9)
         applied.events.append(TurnTaken(n_timers, took_ns, len(applied.replies) - n_earlier_replies))
-
-    def _read(self, job: Execute, replies: list[Reply | None]) -> tuple[int, ...]:
-        """Run a job's reads, and append their replies. Return ``Executed.held_reads``."""
-        machine = self.machine
-        uncommitted = job.plan.uncommitted
-        held_reads: tuple[int, ...] = ()
-        for MARKER.entry, reading in enumerate(job.reads):
-            MARKER.session = reading.entry.session
-            replies.append(machine.read(reading.entry, reading.since_slot))
-            # A new leader may overrule an uncommitted copy, so a reply that depends on one has to wait (Rule R29).
-            if uncommitted and not machine.copies.is_independent(command_of(reading.entry), uncommitted):
-                held_reads += (MARKER.entry,)
-        return held_reads
 
     def _describe_sampled(self, sampled: list[tuple[int, int]]) -> tuple[dict[int, str], dict[int, str]]:
         """Return the descriptions of those objects and sessions in the slow log's samples that still exist."""
@@ -169,8 +153,7 @@ class RequestHandler:
         state = machine.state
         still_frozen = [fault for fault in request.earlier if state.is_frozen(fault.objects[0])]
         omitted = [*request.faults, *still_frozen]
-        # A snapshot must not name a copy that the log may still overrule.
-        with state.copies.ending_at(request.last_copy), warnings.catch_warnings():
+        with warnings.catch_warnings():
             warning_texts = self._collect_warnings()
             data, faults = machine.save(state.stop_sign, omitted)
         for begin in range(0, len(data), PIECE_BYTES):

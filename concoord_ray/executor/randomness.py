@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import os
 import random
+import time
+import uuid
 from collections import Counter
 from collections.abc import Callable, Iterator
-from functools import cached_property
+from functools import cached_property, partial
 from hashlib import shake_256
 from typing import Any
 
@@ -23,6 +25,10 @@ from concoord_ray.executor.stdlib_patches import Assignment, Patch
 from concoord_ray.runtime.context import CallContext
 
 _SEED_BYTES = 32
+#: The time of a UUID of version 1 counts steps of 100 ns from 1582, and this many of them are before 1970.
+_UUID_STEPS_TO_1970 = 0x01B21DD213814000
+#: This bit marks the node of such a UUID as random, and not the address of a network card (RFC 9562, section 6.10).
+_RANDOM_NODE = 1 << 40
 #: The generator behind the functions of ``random``, and the class in C that has its state.
 _GLOBAL: Any = random.seed.__self__  # type: ignore[attr-defined]
 _TWISTER: Any = random.Random.__base__
@@ -37,6 +43,7 @@ class Draws:
         self._seed = seed
         #: How often each package has taken entropy. Most calls take none, so it is created on first use.
         self._counts: Counter[str] | None = None
+        self._n_uuids = 0
 
     def derive(self, label: str, size: int = _SEED_BYTES) -> bytes:
         """Return ``size`` bytes that depend only on the seed and on ``label``."""
@@ -57,6 +64,14 @@ class Draws:
         self._counts[package] += 1
         return self.derive(f"/entropy/{package}/{self._counts[package]}", size)
 
+    def next_uuid1(self) -> uuid.UUID:
+        """Return a UUID of version 1 with the call's time and a random node. Its time is later than the last one's."""
+        self._n_uuids += 1
+        steps = time.time_ns() // 100 + _UUID_STEPS_TO_1970 + self._n_uuids
+        time_fields = (steps & 0xFFFF_FFFF) << 32 | (steps >> 32 & 0xFFFF) << 16 | steps >> 48
+        sequence_and_node = int.from_bytes(self.derive("/uuid1", 8), "big") | _RANDOM_NODE
+        return uuid.UUID(int=time_fields << 64 | sequence_and_node, version=1)
+
     @cached_property
     def generator(self) -> random.Random:
         """The generator behind the functions of ``random``."""
@@ -76,6 +91,16 @@ def _urandom(real: Any, size: int, /) -> Any:
     if call is None or not hasattr(size, "__index__") or size < 0:  # The real function raises for a bad size.
         return real(size)
     return draws_of(call).take(package, size)
+
+
+def _generate_uuid1(real: Callable[[], Any] | None) -> Any:
+    """Replace the system's generator behind ``uuid.uuid1``. It returns the bytes, and how safely they were made."""
+    call = sandboxed_call()
+    if call is not None:
+        return draws_of(call).next_uuid1().bytes, None
+    if real is None:  # Python was built without the system's generator.
+        return Draws(os.urandom(_SEED_BYTES)).next_uuid1().bytes, None
+    return real()
 
 
 def _own_generator(generator: Any) -> Any:
@@ -119,7 +144,8 @@ def redirect_drawing(function: Any) -> Patch:
 
 
 def random_patches() -> Iterator[Patch]:
-    """Yield the patches of the class ``random.Random``."""
+    """Yield the patches of the class ``random.Random``, and of ``uuid.uuid1``."""
+    yield Assignment(uuid, "_generate_time_safe", partial(_generate_uuid1, vars(uuid).get("_generate_time_safe")))
     yield Assignment(_TWISTER, "seed", _seed)
     for name in ("getstate", "setstate"):
         yield Assignment(_TWISTER, name, _method_on_own_generator(name))

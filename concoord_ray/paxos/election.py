@@ -5,7 +5,7 @@ ballots tell apart two replicas that both believe that they lead.
 
 - A follower suspects its leader when the leader has been silent for a randomised election timeout, or when the
   connection to the leader closes. In the second case the followers become candidates one after another, beginning with
-  the next index. A follower that lags comes last.
+  the next index. A follower that lags, or differs from the leader, comes last.
 - A candidate whose only evidence is missing heartbeats first gives other replicas time to report that they still hear
   the leader. Otherwise two replicas that cannot reach each other would depose each other forever.
 - A replica that has just started, and finds that there has been a leader before, first waits for an election timeout.

@@ -46,6 +46,8 @@ class ProgressTracker:
         self.is_wrong = False
         #: Whether this follower lags behind the leader's executor (``replication.catching_up``).
         self.is_lagging = False
+        #: Whether this follower has yet to take the leader's state, because its own differs.
+        self.differs = False
         #: For ``Progress.pace`` and ``Progress.is_slow``.
         self.asked_pace = 1.0
         self.is_slow = False

@@ -310,8 +310,9 @@ class Replica:
         self._exchange.forget_request()
         if member == self.election.leader:
             self.election.patience.expect_election()
-            # The replica after the lost leader tries first. But one that lags would serve late, so it tries last.
-            last = self.me if self.progress.is_lagging else member
+            # The replica after the lost leader tries first. But one that lags would serve late, and one that differs
+            # may lack what callers were told. So these try last.
+            last = self.me if self.progress.is_lagging or self.progress.differs else member
             self.election.schedule_candidacy(now_s, len(self.view.replicas), first_ordinal=ordinal_of(last.index) + 1)
 
     def tick(self, now_s: float) -> None:

@@ -11,8 +11,9 @@ import copyreg
 import marshal
 import math
 import re
+import zlib
 from collections import OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import chain, islice
 from types import FunctionType, GetSetDescriptorType, MethodDescriptorType
 from typing import Any, NamedTuple, cast
@@ -21,6 +22,7 @@ import msgspec
 from typing_extensions import override
 
 from concoord_ray.pickling.array_and_table_parts import REPLICA_READERS, Items, counts_as, reader_of
+from concoord_ray.pickling.paths import attributes_of
 from concoord_ray.pickling.sampled_walk import SampledWalk, can_read_in_order, hash_tokens, spread
 from concoord_ray.pickling.state import without_collections
 from concoord_ray.pickling.value_parts import (
@@ -45,6 +47,11 @@ WHOLE = 1 << 60
 _CUT_COST = 16
 #: The look at the ends of a large state covers this many of the last items of each container.
 _LAST_ITEMS = 32
+#: To name the attribute that differs, this many parts of an object get a checksum of this size each.
+_MOST_CHECKSUMS = 40
+_CHECKSUM_BYTES = 2
+#: The size of a digest, which the checksums follow.
+_DIGEST_BYTES = 16
 #: ``digest_graph`` gives up after this much work, which takes some seconds. A plain value costs one unit.
 _MOST_WORK = 20_000_000
 _WORK_PER_NODE = 20
@@ -97,6 +104,8 @@ class Sampler(SampledWalk):
         self._looks_at_ends = False
         #: The budget that the last ``digest_of_state`` has spent on arrays, of which a whole window is one token.
         self._spent_on_arrays = 0
+        #: The identity and the checksum of each part that the last ``digest_of_state`` has read of its object itself.
+        self._own_parts: list[tuple[int, int]] = []
         self._texts = LongTexts()
 
     @property
@@ -110,6 +119,7 @@ class Sampler(SampledWalk):
         That is where a call usually adds something, and a random sample of a large container would miss it.
         """
         self._spent_on_arrays = 0
+        self._own_parts = []
         used = self._walk(instance, budget)
         is_large = 2 * used >= budget
         if is_large:
@@ -119,6 +129,18 @@ class Sampler(SampledWalk):
             self._looks_at_ends = False
             self.tokens = sample + self.tokens
         return hash_tokens(self.tokens)
+
+    def attribute_checksums(self, instance: Any) -> tuple[bytes, tuple[str, ...]]:
+        """Return the checksums of the parts of the object that ``digest_of_state`` has just read, and their names.
+
+        A name is empty for a part that is no attribute, such as one that ``__getstate__`` has made.
+        """
+        names: dict[int, str] = {}
+        for accessor, value in attributes_of(instance):
+            known = names.get(identity(value))  # Two attributes may have one value, such as the same small number.
+            names[identity(value)] = f"{known} or self{accessor}" if known else f"self{accessor}"
+        checksums = b"".join(checksum.to_bytes(4, "big")[:_CHECKSUM_BYTES] for _, checksum in self._own_parts)
+        return checksums, tuple(names.get(part, "") for part, _ in self._own_parts)
 
     @override
     def _parts(self, value: Any, info: TypeInfo, budget: int) -> list[Any]:
@@ -134,7 +156,13 @@ class Sampler(SampledWalk):
     def _add(self, value: Any, budget: int) -> int:
         if type(value) is Items:
             return self._add_window(value, budget)
-        return super()._add(value, budget)
+        is_own_part = len(self._open) == 1
+        if not is_own_part or len(self._own_parts) == _MOST_CHECKSUMS:
+            return super()._add(value, budget)
+        first_token = len(self.tokens)
+        used = super()._add(value, budget)
+        self._own_parts.append((identity(value), zlib.crc32(b"".join(self.tokens[first_token:]))))
+        return used
 
     def _add_window(self, items: Items, budget: int) -> int:
         """Add as many consecutive items of an array or a table as the budget allows."""
@@ -171,6 +199,20 @@ class Sampler(SampledWalk):
                 n_objects_left -= 1
             left -= self._add(item, max(1, share))
         return budget - left
+
+
+def find_other_attribute(own: bytes, leaders: bytes, names: Sequence[str]) -> str:
+    """Return the name of an attribute that differs, given two digests with their checksums. It is empty if unknown.
+
+    Only the first one counts: it changes the budgets and the samples of all that follow.
+    """
+    if len(own) != len(leaders):  # The objects have other attributes, so their checksums do not correspond.
+        return ""
+    for index, name in enumerate(names):
+        start = _DIGEST_BYTES + index * _CHECKSUM_BYTES
+        if own[start : start + _CHECKSUM_BYTES] != leaders[start : start + _CHECKSUM_BYTES]:
+            return name
+    return ""
 
 
 def _last_items(container: Any, value: Any) -> list[Any] | None:

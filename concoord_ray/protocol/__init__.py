@@ -82,9 +82,9 @@ Faults of user code:
   snapshot before it leads. Its own state becomes the ensemble's only if no other replica leads, and the object's error
   then says so.
 - R24. The log may be replayed with other versions of libraries than it first ran with. So batches record which earlier
-  calls raised on the leader, and a call that raises only in a replay is a fault, unless a later copy of its object
-  replaces what it has left (Rule R28). A follower asks the leader for one. To keep replays short, snapshots also
-  become due by age, and an orderly stop leaves a snapshot with nothing to replay.
+  calls raised on the leader, and a call that raises only in a replay is a fault, unless the log reports that its object
+  differs (Rule R26). A follower asks the leader for such a report. To keep replays short, snapshots also become due by
+  age, and an orderly stop leaves a snapshot with nothing to replay.
 
 Calls that cannot be repeated:
 
@@ -92,23 +92,14 @@ Calls that cannot be repeated:
   after user code has run, it proposes a slot at which all replicas digest the objects' states, and logs those digests
   too. Every execution of a slot is checked against them. If a leader dies first, the next one logs its own. A digest
   that hangs or crashes gets a fault record which skips no call, and only ends the checks of that object.
-- R26. Another reply alone is no fault, but has the whole object compared. A follower with another state goes on
-  executing, and tells the leader, which logs the difference. One copy of the leader's state then *repairs* the object.
-  If it differs again, a small object is replicated by state from then on, and a large one gets a warning
-  (``tables.replication_modes``).
-- R27. A replica with a difference that the log neither repairs nor warns of takes no snapshot, answers no call, and
-  makes way for a replica that has none. If there is no such replica, its state becomes the ensemble's, unless the
-  object has also replied otherwise. All objects that so contradict their callers are quarantined in one slot, with
-  their calls kept (Rule R22), except large ones that have differed before.
-- R28. Every replica executes every slot. If code has run that is replicated by state, the leader then logs a *copy* of
-  what the slot has left of those groups, with the slot's answers. Every other execution of the slot takes that copy
-  before it goes on, also in a restart or a restore. A call that would need too large a copy is a fault (Rule R21).
-- R29. Until its copy is decided, a state is *uncommitted*. No reply that may depend on it is sent, and no standby or
-  snapshot of it is kept. A leader goes on executing meanwhile, and answers the calls of other objects, unless these
-  have drawn fencing tokens since.
-- R30. Each copy names the one before it, and of several that name the same, the first in the log counts. So if a leader
-  dies before its copy is decided, the next leader's execution counts, and nobody was told of the first. A replica that
-  has built on a copy which does not count rolls back. Where a log ends for good, the last execution counts.
-- R31. Work on large objects that no caller waits for gets a bounded share of the time: repairs, repeated comparisons
-  of a whole object, and the copies that timers cause. So do timers that set the next one. Calls are never held back.
+- R26. The leader's state counts. Another reply alone is no fault, but has the whole object compared. A follower with
+  another state goes on executing, and tells the leader, which *reports* the object in the log. The follower then takes
+  the leader's snapshot, and does so again after each further difference. The status and the object's callers are
+  warned until the object is upgraded (``tables.differing_objects``).
+- R27. A replica with a difference that the log has not reported takes no snapshot, answers no call, and makes way for a
+  replica that has none. If there is no such replica, it reports the object, and its own state counts, unless the object
+  has also replied otherwise. All objects that so contradict their callers are quarantined in one slot, with their calls
+  kept (Rule R22).
+- R28. Work that no caller waits for gets a bounded share of the time: taking the leader's snapshot, repeated
+  comparisons of a whole object, and timers that set the next one. Calls are never held back.
 """

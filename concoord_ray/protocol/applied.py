@@ -12,7 +12,7 @@ from typing import TypeVar, Union
 import msgspec
 
 from concoord_ray.paxos.membership import Size
-from concoord_ray.protocol.batches import SlotDigests, StateCopy
+from concoord_ray.protocol.batches import SlotDigests
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Quarantine
 from concoord_ray.protocol.executor_results import Divergence
@@ -172,11 +172,21 @@ class ReplyDiffered(_SlotEvent, frozen=True):
 
 
 class RestDiffered(_SlotEvent, frozen=True):
-    """Sessions, tokens, time or variables have differed from the leader's after the slots below ``slot``."""
+    """Sessions, tokens, time or variables have differed from the leader's after ``slot``."""
 
     slot: int
     #: The names of the variables among them.
     variables: tuple[str, ...]
+
+
+class ObjectDiffered(_SlotEvent, frozen=True):
+    """An object that the log has reported differs from the leader's after ``slot``, and needs the leader's snapshot."""
+
+    slot: int
+    #: Whether the object has just been reported or upgraded, so that one repair may end its differences.
+    is_first: bool = False
+    #: The difference, if it tells something that the report lacks.
+    news: FaultRecord | None = None
 
 
 class StatesDiffer(_SlotEvent, frozen=True):
@@ -185,38 +195,14 @@ class StatesDiffer(_SlotEvent, frozen=True):
     faults: tuple[FaultRecord, ...]
 
 
-class Unrepaired(_SlotEvent, frozen=True):
-    """Standing: these large objects have waited longest for a repair."""
-
-    #: Pairs of an object's id and its size.
-    objects: tuple[tuple[int, int], ...]
-
-
 class NotesChanged(_SlotEvent, frozen=True):
-    """These are now all the status's notes on objects that have differed."""
+    """These are now all the status's warnings of objects that differ, or are no longer compared."""
 
     notes: tuple[Divergence, ...]
 
 
-# Replication by state.
-
-
-class CopyMade(_SlotEvent, frozen=True):
-    """The executor has made a copy of the last slot. Its job has ended there, so an ``Applied`` has one at most."""
-
-    copy: StateCopy
-
-
-class RepliesHeld(_SlotEvent, frozen=True):
-    """These replies must wait until all copies so far are committed."""
-
-    replies: tuple[Reply, ...]
-
-
-class Uncommitted(_SlotEvent, frozen=True):
-    """The states of these objects depend on copies that are not committed."""
-
-    objects: tuple[int, ...]
+class Restored(_SlotEvent, frozen=True):
+    """A snapshot has replaced the state."""
 
 
 SlotEvent = Union[
@@ -240,11 +226,9 @@ SlotEvent = Union[
     ReplyDiffered,
     RestDiffered,
     StatesDiffer,
-    Unrepaired,
+    ObjectDiffered,
     NotesChanged,
-    CopyMade,
-    RepliesHeld,
-    Uncommitted,
+    Restored,
 ]
 
 
@@ -276,14 +260,12 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     compare_at_ns: int | None = None
     #: The first slot whose states wait for that comparison.
     uncompared_slot: int = 0
-    #: The checksum of the last copy that the state has.
-    last_copy: bytes = b""
 
     def events_of(self, kind: type[E]) -> list[E]:
         """Return the events of one kind, in order."""
         return [event for event in self.events if isinstance(event, kind)]
 
-    def replace_event(self, event: QuarantinesChanged | NotesChanged | Uncommitted | DispatchersMissing) -> None:
+    def replace_event(self, event: QuarantinesChanged | NotesChanged | DispatchersMissing) -> None:
         """Add an event that makes the earlier ones of its kind needless."""
         self.events[:] = [earlier for earlier in self.events if type(earlier) is not type(event)]
         self.events.append(event)

@@ -1,4 +1,4 @@
-"""The value of one slot of the log: a batch of entries, with the leader's stamps, digests and copies of states.
+"""The value of one slot of the log: a batch of entries, with the leader's stamps and digests.
 
 Time enters the replicated state only through a batch's stamps: ``stamp_ns`` is ensemble time, which decides deadlines.
 It advances from the last applied stamp at the rate of the leader's monotonic clock. ``wall_ns`` is only a label,
@@ -8,11 +8,12 @@ for ``concoord.now()`` and for restores to a moment (``protocol.clocks``).
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
 
 import msgspec
 
 from concoord_ray.protocol.commands import Entry, encode_message
-from concoord_ray.protocol.user_code_faults import FaultRecord, may_be_repaired
+from concoord_ray.protocol.user_code_faults import FaultRecord, may_follow_from_difference
 
 #: The version of the rules by which commands are executed. Each release has the next one, and executes no slot of
 #: another (``protocol.older_saved_state``). It is also the number of the format of all that a release stores.
@@ -32,23 +33,6 @@ class SlotDigests(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: By object id: the budget with which its state was sampled, and the digest. Other keys stand for variables and
     #: for counters (``state_machine.comparison_keys``).
     states: dict[int, tuple[int, bytes]] = {}
-
-
-class StateCopy(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The state, after a slot, of the groups that are replicated by state (Rule R28), or a piece of that."""
-
-    slot: int
-    #: The checksum of the copy on which its maker had built, and its own (Rule R30).
-    previous: bytes
-    checksum: bytes
-    #: The ids of the copied objects.
-    objects: tuple[int, ...]
-    #: For each other object that has drawn fencing tokens in the slot: the counter before each draw.
-    tokens: dict[int, list[int]]
-    size_bytes: int
-    #: Only ``state_machine.group_copies`` reads this. A piece has the part from ``offset`` on.
-    data: bytes
-    offset: int = 0
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -85,14 +69,14 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     horizon_ns: int | None = None
     #: The objects to compare whole after this slot, because a replica has given another reply for them.
     examines: tuple[int, ...] = ()
-    #: The objects whose states have differed between replicas. Each needs a repair, now or later (Rule R26).
+    #: The reports of objects that differ between replicas (Rule R26). A fault of the kind ``STATE`` names the
+    #: attribute, and any other names a method whose answers differ.
     differences: tuple[FaultRecord, ...] = ()
-    #: Copies of earlier slots, or pieces of them. All copies of slots below ``copied_below`` were decided before.
-    copies: tuple[StateCopy, ...] = ()
-    copied_below: int = 0
-    #: The objects that a copy of this slot is to repair.
-    repairs: tuple[int, ...] = ()
-    #: The repeated timers that fire in this slot: each id stands for its object's earliest (Rule R31). With None all
+    #: Release 0.6.0 had copies of states in these three places. They are kept free, so that its batches can be read.
+    unused_1: Any = None
+    unused_2: Any = None
+    unused_3: Any = None
+    #: The repeated timers that fire in this slot: each id stands for its object's earliest (Rule R28). With None all
     #: fire that are due, as in a local ensemble, whose time stands still meanwhile. A batch without a stamp has none.
     turn: tuple[int, ...] | None = None
 
@@ -113,8 +97,8 @@ def has_raised(fault: FaultRecord, later: Iterable[Batch]) -> bool | None:
     return None
 
 
-def is_repaired(fault: FaultRecord, copies: Iterable[StateCopy]) -> bool:
-    """Return whether one of these copies replaces what a call has left that has raised only here (Rule R24)."""
-    if not may_be_repaired(fault):
+def is_reported(fault: FaultRecord, later: Iterable[Batch]) -> bool:
+    """Return whether a call has raised only here, and a ``later`` batch reports that its object differs (Rule R24)."""
+    if not may_follow_from_difference(fault):
         return False
-    return any(copy.slot >= fault.slot and fault.objects[0] in copy.objects for copy in copies)
+    return any(report.objects == fault.objects for batch in later for report in batch.differences)

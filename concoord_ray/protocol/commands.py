@@ -294,7 +294,7 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     ends_with: str | None = None
     #: Whether the ensemble has no archive, so that the processes of all other clusters are known to have ended.
     is_only_cluster: bool = False
-    #: Whether the class has ``replicate="state"``.
+    #: Only callers of 0.6.0 set it, for ``replicate="state"``. The status then warns that the object may differ.
     by_state: bool = False
     #: Ignored. Callers of the last release send it, so the position is taken.
     suspicion: str = ""
@@ -629,7 +629,7 @@ class Reinstate(_Command, frozen=True, array_like=True, tag=40):
     #: The clocks of that state if it is another ensemble's. The copy's deadlines are then moved to this one's clocks.
     clocks: Clocks | None = None
     site: CallSite | None = None
-    #: The ``replication_modes.Mode`` of each object that had one, by its id in that state.
+    #: Ignored. Callers of the last release send it, so the position is taken.
     modes: dict[int, int] = {}
     #: The objects that may call Ray, by their ids in that state.
     enlisted: tuple[int, ...] = ()

@@ -9,7 +9,6 @@ import msgspec
 from concoord_ray.protocol.applied import Applied
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Reading
-from concoord_ray.protocol.copy_chain import CopyPlan
 from concoord_ray.protocol.executor_results import Usage
 from concoord_ray.protocol.user_code_faults import FaultRecord
 
@@ -34,8 +33,6 @@ class Execute(_JobMessage, tag=1):
     keeps_garbage: bool = False
     #: The object ids and sessions that the slow log has seen since the last job, and wants described.
     sampled: list[tuple[int, int]] = []
-    #: The job ends early after a slot of which the executor has to make a copy.
-    plan: CopyPlan = msgspec.field(default_factory=CopyPlan)
 
 
 class Executed(_JobMessage, tag=2):
@@ -46,8 +43,6 @@ class Executed(_JobMessage, tag=2):
     replies: list[Reply | None]
     #: For ``Execute.sampled``: the descriptions of the objects by id, and of the sessions by number, if they exist.
     names: tuple[dict[int, str], dict[int, str]] | None = None
-    #: The indexes of the reads that have seen an uncommitted object (Rule R29).
-    held_reads: tuple[int, ...] = ()
 
 
 class Fork(_JobMessage, tag=3):
@@ -87,8 +82,6 @@ class Save(_JobMessage, tag=7):
     earlier: list[FaultRecord]
     #: Whether the process was forked for this snapshot. Otherwise calls wait for it.
     is_fork: bool = True
-    #: If the state has copies that are not decided: the checksum of the last one that is.
-    last_copy: bytes | None = None
 
 
 class Saved(_JobMessage, tag=8):

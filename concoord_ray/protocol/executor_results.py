@@ -12,19 +12,21 @@ class Differences(msgspec.Struct, frozen=True, array_like=True, tag=15, tag_fiel
     """Follower to leader: with all slots below ``slot``, I differ from your digests in the log (Rule R26)."""
 
     slot: int
-    #: A fault of the kind ``STATE`` for each object whose state differs; and the objects that have replied otherwise.
-    states: tuple[FaultRecord, ...]
+    #: What the log should report, as in ``Batch.differences``; and the objects that have only replied otherwise.
+    faults: tuple[FaultRecord, ...]
     replies: tuple[int, ...]
 
 
 class Divergence(msgspec.Struct, frozen=True, array_like=True, tag=30, tag_field="type"):
-    """A note for the status on ``subject``, an object that has differed between replicas, as of ``slot``."""
+    """A warning for the status on ``subject``, an object that differs or is no longer compared, as of ``slot``."""
 
     slot: int
     subject: str
     text: str
-    #: Whether the object's values may change in a failover.
-    is_warning: bool = False
+    #: False only in a report of release 0.6.0, for an object that it replicates by state.
+    is_warning: bool = True
+    #: Whether the replicas have also given different answers.
+    answers_differ: bool = False
 
 
 class TimedNote(msgspec.Struct, frozen=True):

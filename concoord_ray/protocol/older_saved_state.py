@@ -35,7 +35,7 @@ class OlderLog:
         has_commands = any(type(command_of(entry)) is not ExpireSession for entry in batch.entries)
         if has_commands or batch.fault_records:
             self._commands_below = max(self._commands_below, slot + 1)
-        if batch.wall_ns:  # A batch that only fills a gap, or carries digests or copies, has no time.
+        if batch.wall_ns:  # A batch that only fills a gap, or carries digests, has no time.
             self._stamps.append((slot, batch.stamp_ns))
 
     @property

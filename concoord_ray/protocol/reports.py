@@ -270,8 +270,8 @@ class ObjectReport:
     timer_failure: TimerFailure | None = None
     #: The deadlocks that the object is part of.
     deadlocks: tuple[Deadlock, ...] = ()
-    #: If the log carries the object's state: after which calls, why, and at what cost. Otherwise empty.
-    replicated_by_state: str = ""
+    #: The warning of the status, if the object differs between the replicas. Otherwise empty.
+    difference: str = ""
     #: The number of unfinished calls of Ray tasks and actors, and the oldest of them.
     n_outgoing: int = 0
     outgoing: tuple[OutgoingCall, ...] = ()

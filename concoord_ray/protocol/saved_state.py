@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, StorageCorrupt
-from concoord_ray.protocol.batches import RULES_VERSION, Batch, SlotDigests, StateCopy
+from concoord_ray.protocol.batches import RULES_VERSION, Batch, SlotDigests
 from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.log_segments import Segment
@@ -104,32 +104,36 @@ class SavedState(msgspec.Struct, frozen=True):
 
         A dropped slot may carry a fault record that blames a call in a slot that stays. Such fault records are appended
         in one extra slot, because the calls that they blame never took effect (Rule R21). That slot also gets the
-        digests and the copies of the slots that stay (Rules R25, R28).
+        digests of the slots that stay, and the reports of differences in them (Rules R25, R26).
         """
         first_slot = self.first_slot
         values = self.values[: max(0, slot - first_slot)]
         end_slot = first_slot + len(values)
         fault_records: list[FaultRecord] = []
         digests: list[SlotDigests] = []
-        copies: list[StateCopy] = []
+        differences: list[FaultRecord] = []
         for dropped in map(decode_outline, self.values[len(values) :]):
             digests += (digest for digest in dropped.digests if digest.slot < end_slot)
-            copies += (copy for copy in dropped.copies if copy.slot < end_slot)
+            differences += (fault for fault in dropped.differences if fault.slot < end_slot)
             for fault in dropped.fault_records:
                 if fault.slot < first_slot:
                     fault_records.append(fault)
                 elif fault.slot < end_slot:  # The calls of the dropped slots are gone, whether answered or not.
                     fault_records.append(replace(fault, answered_below=min(fault.answered_below, end_slot)))
-        if fault_records or digests or copies:
-            values += (encode_slot_of_records(tuple(fault_records), tuple(digests), tuple(copies)),)
+        if fault_records or digests or differences:
+            values += (encode_slot_of_records(tuple(fault_records), tuple(digests), tuple(differences)),)
         return replace(self, values=values)
 
 
 def encode_slot_of_records(
-    fault_records: tuple[FaultRecord, ...], digests: tuple[SlotDigests, ...] = (), copies: tuple[StateCopy, ...] = ()
+    fault_records: tuple[FaultRecord, ...],
+    digests: tuple[SlotDigests, ...] = (),
+    differences: tuple[FaultRecord, ...] = (),
 ) -> bytes:
     """Return the value of a slot that only tells of earlier slots, and has neither commands nor a time."""
-    batch = Batch(stamp_ns=0, wall_ns=0, entries=(), fault_records=fault_records, digests=digests, copies=copies)
+    batch = Batch(
+        stamp_ns=0, wall_ns=0, entries=(), fault_records=fault_records, digests=digests, differences=differences
+    )
     return encode_message(batch)
 
 

@@ -45,7 +45,8 @@ class FaultKind(IntEnum):
     REPLY = 7
     #: A cache of ``functools`` with a result that no snapshot can hold. The result is dropped, and the object goes on.
     CACHE = 8
-    #: An object has another state than on the leader. That quarantines nothing: see ``Batch.differences``.
+    #: An object has another state than on the leader. That quarantines nothing: see ``Batch.differences``. Its
+    #: ``method`` is the attribute that differs, as in "self.model", or empty if that is unknown.
     STATE = 9
     #: Our own reading of a result or a state, to compare replicas. It is given up, and the object goes on.
     CHECK = 10
@@ -76,8 +77,6 @@ class FaultRecord(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_fiel
     keeps_calls: bool = False
     #: The replica whose state all others restore (Rule R23), or None.
     source: Member | None = None
-    #: For the kind ``STATE``: roughly the size of a copy of the object's group.
-    size_bytes: int = 0
 
     def __str__(self) -> str:
         where = "" if self.slot == OUTSIDE_LOG else f" in slot {self.slot}"
@@ -89,7 +88,7 @@ def costs_only_result(fault: FaultRecord) -> bool:
     return fault.kind is FaultKind.RESULT and not fault.answered_below and fault.source is None
 
 
-def may_be_repaired(fault: FaultRecord) -> bool:
+def may_follow_from_difference(fault: FaultRecord) -> bool:
     """Return whether a fault is that of a method or timer which has raised only here, perhaps in another state."""
     is_of_call = fault.kind is FaultKind.OTHER and fault.method not in ("__init__", THE_UPGRADE)
     return is_of_call and fault.cause.startswith(RAISES_IN_REPLAY)

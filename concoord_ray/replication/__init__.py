@@ -1,4 +1,4 @@
-"""A replica's work on top of consensus: batches, reads, leases, snapshots, copies and fault records. It does no I/O.
+"""A replica's work on top of consensus: batches, reads, leases, snapshots, digests and fault records. It does no I/O.
 
 ``replica_core`` joins the parts, and is all that a replica's role steps.
 
@@ -10,7 +10,6 @@
 2. Every replica passes the decided slots to its executor (``roles.supervisor``), where ``state_machine``
    executes them in order. ``tables.method_calls`` calls the method, and ``tables.sessions`` remembers the reply.
 3. The leader replies. A blocking method parks its call instead (``runtime.waiting``), and a later command answers it.
-   If the object is replicated by state, the reply first waits for a second slot, with a copy (``uncommitted_copies``).
 
 A **read**, such as a ``@readonly`` call, needs no slot: the leader confirms with a majority that it still leads, and
 then reads (``reads``). A command above 256 kB is attached to its messages instead of being copied into them

@@ -1,11 +1,13 @@
-"""Keep a replica's objects equal to the leader's, by digests, repairs and copies (Rules R25 to R31). It does no I/O.
+"""Find out where a replica's objects differ from the leader's, and have the log report it (Rules R25 to R27).
 
 1. The leader logs digests of its replies and states (``unlogged_digests``), and every executor checks its own
    against them (``state_machine.divergence_checks``).
 2. A follower that differs goes on executing, and tells the leader, again and again until the log has dealt with it.
-3. The leader has an object examined if only its answer has differed, and repaired if its state has (``repairs``).
-4. A repair is a copy of the leader's state, like those that follow each call of an object that is replicated by state
-   (``uncommitted_copies``).
+3. The leader has an object examined if only its answer has differed (``examinations``). If its state has, the leader
+   reports the object in the log.
+4. The follower then takes the leader's snapshot (``state_replacement``).
+
+This module does no I/O.
 """
 
 from __future__ import annotations
@@ -20,17 +22,16 @@ from msgspec.structs import replace
 from concoord_ray.config import Config
 from concoord_ray.paxos.messages import Send
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.applied import Applied, NotesChanged, ReplyDiffered, RestDiffered, Unrepaired
+from concoord_ray.protocol.applied import Applied, NotesChanged, ObjectDiffered, ReplyDiffered, RestDiffered
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.executor_results import Differences, Divergence
-from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, FaultKind, FaultRecord, may_be_repaired
-from concoord_ray.replication.repairs import Examinations, Repairs
-from concoord_ray.replication.uncommitted_copies import Copies
+from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, FaultKind, FaultRecord, may_follow_from_difference
+from concoord_ray.replication.examinations import Examinations
 from concoord_ray.replication.unlogged_digests import UnloggedDigests
 
 logger = logging.getLogger(__name__)
 
-#: One report names at most this many objects whose states differ, and as many whose answers do.
+#: A follower's message, or a batch, has at most this many differences. The message names as many other replies.
 _MOST_REPORTED = 1000
 _OTHER_VARIABLES = (
     "%s has differed between executions, or a @readonly method changes it. The leader's value counts, but each "
@@ -40,21 +41,21 @@ _OTHER_VARIABLES = (
 
 
 class AntiEntropy:
-    """Owns all that one replica knows of digests, differences, repairs and copies.
+    """Owns all that one replica knows of digests and differences.
 
     The supervisor tells it what the executor has done, and the ``Batcher`` asks it what to propose.
     """
 
     def __init__(self, config: Config) -> None:
         self.digests = UnloggedDigests(config)
-        self.copies = Copies()
         #: The executor's ``Applied.differences``. It goes on with slots meanwhile, but not with reads.
         self.differences: tuple[FaultRecord, ...] = ()
-        #: The notes and warnings for the status.
+        #: The warnings for the status.
         self.notes: tuple[Divergence, ...] = ()
         #: The last slot that this leadership has proposed for a comparison.
         self._comparing_slot = -1
-        self._repairs = Repairs()
+        #: The differences that the log lacks, by object id and kind. A leader proposes them, and a follower sends them.
+        self._unlogged: dict[tuple[int, FaultKind], FaultRecord] = {}
         self._examinations = Examinations()
         #: The objects that have answered otherwise here than on the leader, until the log has them examined.
         self._other_replies: dict[int, None] = {}
@@ -67,13 +68,8 @@ class AntiEntropy:
     def has_work(self) -> bool:
         """Whether there is something to report or to propose, now or later."""
         has_digests = bool(self.digests.unchecked) or self.digests.compare_at_ns is not None
-        has_reports = bool(self.differences or self._other_replies)
-        return has_digests or has_reports or self._repairs.has_work or self._examinations.has_work
-
-    @property
-    def waits_only_for_large_repair(self) -> bool:
-        """Whether the copy of a large repair is this leader's only one that is not committed."""
-        return self.copies.has_only(self._repairs.large_slot)
+        has_reports = bool(self.differences or self._other_replies or self._unlogged)
+        return has_digests or has_reports or self._examinations.has_work
 
     def checked_slot(self, applied_slot: int) -> int:
         """Return the slot below which all are known to have left the leader's state."""
@@ -81,22 +77,19 @@ class AntiEntropy:
 
     # Events.
 
-    def decided(self, slot: int, batch: Batch) -> None:
+    def decided(self, batch: Batch) -> None:
         """Read the next decided batch, before it is executed."""
-        self.copies.chain.add(slot, batch)
         if self._other_replies:  # The log has dealt with these objects, so they need no more reports.
             for object_id in (*batch.examines, *(fault.objects[0] for fault in batch.differences)):
                 self._other_replies.pop(object_id, None)
 
     def restored(self) -> None:
         """Forget what is known of the executor's state, which a snapshot replaces."""
-        self.copies.restored()
         self.digests.restored()
         self.differences = ()
 
-    def rolled_back(self, slot: int, last_copy: bytes) -> None:
+    def rolled_back(self) -> None:
         """Record that the executor is back at an earlier state. It reports that state's differences anew."""
-        self.copies.rolled_back(slot, last_copy)
         self.differences = ()
 
     def note_differences(self, differences: tuple[FaultRecord, ...], rollback_slot: int) -> None:
@@ -112,13 +105,11 @@ class AntiEntropy:
     def executed(self, applied: Applied, replica: Replica, now_s: float) -> None:
         """Handle the executor's results, and report what has differed."""
         self.digests.executed(applied, now_s)
-        if self._repairs.unrepaired:  # The executor repeats the event for as long as it holds.
-            self._repairs.note_unrepaired(())
         has_other_reply = False
         for event in applied.events:
             match event:
-                case Unrepaired(objects):
-                    self._repairs.note_unrepaired(objects)
+                case ObjectDiffered(news=FaultRecord() as news):
+                    self.log_differences([news])
                 case NotesChanged(notes):
                     self._update_notes(notes, replica)
                 case RestDiffered(variables=variables):
@@ -132,17 +123,14 @@ class AntiEntropy:
     def tick(self, replica: Replica, fault: FaultRecord | None, now_s: float) -> None:
         """Repeat the report, which may be lost. ``fault`` is the one at which the executor waits, if any."""
         if not replica.is_leader:
-            self._repairs.clear()
             self._examinations.clear()
-        self._repairs.note_committed(self.copies.committed_below, now_s)
         self._examinations.note_executed(replica.progress.applied_slot, now_s)
-        if (self.differences or self._other_replies or fault) and now_s >= self._report_at_s:
+        if (self.differences or self._other_replies or self._unlogged or fault) and now_s >= self._report_at_s:
             self._report(replica, fault, now_s)
 
     def begin_leading(self, now_s: float) -> None:
-        """Have the digests and copies proposed that the log may lack."""
+        """Have the digests proposed that the log may lack."""
         self.digests.begin_leading(now_s)
-        self.copies.propose_anew()
         self._comparing_slot = -1
 
     def receive(self, report: Differences, replica: Replica) -> None:
@@ -154,31 +142,27 @@ class AntiEntropy:
         if not replica.is_leader or self.differences or replica.progress.applied_slot < adopted_below:
             return
         self._examinations.add(report.replies, report.slot)
-        for fault in report.states:
-            if may_be_repaired(fault):  # The follower cannot get any further without a copy.
-                self._repairs.add(fault, seen_slot=fault.slot)
-            elif report.slot >= adopted_below:  # Otherwise an earlier leader's repair may lie ahead of the follower.
-                # The follower has executed ``report.slot - 1``. The copy of a slot comes in the next one at the
-                # earliest, so it has at most the repairs up to the slot before that.
-                self._repairs.add(fault, seen_slot=report.slot - 2)
+        self.log_differences(report.faults)
 
-    def repair_own(self, faults: Iterable[FaultRecord], replica: Replica) -> None:
-        """Make this leader's state the ensemble's, for objects in which it differs from an earlier leader's."""
+    def log_differences(self, faults: Iterable[FaultRecord]) -> None:
+        """Queue differences for the log. It does no harm if one gets there twice."""
         for fault in faults:
-            self._repairs.add(fault, seen_slot=replica.leader.next_slot)
+            self._unlogged.setdefault((fault.objects[0], fault.kind), fault)
+
+    def _take_unlogged(self) -> tuple[FaultRecord, ...]:
+        keys = list(islice(self._unlogged, _MOST_REPORTED))
+        return tuple(map(self._unlogged.pop, keys))
 
     def take_work(self, replica: Replica, now_s: float, *, may_compare: bool) -> dict[str, Any]:
-        """Return the fields of a batch that compares, examines or repairs in the leader's next slot; or none.
+        """Return the fields of a batch that compares, examines or reports in the leader's next slot; or none.
 
         ``may_compare`` says that the time for a comparison has come.
         """
         slot = replica.leader.next_slot
         applied_slot = replica.progress.applied_slot
-        differences, repairs = self._repairs.take(slot, applied_slot, now_s)
-        if differences or repairs:
+        if differences := self._take_unlogged():
             self._examinations.forget(fault.objects[0] for fault in differences)
-            self._comparing_slot = slot
-            return {"differences": differences, "repairs": repairs, "compares": True}
+            return {"differences": differences}
         fields: dict[str, Any] = {}
         if self.differences:  # This leader's own state is in doubt, so it is no measure for the others'.
             return fields
@@ -192,23 +176,24 @@ class AntiEntropy:
 
     def _report(self, replica: Replica, stopping_fault: FaultRecord | None, now_s: float) -> None:
         """Tell the leader which objects have other states here than the log says, and which have replied otherwise."""
-        states = [fault for fault in self.differences if fault.kind is FaultKind.STATE][:_MOST_REPORTED]
-        # A call may have raised only here because the state has differed since a moment before.
-        if stopping_fault is not None and may_be_repaired(stopping_fault):
-            states.append(stopping_fault)
+        faults = list(self.differences[:_MOST_REPORTED])
+        if stopping_fault is not None and may_follow_from_difference(stopping_fault):
+            faults.append(stopping_fault)
+        if not replica.is_leader:  # These are sent only once. If the message is lost, the next difference brings them.
+            faults += self._take_unlogged()
         replies = tuple(islice(self._other_replies, _MOST_REPORTED))
-        if not (states or replies):
+        if not (faults or replies):
             return
         self._report_at_s = now_s + self._report_interval_s
         applied_slot = replica.progress.applied_slot
         if replica.is_leader:  # Its own states are for ``QuarantineProposer`` to judge.
             self._examinations.add(replies, applied_slot)
         elif replica.election.leader is not None:
-            report = Differences(applied_slot, tuple(states), replies)
+            report = Differences(applied_slot, tuple(faults), replies)
             replica.outputs.send.append(Send((replica.election.leader,), cast("Any", report)))
 
     def _update_notes(self, notes: tuple[Divergence, ...], replica: Replica) -> None:
-        """Keep the notes for the status. The leader also logs those that are new."""
+        """Keep the warnings for the status. The leader also logs those that are new."""
         known = {note.text for note in self.notes}
         for note in notes:
             if replica.is_leader and note.text not in known:

@@ -5,7 +5,7 @@ Most batches carry the commands that wait in the ``Backlog``. The leader also pr
 - an empty batch to move time on, when a timeout or timer is due, or a read has asked for the time;
 - a turn for repeated timers (``timer_turns``);
 - an empty batch when its executor is stuck, so that followers can show that they are ahead (``leadership_transfer``);
-- fault records (``quarantine_proposals``), and the comparisons, repairs, copies and digests of ``anti_entropy``.
+- fault records (``quarantine_proposals``), and the comparisons, reports and digests of ``anti_entropy``.
 
 An entry may be proposed any number of times, by any leader. The executor executes it once (Rule R2).
 """
@@ -17,7 +17,7 @@ from typing import Any
 
 from concoord_ray.config import Config
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.applied import Applied, CallRaised, Crowded, DeadlineBurst, RepliesHeld, TurnWanted
+from concoord_ray.protocol.applied import Applied, CallRaised, Crowded, DeadlineBurst, TurnWanted
 from concoord_ray.protocol.batches import ENTROPY_BYTES, Batch
 from concoord_ray.protocol.commands import Entry, encode_message
 from concoord_ray.protocol.fencing_tokens import token_floor
@@ -34,8 +34,6 @@ from concoord_ray.replication.timer_turns import TimerTurns
 _MAX_RAISED = 32
 #: The slot and the time of the last stamp, before a leadership has stamped anything.
 _UNSTAMPED = -1
-#: A piece of a large copy is proposed only while fewer slots than this are in flight.
-_LARGE_COPY_WINDOW = 2
 
 
 class Batcher:
@@ -68,7 +66,6 @@ class Batcher:
         self._reads = reads
         self._clock = clock
         self._anti_entropy = anti_entropy
-        self._copies = anti_entropy.copies
         self._fault_records = fault_records
         self._stall = stall
         self._entropy = entropy
@@ -100,10 +97,8 @@ class Batcher:
         return deadline_ns if turn_ns is None else min(deadline_ns, turn_ns)
 
     def wants_flush(self) -> bool:
-        """Return whether ``flush`` has work: commands or copies to propose, or reads that can move on."""
+        """Return whether ``flush`` has work: commands to propose, or reads that can move on."""
         if self._backlog.waiting and self._may_propose_commands():
-            return True
-        if self._copies.own and self._copies.has_unproposed and self._may_propose_copy():
             return True
         if not self._reads.unanswered:
             return False
@@ -124,7 +119,7 @@ class Batcher:
         return self._replica.leader.has_window(self._config.max_slots_in_flight) and not self._replica.is_pausing
 
     def _may_stamp(self) -> bool:
-        """Return whether a slot may be proposed that is no fault record or repair.
+        """Return whether a slot may be proposed that is no fault record or report of a difference.
 
         A leader whose own state differs from the digests in the log first has to deal with that (Rule R27).
         """
@@ -143,17 +138,6 @@ class Batcher:
         if replica.progress.applied_slot < replica.leader.adopted_below:
             return False
         return self._may_stamp() and self._backlog.has_window(replica.learner.next_slot)
-
-    def _may_propose_copy(self) -> bool:
-        """Return whether to propose the next pieces of copies. Large ones leave most of the window to calls."""
-        leader = self._replica.leader
-        oldest = self._copies.first_own
-        if oldest is None:
-            return False
-        if oldest.size_bytes > self._config.copy_piece_bytes and not leader.has_window(_LARGE_COPY_WINDOW):
-            return False
-        # An adopted slot that is not decided yet may have an earlier leader's copy, which would count instead.
-        return self._may_stamp() and self._replica.learner.next_slot >= leader.adopted_below
 
     def _reads_need_stamp(self) -> bool:
         """Return whether to propose an empty batch, because reads wait for a fresh timestamp in the log.
@@ -182,7 +166,6 @@ class Batcher:
         self._crowded_sessions = ()
         if self.turns.offers:
             self.turns.offer((), applied.next_slot)
-        has_held_replies = False
         for event in applied.events:
             match event:
                 case CallRaised(fault):
@@ -194,12 +177,9 @@ class Batcher:
                     self._next_deadline_ns = next_prompt_ns
                 case Crowded(sessions):
                     self._crowded_sessions = sessions
-                case RepliesHeld():
-                    has_held_replies = True
         # A batch lists all calls that have raised in a range of slots, so that a replay can be checked against it (Rule
-        # R24). These slots are left out of the range if the list is too long, if this replica has stamped nothing yet,
-        # or if their replies depend on a copy that is not committed.
-        if len(self._raised) > _MAX_RAISED or self._stamped_slot == _UNSTAMPED or has_held_replies:
+        # R24). These slots are left out of the range if the list is too long, or if this replica has stamped nothing.
+        if len(self._raised) > _MAX_RAISED or self._stamped_slot == _UNSTAMPED:
             self._raised = {}
             self._raised_from_slot = applied.next_slot
 
@@ -208,8 +188,6 @@ class Batcher:
     def flush(self, now_s: float, wall_ns: int) -> None:
         """End a loop turn: propose the waiting entries, in as few slots as limits allow, and move reads on."""
         leader = self._replica.leader
-        while self._copies.own and self._copies.has_unproposed and self._may_propose_copy():
-            self._propose_copy_pieces(now_s)
         if not leader.is_leading or self._replica.is_ending:
             return
         if self.turns.offers:  # Before the commands, which might otherwise take every free slot.
@@ -228,7 +206,7 @@ class Batcher:
             self._reads.advance(now_s)
 
     def propose_upkeep(self, now_s: float, wall_ns: int) -> None:
-        """Propose the fault records, comparisons and repairs that are due, even if the backlog or the log is full.
+        """Propose the fault records, comparisons and reports that are due, even if the backlog or the log is full.
 
         Call it after ``ReplicaCore.tick``.
         """
@@ -252,8 +230,7 @@ class Batcher:
         if self._replica.progress.applied_slot < leader.adopted_below:  # An adopted slot may have the last leader's.
             return
         while leader.may_propose and (digests := anti_entropy.digests.take(is_alone=True)):
-            copied_below = self._copies.committed_below
-            batch = Batch(stamp_ns=0, wall_ns=0, entries=(), digests=digests, copied_below=copied_below)
+            batch = Batch(stamp_ns=0, wall_ns=0, entries=(), digests=digests)
             leader.propose(encode_message(batch), now_s)
 
     def _propose_turn_if_due(self, now_s: float, wall_ns: int) -> None:
@@ -264,17 +241,10 @@ class Batcher:
 
     def _propose_fault_records(self, now_s: float, wall_ns: int) -> None:
         due = self._fault_records.take_due(now_s)
-        # A state that has merely differed is repaired by a copy of this leader's, and not quarantined.
-        self._anti_entropy.repair_own((fault for fault in due if fault.kind is FaultKind.STATE), self._replica)
+        # A state that has merely differed is reported, and not quarantined. This leader's then counts.
+        self._anti_entropy.log_differences(fault for fault in due if fault.kind is FaultKind.STATE)
         if quarantines := tuple(fault for fault in due if fault.kind is not FaultKind.STATE):
             self._propose_stamped((), now_s, wall_ns, fault_records=quarantines)
-
-    def _propose_copy_pieces(self, now_s: float) -> None:
-        copies = self._copies
-        pieces = copies.take_pieces(self._config.copy_piece_bytes)
-        # The batch has no time. Otherwise timers would fire in it, and their copies would need ever more slots.
-        batch = Batch(stamp_ns=0, wall_ns=0, entries=(), copies=pieces, copied_below=copies.committed_below)
-        self._replica.leader.propose(encode_message(batch), now_s)
 
     def _propose_stamped(
         self, entries: tuple[Entry, ...], now_s: float, wall_ns: int, turn: tuple[int, ...] = (), **fields: Any
@@ -298,7 +268,6 @@ class Batcher:
             entropy=self._entropy(ENTROPY_BYTES),
             digests=digests.take() if has_digests else (),
             horizon_ns=horizon_ns,
-            copied_below=self._copies.committed_below,
             turn=turn,
             **fields,
         )

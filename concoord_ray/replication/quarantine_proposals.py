@@ -86,7 +86,7 @@ class QuarantineProposer:
         """Return the fault records to propose in the leader's next slot. Later calls do not return them again.
 
         The leader's own differences are due together, once it has executed all slots. If none contradicts a caller,
-        they are of the kind ``STATE``, which asks for a copy and not for a quarantine.
+        they are of the kind ``STATE``, which asks for a report and not for a quarantine.
         """
         leader = self._replica.leader
         # An adopted slot that is not decided yet may carry an earlier leader's fault record.
@@ -146,7 +146,6 @@ def _shows_execution(batches: list[Batch], slot: int) -> bool:
     for batch in batches:
         if batch.applied_below > slot:
             return True
-        # Digests and copies show it even if no call has followed.
-        if any(digests.slot >= slot for digests in batch.digests) or any(copy.slot >= slot for copy in batch.copies):
+        if any(digests.slot >= slot for digests in batch.digests):  # These show it even if no call has followed.
             return True
     return False

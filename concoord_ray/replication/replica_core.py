@@ -26,10 +26,12 @@ from concoord_ray.protocol.applied import (
     Applied,
     FaultRecordsExecuted,
     LeaseGranted,
+    ObjectDiffered,
     PollersSeen,
     QuarantinesChanged,
     Resized,
     RestDiffered,
+    Restored,
     SessionEnded,
     TurnTaken,
 )
@@ -302,8 +304,12 @@ class ReplicaCore:
                     self.quarantined = quarantined
                 case FaultRecordsExecuted(records, is_late):
                     self.state.obey(records, applied.next_slot, is_late=is_late, now_s=now_s)
-        if differed := applied.events_of(RestDiffered):
-            self.state.note_difference(differed[-1].slot)
+                case RestDiffered(slot):
+                    self.state.note_difference(slot)
+                case ObjectDiffered(slot, is_first):
+                    self.state.note_difference(slot, is_first=is_first)
+                case Restored():
+                    self.state.repairs.end(now_s)
         self.output.executed(applied)
 
     def answer(self, reply: Reply | Reading) -> None:
@@ -327,11 +333,6 @@ class ReplicaCore:
         for client in route:
             if not departed or client not in departed:
                 self.outbox.messages.append((client, reply))
-
-    def answer_released(self) -> None:
-        """Send the replies that have waited for copies which are committed now."""
-        for reply in self.anti_entropy.copies.take_released():
-            self.answer(reply)
 
     def stopped_at(self, fault: FaultRecord | None, now_s: float) -> None:
         """Record the fault at which the executor waits, None if it does not. Call it before each ``tick``."""

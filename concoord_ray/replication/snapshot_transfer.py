@@ -39,8 +39,8 @@ class Snapshot(NamedTuple):
     #: One for each group that could not be pickled, and is not quarantined yet. A snapshot with faults is only good for
     #: a backup or a recovery: other replicas may be able to pickle those groups.
     faults: Sequence[FaultRecord] = ()
-    #: False if the log may yet replace a part of this state (Rule R29). That too is only good for a recovery.
-    is_committed: bool = True
+    #: Whether the state has a difference that the log has not reported (Rule R27). That is only good for a recovery.
+    is_in_doubt: bool = False
 
 
 def make_refusal(slot: int) -> SnapshotChunk:

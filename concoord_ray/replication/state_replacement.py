@@ -7,15 +7,14 @@ A replica asks for a snapshot (``snapshot_transfer``) for one of five reasons:
 - It **is out of step** (Rule R23): it has executed calls that a fault record skips, or a fault record has chosen
   another replica's state. Its state is wrong then, so it does not lead, and does not send or save its state.
 - It **is stopped**: its executor waits at a fault, which another replica may not have.
-- It **differs** from the leader in its sessions, tokens, time or variables, which no copy of a group repairs. Only the
-  leader's snapshot helps then.
+- It **differs** from the leader, in an object that the log has reported, or in its variables, sessions, tokens or time
+  (Rule R26). Only the leader's snapshot repairs that, and ``repair_pauses`` says how often.
 - It **lags** so far that a snapshot is quicker than the log (``catching_up``).
 """
 
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Sequence
 from typing import Any, Union
 
@@ -28,6 +27,7 @@ from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.replication.catching_up import Lag
 from concoord_ray.replication.quarantine_proposals import QuarantineProposer
+from concoord_ray.replication.repair_pauses import RepairPauses
 from concoord_ray.replication.snapshot_transfer import Snapshot, SnapshotSink, SnapshotSource, make_refusal
 from concoord_ray.replication.trial_snapshots import Trials
 
@@ -35,12 +35,6 @@ logger = logging.getLogger(__name__)
 
 #: A replica that is out of step does not try to lead until there has been no leader for this many election timeouts.
 _OUT_OF_STEP_ELECTIONS = 3
-#: A repair by the leader's snapshot starts a new executor, so there is at most one in this time, on average.
-_REPAIR_PAUSE_S = 5.0
-#: A large snapshot adds to that pause.
-_REPAIRED_BYTES_PER_S = 4 << 20
-#: After a quiet time, repairs whose pauses would add up to this follow each other at once.
-_REPAIR_BURST_S = 15.0
 #: One failed snapshot leads to this many fault records at most. The next snapshot follows at once, and finds the rest.
 _MOST_FAULT_RECORDS = 256
 
@@ -70,13 +64,17 @@ class StateReplacement:
         self._out_of_step_at_s = 0.0
         #: While this follower differs from the leader: the lowest ``Snapshot.slot`` that repairs its state; else 0.
         self.differs_at = 0
-        #: The earliest time of the next such repair. Every call may make another one necessary.
-        self._repair_at_s = -math.inf
+        self.repairs = RepairPauses()
 
     @property
     def is_wrong(self) -> bool:
         """Whether this replica is out of step: its state contradicts a fault record."""
         return self._in_step_from > 0
+
+    @property
+    def differs(self) -> bool:
+        """Whether this follower has to take the leader's state."""
+        return self.differs_at > 0 and not self._replica.is_leader
 
     @property
     def has_work(self) -> bool:
@@ -124,20 +122,24 @@ class StateReplacement:
             if replica.is_leader or replica.leader.is_scouting:  # Its answers may be wrong.
                 replica.abdicate(now_s)
 
-    def note_difference(self, slot: int) -> None:
-        """Record that this replica differs from the leader after the slots below ``slot``."""
+    def note_difference(self, slot: int, *, is_first: bool = False) -> None:
+        """Record that this replica differs from the leader after ``slot``. ``is_first`` is as in ``ObjectDiffered``."""
+        if is_first:
+            self.repairs.start_over()
         if not self.differs_at:  # A later slot would restart the transfer that is under way.
-            self.differs_at = slot
+            self.differs_at = slot + 1
 
     def tick(self, now_s: float) -> None:
         """Request missing chunks, drop a snapshot that nobody pulls, and decide whether this replica may lead."""
         replica = self._replica
         replica.progress.is_wrong = self.is_wrong
+        replica.progress.differs = self.differs
         self._source.tick(now_s)
         self.trials.tick(replica, now_s)
         self.fault_records.tick(now_s)
         if replica.is_leader:
             self.differs_at = 0  # The leader's state is the one that counts.
+            self.repairs.end(now_s)
             # Another replica has no such fault, so it can go on without a quarantine (Rule R21).
             if self.fault_records.is_survived():
                 replica.abdicate(now_s)
@@ -203,7 +205,7 @@ class StateReplacement:
         header = snapshot_header(snapshot)
         view = following_view(header.extra) or replica.view
         only_lags = self._only_lags()
-        may_go_back = self.is_wrong or self._stopped_slot() is not None or self._differs() or only_lags
+        may_go_back = self.is_wrong or self._stopped_slot() is not None or self.differs or only_lags
         self.lag.record_snapshot()
         if only_lags and header.gaps:  # The log still has what this snapshot lacks.
             return
@@ -223,9 +225,6 @@ class StateReplacement:
         """Leave a snapshot for the executor, and forget all that was wrong with the state which it replaces."""
         self.install = snapshot.data
         self.trials.succeeded(snapshot, now_s)
-        if self.differs_at:
-            pause_s = _REPAIR_PAUSE_S + len(snapshot.data) / _REPAIRED_BYTES_PER_S
-            self._repair_at_s = max(self._repair_at_s, now_s - _REPAIR_BURST_S) + pause_s
         self.differs_at = self._in_step_from = 0
         self.fault_records.stopped_at(None, now_s)
         self._replica.election.is_barred = False
@@ -233,12 +232,12 @@ class StateReplacement:
     def _pull_if_needed(self, now_s: float) -> None:
         replica = self._replica
         leader = replica.election.leader
-        # The record of a fault, or the copy that repairs a difference, normally arrives within an election timeout.
+        # The record of a fault, or the report of a difference, normally arrives within an election timeout.
         has_waited = now_s - self.fault_records.fault_at_s >= self._config.election_timeout_s
         is_stopped = self._stopped_slot() is not None and has_waited
         if replica.is_behind or self.is_wrong or is_stopped or self._only_lags():
             sources = sorted(replica.peers, key=lambda peer: (peer == leader, peer.index))  # The leader has other work.
-        elif self._differs() and now_s >= self._repair_at_s:
+        elif self.differs and leader is not None and self.repairs.begin_if_due(now_s):
             sources = [peer for peer in replica.peers if peer == leader]
         else:
             self._sink.stop()
@@ -266,10 +265,6 @@ class StateReplacement:
         """Return the slot that this follower cannot execute, if any."""
         slot = self._replica.progress.stopped_slot
         return None if slot == NEVER or self._replica.is_leader else slot
-
-    def _differs(self) -> bool:
-        """Return whether this follower has to take the leader's state."""
-        return self.differs_at > 0 and not self._replica.is_leader
 
     def _only_lags(self) -> bool:
         """Return whether this replica wants a snapshot only because that is quicker than the log."""

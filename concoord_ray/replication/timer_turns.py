@@ -1,4 +1,4 @@
-"""Give repeated timers a bounded share of the executor's time, in short turns (Rule R31).
+"""Give repeated timers a bounded share of the executor's time, in short turns (Rule R28).
 
 A timer that a call has set costs about as much as that call. But a timer that sets the next, as in a loop around
 ``asyncio.sleep``, can take any amount of time without a caller. So it fires only in a **turn**: a slot that names its

@@ -62,6 +62,7 @@ WAIT_DURATION = Metric("wait_duration_seconds", "Time that a call has waited in 
 HOLD_DURATION = Metric("hold_duration_seconds", "Time that a lock or permit was held.", buckets=_DURATIONS_S)
 TIMER_ERRORS = Metric("timer_errors_total", "Callbacks of timers that have raised.")
 QUARANTINED = Metric("quarantined_objects", "Objects in quarantine.")
+DIFFERING = Metric("objects_with_other_answers", "Objects whose states and answers differ between the replicas.")
 LIMIT_USED = Metric("limit_used_ratio", "Share that is in use of a limit at which calls fail.", "limit")
 CERTIFICATE_LIFE = Metric("certificate_life_used_ratio", "Share of its life that the TLS certificate has behind it.")
 

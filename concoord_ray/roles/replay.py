@@ -61,7 +61,6 @@ class _Replay:
         self.fail_stop = FailStop(self._fail)
         self._anti_entropy = AntiEntropy(boot.config)
         self.supervisor = Supervisor(boot, self._anti_entropy, self._executed, self.fail_stop)
-        self.supervisor.is_at_end = True
         self.applied_slot = -1
         self._saved = saved
         #: The slot after the end of the log, counting the slots that this replay has added for its fault records.

@@ -197,8 +197,10 @@ class ReplicaRole(MessageHandler):
         until_s = time.monotonic() + _CATCH_UP_S
         while time.monotonic() < until_s:
             # A difference has the slot at which it was found, and may have begun earlier.
-            if core.checked_slot >= slot and not (core.anti_entropy.differences or core.state.fault_records.fault):
+            has_difference = core.anti_entropy.differences or core.state.differs
+            if core.checked_slot >= slot and not (has_difference or core.state.fault_records.fault):
                 break
+            core.state.repairs.skip()
             await asyncio.sleep(TICK_INTERVAL_S)
         await store.sync_log()
         slot = core.applied_slot
@@ -442,8 +444,6 @@ class ReplicaRole(MessageHandler):
             core.reads.ready = []
             supervisor.execute(decisions, reads)
             self._snapshot_store.logged(decisions)
-        if self._anti_entropy.copies.released:
-            core.answer_released()
         if core.outbox.messages and not self._is_ending:
             messages = core.outbox.messages
             core.outbox.messages = []
@@ -486,8 +486,6 @@ class ReplicaRole(MessageHandler):
         if replica.is_leader != self._was_leader:
             self._was_leader = replica.is_leader
             logger.info("%s %s", self.messenger.me, "leads" if self._was_leader else "follows")
-        if self._supervisor is not None:
-            self._tell_supervisor(replica, self._supervisor)
         self.messenger.tell_registries()
         self._monitor.watch(replica, core.quarantined)
 
@@ -541,16 +539,8 @@ class ReplicaRole(MessageHandler):
         if not replica.is_leader:
             supervisor.drop_reads()
         supervisor.pace.share = replica.pace
-        self._tell_supervisor(replica, supervisor)
         supervisor.tick(now_s)
         self._monitor.read_slow_log(supervisor.status.slow_log)
-
-    def _tell_supervisor(self, replica: Replica, supervisor: Supervisor) -> None:
-        """Tell the supervisor whether the executor's own copies will be the ones that count."""
-        knows_earlier_slots = replica.learner.next_slot >= replica.leader.adopted_below
-        has_all_decisions = not (self._held or replica.outputs.decisions)
-        supervisor.is_leading = replica.is_leader and knows_earlier_slots
-        supervisor.is_at_end = replica.view.is_last and has_all_decisions
 
     def _tick_core(self, core: ReplicaCore, supervisor: Supervisor, now_s: float) -> None:
         core.stopped_at(supervisor.fault, now_s)

@@ -198,6 +198,7 @@ class ReplicaMonitor:
             metrics.SESSIONS: len(core.leases),
             metrics.WAITERS: self._waiters,
             metrics.QUARANTINED: len(self._quarantined),
+            metrics.DIFFERING: sum(note.answers_differ for note in core.anti_entropy.notes),
         }
         if memory is not None:
             gauges |= {

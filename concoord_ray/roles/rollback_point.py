@@ -40,8 +40,6 @@ class RollbackPoint:
         self.slot = 0
         self.standby: ExecutorProcess | None = None
         self.snapshot: ChunkedBytes | None = None
-        #: The checksum of the last copy that the state has (``replication.uncommitted_copies``).
-        self.last_copy = b""
         #: The decided values from ``slot`` on, and the fault records that apply to those slots.
         self.log: list[bytes] = []
         self.fault_records: list[FaultRecord] = []
@@ -121,12 +119,7 @@ class RollbackPoint:
     # Moving the point.
 
     def move_to(
-        self,
-        slot: int,
-        last_copy: bytes,
-        *,
-        standby: ExecutorProcess | None = None,
-        snapshot: ChunkedBytes | None = None,
+        self, slot: int, *, standby: ExecutorProcess | None = None, snapshot: ChunkedBytes | None = None
     ) -> None:
         """Start rollbacks from a standby or a snapshot that has the state at a later slot, and drop the log below."""
         if self.standby is not None:
@@ -136,7 +129,6 @@ class RollbackPoint:
         self.slot = slot
         self.standby = standby
         self.snapshot = snapshot
-        self.last_copy = last_copy
         self.wants_snapshot = False
         self._unloadable = []
 

@@ -42,23 +42,23 @@ class SnapshotTaker:
         #: Whether the executor's last fork has lacked a library's threads, and whether any has got stuck for that.
         self.fork_lacks_threads = False
         self.needs_threads = False
-        #: For how long the executor's state has had no moment at which it was committed, or a snapshot has begun.
-        self.uncommitted_s = 0.0
+        #: For how long the executor's state has been in doubt, counting from the last snapshot at most.
+        self.in_doubt_s = 0.0
         self._is_fork = True
-        self._is_committed = True
+        self._is_in_doubt = False
         self._data = ChunkedBytes()
         #: The crashes and hangs in earlier attempts at this snapshot, and in earlier snapshots. Both go into ``Save``.
         self._faults: list[FaultRecord] = []
         self._earlier_faults: list[FaultRecord] = []
 
-    def begin(self, process: ExecutorProcess, last_copy: bytes | None, *, is_fork: bool) -> None:
-        """Ask ``process`` to take the snapshot. ``last_copy`` is None if its state is committed."""
+    def begin(self, process: ExecutorProcess, *, is_fork: bool, is_in_doubt: bool) -> None:
+        """Ask ``process`` to take the snapshot."""
         self.process = process
-        self.uncommitted_s = 0.0
+        self.in_doubt_s = 0.0
         self._is_fork = is_fork
-        self._is_committed = last_copy is None
+        self._is_in_doubt = is_in_doubt
         self.watchdog.reset()
-        process.send(Save(faults=self._faults, earlier=self._earlier_faults, is_fork=is_fork, last_copy=last_copy))
+        process.send(Save(faults=self._faults, earlier=self._earlier_faults, is_fork=is_fork))
 
     @property
     def is_waiting_for_threads(self) -> bool:
@@ -93,7 +93,7 @@ class SnapshotTaker:
         self.warnings = saved.warnings
         self._earlier_faults = saved.omitted
         self.watchdog.forgive()
-        snapshot = Snapshot(saved.slot, self._data, faults=saved.faults, is_committed=self._is_committed)
+        snapshot = Snapshot(saved.slot, self._data, faults=saved.faults, is_in_doubt=self._is_in_doubt)
         self.end(snapshot)
         return snapshot
 

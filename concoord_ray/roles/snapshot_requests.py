@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
+from concoord_ray.errors import ConcoordError
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
@@ -109,8 +110,10 @@ class SnapshotRequests:
         # The faults of a snapshot from before the last fault record may be over, so the next attempt need not wait.
         if snapshot.faults and snapshot.slot >= self._fault_record_slot:
             self._note_failure(core, str(snapshot.faults[0]), snapshot.faults)
+        if core.state.differs and core.replica.election.leader is not None:  # Its next repair may be minutes away.
+            self._fail_requests(ConcoordError("an object differs between the replicas, and the leader's state counts"))
         self._answer_requests(snapshot.data, min(snapshot.slot, attempt.checked_slot))
-        if snapshot.faults or not snapshot.is_committed:  # It is only good for a backup or a recovery.
+        if snapshot.faults or snapshot.is_in_doubt:  # It is only good for a backup or a recovery.
             return
         if archiver is not None:
             archiver.offer(snapshot)
@@ -131,7 +134,7 @@ class SnapshotRequests:
                 waiting.append(request)
         self._requests = waiting
 
-    def _fail_requests(self, error: SnapshotFailed) -> None:
+    def _fail_requests(self, error: Exception) -> None:
         for request in self._requests:
             if not request.future.done():
                 request.future.set_exception(error)
@@ -152,8 +155,8 @@ def _is_useless(result: Snapshot | SnapshotFailed, core: ReplicaCore) -> bool:
     """Return whether the result is that of a wrong state, or of one that a leader may still overrule."""
     if core.state.is_wrong:
         return True
-    is_uncommitted = isinstance(result, Snapshot) and not result.is_committed
-    return is_uncommitted and core.replica.election.leader is not None
+    is_in_doubt = isinstance(result, Snapshot) and result.is_in_doubt
+    return is_in_doubt and core.replica.election.leader is not None
 
 
 def _with_faults_to_report(snapshot: Snapshot, core: ReplicaCore) -> Snapshot:

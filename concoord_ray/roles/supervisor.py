@@ -5,9 +5,8 @@ The executor is a child process that does one thing at a time (``Activity``). Wh
 another replica's snapshot. Code that hangs or takes too much memory is killed (``watchdog``), and then treated like
 code that has crashed.
 
-Standbys and snapshots (``snapshot_fork``) are made only of a **committed** state, which the log cannot overrule: one
-that has no uncommitted copy, and no difference from the leader's. Otherwise a rollback or a restart would go on from a
-state that the other replicas do not have (Rule R29).
+A state is **in doubt** while it differs from the leader's and the log has not reported that. It gets neither a standby
+nor a snapshot (``snapshot_fork``), since a fault record may yet undo the calls that have differed (Rule R27).
 """
 
 from __future__ import annotations
@@ -15,13 +14,12 @@ from __future__ import annotations
 import enum
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
-from concoord_ray.paxos.log import NEVER
 from concoord_ray.paxos.messages import Decided
 from concoord_ray.protocol.applied import Applied, CallRaised
-from concoord_ray.protocol.batches import StateCopy, has_raised, is_repaired
+from concoord_ray.protocol.batches import Batch, has_raised, is_reported
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Reading
@@ -37,7 +35,7 @@ from concoord_ray.protocol.executor_messages import (
 )
 from concoord_ray.protocol.executor_results import Sizes, Usage
 from concoord_ray.protocol.snapshots import SnapshotFailed, SnapshotUnusable, header
-from concoord_ray.protocol.user_code_faults import OUTSIDE_LOG, FaultRecord, may_be_repaired
+from concoord_ray.protocol.user_code_faults import OUTSIDE_LOG, FaultRecord
 from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.roles.executor_pace import Pace
 from concoord_ray.roles.executor_process import ExecutorProcess
@@ -55,8 +53,8 @@ logger = logging.getLogger(__name__)
 _EXECUTING_REPORT_S = 1.0
 #: At most this much time is added to a method's running time for one tick. If the whole node paused, so did the method.
 _LONGEST_TICK_S = 0.5
-#: After this long a state that the log may overrule gets a snapshot all the same, since there may be no leader left.
-_COMMIT_WAIT_S = 1.0
+#: After this long a state that is in doubt gets a snapshot all the same, since there may be no leader left.
+_DOUBT_WAIT_S = 1.0
 
 
 class Activity(enum.Enum):
@@ -96,43 +94,6 @@ class ExecutorStatus:
         self.slow_log = SlowLog(slow_method_s)
 
 
-class PendingReads:
-    """The reads that the executor has not answered, in order. Those of a running job are the first.
-
-    Reads normally run after all decided slots. But a job ends at its first copy, so if every slot makes one, no job
-    would get to its reads. The **oldest** reads therefore run as soon as the slots are executed that came before them.
-    """
-
-    def __init__(self) -> None:
-        self.waiting: list[Reading] = []
-        #: The first ``_oldest_count`` reads need only the slots below ``_oldest_need_below``.
-        self._oldest_count = 0
-        self._oldest_need_below = 0
-
-    def add(self, reads: list[Reading], log_end: int) -> None:
-        """Queue reads, which need the slots below ``log_end``. If no reads are the oldest, all that wait now are."""
-        self.waiting += reads
-        if not self._oldest_count:
-            self._oldest_count = len(self.waiting)
-            self._oldest_need_below = log_end
-
-    def oldest_ready(self, next_slot: int) -> list[Reading]:
-        """Return the oldest reads if an executor at this slot can run them, and otherwise none."""
-        return self.waiting[: self._oldest_count] if self._oldest_need_below <= next_slot else []
-
-    def take(self, count: int) -> list[Reading]:
-        """Remove and return the first reads, which have run."""
-        taken = self.waiting[:count]
-        del self.waiting[:count]
-        self._oldest_count = 0
-        return taken
-
-    def keep_first(self, count: int) -> None:
-        """Drop all other reads."""
-        del self.waiting[count:]
-        self._oldest_count = 0
-
-
 class Supervisor:
     """Chooses the requests for one replica's executor, and handles its responses and its death.
 
@@ -150,29 +111,23 @@ class Supervisor:
     ) -> None:
         #: The fault that waits for a fault record. Until then neither the fault's slot nor any read is executed.
         self.fault: FaultRecord | None = None
-        #: Whether this replica's copies are the next in the log, so that the executor need not wait after making one.
-        self.is_leading = False
-        #: Whether the log has ended, so that the executor's copies count without being decided.
-        self.is_at_end = False
         self.status = ExecutorStatus(boot.config.slow_method_s)
         self.pace = Pace()
         self.rollback = RollbackPoint()
         self._anti_entropy = anti_entropy
-        self._copies = anti_entropy.copies
         self._boot = boot
         self._done = done
         self._receiver = partial(fail_stop.step, self._receive)
         self._watchdog = Watchdog(boot.config.method_timeout_s)
         self._deaths = Deaths()
         self._snapshots = SnapshotTaker(boot.config.method_timeout_s)
-        self._reads = PendingReads()
+        #: The reads that the executor has not answered, in order. Those of a running job are the first.
+        self._reads: list[Reading] = []
         self._ticked_at_s = time.monotonic()
         #: The executor's next slot, and the first slot whose results have not been passed to ``done``. During a replay
         #: ``_next_slot`` is the lower one.
         self._next_slot = 0
         self._reported_slot = 0
-        #: Whether the executor has yet to take the leader's copy of its last slot in place of its own.
-        self._is_overruled = False
         #: Whether the executor has yet to load the snapshot of the rollback point, or to finish loading it.
         self._needs_restore = False
         self._spawn()
@@ -195,7 +150,11 @@ class Supervisor:
     @property
     def is_idle(self) -> bool:
         """Whether no process runs anything that ``tick`` has to watch."""
-        return self._activity is _IDLE and self._snapshots.on_taken is None and self._is_committed()
+        return self._activity is _IDLE and self._snapshots.on_taken is None and not self._is_in_doubt
+
+    @property
+    def _is_in_doubt(self) -> bool:
+        return bool(self._anti_entropy.differences)
 
     def pickling_warnings(self) -> tuple[str, ...]:
         """Return what libraries have warned of while the last snapshot was pickled."""
@@ -211,14 +170,12 @@ class Supervisor:
         for decided in decisions:
             rollback.log.append(decided.value)
             batch = decode_outline(decided.value)
-            self._anti_entropy.decided(decided.slot, batch)
+            self._anti_entropy.decided(batch)
             for record in batch.fault_records:
                 self._apply_fault_record(record)
-            if self.fault is not None and (batch.copies or batch.differences) and self._is_repaired(self.fault):
+            if self.fault is not None and is_reported(self.fault, [batch]):
                 self.fault = None
-        if reads or self._reads.waiting:
-            self._reads.add(reads, rollback.slot + len(rollback.log))
-        self._commit_copies()
+        self._reads += reads
         if self._activity is _IDLE:
             self._advance()
 
@@ -231,7 +188,6 @@ class Supervisor:
         self.fault = None
         self._next_slot = described.next_slot
         self._reported_slot = described.next_slot
-        self._is_overruled = False
         self._needs_restore = True
         self._anti_entropy.restored()
         if not is_fresh:
@@ -247,7 +203,8 @@ class Supervisor:
 
     def drop_reads(self) -> None:
         """Forget the reads that have not started, since this replica does not lead any more."""
-        self._reads.keep_first(0 if self._job is None else len(self._job.reads))
+        n_started = 0 if self._job is None else len(self._job.reads)
+        del self._reads[n_started:]
         if self.fault is not None and self.fault.slot == OUTSIDE_LOG:  # It was the fault of a read.
             self.fault = None
 
@@ -259,12 +216,11 @@ class Supervisor:
         self._watch_snapshot(passed_s)
         self._update_status(passed_s)
         self._deaths.warn_if_due(now_s)
-        if self._is_committed():
-            self._snapshots.uncommitted_s = 0.0
-        else:
-            self._snapshots.uncommitted_s += passed_s
-            self._commit_copies()
+        if self._is_in_doubt:
+            self._snapshots.in_doubt_s += passed_s
             self._advance()
+        else:
+            self._snapshots.in_doubt_s = 0.0
         if self.rollback.age(passed_s):
             self._advance()
         if self.pace.is_in_effect:
@@ -346,10 +302,8 @@ class Supervisor:
 
     def _may_fork_standby(self) -> bool:
         """Return whether the executor's state is fit for a standby."""
-        if self._has_own_copy():
-            return False
-        # A state with differences is worse than the old standby's, but better than none, as after a restore.
-        return not self._anti_entropy.differences or self.rollback.standby is None
+        # A state in doubt is worse than the old standby's, but better than none, as after a restore.
+        return not self._is_in_doubt or self.rollback.standby is None
 
     def _is_snapshot_due(self) -> bool:
         """Return whether a snapshot is wanted and not being taken, and would cover all slots passed to ``done``."""
@@ -357,14 +311,14 @@ class Supervisor:
         return snapshots.on_taken is not None and snapshots.process is None and self._next_slot >= self._reported_slot
 
     def _may_begin_snapshot(self) -> bool:
-        has_waited_enough = self._snapshots.uncommitted_s >= _COMMIT_WAIT_S
-        return self._is_snapshot_due() and (has_waited_enough or self._is_committed())
+        has_waited_enough = self._snapshots.in_doubt_s >= _DOUBT_WAIT_S
+        return self._is_snapshot_due() and (has_waited_enough or not self._is_in_doubt)
 
     def _begin_snapshot(self) -> None:
         if self._snapshots.needs_threads:
             self._activity = Activity.SAVING
-            self.rollback.awaits_snapshot = self._is_committed()
-            self._snapshots.begin(self._executor, self._last_committed_copy(), is_fork=False)
+            self.rollback.awaits_snapshot = not self._is_in_doubt
+            self._snapshots.begin(self._executor, is_fork=False, is_in_doubt=self._is_in_doubt)
         else:
             self._fork(Activity.FORKING_FOR_SNAPSHOT)
 
@@ -389,23 +343,17 @@ class Supervisor:
         rollback = self.rollback
         first_slot = self._next_slot
         log_end = rollback.slot + len(rollback.log)
-        if first_slot == log_end and not self._reads.waiting and not self._is_overruled:
+        if first_slot == log_end and not self._reads:
             return None
         # A replay is a job of its own, since its results must not be reported again.
         end_slot = self._reported_slot if first_slot < self._reported_slot else log_end
         if self.fault is not None and self.fault.slot != OUTSIDE_LOG:
             end_slot = min(end_slot, self.fault.slot)
-        may_read = self.fault is None and not self._anti_entropy.differences
-        reads: list[Reading] = []
-        if self._copies.own:
-            end_slot, reads = self._plan_beside_own_copy(end_slot, may_read=may_read)
-        elif self._is_overruled and self._has_to_fork():
-            end_slot = first_slot  # The job only takes the leader's copy, since the next slot may make another copy.
         values = rollback.take_job_values(first_slot, end_slot)
-        end_slot = first_slot + len(values)
-        if may_read and end_slot == log_end:
-            reads = self._reads.waiting.copy()
-        if not (values or reads or self._is_overruled):
+        reaches_log_end = first_slot + len(values) == log_end
+        may_read = reaches_log_end and self.fault is None and not self._anti_entropy.differences
+        reads = self._reads.copy() if may_read else []
+        if not (values or reads):
             return None
         return Execute(
             values=values,
@@ -413,17 +361,7 @@ class Supervisor:
             reads=reads,
             keeps_garbage=self._deaths.has_died_collecting,
             sampled=self.status.slow_log.take_sampled(),
-            plan=self._copies.plan(end_slot),
         )
-
-    def _plan_beside_own_copy(self, end_slot: int, *, may_read: bool) -> tuple[int, list[Reading]]:
-        """Return where the next job ends while a copy is not committed, and the oldest reads if they may run first."""
-        reads = self._reads.oldest_ready(self._next_slot) if may_read else []
-        if reads:
-            end_slot = self._next_slot
-        if self._waits_for_own_copy():
-            end_slot = min(end_slot, self._copies.own[0].copy.slot + 1)
-        return end_slot, reads
 
     # Responses.
 
@@ -457,8 +395,6 @@ class Supervisor:
             self.status.slow_log.learn_names(*response.names)
         if applied is not None:
             self._next_slot = applied.next_slot
-            self._is_overruled = False
-            self._copies.executed(applied)
             if applied.events or self._anti_entropy.differences:
                 self._anti_entropy.note_differences(applied.differences, self.rollback.slot)
             if not is_replay:
@@ -467,23 +403,12 @@ class Supervisor:
             self._deaths.clear()
             self._watchdog.forgive()
             self.rollback.needs_standby = True
-        self._done(None if is_replay else applied, self._finish_reads(response) if response.replies else [])
-        self._commit_copies()
+        self._done(None if is_replay else applied, self._finish_reads(response.replies) if response.replies else [])
 
-    def _finish_reads(self, response: Executed) -> list[Reply | Reading]:
-        """Return the replies to a job's reads, and the reads that have to run again.
-
-        A reply is held back if its read has seen an uncommitted copy, which the log may still overrule (Rule R29).
-        """
-        finished: list[Reply | Reading] = []
-        for index, read in enumerate(self._reads.take(len(response.replies))):
-            reply = response.replies[index]
-            if reply is None:
-                finished.append(read)
-            elif index in response.held_reads or self._copies.holds_later_read(reply):
-                self._copies.hold(reply, read)
-            else:
-                finished.append(reply)
+    def _finish_reads(self, replies: list[Reply | None]) -> list[Reply | Reading]:
+        """Remove the reads that have run. Return the reply to each, or the read itself if it has to run again."""
+        finished = [reply or read for reply, read in zip(replies, self._reads, strict=False)]
+        del self._reads[: len(replies)]
         return finished
 
     def _forked(self, response: Forked) -> None:
@@ -505,16 +430,15 @@ class Supervisor:
         lacks_threads = response.has_threads  # They stay behind in the executor.
         self._snapshots.fork_lacks_threads = lacks_threads
         if is_for_snapshot:
-            self.rollback.awaits_snapshot = lacks_threads and self._is_committed()
-            self._snapshots.begin(child, self._last_committed_copy(), is_fork=True)
+            self.rollback.awaits_snapshot = lacks_threads and not self._is_in_doubt
+            self._snapshots.begin(child, is_fork=True, is_in_doubt=self._is_in_doubt)
             return
         self.rollback.note_fork(needs_another=not response.is_trimmed)
         if lacks_threads:
             child.kill()
             self.rollback.do_without_fork()
         else:
-            self.rollback.move_to(self._next_slot, self._copies.last, standby=child)
-            self._copies.chain.drop_below(self._next_slot)
+            self.rollback.move_to(self._next_slot, standby=child)
 
     def _receive_snapshot(self, process: ExecutorProcess, response: ExecutorResponse | None) -> None:
         """Handle a response of the process that takes a snapshot, or None if it has died or hangs."""
@@ -522,69 +446,16 @@ class Supervisor:
         if snapshot is not None:
             self.status.sizes = header(snapshot.data).sizes
             if self.rollback.awaits_snapshot and not snapshot.faults and snapshot.slot >= self.rollback.slot:
-                self.rollback.move_to(snapshot.slot, self._copies.last, snapshot=snapshot.data)
-                self._copies.chain.drop_below(snapshot.slot)
+                self.rollback.move_to(snapshot.slot, snapshot=snapshot.data)
         if process is self._executor and type(response) is not Piece:
             self._activity = _IDLE
             if snapshot is None:  # The executor has died or hangs, or an error has left its state undefined.
                 self._roll_back()
 
-    # Copies of states.
-
-    def _has_own_copy(self) -> bool:
-        """Return whether the executor's state has a copy that is not committed."""
-        own_copy = self._copies.first_own
-        # After a rollback, the own copies may be of slots that the executor has yet to replay.
-        return self._is_overruled or (own_copy is not None and own_copy.slot < self._next_slot)
-
-    def _is_committed(self) -> bool:
-        return not (self._anti_entropy.differences or self._has_own_copy())
-
-    def _has_to_fork(self) -> bool:
-        """Return whether a standby or a snapshot waits only for the state's copies to be committed."""
-        return (self.rollback.needs_standby or self._is_snapshot_due()) and not self._anti_entropy.differences
-
-    def _waits_for_own_copy(self) -> bool:
-        """Return whether the slots after the executor's oldest own copy must wait until that copy is committed."""
-        if not self.is_leading:
-            return True
-        # A leader waits only when it has to fork, or it might keep making new copies and never be committed. Large
-        # repairs are rare, so there the fork waits, and not the calls.
-        return self._has_to_fork() and not self._anti_entropy.waits_only_for_large_repair
-
-    def _last_committed_copy(self) -> bytes | None:
-        """Return ``Save.last_copy`` for a snapshot that begins now: None if the whole state is committed."""
-        if self._is_committed():
-            return None
-        own_copy = self._copies.first_own
-        return self._copies.last if own_copy is None else own_copy.previous
-
-    def _commit_copies(self) -> None:
-        """Compare the executor's own copies with the log, and undo one that the log has overruled.
-
-        Of the copies of one slot, the first in the log counts. It may be another leader's (Rule R30).
-        """
-        if not self._copies.own:
-            return
-        overruled = self._copies.commit()
-        if overruled is None:
-            if self.is_at_end and self._has_own_copy():  # No copy can be decided any more, so the own ones count.
-                self._copies.drop_from(0)
-            return
-        own_copy, decided_copy = overruled
-        has_gone_on = own_copy.slot + 1 != self._next_slot or self._activity is _EXECUTING
-        if not has_gone_on and decided_copy is not None and _can_replace(decided_copy, own_copy):
-            self._copies.give_way(own_copy)
-            self._is_overruled = True
-        else:
-            self._snapshots.abandon()
-            self._roll_back()
-            self._reported_slot = min(self._reported_slot, own_copy.slot)
-
     # Faults.
 
     def _find_unexpected_error(self, applied: Applied) -> FaultRecord | None:
-        """Find the first call that has raised here but not on the leader, and that no copy follows.
+        """Find the first call that has raised here but not on the leader, in an object that the log does not report.
 
         Its caller was told that it has taken effect. It may raise here because a library has changed (Rule R24).
         """
@@ -592,16 +463,13 @@ class Supervisor:
             return None
         for raised in applied.events_of(CallRaised):
             fault = raised.fault
-            later_batches = map(decode_outline, self.rollback.values_from(fault.slot + 1))
-            if has_raised(fault, later_batches) is False and not self._is_repaired(fault):
+            had_returned = has_raised(fault, self._batches_after(fault.slot)) is False
+            if had_returned and not is_reported(fault, self._batches_after(fault.slot)):
                 return fault
         return None
 
-    def _is_repaired(self, fault: FaultRecord) -> bool:
-        """Return whether the log has, or promises, a copy that replaces the effects of a call that has raised here."""
-        chain = self._copies.chain
-        is_promised = may_be_repaired(fault) and chain.promised.get(fault.objects[0], -1) > fault.slot
-        return is_promised or is_repaired(fault, chain.after(self._copies.last, NEVER))
+    def _batches_after(self, slot: int) -> Iterator[Batch]:
+        return map(decode_outline, self.rollback.values_from(slot + 1))
 
     def _died(self) -> None:
         """Handle an executor that has died, hangs, or takes too much memory."""
@@ -644,7 +512,6 @@ class Supervisor:
                 return
             self._snapshots.abandon()
             self._roll_back()
-        self._copies.drop_from(record.slot)
         self._reported_slot = min(self._reported_slot, record.slot)
 
     def _roll_back(self) -> None:
@@ -665,16 +532,10 @@ class Supervisor:
             raise RuntimeError("the executor process and its standby have both died")
         rollback.awaits_snapshot = False
         self._next_slot = rollback.slot
-        self._is_overruled = False
-        self._anti_entropy.rolled_back(rollback.slot, rollback.last_copy)
+        self._anti_entropy.rolled_back()
 
     def _kill_executor(self) -> None:
         self._executor.kill()
         self._watchdog.reset()
         if self._child is not None:
             self._child.kill()
-
-
-def _can_replace(decided: StateCopy, own: StateCopy) -> bool:
-    """Return whether an executor can take a decided copy in place of its own without a rollback."""
-    return decided.slot == own.slot and decided.objects == own.objects and decided.tokens == own.tokens

@@ -37,6 +37,5 @@ Code that cannot be repeated:
 
 - ``comparison_schedule`` decides when objects are compared, and ``comparison_digests`` what is read of them, under
   ``comparison_keys``. ``divergence_checks`` finds where this replica differs from the leader.
-- ``replication_by_state`` decides which slots need a copy, and holds back replies; ``group_copies`` makes and takes
-  one.
+- ``tables.differing_objects`` has the objects that the log has reported to differ.
 """

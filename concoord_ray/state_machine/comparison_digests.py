@@ -19,7 +19,7 @@ from concoord_ray.pickling.state_digests import WHOLE, Sampler, digest_graph
 from concoord_ray.protocol.applied import Applied
 from concoord_ray.protocol.batches import Batch, SlotDigests
 from concoord_ray.protocol.commands import PLAIN_TYPES
-from concoord_ray.state_machine.comparison_keys import Counters, Due, HashedVariable, ObjectState
+from concoord_ray.state_machine.comparison_keys import COUNTERS, key_of_variable
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.object_table import ObjectTable
@@ -41,7 +41,7 @@ _EXAMINED_NEWEST_ITEMS = 32
 _MOST_VARIABLES = 256
 #: Searching one name of a code counts as reading this many values.
 _VALUES_PER_NAME = 3
-#: This budget covers all of the ``Counters``.
+#: This budget covers all of the counters.
 _COUNTERS_BUDGET = 100
 _BUILTIN_TYPES = PLAIN_TYPES | {list, set, deque, bytearray}
 
@@ -88,7 +88,7 @@ def sample_as_logged(state: ReplicatedState, logged: SlotDigests, object_ids: It
     """
     digester = _Digester(logged.slot)
     for object_id in object_ids:
-        budget, _ = logged.states.get(ObjectState(object_id).key, (WHOLE, b""))
+        budget, _ = logged.states.get(object_id, (WHOLE, b""))
         record = state.objects.find_usable(object_id)
         if record is not None and budget != WHOLE:
             state.given_up_checks.run(object_id, digester.sample, record, budget)
@@ -96,23 +96,21 @@ def sample_as_logged(state: ReplicatedState, logged: SlotDigests, object_ids: It
         state.checks.digests_of(logged.slot, applied).add_states(digester.states, digester.names)
 
 
-def _share_budgets(due: Sequence[Due], sampled_ids: Iterable[int]) -> dict[int, int]:
+def _share_budgets(due: Sequence[int], sampled_ids: Iterable[int]) -> dict[int, int]:
     """Return how many values to read of each object, by its id."""
     budgets = dict.fromkeys(sampled_ids, _SAMPLED_BUDGET)
-    for subject in due:
-        if isinstance(subject, ObjectState):
-            least = budgets.get(subject.object_id, _LEAST_BUDGET)
-            budgets[subject.object_id] = max(_SHARED_BUDGET // len(due), least)
+    for object_id in due:
+        budgets[object_id] = max(_SHARED_BUDGET // len(due), budgets.get(object_id, _LEAST_BUDGET))
     return budgets
 
 
-def _choose_one_per_code(objects: ObjectTable, due: Iterable[Due]) -> set[int]:
+def _choose_one_per_code(objects: ObjectTable, due: Iterable[int]) -> set[int]:
     """Return the ids of the objects whose variables are compared. Objects with the same codes share their variables."""
     by_codes: dict[tuple[Code, ...], int] = {}
-    for subject in due:
-        record = objects.find_usable(subject.object_id)
+    for object_id in due:
+        record = objects.find_usable(object_id)
         if record is not None:
-            by_codes[record.group.codes] = subject.object_id
+            by_codes[record.group.codes] = object_id
     return set(by_codes.values())
 
 
@@ -129,8 +127,7 @@ class _Digester:
 
     def sample(self, record: Record, budget: int) -> None:
         """Digest about ``budget`` values of an object."""
-        key = ObjectState(record.info.object_id).key
-        self.states[key] = budget, self._sampler.digest_of_state(record.instance, budget)
+        self._add_object(record, budget, self._sampler.digest_of_state(record.instance, budget))
         self.n_values += self._sampler.n_values
 
     def sample_variables(self, record: Record) -> None:
@@ -143,11 +140,18 @@ class _Digester:
         if digest is None:
             self.sample(record, _TOO_LARGE_BUDGET)
         else:
-            self.states[ObjectState(record.info.object_id).key] = WHOLE, digest
+            self._sampler.digest_of_state(record.instance, _SHARED_BUDGET)  # Only a sample tells attributes apart.
+            self._add_object(record, WHOLE, digest)
         self._add_variables(record, is_examined=True)
 
+    def _add_object(self, record: Record, budget: int, digest: bytes) -> None:
+        """Add the digest of an object that has just been sampled, and after it the checksums of its attributes."""
+        object_id = record.info.object_id
+        checksums, self.names[object_id] = self._sampler.attribute_checksums(record.instance)
+        self.states[object_id] = budget, digest + checksums
+
     def add_counters(self, state: ReplicatedState) -> None:
-        """Digest the ``Counters``. They are never sampled, so their budget is logged as 0."""
+        """Digest the ``COUNTERS``. They are never sampled, so their budget is logged as 0."""
         counters = (
             state.clock.time_ns,
             state.clock.wall_ns,
@@ -158,7 +162,7 @@ class _Digester:
             len(state.keys),
             len(state.objects),
         )
-        self.states[Counters().key] = 0, self._sampler.digest(counters, _COUNTERS_BUDGET)
+        self.states[COUNTERS] = 0, self._sampler.digest(counters, _COUNTERS_BUDGET)
 
     def _add_variables(self, record: Record, *, is_examined: bool) -> int:
         """Digest the variables of an object's code, and return how many values that has read."""
@@ -168,9 +172,7 @@ class _Digester:
         n_values = _VALUES_PER_NAME * n_names
         for name, item_key, value in _choose_values(variables, is_examined=is_examined):
             name_digest = sampler.digest((record.info.object_id, name, item_key), _SHARED_BUDGET)
-            key = HashedVariable(
-                int.from_bytes(name_digest[:7], "big")
-            ).key  # Seven bytes fit into a signed 64-bit number.
+            key = key_of_variable(name_digest)
             self.states[key] = budget, sampler.digest_of_state(value, budget)
             self.names[key] = (name.partition("/")[0],)
             n_values += len(sampler.tokens)

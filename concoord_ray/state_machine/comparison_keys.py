@@ -1,72 +1,19 @@
-"""The kinds of things that replicas compare. The log and snapshots store each as one integer, its ``key``.
+"""The keys of the things that replicas compare, in ``SlotDigests.states``. Each is one integer, to keep the log small.
 
-``ComparisonSchedule.uncompared`` has the keys of what is ``Due``, and ``SlotDigests.states`` those of what is
-``Digested``. In both, the key of an object's state is the object's id.
+The key of an object's state is the object's id, which is positive.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+#: The key of the numbers that belong to no object: the time, the last fencing token, and counts as that of sessions.
+COUNTERS = 0
 
 
-@dataclass(frozen=True, slots=True)
-class ObjectState:
-    """The attributes of one object."""
-
-    object_id: int
-
-    @property
-    def key(self) -> int:
-        """The object's id."""
-        return self.object_id
+def key_of_variable(name_digest: bytes) -> int:
+    """Return the key of a variable, or of one item of it, given a digest of its object's id and its name."""
+    return -int.from_bytes(name_digest[:7], "big")  # Seven bytes fit into a signed 64-bit number.
 
 
-@dataclass(frozen=True, slots=True)
-class VariablesOf:
-    """All variables of an object's code, without the object itself: class attributes, globals and shared caches."""
-
-    object_id: int
-
-    @property
-    def key(self) -> int:
-        """The object's id, negated."""
-        return -self.object_id
-
-
-@dataclass(frozen=True, slots=True)
-class HashedVariable:
-    """One variable, or one item of a variable that is a dict."""
-
-    #: A positive hash of the object's id, the variable's name, and the item's key.
-    name_hash: int
-
-    @property
-    def key(self) -> int:
-        """The hash, negated."""
-        return -self.name_hash
-
-
-@dataclass(frozen=True, slots=True)
-class Counters:
-    """The numbers that belong to no object: the time, the last fencing token, and counts such as that of sessions."""
-
-    @property
-    def key(self) -> int:
-        """Zero, which is no object's id."""
-        return 0
-
-
-Due = ObjectState | VariablesOf
-Digested = ObjectState | HashedVariable | Counters
-
-
-def decode_due(key: int) -> Due:
-    """Return what a key in ``ComparisonSchedule.uncompared`` stands for."""
-    return ObjectState(key) if key > 0 else VariablesOf(-key)
-
-
-def decode_digested(key: int) -> Digested:
-    """Return what a key in ``SlotDigests.states`` stands for."""
-    if key > 0:
-        return ObjectState(key)
-    return HashedVariable(-key) if key < 0 else Counters()
+def is_of_object(key: int) -> bool:
+    """Return whether a key is that of an object's state."""
+    return key > 0

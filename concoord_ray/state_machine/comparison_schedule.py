@@ -2,7 +2,7 @@
 
 Code of a user's class may do different things on different replicas. So its object is due for a comparison soon after
 that code has run, and the leader then proposes a slot with ``Batch.compares``. Each comparison earns a pause in
-proportion to its work. An object that is replicated by state gets a copy instead.
+proportion to its work.
 
 Timers may run in thousands of objects all the time. So those objects wait longer, and are compared a few at a time.
 """
@@ -15,7 +15,6 @@ from itertools import islice
 import msgspec
 
 from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES
-from concoord_ray.state_machine.comparison_keys import Due, ObjectState, decode_due
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.log_clock import LogClock
 
@@ -48,7 +47,7 @@ class ComparisonSchedule(msgspec.Struct, kw_only=True):
     """The state that is due for a comparison. While there is any, a time is set for it."""
 
     clock: LogClock
-    #: The objects in which user code has run since they were last compared, each by the key of a ``Due``.
+    #: The ids of the objects in which user code has run since they were last compared.
     uncompared: dict[int, None]
     #: Those in which timers have run, in the order in which they will be compared.
     uncompared_timers: dict[int, None]
@@ -58,14 +57,14 @@ class ComparisonSchedule(msgspec.Struct, kw_only=True):
     #: The end of the pause after the last comparison.
     paused_until_ns: int
 
-    def make_due(self, key: int, slot: int, entry: int) -> None:
-        """Have an object or its variables compared when the present pause ends. ``key`` is that of a ``Due``."""
+    def make_due(self, object_id: int, slot: int, entry: int) -> None:
+        """Have an object compared when the present pause ends."""
         at_ns = self.paused_until_ns
         if entry == BEFORE_ENTRIES:
-            self.uncompared_timers[key] = None
+            self.uncompared_timers[object_id] = None
             at_ns += _TIMERS_PAUSE_NS
         else:
-            self.uncompared[key] = None
+            self.uncompared[object_id] = None
             if len(self.uncompared) >= _MANY_OBJECTS:
                 at_ns = min(at_ns, self.clock.time_ns)
         if self.compare_at_ns is None:
@@ -74,18 +73,18 @@ class ComparisonSchedule(msgspec.Struct, kw_only=True):
             self.compare_at_ns = at_ns
 
     def exempt(self, object_ids: Iterable[int]) -> None:
-        """Leave these objects out of the next comparison, because they are examined or copied."""
+        """Leave these objects out of the next comparison, because they are examined."""
         for object_id in object_ids:
-            self.uncompared.pop(ObjectState(object_id).key, None)
-            self.uncompared_timers.pop(ObjectState(object_id).key, None)
+            self.uncompared.pop(object_id, None)
+            self.uncompared_timers.pop(object_id, None)
 
-    def take_due(self) -> list[Due]:
-        """Remove and return what to compare now. Call ``pause`` when it has been compared."""
-        keys = self.uncompared | dict.fromkeys(islice(self.uncompared_timers, _TIMERS_OBJECTS))
+    def take_due(self) -> list[int]:
+        """Remove and return the ids of the objects to compare now. Call ``pause`` when they have been compared."""
+        due = self.uncompared | dict.fromkeys(islice(self.uncompared_timers, _TIMERS_OBJECTS))
         self.uncompared.clear()
-        for key in keys:
-            self.uncompared_timers.pop(key, None)
-        return list(map(decode_due, keys))
+        for object_id in due:
+            self.uncompared_timers.pop(object_id, None)
+        return list(due)
 
     def pause(self, n_values: int, next_slot: int) -> None:
         """Begin the pause after a comparison that has read ``n_values`` values."""

@@ -3,25 +3,25 @@
 ``execution_notes`` digests replies, and ``comparison_digests`` states. What follows depends on what has differed:
 
 - A reply alone is no fault, since it may have a memory address or the like. Its object is examined.
-- The state of an object is reported to the leader, which repairs it by a copy.
-- Variables and ``Counters`` belong to no group, so no copy has them. The follower takes the leader's snapshot.
+- The state of an object is kept here as a fault until the log reports that object (``tables.differing_objects``). Then,
+  and after each further difference, the follower takes the leader's snapshot.
+- Variables and counters belong to no object. The follower takes the leader's snapshot without a report.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 
 import msgspec
 
-from concoord_ray.protocol.applied import Applied, ReplyDiffered, RestDiffered
+from concoord_ray.pickling.state_digests import find_other_attribute
+from concoord_ray.protocol.applied import Applied, ObjectDiffered, ReplyDiffered, RestDiffered
 from concoord_ray.protocol.batches import SlotDigests
-from concoord_ray.protocol.copy_chain import REPAIR_SLOT_BYTES, SMALL_COPY_BYTES
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
-from concoord_ray.state_machine.comparison_keys import ObjectState, decode_digested
+from concoord_ray.state_machine.comparison_keys import is_of_object
+from concoord_ray.state_machine.tables.differing_objects import DifferingObjects
 from concoord_ray.state_machine.tables.given_up_checks import GivenUpChecks
-from concoord_ray.state_machine.tables.group_data import rough_size
 from concoord_ray.state_machine.tables.object_table import ObjectTable
-from concoord_ray.state_machine.tables.replication_modes import Mode, ReplicationModes
 from concoord_ray.state_machine.tables.reply_digests import OwnDigests
 
 
@@ -29,14 +29,17 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
     """The record of one replica's execution. It differs between replicas, and goes wherever a snapshot goes."""
 
     objects: ObjectTable
-    modes: ReplicationModes
+    differing: DifferingObjects
     given_up_checks: GivenUpChecks
     #: The digests that the leader has yet to log, by slot, in order.
     unchecked: dict[int, OwnDigests]
-    #: By object id: its first reply that has differed from the leader's since their states last agreed; and the first
-    #: difference of its state that the log does not know of.
+    #: By the id of an object that the log has not reported: its first reply that has differed from the leader's since
+    #: their states last agreed; and the first difference of its state.
     other_replies: dict[int, FaultRecord]
     other_states: dict[int, FaultRecord]
+    #: The objects and families whose report an upgrade has ended. Until this replica has the leader's snapshot, their
+    #: differences may be those of the old class, and must not be reported again. So no snapshot has this field.
+    _upgraded: set[int] = set()
 
     def digests_of(self, slot: int, applied: Applied) -> OwnDigests:
         """Return this replica's digests of the slot that is being executed. New ones are also put into ``applied``."""
@@ -70,10 +73,11 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
             (object_id,) = fault.objects
             if self.given_up_checks.covers(object_id):  # The leader may still have digested the result.
                 continue
+            if self._is_tolerated(object_id):
+                self._ask_for_repair(fault, applied)
+                continue
             self.other_replies.setdefault(object_id, fault)
-            if self.modes.is_known_to_differ(object_id):  # An examination would take longer than the repair.
-                self.note_difference(object_id, logged.slot)
-            elif object_id not in self.other_states:
+            if object_id not in self.other_states:
                 applied.events.append(ReplyDiffered(object_id))
 
     def _check_states(self, own: OwnDigests, logged: SlotDigests, applied: Applied) -> None:
@@ -84,68 +88,63 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
             leaders_budget, leaders_digest = logged.states[key]
             if leaders_budget != own_budget:  # The two have read different samples.
                 continue
-            subject = decode_digested(key)
-            if not isinstance(subject, ObjectState):
+            names = own.names.get(key, ())
+            if not is_of_object(key):
                 if leaders_digest != own_digest:
-                    applied.events.append(RestDiffered(logged.slot + 1, tuple(own.names.get(key, ()))))
+                    applied.events.append(RestDiffered(logged.slot, tuple(names)))
             elif leaders_digest != own_digest:
-                self.note_difference(subject.object_id, logged.slot)
-            elif not self._has_other_state(subject.object_id):  # So another reply before this slot has left no trace.
-                self.other_replies.pop(subject.object_id, None)
+                attribute = find_other_attribute(own_digest, leaders_digest, names)
+                self._note_other_state(key, attribute, logged.slot, applied)
+            elif key not in self.other_states:  # So another reply before this slot has left no trace.
+                self.other_replies.pop(key, None)
 
-    def _has_other_state(self, object_id: int) -> bool:
-        """Return whether an object's state was found to differ, here or by the log, and is not repaired yet."""
-        return object_id in self.other_states or object_id in self.modes.unrepaired
+    def _note_other_state(self, object_id: int, attribute: str, slot: int, applied: Applied) -> None:
+        """Record that an object's state is not the leader's, since ``slot`` or earlier."""
+        if self.objects.find_usable(object_id) is None or self.given_up_checks.covers(object_id):
+            return
+        fault = FaultRecord((object_id,), attribute, "differs from the leader's", slot=slot, kind=FaultKind.STATE)
+        if self._is_tolerated(object_id):
+            self._ask_for_repair(fault, applied)
+        else:
+            self.other_states.setdefault(object_id, fault)
 
-    def note_difference(self, object_id: int, slot: int) -> None:
-        """Record that an object's state is not the leader's, since ``slot`` or earlier, unless that is known."""
-        record = self.objects.find_usable(object_id)
-        if record is None or self._has_other_state(object_id):
-            return
-        size_bytes = self.given_up_checks.run(object_id, rough_size, record, self.objects.effects, REPAIR_SLOT_BYTES)
-        if size_bytes is None:
-            return
-        if self.modes.get(object_id) is Mode.DRIFTING:  # Its last copy was large, perhaps by what waits in it.
-            size_bytes = max(size_bytes, SMALL_COPY_BYTES + 1)
-        self.other_states[object_id] = FaultRecord(
-            objects=(object_id,),
-            method="the state",
-            cause="differs from the leader's",
-            slot=slot,
-            kind=FaultKind.STATE,
-            size_bytes=size_bytes,
-        )
+    def _is_tolerated(self, object_id: int) -> bool:
+        """Return whether a difference of an object only needs the leader's snapshot, and is no fault."""
+        return self.differing.find(object_id) is not None or self.objects.family_or_own(object_id) in self._upgraded
+
+    def _ask_for_repair(self, fault: FaultRecord, applied: Applied, *, is_first: bool = False) -> None:
+        difference = self.differing.find(fault.objects[0])
+        is_news = difference is not None and difference.is_news(fault)
+        applied.events.append(ObjectDiffered(fault.slot, is_first=is_first, news=fault if is_news else None))
 
     def list_differences(self) -> tuple[FaultRecord, ...]:
-        """Return a fault of the kind ``STATE`` for each object whose state differs, the earliest first.
+        """Return a fault of the kind ``STATE`` for each object that differs and is not reported, the earliest first.
 
         An object that has also replied otherwise contradicts its callers, and has one of the kind ``REPLY`` too
-        (Rule R27). A large object that has differed before has none: it gets a warning instead of a quarantine.
+        (Rule R27).
         """
-        for object_id, fault in list(self.other_states.items()):
-            has_differed_before = self.modes.get(object_id) in (Mode.DIFFERED_ONCE, Mode.DRIFTING)
+        for object_id in list(self.other_states):
             if self.objects.find_usable(object_id) is None:  # It was deleted or quarantined since.
                 self.forget(object_id)
-            elif fault.size_bytes > SMALL_COPY_BYTES and has_differed_before:
-                self.other_replies.pop(object_id, None)
         faults = list(self.other_states.values())
         faults += [self.other_replies[object_id] for object_id in self.other_states if object_id in self.other_replies]
         return tuple(sorted(faults, key=lambda fault: fault.slot))
 
-    def note_queued(self, object_ids: Iterable[int]) -> None:
-        """Stop reporting objects whose repair the log has queued. Snapshots and failovers cannot wait for that."""
-        for object_id in object_ids:
-            self.other_states.pop(object_id, None)
+    def apply_reports(self, reports: Iterable[FaultRecord], applied: Applied) -> None:
+        """Apply ``Batch.differences``. This replica's faults of those objects end, and it asks for a repair instead."""
+        self.differing.report(reports)
+        for faults in (self.other_states, self.other_replies):
+            for object_id in list(filter(self._is_tolerated, faults)):
+                self._ask_for_repair(faults.pop(object_id), applied, is_first=True)
 
-    def note_copied(self, object_ids: Collection[int]) -> None:
-        """End all checks of these objects, whose state is now that of a copy."""
-        for object_id in object_ids:
-            self.forget(object_id)
-        for own in self.unchecked.values():
-            own.drop(object_ids)
+    def note_upgrade(self, object_id: int, slot: int, applied: Applied) -> None:
+        """End the report of an object or a family, whose new class may be deterministic, and ask for a last repair."""
+        if self.differing.forget(object_id):
+            self._upgraded.add(object_id)
+            applied.events.append(ObjectDiffered(slot, is_first=True))
 
     def forget(self, object_id: int) -> None:
-        """Forget how an object has differed from the leader's, because it is repaired, quarantined or deleted."""
+        """Forget how an object has differed from the leader's, because it is quarantined or deleted."""
         self.other_replies.pop(object_id, None)
         self.other_states.pop(object_id, None)
 

@@ -260,10 +260,10 @@ class LogEffects:
             text = f"{action}, by {call.describe_caller()}"
             self.outbox.applied.events.append(Audited(call.session, call.seq, text))
 
-    def report_modes(self) -> None:
-        """Tell the status how objects are replicated now, and which are not checked."""
+    def report_differences(self) -> None:
+        """Tell the status which objects differ between the replicas, and which are not checked."""
         state = self.state
-        notes = state.modes.describe(state.next_slot) + state.given_up_checks.describe(state.next_slot)
+        notes = state.differing.describe(state.next_slot) + state.given_up_checks.describe(state.next_slot)
         self.outbox.applied.replace_event(NotesChanged(notes))
 
     def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool, kind: TextKind = TextKind.PLAIN) -> bool:

@@ -14,13 +14,10 @@ from concoord_ray.protocol.commands import REFUSED, Outcome
 from concoord_ray.protocol.execution_marker import Marker
 from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.protocol.user_code_faults import RAISES_IN_REPLAY, FaultKind, FaultRecord
-from concoord_ray.state_machine.comparison_keys import VariablesOf
-from concoord_ray.state_machine.comparison_schedule import CALLING_BACK, may_differ
+from concoord_ray.state_machine.comparison_schedule import may_differ
 from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer
-from concoord_ray.state_machine.tables.groups import Record
-from concoord_ray.state_machine.tables.replication_modes import BY_STATE
 
 _ERROR_CHARACTERS = 300
 #: A longer traceback of a timer's callback is cut to its last characters, this many of them.
@@ -38,16 +35,12 @@ class ExecutionNotes:
         self._marker = marker
 
     def note_run(self, object_id: int, method: str) -> bool:
-        """Record that code of an object has run. If that may differ, have it compared or copied, and return True."""
+        """Record that code of an object has run. If that may differ, have it compared, and return True."""
         state = self._state
         record = state.objects.by_id.get(object_id)
         if record is None or not may_differ(record, method):
             return False
-        if state.modes and _needs_copy(state, record, method):
-            state.copies.note_run(object_id, method, self._marker.entry)
-            # The copy does not have the variables.
-            state.comparisons.make_due(VariablesOf(object_id).key, state.next_slot, self._marker.entry)
-        elif object_id not in state.comparisons.uncompared:
+        if object_id not in state.comparisons.uncompared:
             state.comparisons.make_due(object_id, state.next_slot, self._marker.entry)
         return True
 
@@ -74,7 +67,7 @@ class ExecutionNotes:
         The log says which calls have raised on the leader. A call that raises only in a replay, as after a library has
         changed, would silently lose what its caller was told had happened. So it becomes a fault (Rule R24).
         """
-        if answer.outcome is not Outcome.RAISED or self._state.modes.is_known_to_differ(object_id):
+        if answer.outcome is not Outcome.RAISED or self._state.differing.find(object_id) is not None:
             return
         error = error_summary(answer.payload)[:_ERROR_CHARACTERS]
         fault = FaultRecord(
@@ -102,14 +95,3 @@ class ExecutionNotes:
         is_repeat = last is not None and last.traceback == traceback and abs(now_s - last.at_s) < _LOG_AGAIN_S
         events.append(TimerRaised(f"{name} of {named(record.info)}", "" if is_repeat else traceback))
         record.timer_failure = TimerFailure(1 if last is None else last.count + 1, now_s, traceback)
-
-
-def _needs_copy(state: ReplicatedState, record: Record, method: str) -> bool:
-    """Return whether a method may have run code of an object that is replicated by state."""
-    object_id = record.info.object_id
-    if state.modes.get(object_id) in BY_STATE:
-        return True
-    # A Counter does not reach the object that once had it as an argument, except through that object's guards.
-    if record.code.is_shipped and method not in CALLING_BACK and not state.guards.may_be_ready(object_id):
-        return False
-    return not BY_STATE.isdisjoint(state.modes.in_group(record.group))

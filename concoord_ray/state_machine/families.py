@@ -96,8 +96,6 @@ class Families:
         mark(object_id, method, FaultKind.CONSTRUCTOR)
         error = state.constructors.create_keyed(context, family, key_text)
         error = self._creation.finish_constructor(session, context, error)
-        if error is None:
-            state.modes.inherit(object_id, state.modes.get(family.info.object_id))
         self._notes.note_run(object_id, "__init__")
         state.clock.tick(object_id)  # The method that follows in the same entry gets a later time.
         if error is not None:

@@ -37,7 +37,6 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.decoding import command_of
 from concoord_ray.protocol.user_code_faults import (
-    AFTER_ENTRIES,
     BEFORE_ENTRIES,
     FaultKind,
     FaultRecord,
@@ -299,8 +298,7 @@ class FaultRecords:
 
 def _freezes_group(fault: FaultRecord) -> bool:
     """Return whether a fault record freezes the whole group of an object, instead of suspending the object."""
-    is_in_copy = fault.entry == AFTER_ENTRIES and fault.method == "__setstate__"  # Loading a copy has crashed or hung.
-    return fault.keeps_calls or fault.source is not None or fault.kind in _OF_GROUP or is_in_copy
+    return fault.keeps_calls or fault.source is not None or fault.kind in _OF_GROUP
 
 
 def _find_handles(command: Command) -> Iterator[int]:

@@ -29,10 +29,8 @@ from concoord_ray.runtime.context import Effects, Primitive
 from concoord_ray.state_machine.outgoing_reports import count_calls, describe_outgoing, find_refs, list_calls
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, no_such_name, refuse, value
-from concoord_ray.state_machine.tables.groups import Group
 from concoord_ray.state_machine.tables.holders_and_waiters import find_obstacle, in_use, page_in_use, uses, wait_graph
 from concoord_ray.state_machine.tables.object_listings import describe_object, list_page
-from concoord_ray.state_machine.tables.replication_modes import BY_STATE, EXPLANATIONS
 
 #: The status has at most this many notes of each kind.
 _MOST_NOTES = 10
@@ -131,11 +129,7 @@ def _list_uses(state: ReplicatedState, command: ListUses) -> Answer:
 
 
 def _describe(state: ReplicatedState, command: DescribeObject) -> bytes | Answer:
-    def explain_copies(group: Group) -> str:
-        by_state = state.modes.in_group(group) & BY_STATE
-        return f"It {EXPLANATIONS[max(by_state)]}" if by_state else ""
-
-    report = describe_object(state.objects, command, _all_in_use(state), explain_copies)
+    report = describe_object(state.objects, command, _all_in_use(state), state.differing)
     if isinstance(report, Answer):
         return report
     own = (report.info.object_id,)

@@ -51,11 +51,9 @@ class Creation:
         answer = self._create_or_get(session, seq, command)
         # A failed creation uses up its id too. So if a replay has another outcome, later objects still get their ids.
         objects.skip_ids_below(new_id + 1)
-        if command.by_state and answer.outcome is Outcome.VALUE:
-            info = objects.find(command.name or "")  # With ``get_if_exists`` this may be an older object.
-            self._state.modes.declare(
-                self._state.keyed_objects.with_members(new_id if info is None else info.object_id), command
-            )
+        if command.by_state:
+            self._state.differing.presume(new_id)
+            self._effects.report_differences()
         self._notes.note_run(new_id, "__init__")
         self._notes.note_if_raised(new_id, method, answer, FaultKind.CONSTRUCTOR)
         return answer

@@ -194,7 +194,6 @@ class Deletion:
                 self.collect_garbage((object_id,), n_lost=0)
             elif self._is_as_new(object_id):  # It has no waiters, holders or idempotency keys to clean up.
                 self._state.delete_object(object_id)
-                self._state.modes.forget((object_id,))
 
     def delete_idle(self, object_ids: Collection[int]) -> None:
         """Delete idle objects of keys, and the nameless objects that only they referred to."""
@@ -238,7 +237,6 @@ class Deletion:
             self._quarantines.forget_ended()
             state.keepers.forget(deleted_ids)
             state.keys.forget(deleted_ids)
-            state.modes.forget(deleted_ids)
             self._effects.outgoing.forget(deleted_ids)
             self._cancellation.fail(
                 waiters, refuse(NoSuchObject("The object was deleted while this call waited in it."))

@@ -23,7 +23,6 @@ from concoord_ray.state_machine.quarantine_modes import QuarantineModes
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, refuse, value
 from concoord_ray.state_machine.tables.groups import Group, Record
-from concoord_ray.state_machine.tables.replication_modes import Mode
 
 #: ``FaultRecord.method`` of a copy that waits for its ``Resume``.
 RESTORING = "restore()"
@@ -62,13 +61,11 @@ class ObjectRestore:
         clocks = None if ensemble == state.ensemble else Clocks(state.clock.time_ns, self._effects.expiry_time_ns)
         exported = snapshot.export_groups(list(one_per_group), state.objects, self._effects)
         member_ids = {object_id for group in one_per_group for object_id in group.objects}
-        modes = {object_id: int(mode) for object_id, mode in state.modes.items() if object_id in member_ids}
         return Reinstate(
             name=name,
             object_id=info.object_id,
             group=exported,
             clocks=clocks,
-            modes=modes,
             enlisted=self._effects.outgoing.enlisted_among(member_ids),
         )
 
@@ -88,7 +85,6 @@ class ObjectRestore:
             return refusal
 
         self._add_groups(groups, command.clocks)
-        self._restore_modes(groups, command.modes)
         copy = by_name[command.name]
         self._join_family(copy, command.name)
         enlisted = set(command.enlisted)
@@ -113,19 +109,6 @@ class ObjectRestore:
                 )
             state.objects.add_group(group)
         state.frozen_holders.review(groups)
-
-    def _restore_modes(self, groups: Sequence[Group], former_modes: dict[int, int]) -> None:
-        """Give the copied objects the modes that they had under their former ids. Unknown modes are ignored."""
-        new_ids: dict[int, int] = {}
-        for group in groups:
-            if group.frozen is not None:
-                new_ids |= group.frozen.new_ids
-        modes = {
-            new_ids[former_id]: Mode(former_modes[former_id])
-            for former_id in former_modes.keys() & new_ids.keys()
-            if former_modes[former_id] in tuple(Mode)
-        }
-        self._state.modes.note_copied(new_ids.values(), modes)
 
     def _join_family(self, copy: Record, name: str) -> None:
         """Make the copy the object of a key, if its new name is that of a key in an existing family."""

@@ -22,8 +22,6 @@ class SlotOutbox:
         self._state = state
         #: ``StateMachine.take_applied`` replaces this by an empty one.
         self.applied = Applied()
-        #: Whether ``applied`` has a ``CopyMade``.
-        self.has_copy = False
         self.output = OutputBuffer(config)
         self.limits = AnswerLimits(state, config)
 

@@ -33,7 +33,7 @@ from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, raised, value
-from concoord_ray.state_machine.tables.dispatchers import NO_TERM, CopiedOrders, JobRecord
+from concoord_ray.state_machine.tables.dispatchers import NO_TERM, JobRecord
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.sessions import Session
 
@@ -133,17 +133,6 @@ class OutgoingCalls:
                 self._enlist(record)
                 self._name_keys(record.info.object_id, outbox)
                 self.note_orders(record.info.object_id)
-
-    def take_copy(self, object_ids: Iterable[int], copied: CopiedOrders) -> None:
-        """Take up the orders that the leader's copy of these objects has, in place of this replica's own."""
-        table = self._state.dispatchers
-        unserved = table.unserved
-        table.adopt(object_ids, copied)
-        for job in table.jobs.values():
-            if job.awaiting_seq and (session := self._state.sessions.get(job.session)) is not None:
-                self._state.sessions.drop_answer(session, job.awaiting_seq)
-        if table.unserved != unserved:
-            self.report_unserved()
 
     def _name_keys(self, object_id: int, outbox: CallOutbox) -> None:
         job = self._state.dispatchers.job_of[object_id]

@@ -56,6 +56,4 @@ class ParkedCalls:
             self._outbox.applied.waited_s.append((state.clock.time_ns - waiter.parked_at_ns) / 1e9)
         if state.rounds:  # For ``idle_ttl``, the object has been in use until now.
             state.touched.note(waiter.object_id)
-        if state.modes:
-            state.copies.note_unparked(session.id, seq, waiter.object_id)
         return state.waiting_keys.pop(session.id, seq)

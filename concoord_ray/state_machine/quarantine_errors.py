@@ -15,7 +15,7 @@ CALL_IS_KEPT = OutcomeUnknown(
 )
 ADVICE_ON_OTHER_REPLIES = (
     "If a library has changed, put it back. To go on although callers were told something else, use "
-    'concoord.upgrade(..., force=True); and give a class whose calls cannot be repeated replicate="state".'
+    "concoord.upgrade(..., force=True)."
 )
 
 

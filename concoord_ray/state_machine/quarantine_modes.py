@@ -191,8 +191,6 @@ class QuarantineModes:
         original.frozen.releases += sorted(releases, key=lambda release: release.slot)
         group = snapshot.copy_group(original, source.state.objects, source)
         state.objects.replace_group(group)
-        for member_id in group.objects:  # A kept call may have created it, or changed its class.
-            state.modes.inherit(member_id, source.state.modes.get(member_id))
         state.keys.adopt(group.objects, source.state.keys)
         state.frozen_holders.review([group])
 

@@ -14,10 +14,9 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from concoord_ray.protocol.applied import Applied, CallRaised
-from concoord_ray.protocol.batches import Batch, has_raised, is_repaired
+from concoord_ray.protocol.batches import Batch, has_raised, is_reported
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Command, Create, Resume, Upgrade, encode_message
-from concoord_ray.protocol.copy_chain import CopyChain, CopyPlan
 from concoord_ray.protocol.decoding import command_of
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
@@ -48,7 +47,7 @@ class TemporaryMachine(Protocol):
     effects: LogEffects
     quarantine_modes: QuarantineModes
 
-    def apply_batch(self, slot: int, batch: Batch, fault_records: Sequence[FaultRecord], plan: CopyPlan | None) -> None:
+    def apply_batch(self, slot: int, batch: Batch, fault_records: Sequence[FaultRecord]) -> None:
         """Execute one slot."""
 
     def take_applied(self) -> Applied:
@@ -274,11 +273,6 @@ class _IncidentReplay:
         self._checks_replies = True
         self._logged_digests = {digests.slot: digests for batch in self._remaining for digests in batch.digests}
         state.keyed_objects.pin(component)
-        chain = CopyChain()
-        for slot, batch in enumerate(self._remaining, state.next_slot):
-            chain.add(slot, batch)
-        end_slot = state.next_slot + len(self._remaining)
-        self._plan = CopyPlan(list(chain.after(state.copies.last_copy, end_slot)), end_slot)
         for object_id in state.unreadable.keys() - component.keys():  # No entry executes while these are not frozen.
             temporary.quarantine_modes.freeze(object_id, refuse(CALL_IS_KEPT))
 
@@ -354,19 +348,17 @@ class _IncidentReplay:
 
     def _replay_slot(self) -> None:
         """Execute the next slot. Raises CannotExecute if a kept call raises that had returned."""
-        plan = self._plan if self._checks_replies else None  # The copies have the state of the old class.
         slot = self._state.next_slot
-        self._temporary.apply_batch(slot, self._remaining[0], self._fault_records, plan)
+        self._temporary.apply_batch(slot, self._remaining[0], self._fault_records)
         applied = self._temporary.take_applied()
         if (logged := self._logged_digests.get(slot)) is not None:
             with saving(self._temporary.effects):
                 sample_as_logged(self._state, logged, filter(self._is_replayed, logged.states), applied)
-        later_copies = () if plan is None else plan.copies
         for raised in applied.events_of(CallRaised):
             fault = raised.fault
             # ``has_raised`` is None if the log does not say.
             had_returned = self._is_replayed(fault.objects[0]) and has_raised(fault, self._remaining) is False
-            if had_returned and not is_repaired(fault, later_copies):
+            if had_returned and not is_reported(fault, self._remaining):
                 raise CannotExecute(fault)
         self._remaining.popleft()
 

@@ -31,8 +31,8 @@ from concoord_ray.state_machine.divergence_checks import DivergenceChecks
 from concoord_ray.state_machine.tables.answers import RevocableGrant
 from concoord_ray.state_machine.tables.argument_decoding import ArgumentDecoder
 from concoord_ray.state_machine.tables.constructors import Constructors
-from concoord_ray.state_machine.tables.copy_ledger import CopyLedger
 from concoord_ray.state_machine.tables.deadlines import Deadlines
+from concoord_ray.state_machine.tables.differing_objects import Difference, DifferingObjects
 from concoord_ray.state_machine.tables.dispatchers import DispatcherTable
 from concoord_ray.state_machine.tables.family_records import FamilyRounds, Rounds, TouchedObjects
 from concoord_ray.state_machine.tables.given_up_checks import GivenUpChecks
@@ -47,13 +47,14 @@ from concoord_ray.state_machine.tables.method_calls import MethodCaller
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.pending_grants import PendingGrants
 from concoord_ray.state_machine.tables.quarantine_cases import FrozenHolders, QuarantineState, UnreadableObjects
-from concoord_ray.state_machine.tables.replication_modes import Mode, ReplicationModes
 from concoord_ray.state_machine.tables.reply_digests import OwnDigests
 from concoord_ray.state_machine.tables.sessions import EndedSessions, Session, SessionTable, StoredSession
 from concoord_ray.state_machine.token_counter import TokenCounter
 
 #: How many recoveries the state remembers.
 _RECOVERIES_KEPT = 100
+#: In ``StoredState.modes``: the object has differed once, which a single copy has repaired.
+_DIFFERED_ONCE = 1
 
 
 class StoredState(msgspec.Struct, kw_only=True):
@@ -83,10 +84,11 @@ class StoredState(msgspec.Struct, kw_only=True):
     other_replies: dict[int, FaultRecord] = {}
     other_states: dict[int, FaultRecord] = {}
     given_up_checks: dict[int, FaultRecord] = {}
-    modes: dict[int, Mode] = {}
+    differing: dict[int, Difference] = {}
+    #: Only release 0.6.0 has written these two: how it has replicated each object that differed, and which of those
+    #: were not repaired yet.
+    modes: dict[int, int] = {}
     unrepaired: dict[int, int] = {}
-    last_copy: bytes = b""
-    timers_paused_until_ns: int = 0
 
     last_token: int = 0
     quarantines: QuarantineState = msgspec.field(default_factory=QuarantineState)
@@ -162,8 +164,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
     comparisons: ComparisonSchedule
     checks: DivergenceChecks
     given_up_checks: GivenUpChecks
-    modes: ReplicationModes
-    copies: CopyLedger
+    differing: DifferingObjects
 
     @property
     def inbound(self) -> InboundReferences:
@@ -232,6 +233,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
         self.keyed_objects.forget_blueprint(object_id)
         self.guards.forget(object_id)
         self.given_up_checks.forget((object_id,), self.next_slot)
+        self.differing.forget(object_id)
         return self.objects.remove(object_id)
 
     def cancel_timers_of(self, object_id: int) -> None:
@@ -293,10 +295,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
             **_stored_fields(ComparisonSchedule, self.comparisons),
             **_stored_fields(DivergenceChecks, self.checks),
             given_up_checks=dict(self.given_up_checks),
-            modes=dict(self.modes),
-            unrepaired=self.modes.unrepaired,
-            last_copy=self.copies.last_copy,
-            timers_paused_until_ns=self.copies.timers_paused_until_ns,
+            differing=dict(self.differing),
             last_token=self.tokens.last_token,
             rounds=dict(self.rounds),
             non_detached=dict(self.non_detached),
@@ -325,7 +324,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
         keepers = Keepers()
         keepers.restore(*stored.keepers, stored.keepers_jobs)
         clock = LogClock(objects=objects, **_stored_fields(LogClock, stored))
-        modes = ReplicationModes(objects, stored.modes, stored.unrepaired)
+        differing = _restore_differing(stored, objects)
         given_up = GivenUpChecks(objects, stored.given_up_checks)
         keyed_objects = KeyedObjects(objects)
         arguments = ArgumentDecoder(objects, keyed_objects)
@@ -341,7 +340,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
             quarantines=stored.quarantines,
             dispatchers=stored.dispatchers,
             clock=clock,
-            tokens=TokenCounter(modes, stored.last_token),
+            tokens=TokenCounter(stored.last_token),
             objects=objects,
             guards=guards,
             keyed_objects=keyed_objects,
@@ -362,18 +361,30 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
             unreadable=UnreadableObjects(),
             comparisons=ComparisonSchedule(clock=clock, **_stored_fields(ComparisonSchedule, stored)),
             checks=DivergenceChecks(
-                objects=objects, modes=modes, given_up_checks=given_up, **_stored_fields(DivergenceChecks, stored)
+                objects=objects,
+                differing=differing,
+                given_up_checks=given_up,
+                **_stored_fields(DivergenceChecks, stored),
             ),
             given_up_checks=given_up,
-            modes=modes,
-            copies=CopyLedger(stored.last_copy, stored.timers_paused_until_ns),
+            differing=differing,
         )
 
 
 def _stored_fields(owner: type[msgspec.Struct], source: msgspec.Struct) -> dict[str, Any]:
-    """Return the values in ``source`` of all fields of an owner, except its references to other owners."""
+    """Return the values in ``source`` of all fields of an owner, except private ones and references to other owners."""
     others = ReplicatedState.__struct_fields__
-    return {name: getattr(source, name) for name in owner.__struct_fields__ if name not in others}
+    names = (name for name in owner.__struct_fields__ if name not in others and not name.startswith("_"))
+    return {name: getattr(source, name) for name in names}
+
+
+def _restore_differing(stored: StoredState, objects: ObjectTable) -> DifferingObjects:
+    """Return the reported objects, with those that release 0.6.0 has kept equal by copies of their states."""
+    differing = DifferingObjects(objects, stored.differing)
+    for object_id, mode in stored.modes.items():
+        if mode != _DIFFERED_ONCE or object_id in stored.unrepaired:
+            differing.presume(object_id)
+    return differing
 
 
 def _restore_inbound(stored: StoredState) -> InboundReferences:

@@ -14,7 +14,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from itertools import islice
 from typing import Any, get_args
 
 from msgspec.structs import replace
@@ -38,9 +37,9 @@ from concoord_ray.protocol.applied import (
     LeaseGranted,
     OutputLeft,
     Resized,
+    Restored,
     SessionEnded,
     StatesDiffer,
-    Unrepaired,
 )
 from concoord_ray.protocol.batches import RULES_VERSION, Batch
 from concoord_ray.protocol.callers import Owner
@@ -86,10 +85,10 @@ from concoord_ray.protocol.commands import (
     decode_refusal,
     encode_message,
 )
-from concoord_ray.protocol.copy_chain import REPAIR_SLOT_BYTES, SMALL_COPY_BYTES, CopyPlan
 from concoord_ray.protocol.decoding import decode_batch, decode_command, decode_large_command
 from concoord_ray.protocol.execution_marker import MARKER, Marker
 from concoord_ray.protocol.executor_results import Usage
+from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.protocol.user_code_faults import AFTER_ENTRIES, BEFORE_ENTRIES, FaultKind, FaultRecord
 from concoord_ray.runtime.context import CallContext
@@ -102,7 +101,6 @@ from concoord_ray.state_machine.comparison_digests import digest_states
 from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.families import Families
 from concoord_ray.state_machine.fault_records import FaultRecords
-from concoord_ray.state_machine.group_copies import GroupCopier
 from concoord_ray.state_machine.guarded_calls import GuardedCalls
 from concoord_ray.state_machine.idempotent_calls import IdempotentCalls
 from concoord_ray.state_machine.idle_keys import IdleKeys
@@ -115,7 +113,6 @@ from concoord_ray.state_machine.outbox import as_reply
 from concoord_ray.state_machine.quarantine import CannotExecute, Quarantines, cannot_execute_unreadable
 from concoord_ray.state_machine.quarantine_modes import QuarantineModes, keep_release
 from concoord_ray.state_machine.quarantine_resume import Resumption
-from concoord_ray.state_machine.replication_by_state import StateCopies
 from concoord_ray.state_machine.session_lifecycle import SessionLifecycle
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, raised, refuse, run, value
@@ -127,8 +124,6 @@ from concoord_ray.state_machine.upgrade_command import Upgrades
 
 #: More fencing tokens than the calls in a full log can have drawn.
 _TOKENS_IN_LOG = 1 << 24
-#: How many of the large objects that wait for a repair are reported to the replica. No more fit into one slot.
-_NEXT_REPAIRS = REPAIR_SLOT_BYTES // SMALL_COPY_BYTES
 
 _OUT_OF_ORDER = Answer(REFUSED, encode_message(Refusal(OUT_OF_ORDER, "")))
 _DEFERRED = Answer(REFUSED, encode_message(Refusal(DEFERRED, "")))
@@ -181,7 +176,6 @@ class StateMachine:
         self._faults = FaultRecords(state, effects, quarantines)
         resumption = Resumption(state, effects, notes, quarantines, self.quarantine_modes, self._new_temporary)
 
-        self.copies = StateCopies(state, outbox, GroupCopier(state, effects, marker))
         self.deletion = deletion = Deletion(state, effects, cancellation, quarantines, config)
         creation = Creation(state, effects, notes, cancellation, deletion, config)
         upgrades = Upgrades(state, effects, notes, resumption, deletion)
@@ -267,19 +261,16 @@ class StateMachine:
         """Execute one slot. ``take_applied`` returns the results."""
         self.apply_batch(slot, decode_batch(batch_value))
 
-    def apply_batch(
-        self, slot: int, batch: Batch, fault_records: Sequence[FaultRecord] = (), plan: CopyPlan | None = None
-    ) -> None:
+    def apply_batch(self, slot: int, batch: Batch, fault_records: Sequence[FaultRecord] = ()) -> None:
         """Execute one decoded slot.
 
         ``fault_records`` must include every known record of a fault in this slot, whether that fault record is logged
-        in this slot or in a later one. Without a ``plan`` no copy of a state is taken or made.
+        in this slot or in a later one.
 
         Raises CannotExecute. After any exception the state is undefined.
         """
         state = self.state
-        first_reply = len(self.outbox.applied.replies)
-        self._begin_slot(slot, batch, plan)
+        self._begin_slot(slot, batch)
         recursion_limit = even_stack()
         try:
             if fault_records or batch.fault_records or state.quarantines.pending or state.unreadable:
@@ -299,14 +290,13 @@ class StateMachine:
         state.end_slot(batch)
         for logged in batch.digests:
             state.checks.check(logged, self.outbox.applied)
+        if batch.differences:
+            state.checks.apply_reports(batch.differences, self.outbox.applied)
         samples_all = state.next_slot % self._config.digest_interval_slots == 0
         if samples_all or batch.compares or batch.examines:
             self._digest_states(batch, samples_all=samples_all)
-        if plan is not None and (state.copies.copied or plan.copies or plan.uncommitted or batch.repairs):
-            self._marker.entry = AFTER_ENTRIES
-            self.copies.end_slot(batch, plan, first_reply)
 
-    def _begin_slot(self, slot: int, batch: Batch, plan: CopyPlan | None) -> None:
+    def _begin_slot(self, slot: int, batch: Batch) -> None:
         """Check that a slot may be executed, and take over the leader's fencing token, entropy and clocks."""
         state = self.state
         if slot != state.next_slot:
@@ -319,8 +309,6 @@ class StateMachine:
         marker.session = 0
         self.effects.seeds.counts = {}
         self._crowded = batch.crowded
-        if state.modes or state.copies.copied or batch.differences or (plan is not None and plan.copies):
-            self.copies.begin_slot(batch, plan)
         if state.begin_slot(batch):
             self._stamped_slot = slot
 
@@ -380,6 +368,7 @@ class StateMachine:
             digest_states(state, batch, self.outbox.applied, samples_all=samples_all)
         if samples_all:
             state.checks.forget_deleted()
+            state.differing.forget_ended(state.sessions)
 
     def take_applied(self) -> Applied:
         """Return the results of the slots applied since the last call, and what the replica must know of the state."""
@@ -387,7 +376,6 @@ class StateMachine:
         outbox = self.outbox
         applied = outbox.applied
         outbox.applied = Applied()
-        outbox.has_copy = False
         applied.next_slot = state.next_slot
         applied.time_ns = state.clock.time_ns
         applied.waiters = state.sessions.n_parked
@@ -395,7 +383,6 @@ class StateMachine:
         applied.wall_ns = state.clock.wall_ns
         applied.compare_at_ns = state.comparisons.compare_at_ns
         applied.uncompared_slot = state.comparisons.uncompared_slot
-        applied.last_copy = state.copies.last_copy
         applied.unchecked_slot = next(iter(state.checks.unchecked)) if state.checks.unchecked else state.next_slot
         if outbox.output.is_used and (outputs := outbox.output.end_job()):
             applied.events.append(OutputLeft(outputs))
@@ -403,8 +390,6 @@ class StateMachine:
             self._timers.report(applied)
         if state.checks.other_states and (faults := state.checks.list_differences()):
             applied.events.append(StatesDiffer(faults))
-        if state.modes.unrepaired:
-            applied.events.append(Unrepaired(tuple(islice(state.modes.unrepaired.items(), _NEXT_REPAIRS))))
         if state.sessions.kept_bytes >= outbox.limits.uncrowded_bytes and (sessions := outbox.limits.find_crowded()):
             applied.events.append(Crowded(sessions))
         return applied
@@ -533,6 +518,8 @@ class StateMachine:
         # A release is never refused, or a crowded session would keep others from its locks.
         if session.id in self._crowded and not state.objects.gives_back(command):
             return self.outbox.limits.refuse_crowded()
+        if state.differing:
+            self._warn_if_differing(session, seq, command)
         if command.key is not None:
             return self._idempotent_calls.call(session, seq, command, command.key)
         # A read comes through the log if it has to create or keep the object of a key, or to fill a cache.
@@ -543,6 +530,12 @@ class StateMachine:
         context = CallContext(self.effects, session.id, seq, command.owner, command.object_id, command)
         result = state.methods.call(context, command)
         return self._results.answer_for(session, seq, command.object_id, command.method, result)
+
+    def _warn_if_differing(self, session: Session, seq: int, command: Call) -> None:
+        """Print a warning for a session's first call of an object that differs between the replicas (Rule R26)."""
+        if text := self.state.differing.take_warning(command.object_id, session.id):
+            context = CallContext(self.effects, session.id, seq, command.owner, command.object_id)
+            self.effects.take_output(context, f"Warning: {text}\n".encode(), is_stderr=True, kind=TextKind.WARNING)
 
     def _end_task(self, session: Session, _seq: int, command: EndTask) -> Answer:
         self._sessions.end_task(session, command.task)
@@ -679,7 +672,8 @@ class StateMachine:
         applied = self.outbox.applied
         self._quarantines.report()
         applied.digests = [own.digests for own in state.checks.unchecked.values()]
-        self.effects.report_modes()
+        self.effects.report_differences()
+        applied.events.append(Restored())
         self.effects.outgoing.restored()
         if state.size is not None:
             applied.events.append(Resized(state.size, state.resized_slot))

@@ -1,4 +1,4 @@
-"""Execute an ``Upgrade``: choose the objects, and see to their quarantines, modes and tasks.
+"""Execute an ``Upgrade``: choose the objects, and see to their quarantines, checks and tasks.
 
 ``tables.upgrade`` moves the data to the new class.
 """
@@ -10,8 +10,8 @@ from collections import Counter
 from concoord_ray.protocol.commands import Upgrade
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.user_code_faults import THE_UPGRADE
-from concoord_ray.runtime.context import Effects
 from concoord_ray.state_machine.async_calls import carry_over_tasks
+from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.object_deletion import Deletion
 from concoord_ray.state_machine.quarantine_resume import Resumption
@@ -29,7 +29,7 @@ class Upgrades:
     def __init__(
         self,
         state: ReplicatedState,
-        effects: Effects,
+        effects: LogEffects,
         notes: ExecutionNotes,
         resumption: Resumption,
         deletion: Deletion,
@@ -57,12 +57,10 @@ class Upgrades:
 
         # A replay of kept calls replaces records and groups, so they are looked up again by id.
         upgraded_ids = [record.info.object_id for record in outdated]
-        self._state.modes.forget(upgraded_ids)
         self._state.given_up_checks.forget(upgraded_ids, self._state.next_slot)
-        self._state.modes.declare(self._state.keyed_objects.with_members(command.object_id), command)
-        # An object that is replicated by state gets its copy only if it is noted, so none of those is left out.
-        noted = records if command.by_state else records[:_COMPARED_KEYS]
-        for record in noted:
+        if outdated and not command.by_state:
+            self._state.checks.note_upgrade(command.object_id, self._state.next_slot, self._effects.outbox.applied)
+        for record in records[:_COMPARED_KEYS]:
             self._notes.note_run(record.info.object_id, "migrate")
         groups = dict.fromkeys(filter(None, map(objects.group, upgraded_ids)))
         cancelled = carry_over_tasks(self._effects, groups, is_other_python=is_other_python)

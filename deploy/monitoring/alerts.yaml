@@ -130,6 +130,14 @@ groups:
           summary: "The archive of ensemble {{ $labels.ensemble }} is behind, or cannot be written. Calls go on."
           description: "Run `concoord status`, which has the store's error. Do not delete the cluster until it has caught up."
 
+      - alert: ConcoordAnswersDiffer
+        expr: max by (ensemble) (ray_concoord_objects_with_other_answers) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Objects of ensemble {{ $labels.ensemble }} answer differently on each replica, so a failover may contradict their callers."
+          description: "Run `concoord status`, which names each object, its attribute and its method. Remove the cause, and upgrade the object."
+
       - alert: ConcoordObjectQuarantined
         expr: max by (ensemble) (ray_concoord_quarantined_objects) > 0
         for: 1m

@@ -136,7 +136,7 @@ def imports_name(self: Any) -> float:
 
 #: The expected finding is the text before the bracket.
 CALLS = """
-    time.process_time() time.thread_time_ns() time.clock_gettime(0) time.sleep(1) uuid.uuid1() uuid.getnode()
+    time.process_time() time.thread_time_ns() time.clock_gettime(0) time.sleep(1) uuid.getnode()
     threading.Thread(target=print) threading.Timer(1,print) threading.Condition()
     threading.get_ident() multiprocessing.Process(target=print) multiprocessing.Queue()
     concurrent.futures.thread.ThreadPoolExecutor(1) asyncio.to_thread(self) asyncio.run(self)
@@ -183,7 +183,7 @@ CERTAIN: list[tuple[Callable[..., Any], str]] = [
     (lambda self: Helper(), "os.getpid()"),
     (lambda self, x: Helper() if isinstance(x, int) else None, "os.getpid()"),
     (lambda self: READER.read(), "os.getlogin()"),
-    (wrapped(lambda self: uuid.uuid1()), "uuid.uuid1()"),
+    (wrapped(lambda self: uuid.getnode()), "uuid.getnode()"),
     (timed(lambda self: 1), "time.thread_time()"),
     (enclosing(), "time.process_time()"),
     # Among other arguments, and in branches.
@@ -712,5 +712,9 @@ def test_an_unknown_option_is_refused() -> None:
     policy: Determinism = wrong
     with pytest.raises(concoord.ConfigurationError, match="determinism='maybe'"):
         concoord.replicated(determinism=policy)(Clock)
-    with pytest.raises(concoord.ConfigurationError, match="replicate='maybe'"):
-        concoord.replicated(replicate=wrong)(Clock)
+
+
+def test_replication_by_state_is_refused_with_what_takes_its_place() -> None:
+    options: dict[str, Any] = {"replicate": "state"}
+    with pytest.raises(concoord.ConfigurationError, match=r"removed in 0\.7\.0.*await compute\.remote"):
+        concoord.replicated(**options)

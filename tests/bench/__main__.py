@@ -90,9 +90,8 @@ def _calls(rounds: int, by_clients: dict[str, dict[int, float]]) -> tuple[list[R
     sync, bare = sync.remote(), bare.remote()
     hits = concoord.Counter.options(ensemble="bench").remote()
     loop = asyncio.new_event_loop()
-    own: list[Any] = [type(name, (BareSync,), {}) for name in ("Repeated", "Copied")]
-    repeated = concoord.replicated(ensemble="bench")(own[0]).remote()
-    copied = concoord.replicated(ensemble="bench", replicate="state")(own[1]).remote()
+    own: Any = type("Repeated", (BareSync,), {})
+    repeated = concoord.replicated(ensemble="bench")(own).remote()
 
     async def one() -> None:
         await hits.increment.aio()
@@ -107,7 +106,6 @@ def _calls(rounds: int, by_clients: dict[str, dict[int, float]]) -> tuple[list[R
             "direct call": hits.increment,
             "direct call, @readonly": hits.getvalue,
             "direct call, a user's class": repeated.increment,
-            "direct call, replicated by state": copied.increment,
             ".aio()": lambda: loop.run_until_complete(one()),
             ".remote()": lambda: ray.get(hits.increment.remote()),
         },
@@ -126,7 +124,7 @@ def _calls(rounds: int, by_clients: dict[str, dict[int, float]]) -> tuple[list[R
             by_clients.setdefault(name, {})[clients] = 1 / samples.quantile(0.5)
     loop.close()
     targets = {"direct call": DIRECT_CALL_TARGET, "direct call, @readonly": 0.42, ".remote()": 0.85}
-    targets |= {"direct call, a user's class": 0.55, "direct call, replicated by state": 1.2}
+    targets |= {"direct call, a user's class": 0.55}
     found = rows(alone, _BARE, targets)
     named = {f"{name}, 1,000 at once": samples for name, samples in together.items()}
     goals = {".aio(), 1,000 at once": 9.0, ".remote(), 1,000 at once": 3.0}

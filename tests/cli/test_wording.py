@@ -34,7 +34,7 @@ def test_functions_and_keywords_become_commands_and_flags(message: str, reworded
     "message",
     [
         "The backup's object is called 'status() to=1'.",
-        "Give its class replicate=\"state\", or Class.options(ensemble='another', force=True).",
+        "Give its class determinism=\"warn\", or Class.options(ensemble='another', force=True).",
         "Call ray.init(), or init(takeover=False).",
     ],
 )

@@ -145,6 +145,14 @@ tests:
         exp_samples: [{labels: '{alertname="ConcoordArchiveBehind",ensemble="e"}', value: 1}]
   - interval: 1m
     input_series:
+      - {series: 'ray_concoord_objects_with_other_answers{ensemble="e"}', values: 0x30 1x30}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 30m}
+      - expr: count by (alertname, ensemble) (ALERTS{alertstate="firing"})
+        eval_time: 55m
+        exp_samples: [{labels: '{alertname="ConcoordAnswersDiffer",ensemble="e"}', value: 1}]
+  - interval: 1m
+    input_series:
       - {series: 'ray_concoord_quarantined_objects{ensemble="e"}', values: 0x30 1x30}
     promql_expr_test:
       - {expr: ALERTS, eval_time: 30m}

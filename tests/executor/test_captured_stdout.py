@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray.client import session
@@ -238,13 +237,6 @@ def test_a_flood_is_cut_and_counted(here: Members) -> None:
     assert kept == "(Talker) " + "x" * (512 << 10)
     assert note.startswith(f"(concoord) {2_000_001 - (512 << 10)} more bytes of output were dropped")
     assert following == "(Talker) next"
-
-
-def test_a_class_that_is_replicated_by_state_prints_once(here: Members) -> None:
-    with caller(here) as (client, lines):
-        talker = client.call(replace(creation(type("Copied", (Talker,), {}), "hello"), by_state=True)).object_id
-        client.call(calling(talker, "open"))
-    assert lines == ["(Copied) hello", "(Copied) opens"]
 
 
 def test_a_migration_prints_in_the_process_that_upgrades(here: Members) -> None:

@@ -49,7 +49,7 @@ class Trapper(Worker):
 
 def warnings(here: Members) -> str:
     replicas = [role for (kind, _), role in here.roles.items() if kind is Role.REPLICA]
-    return " ".join(note.text for role in replicas for note in vars(role)["_anti_entropy"].notes if note.is_warning)
+    return " ".join(note.text for role in replicas for note in vars(role)["_anti_entropy"].notes)
 
 
 @pytest.mark.thorough

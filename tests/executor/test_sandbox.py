@@ -109,6 +109,7 @@ def drawn() -> list[Any]:
     """Return a value of each source of random numbers."""
     return [
         uuid.uuid4().hex,
+        uuid.uuid1().hex,
         secrets.token_hex(),
         randbits(64),
         os.urandom(9),

@@ -20,10 +20,8 @@ from concoord_ray.disk.snapshot_format import read_file
 from concoord_ray.paxos.messages import Accepted
 from concoord_ray.pickling.caller_classes import decode
 from concoord_ray.protocol import tags
-from concoord_ray.protocol.applied import CopyMade
 from concoord_ray.protocol.batches import NOOP, Batch
-from concoord_ray.protocol.commands import Attach, CloseSession, Ended, Exchange, Lookup
-from concoord_ray.protocol.copy_chain import CopyPlan
+from concoord_ray.protocol.commands import Attach, CloseSession, Ended, Exchange, Lookup, Outcome
 from concoord_ray.protocol.family_keys import CONTAINS
 from concoord_ray.protocol.outgoing import CallNews
 from concoord_ray.protocol.snapshots import STATE_FORMAT
@@ -182,12 +180,13 @@ def test_a_set_keeps_its_order(path: Path) -> None:
 
 @pytest.mark.thorough
 @each_of(OURS)
-def test_an_object_stays_replicated_by_state(path: Path) -> None:
+def test_an_object_that_was_replicated_by_state_goes_on_with_a_warning(path: Path) -> None:
     holder, ids = resumed(path)
     machine, now_ns = holder.log.machines[1], holder.log.time_ns
-    calls = holder.entry(calling(ids["dice"], "roll")), holder.entry(calling(ids["codes"], "take", 1))
-    machine.apply_batch(machine.next_slot, Batch(now_ns, now_ns, calls), plan=CopyPlan())
-    assert [made.copy.objects for made in machine.take_applied().events_of(CopyMade)] == [(ids["dice"],)]
+    machine.apply_batch(machine.next_slot, Batch(now_ns, now_ns, (holder.entry(calling(ids["dice"], "roll")),)))
+    assert machine.take_applied().replies[-1].outcome is not Outcome.REFUSED
+    assert list(machine.state.differing) == [ids["dice"]]
+    assert "'dice' was replicated by state" in machine.state.differing.explain(ids["dice"])
 
 
 @each_of(OURS)

@@ -85,7 +85,6 @@ def test_a_task_can_use_a_class_that_the_last_release_has_decorated(tmp_path: Pa
     with concoord.testing.local():
         for cls in pickle.loads(pickled):
             assert cls.remote().add(2) == 5
-            assert cls.options()._creation((), {}, None).by_state
         assert set(concoord.list_objects()) == {"sums", "other"}
 
 

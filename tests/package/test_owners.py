@@ -15,10 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.protocol.copy_chain import CopyChain
 from concoord_ray.replication.anti_entropy import AntiEntropy
-from concoord_ray.replication.repairs import Repairs
-from concoord_ray.replication.uncommitted_copies import Copies
 from concoord_ray.replication.unlogged_digests import UnloggedDigests
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.family_records import Rounds
@@ -32,9 +29,9 @@ PARTS = {
     name: hint
     for name, hint in typing.get_type_hints(ReplicatedState).items()
     if hint.__module__.startswith("concoord_ray.")
-} | {"chain": CopyChain, "_repairs": Repairs}
+}
 ROWS = (Session, Rounds, OwnDigests, QuarantineCase, Incident)
-OWNERS = (ReplicatedState, *PARTS.values(), *ROWS, AntiEntropy, Copies, UnloggedDigests)
+OWNERS = (ReplicatedState, *PARTS.values(), *ROWS, AntiEntropy, UnloggedDigests)
 OWNER_NAMES = re.compile(rf"\b({'|'.join(owner.__name__ for owner in OWNERS)})\b")
 ROOT_NAMES = re.compile(r"_?(state|anti_entropy)")
 CHANGING = re.compile(
@@ -63,7 +60,7 @@ class Writes(ast.NodeVisitor):
 
     def __init__(self) -> None:
         self.found: list[tuple[int, str]] = []
-        #: The result of ``field_of`` for each second name, such as ``rounds`` or ``self._copies``.
+        #: The result of ``field_of`` for each second name, such as ``rounds`` or ``self._digests``.
         self._aliases: dict[str, str | None] = {}
 
     def field_of(self, node: ast.expr) -> str | None:
@@ -140,13 +137,13 @@ def test_only_its_owner_writes_a_field() -> None:
         "del state.sessions[1]",
         "state.grants.pop(call)",
         "state.rounds[1].called.clear()",
-        "modes = state.modes\nmodes.update(other)",
+        "differing = state.differing\ndiffering.update(other)",
         "for key, case in state.quarantines.cases.items(): case.calls = 0",
         "if session := state.sessions.get(1): session.ttl_ns = 0",
         "def end(session: Session): session.holdings.pop(scope)",
         "def end(grants: PendingGrants): grants.clear()",
         "self._anti_entropy.differences = ()",
-        "def start(self): self._copies = anti_entropy.copies\ndef undo(self): self._copies.last = b''",
+        "def start(self): self._digests = anti_entropy.digests\ndef undo(self): self._digests.unchecked = {}",
     ],
 )
 def test_the_rule_finds_a_write(source: str) -> None:

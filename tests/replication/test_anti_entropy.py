@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -10,14 +11,15 @@ from concoord_ray.config import Config
 from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import SnapshotChunk, SnapshotComing, SnapshotPull
 from concoord_ray.pickling.sampled_walk import in_turn
-from concoord_ray.protocol.applied import Applied, CopyMade, FaultRecordsExecuted
-from concoord_ray.protocol.batches import Batch, SlotDigests, StateCopy
+from concoord_ray.protocol.applied import Applied, FaultRecordsExecuted
+from concoord_ray.protocol.batches import Batch, SlotDigests
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import NotLeader, Read, Reply, Request
 from concoord_ray.protocol.commands import Outcome
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.replication.anti_entropy import AntiEntropy
+from concoord_ray.replication.repair_pauses import RepairPauses
 from concoord_ray.replication.snapshot_transfer import Snapshot
 from concoord_ray.replication.state_replacement import StateReplacement
 from concoord_ray.replication.unlogged_digests import _DIGEST_BYTES, UnloggedDigests
@@ -137,12 +139,46 @@ def test_a_leader_that_is_elected_a_second_time_logs_its_lost_digests_again() ->
     assert slot in [each.slot for batch in batches_since(cluster, slot) for each in batch.digests]
 
 
-def test_a_difference_is_reported_and_a_copy_is_asked_for_within_a_tenth_of_a_second() -> None:
+def totals(cluster: Cluster, object_id: int) -> list[int]:
+    return [node.executor.objects[object_id].instance.total for node in cluster.nodes.values()]
+
+
+def test_a_difference_is_reported_within_a_tenth_of_a_second_and_the_leaders_state_counts() -> None:
     cluster, client, careless = at_rest()
     first = cluster.leader.core.applied_slot
     client.call(careless, "drift", cluster.leader.me.index)
     cluster.run(0.1)
-    assert (careless,) in [batch.repairs for batch in batches_since(cluster, first) if batch.differences]
+    reports = {(each.objects, each.method) for batch in batches_since(cluster, first) for each in batch.differences}
+    assert reports == {((careless,), "self.total")}
+    cluster.run(0.5)
+    assert totals(cluster, careless) == [1, 1, 1]
+
+
+def test_an_object_that_differs_in_every_call_is_repaired_after_pauses_that_double() -> None:
+    cluster, client, careless = at_rest()
+    repaired_at_s = []
+    began_s = cluster.now_s
+    while cluster.now_s < began_s + 17:
+        client.call(careless, "drift", cluster.leader.me.index)
+        before = totals(cluster, careless)
+        cluster.run(0.25)
+        follower_index = (cluster.leader.me.index + 1) % 3
+        if totals(cluster, careless)[follower_index] != before[follower_index]:
+            repaired_at_s.append(cluster.now_s - began_s)
+    assert [round(later - earlier) for earlier, later in pairwise(repaired_at_s)] == [1, 2, 4, 8]
+
+
+def test_a_follower_that_differs_lets_one_that_does_not_lead(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RepairPauses, "begin_if_due", lambda *_: False)
+    cluster, client, careless = at_rest()
+    old = cluster.leader.me
+    client.call(careless, "drift", (old.index + 1) % 3)  # That replica would be the first to try.
+    cluster.run(0.5)
+    cluster.cut.add(old)
+    for node in cluster.nodes.values():
+        node.core.disconnected(old, cluster.now_s)
+    cluster.run(0.5)
+    assert cluster.nodes[(old.index + 2) % 3].core.replica.is_leader
 
 
 def test_another_reply_with_the_same_state_gets_an_examination_and_nothing_else() -> None:
@@ -151,7 +187,7 @@ def test_another_reply_with_the_same_state_gets_an_examination_and_nothing_else(
     client.call(careless, "whoami")
     cluster.run(1.0)
     batches = batches_since(cluster, first)
-    assert {(batch.examines, batch.repairs) for batch in batches} == {((), ()), ((careless,), ())}
+    assert {(batch.examines, batch.differences) for batch in batches} == {((), ()), ((careless,), ())}
     assert not any(
         node.executor.state.checks.other_replies or node.core.anti_entropy.has_work for node in cluster.nodes.values()
     )
@@ -166,21 +202,6 @@ def test_a_lost_report_of_another_reply_is_repeated(monkeypatch: pytest.MonkeyPa
         cluster.run(0.5)
     cluster.run(0.1)
     assert [batch.examines for batch in batches_since(cluster, first) if batch.examines] == [(careless,)]
-
-
-def test_a_leader_that_is_elected_a_second_time_proposes_its_copies_again() -> None:
-    cluster = Cluster(Config(replicas=1))
-    cluster.client()
-    node = cluster.leader
-    slot = node.core.applied_slot
-    copy = StateCopy(slot, b"", b"checksum", (), {}, 1, b"x")
-    cluster.cut.add(node.me)  # No acceptor gets the slot with the copy.
-    node.core.anti_entropy.copies.executed(Applied(slot, events=[CopyMade(copy)]))
-    cluster.run(2 * cluster.config.election_timeout_s)
-    assert not node.core.replica.is_leader
-    cluster.heal()
-    cluster.run(3 * cluster.config.election_timeout_s)
-    assert (copy,) in [batch.copies for batch in batches_since(cluster, slot)]
 
 
 def test_a_follower_whose_tokens_differ_takes_the_leaders_snapshot() -> None:

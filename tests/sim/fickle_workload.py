@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from concoord_ray.protocol.commands import Resume
-from concoord_ray.protocol.copy_chain import SMALL_COPY_BYTES
 from concoord_ray.runtime.methods import readonly
 from tests.sim.call_history import Raised
 from tests.sim.workload import OBJECTS, Ask, Script, Scripts, Sleep
@@ -59,14 +58,6 @@ class Secretive(Fickle):
         super().draw(entry)
 
 
-class Bulky(Fickle):
-    """Is too large to be replicated by state unasked, so nothing that it tells is promised."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._ballast = bytes(SMALL_COPY_BYTES)
-
-
 class Fitted:
     """Differs once, in its constructor."""
 
@@ -80,28 +71,21 @@ class Fitted:
 class FickleScripts(Scripts):
     """The ordinary workload, beside clients that draw numbers and ask later whether those still hold."""
 
-    objects = (*OBJECTS, *((cls.__name__.lower(), cls, ()) for cls in (Shuffler, Fickle, Secretive, Bulky, Fitted)))
+    objects = (*OBJECTS, *((cls.__name__.lower(), cls, ()) for cls in (Shuffler, Fickle, Secretive, Fitted)))
 
     def _uses(self) -> list[tuple[Callable[[str], Script], int]]:
-        return [*super()._uses(), (self._shuffle, 4), (self._draw, 16), (self._ask, 8), (self._use_others, 8)]
+        return [*super()._uses(), (self._shuffle, 4), (self._draw, 16), (self._ask, 8), (self._use_fitted, 2)]
 
     def _shuffle(self, name: str) -> Script:
         yield self._call(name, "shuffler", "shuffle")
 
-    def _use_others(self, name: str) -> Script:
-        self._writes += 1
-        drawn = yield self._call(name, "bulky", "draw", f"{self._run_id}-{self._writes}")
-        if isinstance(drawn, str):
-            yield self._call(name, "bulky", "confirm", drawn)
+    def _use_fitted(self, name: str) -> Script:
         yield self._call(name, "fitted", "use")
 
     def _draw(self, name: str) -> Script:
-        """Draw a number. It is promised if the object was replicated by state before the call.
-
-        Until then, only what "fickle" has answered is promised, once that leader has had the time to log its state.
-        """
+        """Draw a number. What "fickle" has answered is promised, once that leader has had the time to log its state."""
         watch, what = cast("Any", self._environment).watch, self._rng.choice(("fickle", "secretive"))
-        elections, is_copied = watch.counts["elections"], self._ids[what] in watch.modes.switched
+        elections = watch.counts["elections"]
         self._writes += 1
         drawn = yield self._call(name, what, "draw", entry := f"{self._run_id}-{self._writes}")
         if drawn is None:
@@ -110,8 +94,6 @@ class FickleScripts(Scripts):
             yield self._call(name, what, "confirm", drawn)
         if drawn == Raised("Quarantined"):
             yield Ask(name, what, "resume", (), Resume(self._ids[what]))
-        elif isinstance(drawn, str) and is_copied:
-            watch.promised[what].append(drawn)
         elif isinstance(drawn, str) and what == "fickle":
             for _ in range(3):
                 yield Sleep(0.1)

@@ -15,7 +15,6 @@ from tests.sim.invariants import Broken, Watch
 from tests.sim.linearizability import Undecided, check
 from tests.sim.locks_workload import LATCH
 from tests.sim.models import Model
-from tests.sim.state_workload import LOTTERIES, receipt
 from tests.sim.threading_workload import CAPACITY, SHARED_PERMITS
 from tests.sim.workload import PERMITS, Record
 
@@ -211,7 +210,7 @@ class OnlyTheBugIsQuarantined:
         refused = [each for each in operations if each.result == Raised("Quarantined")]
         keeps_calls = watch.is_flaky and any(each.keeps_calls for each in watch.fault_records)
         at_fault = ("buggy", "spoilt", "neighbour") if keeps_calls else ("buggy", "spoilt")
-        expected = (*at_fault, "fickle", "bulky", "sender", "gambler")
+        expected = (*at_fault, "fickle", "sender", "gambler")
         if others := [each for each in refused if not each.object.startswith(expected)]:
             raise Broken(self, f"another object was quarantined: {others[0]}")
         is_declared = watch.is_flaky and any(
@@ -228,44 +227,13 @@ class OnlyTheBugIsQuarantined:
 
 
 class AnswersStayTrue:
-    """An object whose executions differ has what it has answered, or is quarantined (Rules R26, R27).
-
-    An object whose answers alone differ is neither quarantined nor copied.
-    """
+    """An object whose executions differ has what it has answered, or is reported or quarantined (Rules R26, R27)."""
 
     def check(self, operations: list[Operation], watch: Watch) -> None:
-        if any(each.object == "name shuffler" and each.result in watch.copied for each in operations):
-            raise Broken(self, "an object was copied, although its states were the same")
         for each in operations:
-            if each.op == "lacks" and isinstance(each.result, str) and each.result:
-                raise Broken(self, f"the object is served without what it has answered: {each.result}")
-
-
-class WhatWasToldStaysTrue:
-    """The final journal of a lottery has what each answer has told, and each call once (Rules R28 to R30).
-
-    No prize is given twice, an idempotency key has one answer, and a call that has timed out is absent.
-    """
-
-    def check(self, operations: list[Operation]) -> None:
-        for name in LOTTERIES:
-            calls = [each for each in operations if each.object == name]
-            journal = next((each.result for each in calls if isinstance(each.result, list)), [])
-            entries = Tally(line.partition("~")[0] for line in journal)
-            told = [each for each in calls if isinstance(each.result, str)]
-            for each in told:
-                if each.result != receipt(journal[: int(each.result.partition(":")[0])]):
-                    raise Broken(self, f"the journal contradicts an answer: {each}")
-            if twice := [entry for entry, times in entries.items() if times > 1]:
-                raise Broken(self, f"calls or timers have run twice: {twice}")
-            if twice := [it for it, times in Tally(x.result for x in told if x.op == "collect").items() if times > 1]:
-                raise Broken(self, f"prizes were given twice: {twice}")
-            answers = {(each.args, each.result) for each in calls if each.op == "draw" and not each.is_open}
-            if len(answers) > len(dict(answers)):
-                raise Broken(self, f"an idempotency key has two answers: {sorted(answers, key=str)}")
-            known = {f"{each.args[0]}{end}" for each in calls if each.op in ("draw", "enter") for end in ("", "-later")}
-            if unknown := entries.keys() - known - {"began"}:
-                raise Broken(self, f"calls have had an effect, and were told otherwise: {sorted(unknown)}")
+            lacks_answer = each.op == "lacks" and isinstance(each.result, str) and each.result
+            if lacks_answer and "Fickle" not in watch.reports.slots:
+                raise Broken(self, f"the object is served, in silence, without what it has answered: {each.result}")
 
 
 class NoReleaseIsRefused:

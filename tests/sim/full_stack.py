@@ -35,7 +35,6 @@ from tests.sim.outbox_workload import OutboxScripts
 from tests.sim.process import Process, simulated
 from tests.sim.scenario import Kind, Scenario
 from tests.sim.stalls import stall
-from tests.sim.state_workload import StateScripts
 from tests.sim.tcp import Tcp
 from tests.sim.threading_workload import GrantScripts, ThreadingScripts
 from tests.sim.work_queue_workload import WorkScripts
@@ -57,8 +56,8 @@ class FullStack(Cluster[Life]):
         )  # fmt: skip
         self.network = self._tcp
         self.record = Record()
-        self.watch.is_flaky = scenario.kind in (Kind.FLAKY, Kind.FICKLE)
-        self.watch.is_random = scenario.kind in (Kind.FICKLE, Kind.STATE, Kind.OUTBOX)
+        self.watch.is_flaky = scenario.kind in (Kind.FLAKY, Kind.FICKLE, Kind.OUTBOX)
+        self.watch.is_random = scenario.kind in (Kind.FICKLE, Kind.OUTBOX)
         self.watch.compared.replicas = scenario.config.replicas if scenario.is_calm else 0
         self.is_winding_down = False
         self._registry_hosts = [self.world.host(f"registry{index}") for index in range(scenario.config.registries)]
@@ -315,7 +314,6 @@ class FullStack(Cluster[Life]):
             Kind.BUGS: BugScripts,
             Kind.FLAKY: FlakyScripts,
             Kind.FICKLE: FickleScripts,
-            Kind.STATE: StateScripts,
             Kind.KEYS: KeyScripts,
             Kind.STALLS: BugScripts,
             Kind.CLOCKS: ExpiryScripts,

@@ -42,13 +42,11 @@ from concoord_ray.paxos.messages import (
 from concoord_ray.protocol.batches import Batch, SlotDigests
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Outcome, decode_refusal
-from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.saved_state import SavedState
-from concoord_ray.protocol.user_code_faults import FaultRecord
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord, may_follow_from_difference
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.state_machine.tables.replication_modes import Mode
 from concoord_ray.threadingobject import (
     DBarrier,
     DBoundedSemaphore,
@@ -507,27 +505,35 @@ class ComparedInTime:
                 raise Broken(self, f"object {call[0]} was called in slot {call[1]}, and is not compared in time")
 
 
-class ModesFollowTheRules:
-    """One difference switches nothing. A large object is never switched, nor quarantined once it has its warning."""
+#: By the name of each class whose state may differ, the attributes in which it may.
+_DIFFERING_ATTRIBUTES = {
+    "Fickle": ["self._drawn"],
+    "Secretive": ["self._drawn"],
+    "Fitted": ["self._weight"],
+    "Gambler": ["self._made", "self._outcomes", "self._chains"],
+}
+
+
+class ReportsFollowTheRules:
+    """Only an object whose state differs is reported, by the right attribute. It is then quarantined no more."""
 
     def __init__(self) -> None:
-        self.switched: set[int] = set()
-        #: For each object with a lasting warning, the first slot after which a replica has had that.
-        self._warned_slots: dict[int, int] = {}
+        #: By the name of its class, the first slot after which a replica has had the report of an object.
+        self.slots: dict[str, int] = {}
 
     def check(self, slot: int, batch: Batch, state: ReplicatedState) -> None:
         """Check a state after a slot (Rules R26, R27)."""
-        for object_id, mode in state.modes.items():
+        for object_id, difference in state.differing.items():
             name = state.objects.class_name(object_id)
-            if (name == "Fitted" and mode is not Mode.DIFFERED_ONCE) or (name == "Bulky" and mode is Mode.SWITCHED):
-                raise Broken(self, f"{name} is {mode.name} after slot {slot}")
-            if mode is Mode.SWITCHED:
-                self.switched.add(object_id)
-            elif mode is Mode.DRIFTING and batch.differences:
-                self._warned_slots.setdefault(object_id, slot)
+            attributes = _DIFFERING_ATTRIBUTES.get(name)
+            if attributes is None or not any(difference.attribute in ("", each) for each in attributes):
+                raise Broken(self, f"{name} is reported after slot {slot}: {difference}")
+            self.slots.setdefault(name, slot)
         for fault in batch.fault_records:
-            if fault.objects and self._warned_slots.get(fault.objects[0], slot) < slot:
-                raise Broken(self, f"an object with a warning is quarantined: {fault}")
+            name = state.objects.class_name(fault.objects[0]) if fault.objects else ""
+            is_for_difference = fault.kind is FaultKind.REPLY or may_follow_from_difference(fault)
+            if is_for_difference and self.slots.get(name, slot) < slot:
+                raise Broken(self, f"an object that was reported is quarantined for a difference: {fault}")
 
 
 class Watch:
@@ -548,16 +554,15 @@ class Watch:
         self.once = ExactlyOnce()
         self.grants = GrantsOnlyToWaiters()
         self.compared = ComparedInTime()
-        self.modes = ModesFollowTheRules()
+        self.reports = ReportsFollowTheRules()
         self.counts: Counter[str] = Counter()
         self.fault_records: dict[FaultRecord, None] = {}
         #: Whether user code fails by chance, so that replicas differ between a fault and its fault record.
         self.is_flaky = False
         #: Whether methods are random, so that executions differ in their replies.
         self.is_random = False
-        #: The answers that must stay true, by the name of their object; and the objects of which the log has a copy.
+        #: The answers that must stay true, by the name of their object.
         self.promised: dict[str, list[str]] = defaultdict(list)
-        self.copied: set[int] = set()
         #: The time when the end of each session was first seen.
         self.ended_sessions_ns: dict[int, int] = {}
 
@@ -626,8 +631,6 @@ class Watch:
         self.order.check(by, slot)
         self.decided(by, slot, value)
         self.epochs.passed(by, slot, value)
-        for copy in decode_outline(value).copies if self.is_random else ():
-            self.copied.update(copy.objects)
 
     def installed(self, by: Member, next_slot: int) -> None:
         """Record that a replica continues from a snapshot of everything below this slot."""

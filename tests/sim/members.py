@@ -355,9 +355,9 @@ class WatchedMachine(StateMachine):
         """The sessions that have not ended."""
         return tuple(self.state.sessions)
 
-    def apply_batch(self, slot: int, batch: Any, fault_records: Any = (), plan: Any = None) -> None:
+    def apply_batch(self, slot: int, batch: Any, fault_records: Any = ()) -> None:
         before = len(self.outbox.applied.replies)
-        super().apply_batch(slot, batch, fault_records, plan)
+        super().apply_batch(slot, batch, fault_records)
         if not self.is_watched:
             return
         now = self.state
@@ -367,12 +367,11 @@ class WatchedMachine(StateMachine):
         self._watch.fault_records.update(dict.fromkeys(batch.fault_records))
         for logged in batch.digests:
             self._watch.compared.checked(self._me, logged, self._scheduler.now_s)
-        self._watch.counts["copies made"] += self.outbox.has_copy
-        self._watch.counts["repairs"] += len(batch.repairs)
+        self._watch.counts["reports"] += len(batch.differences)
         differences = now.checks.other_states
         if (differences or self.outbox.applied.events_of(RestDiffered)) and not self._watch.is_flaky:
             raise Broken(CheckpointsAgree(), f"{self._me} differs in slot {slot}: {differences or 'the rest'}")
-        self._watch.modes.check(slot, batch, now)
+        self._watch.reports.check(slot, batch, now)
         NoLostWakeups().check(self._me, self)
         self._watch.executed(self._me, slot, encode_message(batch), self.outbox.applied.replies[before:], state)
 

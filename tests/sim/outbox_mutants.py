@@ -5,9 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from concoord_ray.outgoing.outbox import OutboxCall
-from concoord_ray.protocol.commands import Exchange
 from concoord_ray.state_machine.outgoing_calls import OutgoingCalls
-from concoord_ray.state_machine.replication_by_state import StateCopies
 from tests.sim.mutants import mutant
 from tests.sim.scenario import Kind
 
@@ -26,9 +24,3 @@ def _forgets_offer(call: Any) -> None:
 @mutant(OutgoingCalls, "_wake", Kind.OUTBOX, "Liveness", seeds=10)
 def _never_wakes(calls: Any, job: Any) -> None:
     """A dispatcher is not told of a timer's outgoing call."""
-
-
-@mutant(StateCopies, "is_independent", Kind.OUTBOX, "CallsLeaveOnce ExactlyOnce", seeds=20)
-def _orders_before_commit(original: Any, copies: Any, command: Any, uncommitted: Any) -> bool:
-    """An outgoing call leaves before the copy of its object is committed."""
-    return type(command) is Exchange or bool(original(copies, command, uncommitted))

@@ -58,6 +58,10 @@ class Sender:
         return (self._made, self._outcomes) if all(chain.done() for chain in self._chains) else None
 
 
+class Gambler(Sender):
+    """Makes other calls on each replica, so nothing is promised of them. It must not disturb those of the sender."""
+
+
 class OutboxScripts(Scripts):
     """Threads that start chains of calls, and that serve as the dispatcher."""
 
@@ -67,9 +71,8 @@ class OutboxScripts(Scripts):
         return [(self._start_chain, 10), (self._dispatch, 2), (self._count, 2)]
 
     def _open(self, name: str, what: str) -> Script:
-        is_random = what == "gambler"
-        create = creation(Sender, what, True, 3 if is_random else 1)
-        create = replace(create, about=About(b"Sender"), by_state=is_random)
+        cls, odds = (Gambler, 3) if what == "gambler" else (Sender, 1)
+        create = replace(creation(cls, what, True, odds), about=About(cls.__name__.encode()))
         while what not in self._ids:
             if isinstance(found := (yield Ask(name, f"name {what}", "create", (True,), create)), int):
                 self._ids[what] = found
@@ -82,7 +85,8 @@ class OutboxScripts(Scripts):
         if self._rng.random() < 0.02:
             yield self._call(name, what, "crash")
             return
-        result = yield self._call(name, what, "start", f"{self._run_id}-{self._writes}", self._rng.choice((0, 0.02)))
+        entry = f"{what}-{self._run_id}-{self._writes}"
+        result = yield self._call(name, what, "start", entry, self._rng.choice((0, 0.02)))
         if result == Raised("Quarantined"):
             yield _asking(name, Resume(self._ids[what]))
 
@@ -139,7 +143,9 @@ class CallsLeaveOnce:
     """
 
     def check(self, operations: list[Operation], executions: list[Execution]) -> None:
-        journals = {each.object: each.result for each in operations if each.object in SENDERS and each.op == "journal"}
+        journals = {each.object: each.result for each in operations if (each.object, each.op) == ("sender", "journal")}
+        all_executions = executions
+        executions = [each for each in all_executions if not each.argument.startswith("gambler")]
         all_made = {argument for made, _ in journals.values() for argument in made}
         if undone := [each for each in executions if each.argument not in all_made]:
             raise Broken(self, f"calls have left, and were undone: {undone}")
@@ -156,5 +162,5 @@ class CallsLeaveOnce:
                 raise Broken(self, f"calls have left twice in a term, or out of order: {places}")
             if sorted(argument for argument, _ in outcomes) != sorted(made):
                 raise Broken(self, f"the calls {made} have the outcomes {outcomes}")
-            if stale := [argument for argument, number in outcomes if executions[number] != last[argument]]:
+            if stale := [argument for argument, number in outcomes if all_executions[number] != last[argument]]:
                 raise Broken(self, f"a dispatcher that was replaced has given these their outcomes: {stale}")

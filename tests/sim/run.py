@@ -29,7 +29,6 @@ from tests.sim.final_checks import (
     OnlyTheBugIsQuarantined,
     TimeFollowsTheClocks,
     UnpicklableIsQuarantined,
-    WhatWasToldStaysTrue,
 )
 from tests.sim.full_stack import FullStack
 from tests.sim.invariants import AnyDiskRestoresAPrefix, Broken
@@ -162,7 +161,6 @@ def _check_full(cluster: FullStack, scenario: Scenario, outcome: Outcome) -> Non
     EveryKeyCountsOnce().check(operations)
     OnlyTheBugIsQuarantined().check(operations, cluster.watch)
     AnswersStayTrue().check(operations, cluster.watch)
-    WhatWasToldStaysTrue().check(operations)
     NoReleaseIsRefused().check(operations)
     UnpicklableIsQuarantined().check(operations)
     outcome.counts["fault_records"] = len(cluster.watch.fault_records)

@@ -48,8 +48,6 @@ class Kind(Enum):
     FLAKY = "flaky"
     #: FULL beside objects whose answers, states or both are random, although their classes do not say so.
     FICKLE = "fickle"
-    #: BUGS beside objects that are replicated by state, and in which everything is random.
-    STATE = "state"
     #: BUGS with calls that have idempotency keys, which all clients repeat.
     KEYS = "keys"
     #: BUGS while the leader's executor alone is stopped now and then.
@@ -158,9 +156,6 @@ def draw(seed: int, kind: Kind) -> Scenario:
     if kind is Kind.STALLS:
         faults = replace(scenario.faults, storm_s=5.0, mean_interval_s=0.7, duration_min_s=0.4, duration_max_s=3.0)
         return replace(scenario, faults=replace(faults, stall=6.0))
-    if kind is Kind.STATE:
-        config = msgspec.structs.replace(scenario.config, copy_piece_bytes=rng.choice((700, 1 << 16)))
-        return replace(scenario, config=config, faults=replace(scenario.faults, stall=rng.choice((0.0, 1.0))))
     if kind is Kind.ARCHIVE:
         return _with_archive(scenario, rng)
     if kind is Kind.CLOCKS:  # No other fault touches the clocks, so that the checks know the right time.
@@ -208,7 +203,7 @@ def _with_long_log(scenario: Scenario) -> Scenario:
 
 def _full(seed: int, kind: Kind, rng: random.Random) -> Scenario:
     is_synced = rng.random() < 0.5
-    has_bugs = kind in (Kind.BUGS, Kind.FLAKY, Kind.FICKLE, Kind.STATE, Kind.KEYS, Kind.STALLS, Kind.OUTBOX)
+    has_bugs = kind in (Kind.BUGS, Kind.FLAKY, Kind.FICKLE, Kind.KEYS, Kind.STALLS, Kind.OUTBOX)
     calm = rng.random() < 0.04 and not has_bugs
     spares = 0 if calm else rng.choice((0, 0, 1))
     config = _whole(_config(rng, is_synced), rng)

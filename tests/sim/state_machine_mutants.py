@@ -13,22 +13,18 @@ from concoord_ray.errors import SessionExpired
 from concoord_ray.objects import locks
 from concoord_ray.objects.held_permits import Holdings, OutstandingGrant
 from concoord_ray.objects.locks import _LockRequest
-from concoord_ray.protocol.applied import RepliesHeld
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.intervals import Intervals
+from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.replication.quarantine_proposals import QuarantineProposer
-from concoord_ray.replication.repairs import Repairs
 from concoord_ray.replication.replica_core import ReplicaCore
-from concoord_ray.replication.uncommitted_copies import Copies
-from concoord_ray.roles.supervisor import Supervisor
 from concoord_ray.runtime.context import Waiter, current, entered
 from concoord_ray.runtime.guards import GuardInputs, GuardQueue
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
 from concoord_ray.state_machine import (
     comparison_schedule,
     fault_records,
-    group_copies,
 )
 from concoord_ray.state_machine.cancellation import Cancellation
 from concoord_ray.state_machine.comparison_schedule import ComparisonSchedule
@@ -38,12 +34,10 @@ from concoord_ray.state_machine.guarded_calls import GuardedCalls
 from concoord_ray.state_machine.idle_keys import IdleKeys
 from concoord_ray.state_machine.parked_calls import ParkedCalls
 from concoord_ray.state_machine.quarantine import CannotExecute
-from concoord_ray.state_machine.replication_by_state import StateCopies
 from concoord_ray.state_machine.session_lifecycle import SessionLifecycle
 from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.state_machine.tables import replication_modes
 from concoord_ray.state_machine.tables.guard_evaluation import GuardEvaluator
-from concoord_ray.state_machine.tables.idempotency_keys import KeyTable, WaitingKeys
+from concoord_ray.state_machine.tables.idempotency_keys import WaitingKeys
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.sessions import EndedSessions
 from concoord_ray.state_machine.timers import Timers
@@ -443,68 +437,21 @@ def _compares_late() -> int:
     return 500_000_000
 
 
-@mutant(DivergenceChecks, "list_differences", Kind.FICKLE, "OnlyTheBugIsQuarantined AnswersStayTrue", seeds=20)
+@mutant(DivergenceChecks, "list_differences", Kind.FICKLE, "OnlyTheBugIsQuarantined ReportsFollowTheRules", seeds=20)
 def _blames_replies_alone(original: Any, self: DivergenceChecks) -> Any:
     """Another reply with the same state counts as a difference."""
     for object_id, fault in self.other_replies.items():
-        self.note_difference(object_id, fault.slot)
+        self.other_states.setdefault(object_id, msgspec.structs.replace(fault, kind=FaultKind.STATE, method=""))
     return original(self)
 
 
-@mutant(Repairs, "add", Kind.FICKLE, "ModesFollowTheRules", seeds=20)
-def _counts_twice(self: Repairs, fault: Any, seen_slot: int) -> None:
-    """A report from before a repair counts as another difference."""
-    self._reported.setdefault(fault.objects[0], fault)
-
-
-@mutant(replication_modes, "SMALL_COPY_BYTES", Kind.FICKLE, "ModesFollowTheRules", seeds=20)
-def _switches_large_objects() -> int:
-    """A large object that differs again is replicated by state."""
-    return 1 << 30
-
-
-# Replication by state.
-
-_TOLD = "WhatWasToldStaysTrue"
-
-
-@mutant(StateCopies, "_remove_dependent_replies", Kind.STATE, f"{_TOLD} CheckpointsAgree ExactlyOnce", seeds=150)
-def _logs_no_answers(*_: Any) -> Any:
-    """The answers are neither held back nor part of the copy."""
-    return []
-
-
-@mutant(Copies, "executed", Kind.STATE, _TOLD, seeds=60)
-def _answers_early(original: Any, self: Copies, applied: Any) -> None:
-    """Replies are sent before their copy is committed."""
-    self.released += (reply for held in applied.events_of(RepliesHeld) for reply in held.replies)
-    original(self, applied)
-
-
-@mutant(Supervisor, "_has_own_copy", Kind.STATE, f"{_TOLD} CheckpointsAgree Liveness", seeds=60)
-def _saves_uncommitted(self: Supervisor) -> bool:
-    """Standbys and snapshots have copies that are not committed."""
+@mutant(DivergenceChecks, "_is_tolerated", Kind.FICKLE, "ReportsFollowTheRules Liveness", seeds=20)
+def _ignores_reports(*_: Any) -> bool:
+    """A difference is a fault although the log has reported its object."""
     return False
 
 
-@mutant(
-    TokenCounter,
-    "_align_with_leader",
-    Kind.STATE,
-    "CheckpointsAgree Linearizable MutualExclusion NothingIsLeftHeld",
-    seeds=100,
-)
-def _shifts_tokens(self: TokenCounter) -> None:
-    """The tokens of other objects depend on how many a copied group has drawn on this replica."""
-
-
-@mutant(KeyTable, "replace_since", Kind.STATE, f"{_TOLD} CheckpointsAgree", seeds=60)
-def _keeps_own_results(*_: Any) -> None:
-    """Each replica stores its own result for an idempotency key."""
-
-
-@mutant(group_copies, "_drop_unloaded", Kind.STATE, f"{_TOLD} Liveness CheckpointsAgree", seeds=20, weekly=False)
-def _loses_timers(original: Any, references: Any) -> Any:
-    """A copy lacks the timers and timeouts of its group."""
-    references.alarms = []
-    return original(references)
+@mutant(DivergenceChecks, "check", Kind.FICKLE, "AnswersStayTrue ComparedInTime", seeds=20, weekly=False)
+def _overlooks_differences(self: DivergenceChecks, logged: Any, _applied: Any) -> None:
+    """No replica looks at the leader's digests."""
+    self.drop_below(logged.slot + 1)

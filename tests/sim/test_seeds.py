@@ -42,7 +42,6 @@ def counts_of_sound_runs(kind: Kind, seeds: int) -> Counter[str]:
         (Kind.BUGS, WHOLE // 4),
         (Kind.FLAKY, WHOLE // 4),
         (Kind.FICKLE, WHOLE // 4),
-        (Kind.STATE, WHOLE // 4),
         (Kind.KEYS, WHOLE // 4),
         (Kind.STALLS, WHOLE // 4),
         (Kind.ARCHIVE, WHOLE // 2),

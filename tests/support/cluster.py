@@ -60,7 +60,7 @@ class Node:
             core.state.install = None
         reads, core.reads.ready = core.reads.ready, []
         for slot, value in self._undone:
-            core.anti_entropy.decided(slot, decode_outline(value))
+            core.anti_entropy.decided(decode_outline(value))
             so_far = self.executor.outbox.applied
             n_earlier_replies = len(so_far.replies)
             self.executor.apply(slot, value)

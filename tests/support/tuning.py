@@ -14,5 +14,4 @@ class TunedConfig(Config, frozen=True, kw_only=True):
     max_queued_bytes: int = _DEFAULTS.max_queued_bytes  # type: ignore[misc]
     max_slots_in_flight: int = _DEFAULTS.max_slots_in_flight  # type: ignore[misc]
     catch_up_page_bytes: int = _DEFAULTS.catch_up_page_bytes
-    copy_piece_bytes: int = _DEFAULTS.copy_piece_bytes
     max_kept_bytes: int = _DEFAULTS.max_kept_bytes

@@ -8,7 +8,7 @@
 ``object_listings``, ``holders_and_waiters`` and ``state_preview`` report on the objects, for ``ps`` and ``inspect``.
 
 ``log_clock``, ``deadlines``, ``pending_grants``, ``idempotency_keys``, ``handle_references``, ``quarantine_cases``,
-``given_up_checks``, ``replication_modes`` and ``copy_ledger`` own the other parts. ``state_machine.state`` lists all.
+``given_up_checks`` and ``differing_objects`` own the other parts. ``state_machine.state`` lists all.
 
 Objects that were passed to one another form a **group** (``groups``), the unit of storage and of class identity: within
 it a class is its module and name (``pickling.class_resolution``). A snapshot (``state_machine.snapshot``) keeps three

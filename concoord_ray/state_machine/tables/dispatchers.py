@@ -76,15 +76,6 @@ class JobRecord(msgspec.Struct, array_like=True):
         self.session = self.awaiting_seq = 0
 
 
-class CopiedOrders(msgspec.Struct, array_like=True):
-    """The part of the table that an object's code can change, for a copy of its state (``group_copies``)."""
-
-    #: The job of each copied object that is enlisted, and whether the object is held.
-    enlisted: dict[int, tuple[str, bool]] = {}
-    #: Each job's ``due``, ``has_news`` and ``awaiting_seq``.
-    jobs: dict[str, tuple[list[int], bool, int]] = {}
-
-
 class DispatcherTable(msgspec.Struct, array_like=True):
     """The jobs whose objects call Ray."""
 
@@ -118,25 +109,6 @@ class DispatcherTable(msgspec.Struct, array_like=True):
         for object_id in released:
             del self.held[object_id]
         return released
-
-    def copy_for(self, object_ids: Iterable[int]) -> CopiedOrders:
-        """Return what a copy of these objects needs."""
-        return CopiedOrders(
-            {each: (self.job_of[each], each in self.held) for each in object_ids if each in self.job_of},
-            {job: (list(record.due), record.has_news, record.awaiting_seq) for job, record in self.jobs.items()},
-        )
-
-    def adopt(self, object_ids: Iterable[int], copied: CopiedOrders) -> None:
-        """Take the leader's ``copy_for`` these objects, which may have made other calls on this replica."""
-        for object_id in (self.job_of.keys() & object_ids) - copied.enlisted.keys():
-            self.discharge(object_id)
-        for object_id, (job, is_held) in copied.enlisted.items():
-            self.enlist(object_id, job, is_held=is_held)
-        self.jobs = {job: record for job, record in self.jobs.items() if record.objects or job in copied.jobs}
-        for job in self.jobs.keys() & copied.jobs.keys():
-            record = self.jobs[job]
-            due, record.has_news, record.awaiting_seq = copied.jobs[job]
-            record.due = dict.fromkeys(due)
 
     def begin_term(self, job: str, site: str) -> JobRecord:
         """Give a job a new dispatcher."""

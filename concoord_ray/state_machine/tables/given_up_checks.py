@@ -1,6 +1,6 @@
 """Run our own checks of an object, and remember those that were given up because they hung or crashed (Rule R25).
 
-A **check** reads a user's values only to compare the replicas: it digests a result or a state, or measures one. No call
+A **check** reads a user's values only to compare the replicas: it digests a result or a state. No call
 depends on it. So its fault record quarantines nothing, but ends all checks of that object until it is upgraded. The
 keys of a family are given up together, or each new one could make all calls wait for ``method_timeout_s`` again.
 """
@@ -39,38 +39,34 @@ class GivenUpChecks(dict[int, FaultRecord]):
     def covers(self, object_id: int) -> bool:
         """Return whether the checks of an object were given up."""
         # While an object is resumed, it gets the blame for the checks of all others.
-        return bool(self) and (self._family_or_own(object_id) in self or MARKER.blamed_id in self)
+        return bool(self) and (self.objects.family_or_own(object_id) in self or MARKER.blamed_id in self)
 
     def run(self, object_id: int, check: Callable[..., _T], *arguments: Any) -> _T | None:
         """Return the result of a check of an object; None if its checks were given up."""
         if self.covers(object_id):
             return None
         interrupted = MARKER.save()  # A method may be running, and have woken the call whose result is checked.
-        MARKER.mark(self._family_or_own(object_id), "__getstate__", FaultKind.CHECK)
+        MARKER.mark(self.objects.family_or_own(object_id), "__getstate__", FaultKind.CHECK)
         result = check(*arguments)
         MARKER.restore(interrupted)  # Not after an exception, for which the check is to blame.
         return result
 
-    def _family_or_own(self, object_id: int) -> int:
-        info = self.objects.info(object_id)
-        return object_id if info is None else info.family or object_id
-
     def give_up(self, faults: Iterable[FaultRecord]) -> None:
         """Apply fault records of the kind ``CHECK``."""
         self.update((fault.objects[0], fault) for fault in faults)
-        self.objects.effects.report_modes()
+        self.objects.effects.report_differences()
 
     def forget(self, object_ids: Iterable[int], slot: int) -> None:
         """Start over with objects that a slot upgrades or deletes, unless their check has failed in that very slot."""
         for object_id in self.keys() & object_ids:
             if self[object_id].slot < slot:
                 del self[object_id]
-                self.objects.effects.report_modes()
+                self.objects.effects.report_differences()
 
     def describe(self, slot: int) -> tuple[Divergence, ...]:
         """Return the warnings for the status, the latest first."""
         warnings = []
         for info in islice(filter(None, map(self.objects.info, reversed(self))), _MOST_WARNINGS):
             text = _WARNING.format(name=named(info), cause=self[info.object_id].cause)
-            warnings.append(Divergence(slot, named(info), text, is_warning=True))
+            warnings.append(Divergence(slot, named(info), text))
         return tuple(warnings)

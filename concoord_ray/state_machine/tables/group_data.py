@@ -39,7 +39,7 @@ from concoord_ray.pickling.code_versions import PYTHON, OtherPython
 from concoord_ray.pickling.corrections import check_keys, correct, recover_corrections
 from concoord_ray.pickling.dropped_attributes import fill
 from concoord_ray.pickling.set_layouts import load_layouts
-from concoord_ray.pickling.trial_pickling import is_too_deep, size_of, snapshot_failure
+from concoord_ray.pickling.trial_pickling import is_too_deep, snapshot_failure
 from concoord_ray.pickling.unpickling import Makers, Unpickler
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.clocks import Clocks
@@ -49,9 +49,9 @@ from concoord_ray.runtime.context import Alarm, Effects, KeepsTimes, Primitive, 
 from concoord_ray.runtime.guards import GuardQueue
 from concoord_ray.runtime.hash_numbers import numbering
 from concoord_ray.runtime.safe_repr import identity
-from concoord_ray.runtime.stack_and_memory_limits import deep_stack, or_nothing
+from concoord_ray.runtime.stack_and_memory_limits import deep_stack
 from concoord_ray.state_machine.tables.cache_sweep import CacheSweeper
-from concoord_ray.state_machine.tables.code_parts import NO_PART, Exports, whole_digest
+from concoord_ray.state_machine.tables.code_parts import NO_PART, Exports
 from concoord_ray.state_machine.tables.group_picklers import (
     CodeReferences,
     CollectionPickler,
@@ -121,8 +121,6 @@ class Writer:
         self._effects = effects
         #: The type of each value that was dropped.
         self.dropped: list[type] = []
-        #: The number of values in the data that were written last.
-        self.n_values = 0
         self._reader = Reader(library, effects, slot)
         self._references = CodeReferences(self._reader.parts)
         self.sweeper = CacheSweeper(library, effects, self._references)
@@ -183,7 +181,6 @@ class Writer:
             data = pickler.write_apart_from_code(group, value)
             if pickler.restores_itself:
                 self._reader.load(group, data)
-        self.n_values = pickler.n_values
         return data
 
     def _out_of_order(self) -> DataPickler:
@@ -193,42 +190,6 @@ class Writer:
         if drops:
             return DroppingVariablePickler(self.dropped, self._effects, self._references)
         return self._out_of_order()
-
-    def write_copy(self, group: Group, targets: Sequence[Any]) -> tuple[bytes, bytes]:
-        """Return a group's data, and the cached results that they refer to, which other replicas may not have.
-
-        A large table counts as unchanged since the last copy, unless the data refer to an item of a variable. So if a
-        method puts a new item into one and into its object, the two are no longer shared after this copy is loaded.
-
-        Raises SnapshotFailed. ``Reader.load_copy`` reads the result.
-        """
-        for code in group.codes:
-            code.exports = self._reader.parts(code, in_tables=False)
-        self._plain.by_name = self._for_collections.by_name = self._reader.parts(group.codes[-1]).by_name
-        data = bytes(self.write(group, targets))
-        results = {}
-        for code in group.codes:
-            parts = self._reader.parts(code)
-            referred = self._references.referred[code.id]
-            refers_to_item = any(name.endswith("]") for name in referred)
-            if refers_to_item and not parts.is_current():  # The item may have another name by now.
-                code.exports = None
-                return Writer(self._library, self._effects).write_copy(group, targets)
-            for cache_name, key in filter(None, map(parts.results.get, referred)):
-                if key in parts.values[cache_name]:  # Else a sweep has dropped it.
-                    results[code.id, cache_name, key] = parts.values[cache_name][key]
-            referred.clear()
-        if not results:
-            return data, b""
-        pickler = self._out_of_order()
-        pickler.exports = self._references.without_parts(group.codes)
-        try:
-            with deep_stack(), saving(self._effects):
-                return data, bytes(self._retried(partial(pickler.write, group, results), group))
-        except MemoryError:
-            raise
-        except BaseException as error:  # User code may raise anything.
-            raise snapshot_failure(error, _instances(group)) from error
 
     def with_copies(self, code: Code, user: Group, *, drops: bool = False) -> StoredCode:
         """Return the stored form of a ``Code``, with pickled copies of some of its functions and variables.
@@ -335,16 +296,6 @@ def _timers(group: Group, targets: Sequence[Any]) -> list[tuple[Any, list[Alarm]
     return [(record.info, by_id[object_id]) for object_id, record in group.objects.items() if object_id in by_id]
 
 
-def rough_size(record: Record, effects: Effects, limit_bytes: int) -> int:
-    """Return the pickled size of an object's group, up to a limit; 0 if it cannot be pickled so simply."""
-    contents = [(member.instance, member.caches) for member in record.group.objects.values()]
-    with deep_stack(), saving(effects):
-        size_bytes = or_nothing(size_of, contents, {}, limit_bytes)
-    if size_bytes is None:
-        return limit_bytes
-    return size_bytes or 0  # It is an empty list if pickling has raised.
-
-
 def _made_by(unpickler: Any) -> Iterable[Any]:
     """Return the objects that an unpickler has made, each once."""
     return {identity(obj): obj for obj in unpickler.memo.copy().values()}.values()
@@ -433,19 +384,6 @@ class Reader:
         if not all(code.is_runnable for code in group.codes):
             group.set_codes([code for code in group.codes if code.is_runnable], self._library)
         return loaded.targets
-
-    def load_copy(self, group: Group, data: bytes, results: bytes) -> Loaded:
-        """Do ``load`` with what ``Writer.write_copy`` has returned. An equal result stays in its cache, and shared."""
-        if results:
-            object_id = group.first_id
-            mark(object_id, "__setstate__")
-            with loading(self._effects, object_id), numbering(f"{object_id}/results"):
-                for (code_id, name, key), result in self._unpickle_value(results).items():
-                    entries = self.parts(self._library.codes[code_id]).values[name]
-                    if key not in entries or whole_digest(entries[key]) != whole_digest(result):
-                        entries[key] = result
-            self._parts.clear()
-        return self.load(group, ChunkedBytes.of(data))
 
     def _by_new_id(self, by_id: dict[int, Any]) -> dict[int, Any]:
         return {self._new_ids.get(object_id, object_id): value for object_id, value in by_id.items()}

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
-from itertools import takewhile
 from operator import attrgetter
 
 import msgspec
@@ -82,19 +81,6 @@ class KeyTable:
         if used.payload is not None and len(used.payload) > SMALL_RESULT_BYTES:
             self._large[used] = len(used.payload)
             self._large_bytes += len(used.payload)
-
-    def since(self, time_ns: int) -> list[UsedKey]:
-        """Return the keys that were used at this time or later, the oldest first."""
-        return list(takewhile(lambda used: used.used_at_ns >= time_ns, reversed(self._all)))[::-1]
-
-    def replace_since(self, time_ns: int, keys: Iterable[UsedKey]) -> None:
-        """Put another table's ``since(time_ns)`` in place of this one's."""
-        for used in self.since(time_ns):
-            self._remove(used)
-        for used in keys:
-            if (older := self.find(used.object_id, used.key)) is not None:
-                self._remove(older)
-            self.add(used)
 
     def trim_results(self, limit_bytes: int) -> None:
         """Drop the oldest large results until the rest fit into ``limit_bytes``. Their keys stay."""

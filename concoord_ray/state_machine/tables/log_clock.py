@@ -63,10 +63,6 @@ class LogClock(msgspec.Struct, kw_only=True):
         """Move on the clocks of an object's group until their lead is at least ``lead_ns``."""
         self.tick(object_id, max(0, lead_ns - self.lead_ns_of(object_id)))
 
-    def adopt_leads(self, group_leads_ns: dict[int, int]) -> None:
-        """Take the leads from the leader's copy of a slot, in which other timers may have run than here."""
-        self.group_leads_ns = group_leads_ns
-
     def _first_of_group(self, object_id: int) -> int:
         """Return the key of an object's group in ``group_leads_ns``."""
         group = self.objects.group(object_id)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from concoord_ray.pickling.trial_pickling import by_identity, size_of
 from concoord_ray.protocol.callers import Creator, job_id_of
@@ -13,7 +13,8 @@ from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.safe_repr import text_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, no_such_name
-from concoord_ray.state_machine.tables.groups import Group, Record
+from concoord_ray.state_machine.tables.differing_objects import DifferingObjects
+from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.holders_and_waiters import use_of_object
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 
@@ -65,9 +66,9 @@ def _details_of(record: Record) -> ListedObject:
 
 
 def describe_object(
-    objects: ObjectTable, command: DescribeObject, used: Iterable[Primitive], copies_of: Callable[[Group], str]
+    objects: ObjectTable, command: DescribeObject, used: Iterable[Primitive], differing: DifferingObjects
 ) -> ObjectReport | Answer:
-    """Answer ``DescribeObject``. ``copies_of`` says how a group is replicated by state."""
+    """Answer ``DescribeObject``."""
     info = objects.info(command.object_id) if command.object_id else objects.find(command.name)
     if info is None:
         return no_such_id(command.object_id) if command.object_id else no_such_name(command.name)
@@ -77,11 +78,10 @@ def describe_object(
     state: tuple[StateEntry, ...] = ()
     n_state = 0
     size_bytes = None
-    fault = replicated_by_state = ""
+    fault = ""
     if record.is_usable:
         mark(info.object_id, f"{info.class_name}.__repr__")
         size_bytes, fault = _measure(record)
-        replicated_by_state = copies_of(record.group)
     if record.is_usable and not command.only_size:
         # It loads all shipped classes, which would slow the start of every executor.
         from concoord_ray.state_machine.tables.state_preview import preview, short_repr  # noqa: PLC0415
@@ -97,7 +97,7 @@ def describe_object(
         use=object_use,
         fault=fault,
         timer_failure=record.timer_failure,
-        replicated_by_state=replicated_by_state,
+        difference=differing.explain(info.object_id),
         state=state,
         n_state=n_state,
     )

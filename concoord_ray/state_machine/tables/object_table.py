@@ -44,8 +44,11 @@ class TableEffects(Effects, Protocol):
     def note_given(self, object_ids: Iterable[int], method: str) -> None:
         """Record that a user's method gets these objects as arguments, and so may change them."""
 
-    def report_modes(self) -> None:
-        """Tell the status how objects are replicated now."""
+    def report_differences(self) -> None:
+        """Tell the status which objects differ between the replicas, and which are not checked."""
+
+    def named(self, object_id: int) -> str:
+        """Return the class, id and name of an object; empty if there is no such object."""
 
 
 class ObjectTable:
@@ -96,6 +99,11 @@ class ObjectTable:
         """Return the object called ``name``, None if there is none."""
         object_id = self._id_by_name.get(name)
         return None if object_id is None else self.by_id[object_id].info
+
+    def family_or_own(self, object_id: int) -> int:
+        """Return the id of an object's family, or the id itself if the object has none or does not exist."""
+        info = self.info(object_id)
+        return object_id if info is None else info.family or object_id
 
     def find_usable(self, object_id: int) -> Record | None:
         """Return the record of an object if it exists, is loaded, and is neither frozen nor suspended."""

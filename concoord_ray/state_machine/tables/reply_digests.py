@@ -10,7 +10,7 @@ installed.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
@@ -34,7 +34,7 @@ class OwnDigests(msgspec.Struct, array_like=True, gc=False):
     digests: SlotDigests
     #: The index of the first entry in which a method has replied, by object id and method.
     entries: dict[tuple[int, str], int]
-    #: The name of each variable among the digests, by its key.
+    #: By the key of a digest: the name of its variable, or the names of the attributes of its object.
     names: dict[int, tuple[str, ...]] = {}
 
     def add_method(self, object_id: int, method: str, entry: int) -> None:
@@ -51,19 +51,9 @@ class OwnDigests(msgspec.Struct, array_like=True, gc=False):
         digests[object_id] = zlib.crc32(summary, digests.get(object_id, 0))
 
     def add_states(self, states: dict[int, tuple[int, bytes]], names: dict[int, tuple[str, ...]]) -> None:
-        """Add the digests of the states after the slot, and the names of the variables among them."""
+        """Add the digests of the states after the slot, and the ``names`` that go with them."""
         self.digests.states.update(states)
         self.names = names
-
-    def drop(self, object_ids: Collection[int]) -> None:
-        """Remove the digests of these objects, and that of the counters, which depend on them."""
-        digests = self.digests
-        for object_id in digests.by_object.keys() & object_ids:
-            del digests.by_object[object_id]
-        # The key of an object's state is its id, and that of the counters is 0 (``state_machine.comparison_keys``).
-        for key in list(digests.states):
-            if key == 0 or key in object_ids:
-                del digests.states[key]
 
     def _summary(self, checks: GivenUpChecks, object_id: int, answer: Answer | None, result: Any) -> bytes:
         """Return the bytes to digest for an answer that is not ``PLAIN``, or for None, which is a call that waits.

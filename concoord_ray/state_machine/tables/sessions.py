@@ -93,15 +93,11 @@ class EndedSessions:
 
         These are the seqs of each session's executed calls and parked calls, and whether any session was forgotten.
         """
-        return self.calls_of(self._calls), self._has_forgotten
+        ranges = {session: (calls.executed.ranges(), calls.waited.ranges()) for session, calls in self._calls.items()}
+        return ranges, self._has_forgotten
 
-    def calls_of(self, sessions: Iterable[int]) -> dict[int, tuple[Ranges, Ranges]]:
-        """Return the seqs of the executed and of the parked calls, for those of these sessions that have ended."""
-        ended = {session: self._calls[session] for session in sessions if session in self._calls}
-        return {session: (calls.executed.ranges(), calls.waited.ranges()) for session, calls in ended.items()}
-
-    def restore(self, calls: dict[int, tuple[Ranges, Ranges]], *, has_forgotten: bool = False) -> None:
-        """Add what ``stored`` or ``calls_of`` has returned."""
+    def restore(self, calls: dict[int, tuple[Ranges, Ranges]], *, has_forgotten: bool) -> None:
+        """Add what ``stored`` has returned."""
         for session, (executed, waited) in calls.items():
             self._calls[session] = _EndedCalls(Intervals(executed), Intervals(waited))
         self._has_forgotten |= has_forgotten

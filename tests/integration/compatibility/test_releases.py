@@ -32,12 +32,11 @@ for refused in (concoord.shutdown, concoord.recover):
         refused("old")
 """
 BY_STATE = """
-import sys, pytest, ray, concoord_ray as concoord
+import sys, ray, concoord_ray as concoord
 ray.init(sys.argv[1], log_to_driver=False)
 class Names:
     def __init__(self): self.free = set("abcdef")
     def take(self): return self.free.pop()
-assert concoord.replicated(ensemble="old")(Names).remote().take() in "abcdef"
 declared = concoord.replicated(name="names", replicate="state")(type("Declared", (Names,), {}))
 declared.options(ensemble="new").remote()
 """
@@ -46,7 +45,7 @@ import sys, ray, concoord_ray as concoord
 ray.init(sys.argv[1], log_to_driver=False)
 names = concoord.get("names", ensemble="new")
 assert sorted(names.take() for _ in range(6)) == list("abcdef")
-assert concoord.inspect("names", ensemble="new").info.class_name == "Declared"
+assert concoord.inspect("names", ensemble="new").difference.count("was replicated by state") == 1
 """
 STAYING = """
 import sys, time, ray, concoord_ray as concoord
@@ -96,8 +95,8 @@ def test_callers_of_both_releases_use_the_ensembles_of_both(releases: Releases) 
     releases.run(new, JOB, address, old, "old", "new")
     releases.run(old, JOB, address, new, "new")
     releases.run(new, "-c", WITH_THE_OLD_ENSEMBLE, address)
-    releases.run(new, "-c", BY_STATE, address)
-    releases.run(old, "-c", CALL_BY_STATE, address)
+    releases.run(old, "-c", BY_STATE, address)
+    releases.run(new, "-c", CALL_BY_STATE, address)
     for release, name in ((old, "new"), (new, "old")):
         assert "account of" in releases.command(release, "ls", "--name", name)
         assert "Objects in use: 0 of" in releases.command(release, "ps", "--name", name)

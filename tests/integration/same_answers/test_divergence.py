@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -39,7 +40,9 @@ class Books:
 
 
 @pytest.mark.weekly
-def test_the_followers_get_the_state_that_has_answered_and_the_status_tells(own_ensemble: MakeEnsemble) -> None:
+def test_the_status_tells_of_a_difference_and_a_backup_has_the_leaders_state(
+    own_ensemble: MakeEnsemble, tmp_path: Path
+) -> None:
     ensemble = own_ensemble(acceptors=1, election_timeout_s=4.0)  # A leader that stalls must stay the leader.
     books: Any = Books.options(name="books", ensemble=ensemble.name).remote()  # type: ignore[attr-defined]
     add = books.add.options(idempotency_key="first")
@@ -49,25 +52,17 @@ def test_the_followers_get_the_state_that_has_answered_and_the_status_tells(own_
         add(rows.assign(kind=pd.Categorical(["rum"])))
     books.summary()
 
-    def notes() -> list[str]:
-        return [each for each in ensemble.status().notes if "replicated by state" in each]
-
     marked = leader(await_full_strength(ensemble.name))
-    told = []
-
-    def is_switched() -> bool:
-        told.append(books.mark(marked.pid))
-        return bool(notes())
-
-    until(is_switched)
-    assert told == list(range(1, len(told) + 1))
+    assert books.mark(marked.pid) == 1
+    (warning,) = until(lambda: ensemble.status().drifting)
+    assert "called 'books' differs between the replicas in self.marks" in warning
+    concoord.backup(tmp_path / "backup", ensemble.name)
+    assert concoord.restore("books", source=tmp_path / "backup", to="saved", ensemble=ensemble.name).mark(0) == 1
 
     faults = Faults(ensemble)
     faults.wait_ready()
     faults.kill_leader()
-    assert books.mark(0) == told[-1]
     assert books.add(rows) == 3
     faults.wait_ready()
-    note, *others = until(notes)
-    assert others == []
-    assert "called 'books' is replicated by state, because it has differed" in note
+    assert "'books' differs between the replicas" in until(lambda: ensemble.status().drifting)[0]
+    assert not ensemble.status().quarantined

@@ -89,7 +89,7 @@ def test_sets_repeat_through_a_failover_the_death_of_all_members_a_backup_and_a_
         concoord.flush(name)
         logs = [saved.values for saved in map(read_saved, storage.rglob("replica-*")) if saved is not None]
         assert any(logs)
-        assert not any(decode_outline(value).copies for values in logs for value in values)
+        assert not any(decode_outline(value).differences for values in logs for value in values)
         assert not ensemble.status().quarantined
 
     before = work()

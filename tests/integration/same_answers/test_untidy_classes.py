@@ -35,7 +35,9 @@ class Pair:
         twin.options(name=self.name, ensemble=ensemble).remote()
 
     def check(self, handle: Any) -> None:
-        assert (self.name, handle.holds(self._told), handle.look()) == (self.name, True, self._seen)
+        assert (self.name, handle.look()) == (self.name, self._seen)
+        if not self._plain.differs:  # Otherwise the leader's state counts, and the leader changes.
+            assert (self.name, handle.holds(self._told)) == (self.name, True)
 
     def step(self) -> None:
         handle, n = concoord.get(self.name, ensemble=self._ensemble), len(self._told)
@@ -56,20 +58,20 @@ def test_what_was_answered_stays_true_and_nothing_is_quarantined(own_ensemble: M
         for pair in pairs * 2:
             pair.step()
 
-    def is_copied(pair: Pair) -> bool:
-        return concoord.inspect(pair.name, ensemble=name).replicated_by_state != ""
+    def is_reported(pair: Pair) -> bool:
+        return concoord.inspect(pair.name, ensemble=name).difference != ""
 
     for pair in pairs:
         give_up_s = time.monotonic() + PATIENCE_S
-        while getattr(untidy, pair.name).differs and not is_copied(pair):
-            assert time.monotonic() < give_up_s, f"{pair.name} is not replicated by state"
+        while getattr(untidy, pair.name).differs and not is_reported(pair):
+            assert time.monotonic() < give_up_s, f"{pair.name} is not reported"
             pair.step()
-            concoord.backup(tmp_path / "backup", name)  # This waits until a difference is repaired.
+            concoord.backup(tmp_path / "backup", name)  # This waits for the comparison.
     steps()
     concoord.backup(tmp_path / "backup", name)
     for pair in pairs:
         pair.check(concoord.restore(pair.name, source=tmp_path / "backup", to=f"{pair.name} saved", ensemble=name))
-        assert (pair.name, is_copied(pair)) == (pair.name, getattr(untidy, pair.name).differs)
+        assert (pair.name, is_reported(pair)) == (pair.name, getattr(untidy, pair.name).differs)
 
     old = leader(await_full_strength(name))
     steps()

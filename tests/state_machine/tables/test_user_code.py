@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from concoord_ray.state_machine.tables.group_data import Reader, Writer
 from tests.pickling.releases import Load
 from tests.state_machine.log import Log
 
@@ -47,22 +46,6 @@ def test_every_change_of_a_variable_outdates_the_exports(load: Load, method: str
     exports = client.log.machines[0].objects[shop].code.find_exports()
     client.call(shop, method)
     assert exports.is_current() is (method == "nothing")
-
-
-def test_a_copy_that_refers_into_a_large_table_sees_its_changes(load: Load) -> None:
-    source = """
-        ROWS = [[n] for n in range(200)]
-        class Shop:
-            def pick(self): self.row = ROWS[0]
-            def turn(self): ROWS.reverse()
-    """
-    client = Log().open()
-    shop, machine = client.create(load(source).Shop), client.log.machines[0]
-    group, tables = machine.objects[shop].group, (machine.objects.library, machine.effects)
-    for method in ("pick", "turn"):
-        client.call(shop, method)
-        written = Writer(*tables).write_copy(group, [])
-        assert Reader(*tables).load_copy(group, *written).instances[shop].row is machine.objects[shop].instance.row
 
 
 def test_the_variables_of_a_code_are_searched_again_only_after_an_assignment() -> None:

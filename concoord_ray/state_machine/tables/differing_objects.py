@@ -1,0 +1,126 @@
+"""The objects that the log has reported to differ between the replicas, and what is said about them (Rule R26).
+
+A report lasts until its object is upgraded or deleted. Meanwhile the leader's state counts, and no further difference
+of that object is a fault. The keys of a family are reported together, since they run the same code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable
+from itertools import islice
+
+import msgspec
+
+from concoord_ray.pickling.state import named
+from concoord_ray.protocol.executor_results import Divergence
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
+from concoord_ray.state_machine.tables.object_table import ObjectTable
+
+#: The status names at most this many objects.
+_MOST_WARNINGS = 10
+_CONSEQUENCE = "The leader's state counts, so its values may change in a failover or a restart."
+_REMEDY = (
+    "The usual causes are id(), a set of a library's objects, a clock in native code, and a @readonly method that "
+    "changes the object. Remove the cause, and upgrade the object: that ends this warning."
+)
+
+
+class Difference(msgspec.Struct, array_like=True):
+    """How one object, or the keys of one family, have differed."""
+
+    #: The attribute that has differed, as in "self.model". Empty if no comparison has shown which.
+    attribute: str = ""
+    #: The method that has answered differently, as in "Ports.take". Empty if all answers have agreed.
+    method: str = ""
+    #: Whether release 0.6.0 has kept the replicas equal by copies of the state, and no difference was seen since.
+    is_presumed: bool = False
+    #: The sessions that were warned.
+    warned: set[int] = set()
+
+    def is_news(self, fault: FaultRecord) -> bool:
+        """Return whether a fault tells something that this record lacks."""
+        if fault.kind is not FaultKind.STATE:
+            return not self.method
+        return self.is_presumed or (bool(fault.method) and not self.attribute)
+
+    def describe(self, name: str) -> str:
+        """Return the warning about the object of this name."""
+        if self.is_presumed:
+            finding = (
+                "was replicated by state, which this release no longer does, so it may differ between the replicas"
+            )
+        else:
+            finding = "differs between the replicas"
+        where = f" in {self.attribute}" if self.attribute else ""
+        answers = f", and so do the answers of {self.method}" if self.method else ""
+        return f"{name} {finding}{where}{answers}. {_CONSEQUENCE} {_REMEDY}"
+
+
+class DifferingObjects(dict[int, Difference]):
+    """The difference of each reported object or family, by its id."""
+
+    __slots__ = ("_objects",)
+
+    def __init__(self, objects: ObjectTable, differences: dict[int, Difference]) -> None:
+        super().__init__(differences)
+        self._objects = objects
+
+    def find(self, object_id: int) -> Difference | None:
+        """Return the difference of an object or of its family. None if neither is reported."""
+        return self.get(self._objects.family_or_own(object_id)) if self else None
+
+    def explain(self, object_id: int) -> str:
+        """Return the warning about an object or its family. It is empty if neither is reported."""
+        difference = self.find(object_id)
+        if difference is None:
+            return ""
+        return difference.describe(self._objects.effects.named(self._objects.family_or_own(object_id)))
+
+    def report(self, faults: Iterable[FaultRecord]) -> None:
+        """Apply ``Batch.differences``. The first attribute and the first method that were named stay."""
+        for fault in faults:
+            (object_id,) = fault.objects
+            if self._objects.info(object_id) is None:  # It was deleted since.
+                continue
+            difference = self.setdefault(self._objects.family_or_own(object_id), Difference())
+            difference.is_presumed = False
+            if fault.kind is FaultKind.STATE:
+                difference.attribute = difference.attribute or fault.method
+            else:
+                difference.method = difference.method or fault.method
+        self._objects.effects.report_differences()
+
+    def presume(self, object_id: int) -> None:
+        """Report an object that release 0.6.0 has replicated by state, or that one of its callers wants to be."""
+        if self._objects.info(object_id) is not None:
+            self.setdefault(self._objects.family_or_own(object_id), Difference(is_presumed=True))
+
+    def take_warning(self, object_id: int, session: int) -> str:
+        """Return the warning for a caller of an object. It is empty if there is none, or the session has had it."""
+        difference = self.find(object_id)
+        if difference is None or session in difference.warned:
+            return ""
+        difference.warned.add(session)
+        return self.explain(object_id)
+
+    def forget_ended(self, open_sessions: Container[int]) -> None:
+        """Forget that sessions were warned which have ended."""
+        for difference in self.values():
+            difference.warned = {session for session in difference.warned if session in open_sessions}
+
+    def forget(self, object_id: int) -> bool:
+        """End the report of an object or a family that is upgraded or deleted. Return whether it had one."""
+        was_reported = self.pop(object_id, None) is not None
+        if was_reported:
+            self._objects.effects.report_differences()
+        return was_reported
+
+    def describe(self, slot: int) -> tuple[Divergence, ...]:
+        """Return the warnings for the status. Objects whose answers differ come first, since an alert counts them."""
+        in_order = sorted(self, key=lambda object_id: not self[object_id].method)
+        warnings = []
+        for info in islice(filter(None, map(self._objects.info, in_order)), _MOST_WARNINGS):
+            difference = self[info.object_id]
+            name = named(info)
+            warnings.append(Divergence(slot, name, difference.describe(name), answers_differ=bool(difference.method)))
+        return tuple(warnings)
