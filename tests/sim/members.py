@@ -38,7 +38,7 @@ from concoord_ray.paxos.messages import Member, Outputs, Record, Role, Send, Tak
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.applied import RestDiffered, SessionEnded
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import Call, CloseSession, Command, Entry, encode_message
+from concoord_ray.protocol.commands import AwaitOrders, Call, CloseSession, Command, Entry, encode_message
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header
@@ -392,7 +392,8 @@ class WatchedMachine(StateMachine):
         super()._execute(session, entry, command)
         is_recorded = entry.seq in session.answers or entry.seq in session.parked
         is_deferred = entry.may_defer and session.id in self.state.sessions and not is_recorded
-        if self.is_watched and not is_deferred:
+        is_repeatable = type(command) is AwaitOrders and not is_recorded  # It only notes whom to wake.
+        if self.is_watched and not (is_deferred or is_repeatable):
             self._watch.once.check_executed(self._me, (session.id, entry.seq), self.next_slot, self._executed)
         self._watch.counts["deferred"] += is_deferred and self._me.index == 0
 

@@ -34,8 +34,9 @@ from concoord_ray.disk import acceptor_storage, vote_log
 from concoord_ray.net import connection, sockets
 from concoord_ray.net.sockets import is_here
 from concoord_ray.paxos.messages import Member
-from concoord_ray.replication import trial_snapshots
+from concoord_ray.replication import repair_pauses, trial_snapshots
 from concoord_ray.roles import archiver, log_writer, rollback_point, snapshot_requests
+from concoord_ray.roles.stream_writer import write_output
 from tests.sim.clock import Livelock, LocalTimer
 from tests.sim.host import Crashed, Host, HostState
 from tests.sim.invariants import Watch
@@ -467,6 +468,7 @@ _REPLACED: dict[Any, Any] = {
     queue.SimpleQueue: SimpleQueue,
     gc: _Gc(gc),
     sockets.bind: _bind,
+    write_output: lambda output: None,  # Clients are warned of the objects that differ on purpose.
 }
 
 #: Production's intervals and sizes that are too large for a simulated run, or too short for a simulated thread.
@@ -483,6 +485,8 @@ _TIMES = (
     (gateway, "_FIRST_CLIENT_WITHIN_S", 1e9),
     (snapshot_requests, "SNAPSHOT_RETRY_S", 0.3),
     (trial_snapshots, "SNAPSHOT_RETRY_S", 0.3),
+    (repair_pauses, "_FIRST_PAUSE_S", 0.1),
+    (repair_pauses, "SHARE", 0.5),
     (log_writer, "WRITE_INTERVAL_S", 0.3),
     (trial_snapshots, "_TRIAL_INTERVAL_S", 0.1),
     (acceptor_storage, "_GROWTH_BYTES", 2000),
