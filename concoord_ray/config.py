@@ -133,8 +133,6 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     max_idempotency_bytes: int = 256 << 20
 
     # Not settings: limits that are fixed, or follow from the settings.
-    #: Different arguments with which calls wait for the guards of one object. Guards that see none are not limited.
-    max_guard_conditions: ClassVar[int] = 1000
     #: Slots of the log that acceptors vote on at once.
     max_slots_in_flight: ClassVar[int] = 16
     #: Size of the commands, and of the reads, that the leader has accepted and not yet executed. Small commands may

@@ -35,7 +35,6 @@ from concoord_ray.api.determinism_rules import (
 from concoord_ray.pickling.sent_by_value import is_installed
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime.class_members import find_definition, functions_in
-from concoord_ray.runtime.methods import guard_of
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +65,7 @@ class Finding(NamedTuple):
 
 
 def findings(cls: type, methods: Mapping[str, int]) -> list[Finding]:
-    """Return the nondeterministic lines in a class's constructor, methods and ``@when`` conditions.
+    """Return the nondeterministic lines in a class's constructor and methods.
 
     Methods that run in the caller's process are skipped. In ``@readonly`` methods, only writes to ``self`` count.
     """
@@ -98,7 +97,7 @@ def _scan(cls: type, methods: Mapping[str, int]) -> _ClassScan:
     scan = _ClassScan(cls)
     for name, flags in {"__new__": 0, "__init__": 0, **methods}.items():
         if not flags & (MethodFlag.IN_CALLER | MethodFlag.READONLY):
-            scan.read_method(name, is_guarded=bool(flags & MethodFlag.GUARDED))
+            scan.read_method(name)
     return scan
 
 
@@ -152,13 +151,11 @@ class _ClassScan:
         self._package = str(cls.__module__).partition(".")[0]
         self._seen: set[CodeType] = set()
 
-    def read_method(self, name: str, *, is_guarded: bool) -> None:
-        """Check one method of the class, and its ``@when`` condition if it has one."""
+    def read_method(self, name: str) -> None:
+        """Check one method of the class."""
         cls = self.cls
         self._method = f"{cls.__name__}.{name}"
         try:
-            if is_guarded:
-                self.read(guard_of(getattr(cls, name)).function, cls)
             self.read(find_definition(cls.__mro__, name)[1], cls)
         except Exception:  # Skip unusual code, and the bytecode of future versions of Python.
             logger.debug("%s could not be read", self._method, exc_info=True)

@@ -50,7 +50,13 @@ from concoord_ray.cluster import (
     run_plan,
 )
 from concoord_ray.cluster.gcs import Phase, Run
-from concoord_ray.cluster.initial_snapshot import check_kept_calls, open_snapshot, replay_log, retry_missing_code
+from concoord_ray.cluster.initial_snapshot import (
+    check_kept_calls,
+    check_no_guards,
+    open_snapshot,
+    replay_log,
+    retry_missing_code,
+)
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.settings import config_of
 from concoord_ray.cluster.state_on_disks import delete_stored
@@ -258,6 +264,7 @@ def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
     slot = max(report.applied_slot for report in replicas)
     saved = SavedState.of(member_requests.snapshot_of(old, index, slot, _left_s(until_s)))
     check_kept_calls(saved, f"the ensemble {old.name!r}")
+    check_no_guards(saved)
     quarantined_before = {quarantine.object_id for quarantine in open_snapshot(saved).quarantined}
     with_empty_slot = replace(
         saved, values=(encode_slot_of_records(()),)

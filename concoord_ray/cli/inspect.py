@@ -141,4 +141,4 @@ def _kind(flags: int) -> str:
     """Return the label for a method with these flags: "only reads", "may wait" or ""."""
     if flags & MethodFlag.READONLY:
         return "only reads"
-    return "may wait" if flags & (MethodFlag.PARKS | MethodFlag.GUARDED) else ""
+    return "may wait" if flags & MethodFlag.PARKS else ""

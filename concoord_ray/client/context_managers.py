@@ -82,8 +82,6 @@ class Taking(NamedTuple):
     args: tuple[Any, ...]
     #: The block's own arguments. ``timeout`` is among them only if it sets a limit.
     kwargs: Mapping[str, Any]
-    #: Whether the acquire may wait for a ``@when`` guard, which its own ``timeout`` does not limit.
-    is_guarded: bool
     #: For a block over several objects: starts to release a grant in each by itself. The block's own release is refused
     #: as a whole if one of them was deleted.
     release_each: Callable[[Any], None] | None = None
@@ -95,8 +93,7 @@ class Taking(NamedTuple):
         is_exact = self.calls.grant == "token" or self.kwargs.get("ttl") is not None
         context = BlockContext(self.client, self.objects, command.owner, is_exact=is_exact)
         command = replace(command, block=context.id)
-        timeout_s = wait_s if self.is_guarded else None
-        return PendingCall(command, flags=PARKS, timeout_s=timeout_s, wait_s=wait_s, about=self.objects[0]), context
+        return PendingCall(command, flags=PARKS, wait_s=wait_s, about=self.objects[0]), context
 
     def is_grant(self, result: Any) -> bool:
         """Return whether the acquire has succeeded with this result. A user's own ``acquire`` may return None or 0."""

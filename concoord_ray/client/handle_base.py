@@ -15,12 +15,11 @@ from concoord_ray.client.context_managers import ContextManager, ForWith, MakeCa
 from concoord_ray.errors import (
     Quarantined,
 )
-from concoord_ray.protocol.commands import BlockCalls, MethodFlag, ObjectInfo, WaitLoop
+from concoord_ray.protocol.commands import BlockCalls, ObjectInfo, WaitLoop
 
 #: The blocks of ``with handle:``, for any object with the methods of a ``threading`` lock.
 _PLAIN_BLOCK = BlockCalls("acquire", "release")
 _FENCED_BLOCK = BlockCalls("acquire_fenced", "release", "token")
-_GUARDED = int(MethodFlag.GUARDED)
 
 
 class HandleBase(ContextManager):
@@ -47,11 +46,8 @@ class HandleBase(ContextManager):
 
     @override
     def concoord_taking_by(self, calls: BlockCalls, kwargs: Mapping[str, Any]) -> Taking:
-        is_guarded = bool(kwargs and self.concoord_info().methods.get(calls.enter, 0) & _GUARDED)
         client, make = self.concoord_caller()
-        return Taking(
-            client, make, calls, objects=(self.concoord_info(),), args=(), kwargs=kwargs, is_guarded=is_guarded
-        )
+        return Taking(client, make, calls, objects=(self.concoord_info(),), args=(), kwargs=kwargs)
 
     def concoord_in_caller(self, name: str) -> Any:
         """Return a method that runs in this process, as the object's class has declared it."""

@@ -70,7 +70,7 @@ class MethodFlag(IntFlag):
     AWAITS_LOSS = 8
     #: Runs in the caller's process, and calls other methods from there. ``About.in_caller`` says which.
     IN_CALLER = 16
-    #: Waits until its guard holds.
+    #: Has a ``@when`` guard of release 0.6.0, and so cannot run (``runtime.former_guards``).
     GUARDED = 32
     #: Gives a grant back, as ``release`` does. The call is executed even if the caller is cancelled or times out.
     GIVES_BACK = 64

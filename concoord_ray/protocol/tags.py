@@ -34,6 +34,7 @@ _IMPORTED_ON_DEMAND = (
     "coroutines.tasks",
     "coroutines.lost_values",
     "outgoing.outbox",
+    "runtime.former_guards",
 )
 
 

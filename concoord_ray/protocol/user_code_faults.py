@@ -27,7 +27,7 @@ THE_UPGRADE = "the upgrade"
 class FaultKind(IntEnum):
     """The kind of user code that a fault record blames. The kind determines how the fault record is applied."""
 
-    #: A method, a guard, a timer, or anything else that no longer runs once its object is suspended.
+    #: A method, a timer, or anything else that no longer runs once its object is suspended.
     OTHER = 0
     #: A constructor. If it is skipped, the object does not exist, so no quarantine can report the fault to callers.
     CONSTRUCTOR = 1

@@ -24,7 +24,6 @@ _REMEDIES = {
     "max_calls_per_process": "Keep fewer calls of one process in flight",
     "max_bytes_per_process": "Keep fewer large calls of one process in flight",
     "max_frame_bytes": "Split large arguments and results",
-    "max_guard_conditions": "Let fewer calls with different arguments wait for the @when guards of one object",
     "max_unacknowledged_bytes": "Keep fewer large results in flight",
     "max_sessions": "Call from fewer processes",
     "max_client_connections": "Call from fewer processes",

@@ -70,8 +70,8 @@ class CallContext:
         self.method = ""
         #: The size of the call's arguments in the log.
         self.argument_bytes = 0
-        #: Whether the method is marked as blocking and has no ``@when`` guard. If True, cancelling the call removes the
-        #: items that the method has put into a queue without waiting. If False, those items stay in the queue.
+        #: Whether the method is marked as blocking and has no await. If True, cancelling the call removes the items
+        #: that the method has put into a queue without waiting. If False, those items stay in the queue.
         self.may_wait = False
         #: Whether the call has begun to wait.
         self.is_parked = False

@@ -1,4 +1,4 @@
-"""Decorators for methods of replicated classes (``readonly``, ``when``, ...), and the method flags that handles use."""
+"""Decorators for methods of replicated classes, such as ``readonly``, and the method flags that handles use."""
 
 from __future__ import annotations
 
@@ -8,14 +8,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial, wraps
 from inspect import Parameter
 from types import CellType, CodeType, CoroutineType, FunctionType, MethodType
-from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar, cast
+from typing import Any, NoReturn, Protocol, TypeVar, cast
 
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.commands import BlockCalls, InCaller, MethodFlag, Shape
-from concoord_ray.protocol.tags import PACKAGE, stored
+from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.accepted_calls import OPERATORS
 from concoord_ray.runtime.class_members import functions_in, getter_of, own_attribute
 from concoord_ray.runtime.context import executing
+from concoord_ray.runtime.former_guards import REPLACEMENT
 from concoord_ray.runtime.last_act import WHAT_TO_WRITE
 from concoord_ray.runtime.safe_repr import read_signature
 from concoord_ray.runtime.typed import DirectMethod
@@ -25,6 +26,7 @@ _C = TypeVar("_C", bound=type)
 _T_co = TypeVar("_T_co", covariant=True)
 _READONLY = "__concoord_readonly__"
 _BLOCKING = "__concoord_blocking__"
+#: Only release 0.6.0 sets this, in a class that it may send here. The flag then has the class refused.
 _GUARD = "__concoord_guard__"
 _AWAITS_LOSS = "__concoord_awaits_loss__"
 _IN_CALLER = "__concoord_in_caller__"
@@ -38,7 +40,7 @@ _STORES = "__concoord_stores__"
 _FLAGS = {
     _READONLY: MethodFlag.READONLY,
     _BLOCKING: MethodFlag.PARKS,
-    _GUARD: MethodFlag.GUARDED | MethodFlag.PARKS,
+    _GUARD: MethodFlag.GUARDED,
     _AWAITS_LOSS: MethodFlag.AWAITS_LOSS,
     _IN_CALLER: MethodFlag.IN_CALLER,
     _GIVES_BACK: MethodFlag.GIVES_BACK,
@@ -60,8 +62,6 @@ def readonly(method: _F) -> _F:
     A change that such a method makes would be lost with the leader. So ``@replicated`` refuses one that assigns to an
     attribute of ``self``, and in ``concoord_local`` a call raises NotDeterministic if it has changed its object.
     """
-    if hasattr(method, _GUARD):
-        raise TypeError(f"{method.__name__} is guarded by @when, so it cannot be @readonly: a read cannot wait")
     setattr(method, _READONLY, True)
     return method
 
@@ -269,87 +269,9 @@ class FencedGrant(Grant[int], Protocol):
     token: int
 
 
-def when(guard: Callable[..., Any]) -> Callable[[_F], _F]:
-    """Mark a method whose calls wait until ``guard(self)`` is true, like a protected entry in Ada.
-
-    ``guard`` is a pure function of the object. If the guard is false, the call is parked. When another call makes the
-    guard true, the parked calls run in order of arrival. If the guard raises, so does the call. Limit the waiting with
-    ``handle.method.options(timeout=...)``.
-
-    A guard may also see arguments of the call, by naming them: ``@when(lambda self, n: len(self.items) >= n)`` above
-    ``def take(self, n, into=None)``. Such guards cost more: after each call of the object, the guard is
-    evaluated once for each different set of arguments among the waiting calls. At most 1,000 different sets may wait in
-    one object (``Config.max_guard_conditions``). Further calls raise Overloaded.
-    """
-    if not callable(guard):
-        raise TypeError(f"@when takes a function of the object, such as lambda self: self.items; not {guard!r}")
-
-    def mark(method: _F) -> _F:
-        if getattr(method, _READONLY, False):
-            raise TypeError(f"{method.__name__} is @readonly, so it cannot be guarded by @when: a read cannot wait")
-        setattr(method, _GUARD, _make_guard(guard, method))
-        return method
-
-    return mark
-
-
-@stored("Guard")
-class Guard(NamedTuple):
-    """The guard of one method, and which arguments of a call it sees."""
-
-    function: Callable[..., Any]
-    #: The names of the arguments that the guard sees. None if the guard has ``*args`` or ``**kwargs``, and so gets all
-    #: arguments as the caller passed them.
-    wanted: tuple[str, ...] | None
-    #: The method's positional parameters in order, and its defaults.
-    parameters: tuple[str, ...]
-    defaults: dict[str, Any]
-
-    @property
-    def sees_arguments(self) -> bool:
-        """Whether the guard depends on more than the object."""
-        return self.wanted != ()
-
-    def holds(self, instance: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
-        """Evaluate the guard for a call with these arguments."""
-        if self.wanted is None:
-            return bool(run_to_completion(self.function(instance, *args, **kwargs)))
-        if not self.wanted:
-            return bool(run_to_completion(self.function(instance)))
-        given = {**self.defaults, **dict(zip(self.parameters, args, strict=False)), **kwargs}
-        missing = [name for name in self.wanted if name not in given]
-        if missing:
-            raise TypeError(f"the call lacks the argument {missing[0]!r}, which its guard needs")
-        return bool(run_to_completion(self.function(instance, **{name: given[name] for name in self.wanted})))
-
-
-def _make_guard(function: Callable[..., Any], method: Callable[..., Any]) -> Guard:
-    """Build the ``Guard`` of ``method``. Raises TypeError if ``function`` needs an argument that ``method`` lacks."""
-    try:
-        of_guard = _parameters_after_self(function)
-    except ValueError:  # A builtin without a signature.
-        of_guard = []
-    if any(parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD) for parameter in of_guard):
-        return Guard(function, wanted=None, parameters=(), defaults={})
-    of_method = [parameter for parameter in _parameters_after_self(method) if parameter.name != COMMAND]
-    names = [parameter.name for parameter in of_method]
-    for parameter in of_guard:
-        if parameter.name not in names and parameter.default is Parameter.empty:
-            raise TypeError(
-                f"the guard of {method.__name__} takes the argument {parameter.name!r}, which is not a parameter of "
-                f"{method.__name__}: it can name {', '.join(names) or 'none, since the method has no parameters'}"
-            )
-    optional = [parameter for parameter in of_method if parameter.default is not Parameter.empty]
-    return Guard(
-        function,
-        wanted=tuple(parameter.name for parameter in of_guard if parameter.name in names),
-        parameters=positional_names(of_method),
-        defaults={parameter.name: parameter.default for parameter in optional},
-    )
-
-
-def _parameters_after_self(function: Callable[..., Any]) -> list[Parameter]:
-    return list(read_signature(function).parameters.values())[1:]
+def when(guard: Callable[..., Any]) -> NoReturn:
+    """Raise ConfigurationError, since release 0.7.0 has removed guards. The error shows what to write instead."""
+    raise ConfigurationError(f"Release 0.7.0 has removed @concoord.when. {REPLACEMENT}")
 
 
 def positional_names(parameters: Iterable[Parameter]) -> tuple[str, ...]:
@@ -367,20 +289,14 @@ def run_to_completion(coroutine: Any) -> Any:
         return end.value
     coroutine.close()
     raise TypeError(
-        f"{coroutine.__qualname__} awaits something that is not ready, but a @readonly method, a guard or the callback "
-        f"of concoord.call_later cannot wait. It has run up to there. Await in a method that is not @readonly."
+        f"{coroutine.__qualname__} awaits something that is not ready, but a @readonly method or the callback of "
+        f"concoord.call_later cannot wait. It has run up to there. Await in a method that is not @readonly."
     )
 
 
 def can_suspend(code: CodeType) -> bool:
     """Return whether bytecode has an ``await``, an ``async with`` or an ``async for``."""
     return not _AWAITING.isdisjoint(code.co_code[::2])  # An instruction is two bytes, and its opcode is the first.
-
-
-def guard_of(method: Callable[..., Any]) -> Guard:
-    """Return the guard of a method with MethodFlag.GUARDED."""
-    guard: Guard = getattr(method, _GUARD)
-    return guard
 
 
 def method_flags(cls: type) -> dict[str, int]:
@@ -426,7 +342,7 @@ def _mark_as_lock(methods: dict[str, int], *, take: str, give_back: str) -> None
     if take not in methods or give_back not in methods or methods[take] & MethodFlag.SUSPENDS:
         return
     methods[take] |= int(MethodFlag.TAKES | MethodFlag.PARKS)
-    if not methods[give_back] & (MethodFlag.GUARDED | MethodFlag.SUSPENDS):  # Such a method waits.
+    if not methods[give_back] & MethodFlag.SUSPENDS:  # Such a method waits.
         methods[give_back] |= int(MethodFlag.GIVES_BACK)
 
 

@@ -1,4 +1,4 @@
-"""The ``Effects`` for code that may change nothing, such as a ``@readonly`` method or a guard."""
+"""The ``Effects`` for code that may change nothing, such as a ``@readonly`` method."""
 
 from __future__ import annotations
 

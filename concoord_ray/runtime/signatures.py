@@ -114,10 +114,9 @@ def wait_parameters(cls: type, methods: Mapping[str, int]) -> dict[str, WaitPara
     """Return, by method name, the parameters that limit how long a call of a blocking method waits.
 
     A method is included if it has a parameter ``timeout``, ``blocking`` or ``block``, or its name ends in ``_nowait``.
-    Methods with a ``@when`` guard are left out, since their arguments do not limit the wait for the guard. So are
-    async methods, in which such a parameter may mean anything.
+    Async methods are left out, since such a parameter may mean anything in them.
     """
-    left_out = MethodFlag.GUARDED | MethodFlag.IN_CALLER | MethodFlag.SUSPENDS
+    left_out = MethodFlag.IN_CALLER | MethodFlag.SUSPENDS
     by_method = {}
     for method, flags in methods.items():
         if not flags & MethodFlag.PARKS or flags & left_out:

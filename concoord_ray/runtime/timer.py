@@ -72,8 +72,8 @@ def call_later(seconds: float, callback: Callable[..., object], *args: Any) -> T
     Call this function from a replicated method. The callback is usually a method of ``self``.
 
     Every replica runs the callback in the same slot, like a call, even if members have failed in the meantime.
-    Afterwards ``@when`` guards are evaluated again. The callback never runs early, and the time in which the whole
-    ensemble was stopped is not counted. If the callback is a method of an object that was deleted, it does not run.
+    The callback never runs early, and the time in which the whole ensemble was stopped is not counted. If the callback
+    is a method of an object that was deleted, it does not run.
 
     The callback has no caller, so it cannot wait. If the callback raises, its changes remain and the object stays
     usable, as after a method that raises. The traceback is logged, and ``concoord.inspect`` shows it.

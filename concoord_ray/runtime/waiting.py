@@ -1,4 +1,4 @@
-"""Wait queues inside the replicated state. Primitives and guarded methods are built on them.
+"""Wait queues inside the replicated state. Primitives and async methods are built on them.
 
 A call that has to wait is **parked**: it occupies no thread and no slot, only a ``Waiter`` in a ``WaitQueue``. A later
 command (a release, a notify, a timer, the end of a session) takes the waiter out and answers the call.

@@ -17,7 +17,7 @@ Calls and sessions:
 
 - ``method_results`` turns a method's result into an answer.
 - ``lookups_and_listings`` answers the reads that call no method.
-- ``guarded_calls`` runs ``@when`` calls; ``idempotent_calls`` executes a call with an idempotency key once.
+- ``idempotent_calls`` executes a call with an idempotency key once.
 - ``timers`` fires timeouts, timers and alarms; ``polling`` notices which objects poll.
 - ``cancellation`` withdraws calls and gives grants back; ``session_lifecycle`` ends sessions and Ray tasks.
 

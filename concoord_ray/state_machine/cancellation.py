@@ -7,7 +7,6 @@ from collections.abc import Collection, Sequence
 from concoord_ray.errors import CallCancelled, CallTimeout
 from concoord_ray.protocol.commands import Cancel, CancelResult
 from concoord_ray.runtime.context import Waiter, entered
-from concoord_ray.runtime.guards import has_run
 from concoord_ray.state_machine.effects import LogEffects, begin_hook
 from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.parked_calls import ParkedCalls
@@ -139,6 +138,6 @@ class Cancellation:
 
 def _timeout_error(waiter: Waiter | None) -> CallTimeout:
     """Return the error for a call that has timed out. ``waiter`` is None if the call is not parked."""
-    if waiter is None or not has_run(waiter):
+    if waiter is None:
         return _TIMED_OUT
     return CallTimeout(f"{_WAITS_NO_MORE} {waiter.primitive._AFTER_CANCELLATION}".rstrip())

@@ -290,7 +290,7 @@ class LogEffects:
         record = self.state.objects.record(call.object_id)
         last_caller = 0 if record is None else record.last_caller
         caller = self.callbacks.resumed or call
-        # A guard or a migration prints for the entry that has set it off. A timer has no entry.
+        # A migration prints for the entry that has set it off. A timer has no entry.
         return self.state.sessions.get(caller.session or self._marker.session or last_caller)
 
     def named(self, object_id: int) -> str:

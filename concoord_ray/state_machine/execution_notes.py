@@ -109,7 +109,7 @@ def _needs_copy(state: ReplicatedState, record: Record, method: str) -> bool:
     object_id = record.info.object_id
     if state.modes.get(object_id) in BY_STATE:
         return True
-    # A Counter does not reach the object that once had it as an argument, except through that object's guards.
-    if record.code.is_shipped and method not in CALLING_BACK and not state.guards.may_be_ready(object_id):
+    # A Counter does not reach the object that once had it as an argument.
+    if record.code.is_shipped and method not in CALLING_BACK:
         return False
     return not BY_STATE.isdisjoint(state.modes.in_group(record.group))

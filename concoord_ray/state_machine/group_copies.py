@@ -32,7 +32,6 @@ from concoord_ray.protocol.execution_marker import Marker, mark
 from concoord_ray.protocol.intervals import Ranges
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.user_code_faults import AFTER_ENTRIES, BEFORE_ENTRIES, FaultKind, FaultRecord
-from concoord_ray.runtime.guards import GuardQueue
 from concoord_ray.runtime.safe_repr import summary_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.runtime.timer import Timer
@@ -213,8 +212,6 @@ class GroupCopier:
                 loaded_groups[group] = _load_group(reader, group, part, copy.slot)
         _detach(state, list(loaded_groups))
         for group, loaded in loaded_groups.items():
-            for record in group.objects.values():
-                record.guards = GuardQueue()  # The copy has the queue only if calls wait in it.
             group.install(*loaded)
 
         def find_target(key: TargetKey) -> Any:
@@ -384,7 +381,6 @@ def _attach(state: ReplicatedState, groups: Sequence[Group], references: Frozen,
     groups_with_targets = {state.objects.group(object_id_of(target)) for target in targets}
     for group in groups:
         group.has_targets = group in groups_with_targets
-        state.guards.watch(group)
     for waiter in references.waiters:
         session = state.sessions[waiter.session]
         # This replica may have answered a call that waits on the leader.

@@ -15,7 +15,6 @@ from __future__ import annotations
 from concoord_ray.config import Config
 from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.runtime.context import Waiter
-from concoord_ray.runtime.guards import has_run
 from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.object_deletion import Deletion
 from concoord_ray.state_machine.outgoing_calls import find_outbox
@@ -125,18 +124,14 @@ class IdleKeys:
             self._deletion.delete_idle(find_unreached(objects, self._effects.own_context(), group, is_kept))
 
     def _find_in_use(self) -> set[int]:
-        """Return the objects with a holder, a waiting call or a timer, and the keys that a guarded call will need."""
+        """Return the objects with a holder, a waiting call or a timer."""
         state = self._state
         in_use = set()
         state.keys.expire(state.clock.time_ns, self._idempotency_ttl_s)  # For ``_is_idle``.
         for target in state.inbound.all():
             in_use.add(object_id_of(target))
-            if type(target) is not Waiter:
-                continue
-            in_use.add(target.primitive.object_id)  # A call may wait in a primitive of another object.
-            if not has_run(target):
-                needed = filter(None, map(state.keyed_objects.find, target.note.call.family_keys))
-                in_use.update(record.info.object_id for record in needed)
+            if type(target) is Waiter:
+                in_use.add(target.primitive.object_id)  # A call may wait in a primitive of another object.
         return in_use
 
     def _is_idle(self, object_id: int) -> bool:

@@ -16,7 +16,7 @@ from concoord_ray.state_machine.tables.sessions import Session
 
 
 class MethodResults:
-    """Makes the answers of ordinary, guarded and idempotent calls, and of reads that have come through the log."""
+    """Makes the answers of ordinary and idempotent calls, and of reads that have come through the log."""
 
     def __init__(
         self, state: ReplicatedState, effects: Effects, notes: ExecutionNotes, cancellation: Cancellation

@@ -12,6 +12,7 @@ from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.family_keys import LONGEST_NAME, other_ensembles_error, split_name
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import CallContext
+from concoord_ray.runtime.former_guards import guard_error
 from concoord_ray.state_machine.cancellation import Cancellation
 from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
@@ -143,6 +144,8 @@ class Creation:
         if family is not None and family.is_family:
             text = f"The name {command.name!r} belongs to the family {family_name!r}: write family[{key_text}]."
             return refuse(ObjectExists(text))
+        if (has_guard := guard_error(command.class_name, command.methods)) is not None:
+            return refuse(has_guard)
         refusal = self.refuse_if_no_room() or refuse_if_too_long("name", command.name or "")
         if refusal is not None:
             return refusal

@@ -206,8 +206,7 @@ class Deletion:
         """Return whether an object is that of a key, and the key's next call may as well get a new one."""
         state = self._state
         new = state.keyed_objects.unused_instance(object_id)
-        # A call that waits for a guard in the same group may have the key among its arguments.
-        if new is None or object_id in state.sessions.n_parked_in or state.guards.may_be_ready(object_id):
+        if new is None or object_id in state.sessions.n_parked_in:
             return False
         if state.keys.has_any(object_id):
             state.keys.expire(state.clock.time_ns, self._idempotency_ttl_s)

@@ -6,6 +6,7 @@ from concoord_ray.errors import OutcomeUnknown, Quarantined
 from concoord_ray.protocol.commands import Command, ObjectInfo, Quarantine, Resume
 from concoord_ray.protocol.family_keys import split_name
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
+from concoord_ray.runtime.former_guards import REPLACEMENT
 from concoord_ray.state_machine.snapshot import REFUSED_BY_PICKLE
 from concoord_ray.state_machine.tables.answers import Answer, raised, refuse
 
@@ -29,10 +30,6 @@ def describe_quarantine(info: ObjectInfo, fault: FaultRecord) -> Quarantine:
 def refuse_quarantined(info: ObjectInfo, fault: FaultRecord, n_others: int) -> Answer:
     """Return the answer to the calls of a quarantined object. ``n_others`` counts the objects that share its state."""
     target = "handle" if info.name is None else repr(info.name)
-    upgraded = target
-    if info.key_text:  # Only a whole family can be upgraded.
-        family_name, _ = split_name(info.name or "")
-        upgraded = repr(family_name)
     sharing = ""
     if n_others:
         sharing = (
@@ -41,10 +38,27 @@ def refuse_quarantined(info: ObjectInfo, fault: FaultRecord, n_others: int) -> A
         )
     text = (
         f"{describe_quarantine(info, fault)}{sharing} This call was not executed, or is no longer waiting."
-        f"{_explain_losses(fault)} Give it fixed code with concoord.upgrade({upgraded}, NewClass), continue from its "
-        f"last good state with concoord.resume({target}), or concoord.delete({target})."
+        f"{_explain_losses(fault)} Give it fixed code with concoord.upgrade({_to_upgrade(info)}, NewClass), continue "
+        f"from its last good state with concoord.resume({target}), or concoord.delete({target})."
     )
     return refuse(Quarantined(text))
+
+
+def refuse_guarded(info: ObjectInfo, fault: FaultRecord) -> Answer:
+    """Return the answer to the calls of an object that has a guard of release 0.6.0."""
+    text = (
+        f"{describe_quarantine(info, fault)} This call was not executed, or is no longer waiting. The object's data "
+        f"are kept. Give it a class without guards, with concoord.upgrade({_to_upgrade(info)}, NewClass, migrate), "
+        f"where migrate adds the new attributes. {REPLACEMENT}"
+    )
+    return refuse(Quarantined(text))
+
+
+def _to_upgrade(info: ObjectInfo) -> str:
+    """Return the first argument of the ``concoord.upgrade`` for an object. Only a whole family can be upgraded."""
+    if info.name is None:
+        return "handle"
+    return repr(split_name(info.name)[0] if info.key_text else info.name)
 
 
 def _explain_losses(fault: FaultRecord) -> str:

@@ -93,7 +93,6 @@ class QuarantineModes:
                     self._parked_calls.unpark(session, seq)
                     self._outbox.reply_and_keep(session, seq, answer)
         state.inbound.set_aside(group.has, frozen)
-        state.guards.stop_watching(group)
         state.frozen_holders.review([group])
 
     def thaw(self, object_id: int) -> None:

@@ -126,8 +126,6 @@ class _Core(msgspec.Struct, kw_only=True):
 
     state: StoredState
     next_object: int
-    #: The objects in which guarded calls wait.
-    waiting: list[int]
     groups: list[_StoredGroup]
     interfaces: list[_Interface]
     codes: list[StoredCode]
@@ -181,7 +179,6 @@ def write(
     core = _Core(
         state=stored_state,
         next_object=table.next_id,
-        waiting=state.guards.may_be_ready(None),
         groups=groups,
         interfaces=draft.interfaces,
         codes=codes,
@@ -420,9 +417,7 @@ def read(data: bytes | ChunkedBytes, ensemble: str, effects: TableEffects) -> Re
     if offset != len(chunks):
         raise SnapshotUnusable(f"The snapshot of slot {header.next_slot} has {len(chunks)} bytes instead of {offset}.")
     table.restore(records, core.next_object)
-    state = ReplicatedState.from_stored(core.state, table)
-    state.guards.restore(core.waiting)
-    return state
+    return ReplicatedState.from_stored(core.state, table)
 
 
 def _restore_group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface], library: Library) -> Group:

@@ -37,7 +37,6 @@ from concoord_ray.state_machine.tables.dispatchers import DispatcherTable
 from concoord_ray.state_machine.tables.family_records import FamilyRounds, Rounds, TouchedObjects
 from concoord_ray.state_machine.tables.given_up_checks import GivenUpChecks
 from concoord_ray.state_machine.tables.groups import Stub, TargetKey
-from concoord_ray.state_machine.tables.guard_evaluation import GuardEvaluator
 from concoord_ray.state_machine.tables.handle_references import Keeper, Keepers, NonDetached
 from concoord_ray.state_machine.tables.idempotency_keys import KeyTable, UsedKey, WaitingKey, WaitingKeys
 from concoord_ray.state_machine.tables.inbound_references import InboundReferences
@@ -140,7 +139,6 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
 
     # The objects, which ``state_machine.snapshot`` stores group by group, and the parts that work on them.
     objects: ObjectTable
-    guards: GuardEvaluator
     keyed_objects: KeyedObjects
     arguments: ArgumentDecoder
     constructors: Constructors
@@ -230,7 +228,6 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
             self.rounds.forget(info)
         self.non_detached.forget(object_id)
         self.keyed_objects.forget_blueprint(object_id)
-        self.guards.forget(object_id)
         self.given_up_checks.forget((object_id,), self.next_slot)
         return self.objects.remove(object_id)
 
@@ -329,7 +326,6 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
         given_up = GivenUpChecks(objects, stored.given_up_checks)
         keyed_objects = KeyedObjects(objects)
         arguments = ArgumentDecoder(objects, keyed_objects)
-        guards = GuardEvaluator(objects, keyed_objects, arguments)
         return cls(
             ensemble=stored.ensemble,
             next_slot=stored.next_slot,
@@ -343,11 +339,10 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
             clock=clock,
             tokens=TokenCounter(modes, stored.last_token),
             objects=objects,
-            guards=guards,
             keyed_objects=keyed_objects,
             arguments=arguments,
             constructors=Constructors(objects, keyed_objects, arguments),
-            methods=MethodCaller(objects, keyed_objects, arguments, guards),
+            methods=MethodCaller(objects, keyed_objects, arguments),
             sessions=sessions,
             ended_sessions=ended,
             keepers=keepers,

@@ -103,7 +103,6 @@ from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.families import Families
 from concoord_ray.state_machine.fault_records import FaultRecords
 from concoord_ray.state_machine.group_copies import GroupCopier
-from concoord_ray.state_machine.guarded_calls import GuardedCalls
 from concoord_ray.state_machine.idempotent_calls import IdempotentCalls
 from concoord_ray.state_machine.idle_keys import IdleKeys
 from concoord_ray.state_machine.lookups_and_listings import answer_read, find_status_notes, uses_of_session
@@ -112,7 +111,7 @@ from concoord_ray.state_machine.object_creation import Creation
 from concoord_ray.state_machine.object_deletion import Deletion
 from concoord_ray.state_machine.object_restore import ObjectRestore
 from concoord_ray.state_machine.outbox import as_reply
-from concoord_ray.state_machine.quarantine import CannotExecute, Quarantines, cannot_execute_unreadable
+from concoord_ray.state_machine.quarantine import CannotExecute, Quarantines, cannot_execute_unreadable, find_guarded
 from concoord_ray.state_machine.quarantine_modes import QuarantineModes, keep_release
 from concoord_ray.state_machine.quarantine_resume import Resumption
 from concoord_ray.state_machine.replication_by_state import StateCopies
@@ -120,6 +119,7 @@ from concoord_ray.state_machine.session_lifecycle import SessionLifecycle
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, raised, refuse, run, value
 from concoord_ray.state_machine.tables.group_picklers import saving
+from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.sessions import Session
 from concoord_ray.state_machine.timers import Timers
@@ -150,7 +150,7 @@ class StateMachine:
     ) -> None:
         """Create a state machine with an empty state.
 
-        ``on_user_code`` is called before each method, constructor, guard, timer and migration of a user's. ``marker``
+        ``on_user_code`` is called before each method, constructor, timer and migration of a user's. ``marker``
         is told which slot and entry are being executed.
         """
         self._config = config = config or Config()
@@ -159,6 +159,8 @@ class StateMachine:
         self._crowded: tuple[int, ...] = ()
         #: The last slot that this process has executed whose batch had the leader's time.
         self._stamped_slot = -1
+        #: The objects with a guard of release 0.6.0 that a snapshot has brought. The next slot suspends them.
+        self._guarded: list[Record] = []
 
         self.effects = effects = LogEffects(ensemble, config, on_user_code, marker)
         self.state: ReplicatedState = effects.state
@@ -173,7 +175,6 @@ class StateMachine:
         self._cancellation = cancellation = Cancellation(state, effects, outbox, parked)
         self._sessions = SessionLifecycle(state, effects, outbox, cancellation, config)
         self._results = MethodResults(state, effects, notes, cancellation)
-        self._guarded_calls = GuardedCalls(state, effects, outbox, parked, self._results, self._sessions)
         self._idempotent_calls = IdempotentCalls(state, effects, answers, self._results, cancellation, config)
 
         self.quarantine_modes = QuarantineModes(state, effects, outbox, parked, cancellation, answers)
@@ -221,7 +222,7 @@ class StateMachine:
             Enlist: lambda _session, _seq, command: outgoing.enlist(command),
             Attach: outgoing.attach,
             AwaitOrders: outgoing.await_orders,
-            Exchange: partial(outgoing.exchange, partial(self._run_ready, None)),
+            Exchange: partial(outgoing.exchange, self._run_ready),
         }
         for kind in AUDITED_COMMANDS:
             handlers[kind] = partial(execute_audited, self.effects, handlers[kind])
@@ -253,7 +254,6 @@ class StateMachine:
             "max_objects": len(state.objects),
             "max_idempotency_keys": len(state.keys) + len(state.waiting_keys),
             "max_parked_calls": state.sessions.n_parked,
-            "max_guard_conditions": state.guards.most_conditions(),
             "max_unacknowledged_bytes": max(kept_bytes),
             "max_sessions": len(state.sessions),
         }
@@ -282,11 +282,11 @@ class StateMachine:
         self._begin_slot(slot, batch, plan)
         recursion_limit = even_stack()
         try:
-            if fault_records or batch.fault_records or state.quarantines.pending or state.unreadable:
+            if fault_records or batch.fault_records or state.quarantines.pending or state.unreadable or self._guarded:
                 self._apply_with_fault_records(batch, fault_records)
             else:
                 if state.timers.may_be_due and self._timers.fire_due(batch):
-                    self._run_ready(None)
+                    self._run_ready()
                 for self._marker.entry, entry in enumerate(batch.entries):
                     self._apply_entry(entry)
                     state.clock.tick_all()
@@ -341,14 +341,18 @@ class StateMachine:
         faults.enforce(by_entry.get(BEFORE_ENTRIES, ()), None)
         if state.unreadable:
             raise cannot_execute_unreadable(state)
-        if self._timers.fire_due(batch) or in_slot:  # A suspension withdraws calls, which may make guards true.
-            self._run_ready(None)
+        if self._guarded:  # Only now do all replicas agree on which groups are frozen.
+            self._quarantines.suspend_guarded(self._guarded)
+            self._guarded = []
+            self._run_ready()
+        if self._timers.fire_due(batch) or in_slot:  # A suspension withdraws calls, which may wake tasks.
+            self._run_ready()
 
         for index, entry in enumerate(batch.entries):
             self._marker.entry = index
             if index in by_entry:
                 faults.enforce(by_entry[index], entry)
-                self._run_ready(None)
+                self._run_ready()
             self._apply_entry(entry)
             state.clock.tick_all()
             faults.end_entry()
@@ -360,7 +364,7 @@ class StateMachine:
             is_late = faults.end_slot(batch.fault_records)
             applied.events.append(FaultRecordsExecuted(batch.fault_records, is_late=is_late))
         if in_slot or batch.fault_records:
-            self._run_ready(None)
+            self._run_ready()
             self._quarantines.report()
 
     def _drop_unused_keys(self, batch: Batch, touched: list[int]) -> None:
@@ -368,8 +372,7 @@ class StateMachine:
         self._marker.entry = AFTER_ENTRIES
         self.deletion.drop_as_new(touched)
         self._idle_keys.end_slot(touched, batch.applied_below)
-        if self._callbacks.ready:  # The tasks of a deleted object clean up.
-            self._run_ready(None)
+        self._run_ready()  # The tasks of a deleted object clean up.
 
     def _digest_states(self, batch: Batch, *, samples_all: bool) -> None:
         """Digest states after a slot. Now and then, also forget what was noted of objects that are gone."""
@@ -422,7 +425,7 @@ class StateMachine:
         if session is not None:
             state.sessions.note_entry(session, state.next_slot, entry.acks)
             if session.parked and entry.acks and self._cancellation.withdraw_given_up(session, entry.acks):
-                self._run_ready(None)
+                self._run_ready()
             if entry.seq in session.answers or entry.seq in session.parked:
                 self.outbox.reply_again(session, entry.seq)
                 return
@@ -476,25 +479,24 @@ class StateMachine:
                 self.outbox.reply_once(entry, value(None))
             if command.seen_slot == NO_SLOT_AFTER:  # Otherwise the process may be alive, and use its objects again.
                 self.deletion.end_process(command.session)
-            self._run_ready(None)
+            self._run_ready()
         elif needs_no_session and type(command) is Keep:
             self.deletion.update_handles(command)
             if entry.seq:
                 self.outbox.reply_once(entry, value(None))
-            self._run_ready(None)
+            self._run_ready()
         else:
             ended = self.state.ended_sessions
             refusal = refuse(ended.error(entry.session, entry.seq), was_idle=entry.session in ended.idle)
             self.outbox.reply_once(entry, refusal)
 
     def _execute(self, session: Session, entry: Entry, command: Command) -> None:
-        """Execute a command that is seen for the first time, and then the guarded calls that it has made ready."""
+        """Execute a command that is seen for the first time, and then the tasks that it has made ready."""
         state = self.state
         answer = None
         if getattr(command, "family_keys", None):
             command, answer = self._families.provide_objects(session, entry.seq, command)
-            if self._callbacks.ready:  # A constructor has started a task.
-                self._run_ready(None)
+            self._run_ready()  # A constructor may have started a task.
         if answer is None and state.quarantines.pending:
             answer = self._faults.intercept(entry, command)
         if answer is None:
@@ -510,20 +512,12 @@ class StateMachine:
                 self.outbox.reply_once(entry, answer)
         if session.ended_tasks and type(command) is Call:
             self._sessions.release_if_task_ended(session, entry.seq, Owner(session.id, command.owner).scope)
-        if self._callbacks.ready or state.guards.waiting:
-            self._run_ready(command.object_id if type(command) is Call else None)
+        self._run_ready()
 
-    def _run_ready(self, changed_id: int | None) -> None:
-        """Run the event loop's callbacks, and the waiting ``@when`` calls, until nothing is ready.
-
-        ``changed_id`` is the object that has changed, or None if any may have.
-        """
-        while True:
-            if self._callbacks.ready:
-                self._callbacks.run_ready()
-            self._guarded_calls.run_ready(changed_id)
-            if not self._callbacks.ready:
-                return
+    def _run_ready(self) -> None:
+        """Run the event loop's callbacks that are ready, before the next command (Rule R18)."""
+        if self._callbacks.ready:
+            self._callbacks.run_ready()
 
     # The handlers that no other part has.
 
@@ -676,6 +670,7 @@ class StateMachine:
         self._callbacks.ready = []
         if load:  # Only now, so that a user's ``__setstate__`` sees the snapshot's time.
             snapshot.load(state, self.effects, skip)
+        self._guarded = find_guarded(state.objects.by_id.values())
         applied = self.outbox.applied
         self._quarantines.report()
         applied.digests = [own.digests for own in state.checks.unchecked.values()]

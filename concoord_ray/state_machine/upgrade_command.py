@@ -11,12 +11,14 @@ from concoord_ray.protocol.commands import Upgrade
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.user_code_faults import THE_UPGRADE
 from concoord_ray.runtime.context import Effects
+from concoord_ray.runtime.former_guards import guard_error
 from concoord_ray.state_machine.async_calls import carry_over_tasks
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.object_deletion import Deletion
+from concoord_ray.state_machine.quarantine import find_guarded
 from concoord_ray.state_machine.quarantine_resume import Resumption
 from concoord_ray.state_machine.state import ReplicatedState
-from concoord_ray.state_machine.tables.answers import Answer, no_such_id, value
+from concoord_ray.state_machine.tables.answers import Answer, no_such_id, refuse, value
 from concoord_ray.state_machine.tables.upgrade import is_needed
 
 #: After the upgrade of a family, the replicas compare this many of its objects. The same code has migrated them all.
@@ -46,7 +48,11 @@ class Upgrades:
         records = self._state.keyed_objects.with_members(command.object_id)
         if not records:
             return no_such_id(command.object_id)
-        outdated = [record for record in records if is_needed(record, command)]
+        # An object with a guard can only go on with another class, even if that is one which it has had before.
+        guarded_ids = {record.info.object_id for record in find_guarded(records)}
+        outdated = [record for record in records if is_needed(record, command) or record.info.object_id in guarded_ids]
+        if outdated and (has_guard := guard_error(command.class_name, command.methods)) is not None:
+            return refuse(has_guard)
         is_other_python = not all(code.is_runnable for record in outdated for code in record.group.codes)
         # A fault that is blamed on the command's own object refuses the command, and quarantines nothing.
         with MARKER.blaming(records[0].info.family):

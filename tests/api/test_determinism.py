@@ -494,10 +494,6 @@ class Bank(Base):
     def of_class(cls) -> str:
         return f"{cls} {os.getcwd()}"
 
-    @concoord.when(lambda self: time.thread_time() > 1)
-    def guarded(self) -> None:
-        return None
-
     async def coroutine(self) -> None:
         return None
 
@@ -510,7 +506,6 @@ def test_all_code_that_a_method_reaches_is_read() -> None:
         "Bank.__init__": ["os.getpid()"],
         "Bank.begun": ["time.thread_time()"],
         "Bank.fixed": ["os.getcwdb()"],
-        "Bank.guarded": ["time.thread_time()"],
         "Bank.inherited": ["time.process_time()"],
         "Bank.now": ["time.process_time_ns()"],
         "Bank.of_class": ["os.getcwd()"],

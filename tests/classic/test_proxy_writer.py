@@ -241,7 +241,7 @@ HARMLESS = [
     "from collections.abc import Mapping\nimport typing as t\nx: t.Any = getattr(t, 'Any')",
     "lock.inspect(); job.types; job.platform",
     "import collections.abc as c, re\nx: c.Mapping = {'a.b': re.compile('.')}\ny = [re for re in x]",
-    "from concoord_ray import Counter, OutcomeUnknown, Timer, Typed, key, method, now, replicated, when",
+    "from concoord_ray import Counter, OutcomeUnknown, Timer, Typed, key, method, now, replicated, takes",
 ]
 
 

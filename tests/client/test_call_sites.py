@@ -129,17 +129,17 @@ def test_an_awaited_call_blocks_its_owner_only_if_no_other_task_runs_it() -> Non
 class Gate:
     def __init__(self) -> None:
         self.lock = DLock()
-        self.is_open = False
+        self.lock.acquire(blocking=False)
 
     def open(self) -> None:
-        self.is_open = True
+        self.lock.force_release()
 
-    @concoord.when(lambda self: self.is_open)
+    @concoord.takes
     def enter(self) -> Any:
         return self.lock.acquire()
 
 
-def test_a_guarded_method_of_a_users_class_keeps_its_line() -> None:
+def test_a_waiting_method_of_a_users_class_keeps_its_line() -> None:
     gate: Any = Gate.remote()  # type: ignore[attr-defined]
     ref = gate.enter.remote()
     called_at = line_above()

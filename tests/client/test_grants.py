@@ -20,7 +20,7 @@ from concoord_ray.objects.locks import Condition, Lock, RLock
 from concoord_ray.objects.semaphores import Semaphore
 from concoord_ray.objects.work_queue import WorkQueue, _TakenBack
 from concoord_ray.protocol.commands import About, BlockCalls, Construct, Delete
-from concoord_ray.runtime.methods import method_flags, takes, when
+from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations
 from tests.state_machine.log import calling
 from tests.support.local import LocalEnsemble, local_ensemble
@@ -128,18 +128,6 @@ def test_a_users_acquire_refuses_a_block_only_by_false(ensemble: LocalEnsemble) 
         run_block(closed, never)
     ensemble.settle()
     assert closed.count() == 0
-
-
-class Closed(Semaphore):
-    @when(lambda self: False)
-    @takes
-    def acquire(self, timeout: float | None = None) -> bool:  # type: ignore[override]
-        return True
-
-
-def test_the_timeout_of_a_block_also_limits_the_wait_for_a_guard(ensemble: LocalEnsemble) -> None:
-    with pytest.raises(CallTimeout):
-        run_block(ensemble.make(Closed).holding(timeout=0.01), never)
 
 
 @pytest.mark.thorough

@@ -16,7 +16,7 @@ from concoord_ray.coroutines import frames
 from concoord_ray.protocol.applied import TimerRaised
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import CallKey, Cancel, CloseSession, Construct, Delete, EndTask
-from concoord_ray.runtime.methods import readonly, takes, when
+from concoord_ray.runtime.methods import readonly, takes
 from concoord_ray.runtime.timer import call_later
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.answers import value
@@ -44,10 +44,6 @@ class Gate:
     @takes
     async def take(self) -> str:
         return await self.enter("taker")
-
-    @when(lambda self: "passed a" in self.notes)
-    async def follow(self) -> int:
-        return await self.queue.get()
 
     async def get(self) -> int:
         return await asyncio.wait_for(self.queue.get(), 5)
@@ -181,14 +177,6 @@ def test_a_call_outlives_its_caller_unless_it_takes(client: Client, gate: int, e
     other.send(ending)
     client.call(gate, "open")
     assert client.call(gate, "state")[0] == ["came a", "came taker", "cancelled taker", "passed a"]
-
-
-def test_guards_and_tasks_wake_each_other(client: Client, gate: int) -> None:
-    client.call(gate, "put", 7)
-    client.park(gate, "follow")
-    client.park(gate, "enter", "a")
-    client.call(gate, "open_later")
-    assert results(client.log.pass_time(1)) == ["a", 7]
 
 
 @pytest.mark.thorough

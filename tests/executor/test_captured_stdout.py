@@ -37,7 +37,7 @@ from tests.support.members import NO_ELECTION, PATIENCE_S, Members, members
 class Talker:
     def __init__(self, greeting: str = "") -> None:
         self.event = DEvent()
-        self.is_open = False
+        self.opened = asyncio.Event()
         if greeting:
             print(greeting)
 
@@ -79,13 +79,13 @@ class Talker:
         print("begins to wait")
         return self.event.wait()
 
-    @concoord.when(lambda self: self.is_open)
-    def enter(self) -> None:
+    async def enter(self) -> None:
+        await self.opened.wait()
         print("has entered")
 
     def open(self) -> None:
         print("opens")
-        self.is_open = True
+        self.opened.set()
         self.event.set()
 
 

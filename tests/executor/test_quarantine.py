@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import ctypes
 import functools
@@ -28,7 +29,7 @@ from concoord_ray.protocol.commands import Delete, DescribeObject, DiscardCalls,
 from concoord_ray.roles import executor_process
 from concoord_ray.roles.memory_monitor import MemoryUse
 from concoord_ray.roles.memory_monitor import memory_use as real_memory_use
-from concoord_ray.runtime.methods import readonly, when
+from concoord_ray.runtime.methods import readonly
 from concoord_ray.state_machine.tables.quarantine_cases import QuarantineState
 from tests.integration.waiting import until
 from tests.state_machine.log import Handle, calling, creation, upgrading
@@ -81,9 +82,6 @@ class Buggy:
 
     def arm(self, where: str, bug: str = "crash") -> None:
         self.bugs[where] = bug
-
-    @when(lambda self: strike(self.bugs.get("guard", "")))
-    def wait(self) -> None: ...
 
     def litter(self) -> None:
         """Leave a cycle with a deadly finalizer to the garbage collector."""
@@ -286,11 +284,23 @@ def test_a_constructor_that_crashes_creates_nothing(here: Members) -> None:
         here.client.call(Lookup("never"), readonly=True)
 
 
-def test_a_guard_that_crashes_fails_its_waiter(here: Members) -> None:
-    bad = here.create(Buggy).object_id
+class Trap:
+    def __init__(self) -> None:
+        self.armed = asyncio.Event()
+
+    async def wait(self) -> None:
+        await self.armed.wait()
+        strike("crash")
+
+    def arm(self) -> None:
+        self.armed.set()
+
+
+def test_a_woken_call_that_crashes_fails_with_the_call_that_has_woken_it(here: Members) -> None:
+    bad = here.create(Trap).object_id
     waiter = here.client.submit(calling(bad, "wait"))
-    for each in (here.client.submit(calling(bad, "arm", "guard")), waiter):
-        with pytest.raises(Quarantined, match=r"the guard of Buggy\.wait crashed"):
+    for each in (here.client.submit(calling(bad, "arm")), waiter):
+        with pytest.raises(Quarantined, match=r"Trap\.wait crashed"):
             each.result(PATIENCE_S)
 
 

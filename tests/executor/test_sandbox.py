@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime as dt
 import hashlib
 import importlib
@@ -239,20 +240,23 @@ class Drawing:
 class Diary:
     def __init__(self) -> None:
         self.pages = [drawn()]
+        self.is_long = asyncio.Event()
         self.generators: list[Any] = [random.Random(), np.random.default_rng(), vars(np.random.mtrand)["_rand"], random]
         self.generators.append(random.SystemRandom())
         self.clocks: list[Any] = [time.time, dt.datetime.now, monotonic]
 
     def write(self, *given: list[Any]) -> list[Any]:
         self.pages += [*given, drawn(), [float(each.random()) for each in self.generators]]
+        if len(self.pages) > 3:
+            self.is_long.set()
         return [str(clock()) for clock in self.clocks]
 
     def write_later(self) -> None:
         concoord.call_later(1, self.write)
         concoord.call_later(1, self.write)
 
-    @concoord.when(lambda self: len(self.pages) > 3 + random.random() + np.random.rand() * 0.1)
-    def write_when_long(self) -> None:
+    async def write_when_long(self) -> None:
+        await self.is_long.wait()
         self.write()
 
     def all(self) -> list[list[Any]]:
@@ -264,7 +268,7 @@ class Diary:
 
 
 @pytest.mark.thorough
-def test_constructors_arguments_guards_timers_and_migrations_draw_from_the_log() -> None:
+def test_constructors_arguments_tasks_timers_and_migrations_draw_from_the_log() -> None:
     log = SandboxedLog()
     client = log.open()
     diary = client.create(Diary)

@@ -25,7 +25,7 @@ from concoord_ray.protocol.reports import decode_report
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.user_code_faults import RAISES_IN_REPLAY
 from concoord_ray.roles.replay import replay
-from concoord_ray.runtime.methods import readonly, when
+from concoord_ray.runtime.methods import readonly
 from concoord_ray.runtime.timer import call_later
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.executor.test_quarantine import QUICK, call, leader_of, others_unharmed, quarantined
@@ -77,8 +77,9 @@ class Pids:
     def store_in(self, other: Any) -> None:
         other["pid"] = os.getpid()
 
-    @when(lambda self: self.pids)
-    def wait(self) -> int:
+    async def wait(self) -> int:
+        while not self.pids:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
         return self.take()
 
     def grow(self) -> None:
@@ -385,7 +386,7 @@ def test_a_state_larger_than_a_frame_is_copied_while_other_calls_go_on(here: Mem
     assert [each[:5] for each in stored_by_each(here, pids)] == [told] * 2
 
 
-def test_timers_guards_and_keys_agree_with_a_leader_that_dies_at_once() -> None:
+def test_timers_tasks_and_keys_agree_with_a_leader_that_dies_at_once() -> None:
     with members(replicas=3, **QUICK) as here, others_unharmed(here):
         pids = create(here, by_state=True)
         waiting, keyed = (

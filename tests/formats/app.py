@@ -1,4 +1,7 @@
-"""The application whose objects are in the golden files. Do not change its classes: the files have them as they are."""
+"""The application whose objects are in the golden files. Do not change its classes: the files have them as they are.
+
+In the files of release 0.6.0, ``Jobs`` also has a method ``wait`` with a ``@when`` guard, for which a call waits.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from typing import Any
 
 import ray
 
-from concoord_ray import key, now, when
+from concoord_ray import key, now
 from concoord_ray.threadingobject import DLock
 
 MISSING = object()
@@ -53,10 +56,6 @@ class Jobs:
 
     def acquire(self) -> bool:
         return self.lock.acquire()
-
-    @when(lambda self: len(self.states) > 3)
-    def wait(self) -> int:
-        return len(self.states)
 
 
 class Boss:

@@ -55,7 +55,6 @@ class Sums:
     def double(self, n): return 2 * n
     @functools.cached_property
     def one(self): return 1
-    @concoord.when(lambda self: True)
     def add(self, n): return self.double(n) + self.one
 sys.stdout.buffer.write(cloudpickle.dumps((Sums, Sums.options(name="other"))))
 """

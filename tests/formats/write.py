@@ -138,7 +138,6 @@ def first_half() -> tuple[Client, dict[str, int]]:
     for name in ("Map", "AtomicLong", "AtomicReference"):
         holder.call(ids[name], "version", reader="a watch")
     holder.call(ids["jobs"], "acquire")
-    waiter.park(ids["jobs"], "wait")
     _use_format_2(log.open())
     _use_format_3(log.open())
     _use_format_4(log.open())

@@ -25,19 +25,23 @@ class Overdrawn(Exception):
 class Account(concoord.Typed):
     def __init__(self, balance: int = 0) -> None:
         self.balance, self.lock = balance, concoord.Lock()
+        self.changed = asyncio.Event()
 
     def add(self, amount: int) -> dict[str, Any]:
         if self.balance + amount < 0:
             raise Overdrawn(amount)
         self.balance += amount
+        self.changed.set()
         return {"balance": self.balance, "account": self}
 
     @concoord.readonly
     def read(self) -> int:
         return self.balance
 
-    @concoord.when(lambda self, least: self.balance >= least)
-    def reach(self, least: int) -> int:
+    async def reach(self, least: int) -> int:
+        while self.balance < least:
+            self.changed.clear()
+            await self.changed.wait()
         return self.balance
 
 

@@ -287,6 +287,55 @@ def check_the_loop_goes_on() -> None:
     assert topic.all_heard() == ["first", "second"]
 
 
+class Shelf:
+    """The class that replaces the one of ``guarded_shelf``."""
+
+    items: list[str]
+    changed: asyncio.Condition
+
+    async def put(self, item: str) -> None:
+        async with self.changed:
+            self.items.append(item)
+            self.changed.notify_all()
+
+    @concoord.takes
+    async def take(self, n: int) -> list[str]:
+        async with self.changed:
+            await self.changed.wait_for(lambda: len(self.items) >= n)
+            return [self.items.pop(0) for _ in range(n)]
+
+
+def guarded_shelf(name: str) -> Any:
+    """Create an object with a guard, which only the last release can do."""
+
+    class GuardedShelf:
+        def __init__(self) -> None:
+            self.items = ["old"]
+
+        @concoord.when(lambda self, n: len(self.items) >= n)  # type: ignore[untyped-decorator]
+        def take(self, n: int) -> list[str]:
+            return [self.items.pop(0) for _ in range(n)]
+
+    return concoord.replicated(name=name)(GuardedShelf).remote()
+
+
+def wait_for_a_guard(name: str) -> None:
+    kept["taking"] = guarded_shelf(name).take.remote(2)
+    until(lambda: concoord.inspect(name).use.n_waiting == 1)
+
+
+def replace_the_guard(name: str) -> None:
+    concoord.upgrade(name, Shelf, lambda shelf: setattr(shelf, "changed", asyncio.Condition()))
+
+
+def call(name: str, method: str, *arguments: Any) -> Any:
+    return ray.get(getattr(concoord.get(name), method).remote(*arguments), timeout=PATIENCE_S)
+
+
+def taken() -> Any:
+    return ray.get(kept.pop("taking"), timeout=PATIENCE_S)
+
+
 def take_token() -> int:
     """Enter the lock, and stay in it."""
     kept["fenced"] = named(concoord.Lock, "fenced")

@@ -11,7 +11,7 @@ from concoord_ray import Change, IdempotencyError
 from concoord_ray.objects import Map, Set, values
 from concoord_ray.protocol.applied import TimerRaised
 from concoord_ray.protocol.commands import CallKey, CloseSession
-from concoord_ray.runtime.methods import readonly, when
+from concoord_ray.runtime.methods import blocking, readonly
 from concoord_ray.runtime.timer import call_later
 from tests.objects.calls import RestoredStory, Story
 from tests.state_machine.log import Handle, Log, calling, error
@@ -107,16 +107,20 @@ class Registry:
     def sneak_in(self) -> None:
         self.join("a read")
 
-    @when(lambda self: not len(self.servers))
-    def wait_until_empty(self) -> str:
-        return "empty"
+    @blocking
+    def next_change(self) -> Any:
+        return self.servers.changes(self.servers.version(), None)
+
+    def count(self) -> int:
+        return len(self.servers)
 
 
 def test_a_map_in_a_users_class_has_the_methods_caller_as_its_writer() -> None:
     story = RestoredStory(Registry)
     story.call("server", "join", "a")
-    story.waits("router", "wait_until_empty")
-    assert story.ends("server") == {"router": "empty"}
+    story.waits("router", "next_change")
+    assert [change.key for change in story.ends("server")["router"]] == ["a"]
+    assert story.call("router", "count") == 0
 
 
 def test_a_timer_a_read_and_an_idempotent_call_write_no_ephemeral_item() -> None:
@@ -128,7 +132,7 @@ def test_a_timer_a_read_and_an_idempotent_call_write_no_ephemeral_item() -> None
     assert isinstance(error(client.read(story.object_id, "sneak_in")), TypeError)
     with_key = replace(calling(story.object_id, "join", "a"), key=CallKey("once", b""))
     assert isinstance(error(client.ask(with_key)), IdempotencyError)
-    assert story.call("router", "wait_until_empty") == "empty"
+    assert story.call("router", "count") == 0
     story.call("server", "join", "a")
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import queue
 import random
 from fractions import Fraction
@@ -11,7 +12,7 @@ import pytest
 from concoord_ray.errors import ShutDown
 from concoord_ray.objects import LifoQueue, PriorityQueue, Queue
 from concoord_ray.pickling.opaque_values import make_opaque
-from concoord_ray.runtime.methods import blocking, method_flags, readonly, when
+from concoord_ray.runtime.methods import blocking, method_flags, readonly
 from concoord_ray.threadingobject import DQueue
 from tests.objects.calls import Story
 
@@ -220,8 +221,8 @@ class Jobs:
         self._queue.put(job)
         self._count += 1
 
-    @when(lambda self: True)
-    def submit_guarded(self, job: str) -> None:
+    async def submit_async(self, job: str) -> None:
+        await asyncio.gather()
         self.submit(job)
 
     @blocking
@@ -235,7 +236,7 @@ class Jobs:
 
 def test_cancelling_a_method_that_also_changes_other_state_undoes_nothing() -> None:
     story = Story(Jobs)
-    for count, method in enumerate(("submit", "submit_guarded"), 1):
+    for count, method in enumerate(("submit", "submit_async"), 1):
         story.does("a", method, "job")
         story.cancel("a")
         assert story.read("counts") == (count, count)

@@ -6,6 +6,7 @@ and end of a session must be the same.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import gc
 import random
@@ -36,10 +37,10 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.runtime.context import CallContext, Primitive, entered
+from concoord_ray.runtime.methods import takes
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.answers import Answer
-from tests.runtime.test_guards import Buffer, Feeder
 from tests.state_machine.log import SECOND_NS, Handle, calling, creation, describe, for_good
 
 SLOTS = 120
@@ -145,6 +146,40 @@ class NumberedWork(WorkQueue[Any]):
         return super()._find([*self._in_flight, "over", "over"][delivery])
 
 
+class Buffer:
+    """A user's bounded buffer."""
+
+    def __init__(self, capacity: int) -> None:
+        self.items: list[Any] = []
+        self.capacity = capacity
+        self.changed = asyncio.Condition()
+
+    @takes
+    async def put(self, item: Any) -> None:
+        async with self.changed:
+            await self.changed.wait_for(lambda: len(self.items) < self.capacity)
+            self.items.append(item)
+            self.changed.notify_all()
+
+    @takes
+    async def take(self, n: int) -> list[Any]:
+        async with self.changed:
+            await self.changed.wait_for(lambda: len(self.items) >= n)
+            self.changed.notify_all()
+            return [self.items.pop(0) for _ in range(n)]
+
+
+class Feeder:
+    """Fills the buffer among its arguments, or else the one that its constructor got."""
+
+    def __init__(self, kept: Buffer) -> None:
+        self.kept = kept
+
+    @takes
+    async def feed(self, item: Any, buffer: Buffer | None = None) -> None:
+        await (buffer or self.kept).put(item)
+
+
 FAMILIES = {
     "lock": Family(((objects.Lock,),), _mutex(1)),
     "rlock": Family(((objects.RLock,),), _mutex(1)),
@@ -210,13 +245,13 @@ FAMILIES = {
             Use(1, "candidates"),
         ),
     ),
-    "guards": Family(
+    "async": Family(
         ((Buffer, 2), (Feeder, Handle(1)), (Buffer, 1)),
         (
             *(Use(at, "put", lambda rng: {"item": rng.random()}, 3) for at in (1, 3)),
-            *(Use(at, method) for at in (1, 3) for method in ("take", "take", "take_two", "half_blunder")),
-            Use(2, "feed_kept", lambda rng: {"item": "kept"}),
-            Use(2, "feed", lambda rng: {"buffer": Handle(3), "item": "given"}),
+            *(Use(at, "take", lambda rng: {"n": rng.choice((1, 1, 2))}, 3) for at in (1, 3)),
+            Use(2, "feed", lambda _: {"item": "kept"}),
+            Use(2, "feed", lambda _: {"item": "given", "buffer": Handle(3)}),
         ),
     ),
     "counter": Family(((objects.Counter, 5),), (Use(1, "increment"), Use(1, "decrement", _number("by", 3)))),
@@ -362,7 +397,7 @@ def test_an_object_keeps_nothing_about_callers_that_have_long_ended(name: str) -
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("name", [name for name in FAMILIES if name not in ("guards", "counter")])
+@pytest.mark.parametrize("name", [name for name in FAMILIES if name not in ("async", "counter")])
 def test_no_method_changes_a_primitive_in_a_read(name: str) -> None:
     """A user's ``@readonly`` method may call any of them, and runs on one replica alone."""
     log, executor = RandomLog(FAMILIES[name], f"{name}/reads"), StateMachine("here")

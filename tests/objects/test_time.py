@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import gc
 import itertools
@@ -28,6 +29,7 @@ from tests.support.members import NO_ELECTION, PATIENCE_S, members
 class Clock:
     def __init__(self, *_: Any) -> None:
         self.ticks = 0
+        self.ticked = asyncio.Event()
 
     def start(self, every_s: float, step: Any = 1) -> None:
         self.timer = concoord.call_later(every_s, self._tick, every_s, step)
@@ -37,14 +39,17 @@ class Clock:
 
     def _tick(self, every_s: float, step: Any) -> None:
         self.ticks += step
+        self.ticked.set()
         self.start(every_s)
 
-    @concoord.when(lambda self, ticks: self.ticks >= ticks)
-    def reached(self, ticks: int) -> int:
+    async def reached(self, ticks: int) -> int:
+        while self.ticks < ticks:
+            self.ticked.clear()
+            await self.ticked.wait()
         return self.ticks
 
 
-def test_a_timer_runs_once_when_it_is_due_and_wakes_guarded_calls() -> None:
+def test_a_timer_runs_once_when_it_is_due_and_wakes_waiting_calls() -> None:
     story = RestoredStory(Clock)
     story.call("a", "start", 10)
     story.waits("b", "reached", 2)
@@ -115,6 +120,7 @@ def test_a_timer_does_not_keep_a_deleted_object_in_memory() -> None:
 class Careless(Clock):
     def _tick(self, every_s: float, step: Any) -> None:
         self.ticks += 1
+        self.ticked.set()
         if self.ticks < 3:
             self.start(every_s, step)
         raise step
@@ -169,10 +175,12 @@ def test_a_timer_belongs_to_the_object_whose_method_it_calls() -> None:
 
 class Renamed:
     ticks: int
+    ticked: asyncio.Event
     reached = Clock.reached
 
     def _tock(self) -> None:
         self.ticks += 100
+        self.ticked.set()
 
 
 class Narrowed(Renamed):

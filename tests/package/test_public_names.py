@@ -47,7 +47,7 @@ def test_ray_is_not_imported_before_it_is_needed() -> None:
     script = """
 import sys
 import concoord_ray as concoord
-from concoord_ray import ConcoordError, now, when
+from concoord_ray import ConcoordError, now, takes
 import concoord_ray.classic.proxy
 print("ray" in sys.modules)
 concoord.Lock

@@ -6,13 +6,13 @@ Tests ship it by value to processes that cannot import it.
 from __future__ import annotations
 
 import abc
+import asyncio
 import enum
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from concoord_ray.runtime.context import now, random
-from concoord_ray.runtime.methods import when
 from concoord_ray.threadingobject import DLock
 
 MISSING = object()
@@ -102,6 +102,7 @@ class Shop:
         self.lock: DLock = DLock() if other is None else other.lock
         self.items: list[Item] = [] if other is None else other.items
         self.by_key: dict[Key, Item] = {} if other is None else other.by_key
+        self.is_stocked: asyncio.Event = asyncio.Event() if other is None else other.is_stocked
         self.rights = Right.READ | Right.WRITE
         self.clerk = Shop.Clerk("Ann")
         self.box: Box[Shape] = Box(Square(3))
@@ -116,14 +117,16 @@ class Shop:
         self.items.append(item)
         self.by_key[Key(Place(len(self.items), name), colour)] = item
         ORDERS_SEEN.append(name)
+        if len(self.items) >= 3:
+            self.is_stocked.set()
         return len(self.items)
 
     def is_item(self, item: Any) -> bool:
         """Tell whether an argument is of the class that methods use."""
         return type(item) is Item and type(self.items[0]) is Item
 
-    @when(lambda self: len(self.items) >= 3)
-    def sell(self) -> str:
+    async def sell(self) -> str:
+        await self.is_stocked.wait()
         return f"{self.items.pop(0).name} {self.dice.random()}"
 
     def fail(self) -> None:

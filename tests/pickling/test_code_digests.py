@@ -495,7 +495,7 @@ def test_a_memory_error_is_raised_only_without_free_memory(monkeypatch: pytest.M
 
 
 def _busy() -> tuple[Log, Client, int, int]:
-    """Return a log with sessions, a held lock, and calls that wait for it, for guards and for timeouts."""
+    """Return a log with sessions, a held lock, and calls that wait for it, for a queue and for timeouts."""
     log = Log()
     holder, waiter = log.open(), log.open()
     lock, queue = holder.create(Lock, name="lock"), holder.create(Queue, 1)

@@ -52,7 +52,7 @@ class Shop:
     def doubled(self, price: Decimal) -> Decimal:
         return 2 * price
 
-    @concoord.when(lambda self, least: len(self.items) >= least)
+    @concoord.takes
     def take(self, least: Decimal, like: Shop | None = None) -> Pair:
         return Pair(self.last(), None)
 

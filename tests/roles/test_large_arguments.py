@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import tracemalloc
 from typing import Any
@@ -17,7 +18,7 @@ from concoord_ray.protocol.commands import LARGE_BYTES, Entry, Resume, encode_me
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.roles.wire import WireMessage, encode, from_attached, to_payload
-from concoord_ray.runtime.methods import readonly, when
+from concoord_ray.runtime.methods import readonly
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.state_machine.log import Log, calling, refused, result
 from tests.state_machine.restored import RestoredLog
@@ -29,17 +30,19 @@ VALUE = bytes(range(256)) * (LARGE_BYTES // 256 + 1)
 class Model:
     def __init__(self) -> None:
         self.weights: Any = None
+        self.has_weights = asyncio.Event()
 
     def put(self, weights: Any) -> None:
         weights += 1  # In place, so it must be writable.
         self.weights = weights
+        self.has_weights.set()
 
     @readonly
     def distance(self, other: Any) -> float:
         return float(abs(self.weights - other).sum())
 
-    @when(lambda self, other: self.weights is not None and len(self.weights) == len(other))
-    def later(self, other: Any) -> float:
+    async def later(self, other: Any) -> float:
+        await self.has_weights.wait()
         return self.distance(other)
 
     def size(self, data: Any) -> tuple[str, int]:
@@ -83,7 +86,7 @@ def test_every_replica_gets_a_writable_array_of_its_own() -> None:
             assert (instance.weights == weights + 1).all()
 
 
-def test_a_large_call_that_waits_for_its_guard_is_in_snapshots() -> None:
+def test_a_large_call_that_waits_is_in_snapshots() -> None:
     log, weights = RestoredLog(), np.arange(100_000.0)
     waiter, writer = log.open(), log.open()
     model = writer.create(Model)

@@ -23,7 +23,6 @@ from concoord_ray.protocol.commands import CallKey, Delete
 from concoord_ray.roles.limit_warnings import limit_warnings
 from concoord_ray.roles.member_directory import MemberReport
 from concoord_ray.roles.metric_definitions import CERTIFICATE_LIFE, LIMIT_USED, Meter
-from concoord_ray.runtime.methods import when
 from tests.integration.waiting import until
 from tests.state_machine.log import Log, calling
 from tests.support import certificates
@@ -45,7 +44,7 @@ def test_the_state_machine_measures_each_of_its_limits() -> None:
     usage = log.machines[0].usage()
     used = {name: round(share * getattr(config, name)) for name, share in usage.at(log.time_ns).items()}
     assert 10_000 < used.pop("max_unacknowledged_bytes") < 20_000, "the limit is for one process"
-    counts = {"objects": 2, "idempotency_keys": 1, "parked_calls": 3, "guard_conditions": 0, "sessions": 2}
+    counts = {"objects": 2, "idempotency_keys": 1, "parked_calls": 3, "sessions": 2}
     assert used == {f"max_{name}": count for name, count in counts.items()}
     assert usage.at(log.time_ns + 86_400 * 10**9)["max_idempotency_keys"] == 0, "keys expire without a call"
 
@@ -69,19 +68,6 @@ def test_the_status_warns_from_four_fifths_of_a_limit_and_stays_ready() -> None:
         assert len(limit_warnings([full], here.config)) == len(report.limits) == 12, "each has its remedy"
         here.client.call(Delete(created[0].object_id))
         until(lambda: not status().warnings)
-
-
-class Gate:
-    @when(lambda self, key: False)
-    def enter(self, key: int) -> None: ...
-
-
-def test_the_conditions_that_calls_wait_for_are_counted() -> None:
-    client = Log().open()
-    gate = client.create(Gate)
-    for key in (1, 2, 2):
-        client.park(gate, "enter", key)
-    assert client.log.machines[0].usage().shares["max_guard_conditions"] == 2 / Config.max_guard_conditions
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -9,7 +10,6 @@ import pytest
 from concoord_ray.pickling.code_digests import digest
 from concoord_ray.pickling.exceptions import decode_exception, encode_exception
 from concoord_ray.runtime import stack_and_memory_limits
-from concoord_ray.runtime.methods import when
 from tests.state_machine.log import Client, calling, error, no_handles
 
 
@@ -46,23 +46,20 @@ class Failing:
 
 
 class Glutton:
-    """Its guard raises MemoryError once it is hungry."""
+    """Its waiting call raises MemoryError once it is hungry."""
 
     def __init__(self) -> None:
-        self.is_hungry = False
+        self.is_hungry = asyncio.Event()
 
-    @when(lambda self: self.ask_for_more() if self.is_hungry else False)
-    def eat(self) -> None:
-        raise AssertionError("its guard never holds")
-
-    def ask_for_more(self) -> None:
+    async def eat(self) -> None:
+        await self.is_hungry.wait()
         raise MemoryError("more than any machine has")
 
     def grow_hungry(self) -> None:
-        self.is_hungry = True
+        self.is_hungry.set()
 
 
-def test_a_memory_error_of_a_guard_goes_to_the_waiting_callers(client: Client) -> None:
+def test_a_memory_error_of_a_woken_call_goes_to_its_caller(client: Client) -> None:
     glutton = client.create(Glutton)
     waiting = client.park(glutton, "eat")
     (told,) = [reply for reply in client.send(calling(glutton, "grow_hungry")) if reply.seq == waiting]
@@ -103,7 +100,7 @@ def test_a_replica_without_free_memory_stops_when_it_encodes_a_reply(
         client.ask(calling(failing, method))
 
 
-def test_a_replica_without_free_memory_stops_when_it_evaluates_a_guard(
+def test_a_replica_without_free_memory_stops_when_it_wakes_a_call(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     glutton = client.create(Glutton)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -9,7 +10,7 @@ import pytest
 from concoord_ray import objects
 from concoord_ray.objects import Condition, Event, Lock, Map, Queue, RateLimiter, Semaphore
 from concoord_ray.protocol.commands import About, ObjectInfo
-from concoord_ray.runtime.methods import blocking, method_flags, when
+from concoord_ray.runtime.methods import blocking, method_flags
 from concoord_ray.runtime.signatures import wait_parameters
 from concoord_ray.runtime.wait_limits import longest_wait_s
 
@@ -18,8 +19,8 @@ class Gate:
     @blocking
     def enter(self, who: str, timeout: float = 5) -> None: ...
 
-    @when(lambda self: True)
-    def lease(self, timeout: float) -> None: ...
+    async def lease(self, timeout: float) -> None:
+        await asyncio.sleep(timeout)
 
     def configure(self, timeout: float) -> None: ...
 

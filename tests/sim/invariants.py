@@ -707,18 +707,12 @@ class OnlySilentReplicasAreRemoved:
 
 
 class NoLostWakeups:
-    """No call waits for something that is available, nor for a guard that holds; permits are conserved."""
+    """No call waits for something that is available, and permits are conserved."""
 
     def check(self, by: Member, executor: StateMachine) -> None:
-        guards = executor.state.guards
         for record in executor.objects.by_id.values():
             if record.group.frozen is not None:
                 continue
-            with guards._reading(record):
-                for waiter in (each for queue in record.guards._queues.values() for each in queue):
-                    call = waiter.note.call
-                    if guards._guard_holds(record, call, []):
-                        raise Broken(self, f"{by}, slot {executor.next_slot - 1}: {call.method} waits, and may run")
             for primitive in (record.instance, *vars(record.instance).values()):
                 if isinstance(primitive, Primitive):
                     fault = self._fault(primitive)

@@ -9,7 +9,7 @@ from concoord_ray.objects import CountDownLatch, Lock, RWLock
 from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.family_keys import split_name
-from concoord_ray.runtime.methods import when
+from concoord_ray.runtime.methods import takes
 from tests.sim.threading_workload import CAPACITY, Buffer
 from tests.sim.workload import Ask, EndSession, Lost, Script, Scripts, Sleep
 from tests.state_machine.log import Handle
@@ -23,11 +23,14 @@ KEYED = ("users[0]", "users[1]", "users[2]")
 class Store(Buffer):
     """A buffer of which several items can be taken at once."""
 
-    @when(lambda self, n: len(self._items) >= n)
-    def take_many(self, n: int) -> tuple[Any, ...]:
-        taken = tuple(self._items[:n])
-        del self._items[:n]
-        return taken
+    @takes
+    async def take_many(self, n: int) -> tuple[Any, ...]:
+        async with self._changed:
+            await self._changed.wait_for(lambda: len(self._items) >= n)
+            taken = tuple(self._items[:n])
+            del self._items[:n]
+            self._changed.notify_all()
+            return taken
 
 
 class LockScripts(Scripts):

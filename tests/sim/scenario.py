@@ -36,7 +36,7 @@ class Kind(Enum):
     FULL = "full"
     #: FULL with clients that use the whole threading family.
     THREADING = "threading"
-    #: THREADING with several locks at once, read-write locks, latches, and guards that see arguments.
+    #: THREADING with several locks at once, read-write locks, latches, and a buffer that gives several items.
     LOCKS = "locks"
     #: FULL with clients that take permits and jobs, and make new ones.
     GRANTS = "grants"

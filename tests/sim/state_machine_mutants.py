@@ -14,7 +14,6 @@ from concoord_ray.objects import locks
 from concoord_ray.objects.held_permits import Holdings, OutstandingGrant
 from concoord_ray.objects.locks import _LockRequest
 from concoord_ray.protocol.applied import RepliesHeld
-from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.intervals import Intervals
 from concoord_ray.replication.quarantine_proposals import QuarantineProposer
@@ -23,7 +22,6 @@ from concoord_ray.replication.replica_core import ReplicaCore
 from concoord_ray.replication.uncommitted_copies import Copies
 from concoord_ray.roles.supervisor import Supervisor
 from concoord_ray.runtime.context import Waiter, current, entered
-from concoord_ray.runtime.guards import GuardInputs, GuardQueue
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
 from concoord_ray.state_machine import (
     comparison_schedule,
@@ -34,7 +32,6 @@ from concoord_ray.state_machine.cancellation import Cancellation
 from concoord_ray.state_machine.comparison_schedule import ComparisonSchedule
 from concoord_ray.state_machine.divergence_checks import DivergenceChecks
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
-from concoord_ray.state_machine.guarded_calls import GuardedCalls
 from concoord_ray.state_machine.idle_keys import IdleKeys
 from concoord_ray.state_machine.parked_calls import ParkedCalls
 from concoord_ray.state_machine.quarantine import CannotExecute
@@ -42,7 +39,6 @@ from concoord_ray.state_machine.replication_by_state import StateCopies
 from concoord_ray.state_machine.session_lifecycle import SessionLifecycle
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables import replication_modes
-from concoord_ray.state_machine.tables.guard_evaluation import GuardEvaluator
 from concoord_ray.state_machine.tables.idempotency_keys import KeyTable, WaitingKeys
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.sessions import EndedSessions
@@ -252,19 +248,7 @@ def _tells_no_watcher(self: DLock, taken: Any) -> None:
     """A call that awaits the loss of a lock is never answered."""
 
 
-@mutant(GuardEvaluator, "_guard_holds", Kind.THREADING, "Linearizable", seeds=50)
-def _ignores_the_guard(self: GuardEvaluator, record: Any, call: Any, given: Any) -> bool:
-    """A guarded call ignores its guard."""
-    return True
-
-
-@mutant(GuardedCalls, "_wake", Kind.THREADING, "Liveness KeyError ExactlyOnce Linearizable", seeds=50)
-def _stays_in_the_queue(self: Any, waiter: Any) -> Any:
-    """A guarded call stays in the wait queue after it has run."""
-    return self._effects.own_context()
-
-
-# Several locks, keys, latches and guards.
+# Several locks, keys and latches.
 
 
 @mutant(Tasks, "_gone", Kind.ASYNC, "Linearizable", seeds=20)
@@ -327,12 +311,6 @@ def _sets_any_time(self: DCountDownLatch, count: int) -> bool:
     """A latch can be reset before it opens."""
     was_open, self._count = self._count == 0, count
     return was_open
-
-
-@mutant(GuardQueue, "condition", Kind.LOCKS, "NoLostWakeups Linearizable", seeds=100)
-def _for_any_arguments(self: GuardQueue, call: Call, *, sees_arguments: bool) -> GuardInputs:
-    """A guard's result is reused for calls with other arguments."""
-    return GuardInputs(call.method)
 
 
 # Permits and jobs.

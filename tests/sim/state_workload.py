@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.protocol.commands import About, Call, CallKey
 from concoord_ray.runtime.context import current
-from concoord_ray.runtime.methods import blocking, readonly, when
+from concoord_ray.runtime.methods import blocking, readonly
 from concoord_ray.runtime.timer import call_later
 from concoord_ray.threadingobject import DQueue
 from tests.sim.bugs_workload import BugScripts
@@ -36,7 +36,6 @@ class Lottery:
     def __init__(self) -> None:
         self._journal = [f"began~{chance(100)}"]
         self._prizes: Any = DQueue()
-        self._is_open = False
 
     def draw(self, entry: str) -> str:
         told = self._note(entry)
@@ -50,12 +49,10 @@ class Lottery:
 
     def _note(self, entry: str) -> str:
         self._journal.append(f"{entry}~{chance(100)}")
-        self._is_open = not chance(3)
         if not chance(3):
             self._prizes.put(receipt(self._journal))
         return receipt(self._journal)
 
-    @when(lambda self: self._is_open)
     def enter(self, entry: str) -> str:
         return self._note(entry)
 

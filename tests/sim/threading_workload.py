@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from functools import cached_property
 from typing import Any
@@ -12,7 +13,7 @@ from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.protocol.callers import IN_TASK
 from concoord_ray.protocol.commands import Call, EndTask
 from concoord_ray.protocol.deliveries import Delivery
-from concoord_ray.runtime.methods import when
+from concoord_ray.runtime.methods import takes
 from tests.objects.counted import Signals
 from tests.sim.call_history import Raised
 from tests.sim.invariants import Broken
@@ -23,19 +24,26 @@ CAPACITY = 2
 
 
 class Buffer:
-    """A bounded buffer of guarded methods."""
+    """A bounded buffer that waits for a condition. A call that is not answered has had no effect."""
 
     def __init__(self, capacity: int) -> None:
         self._items: list[Any] = []
         self._capacity = capacity
+        self._changed = asyncio.Condition()
 
-    @when(lambda self: len(self._items) < self._capacity)
-    def put(self, item: Any) -> None:
-        self._items.append(item)
+    @takes
+    async def put(self, item: Any) -> None:
+        async with self._changed:
+            await self._changed.wait_for(lambda: len(self._items) < self._capacity)
+            self._items.append(item)
+            self._changed.notify_all()
 
-    @when(lambda self: self._items)
-    def take(self) -> Any:
-        return self._items.pop(0)
+    @takes
+    async def take(self) -> Any:
+        async with self._changed:
+            await self._changed.wait_for(lambda: self._items)
+            self._changed.notify_all()
+            return self._items.pop(0)
 
 
 class BehavesLikeThreading:

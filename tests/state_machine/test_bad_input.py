@@ -6,6 +6,7 @@ goes on.
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import subprocess
 import sys
@@ -25,7 +26,6 @@ from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Outcome
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.user_code_faults import FaultKind
-from concoord_ray.runtime.methods import when
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.state_machine.log import Client, Log, calling, creation, error, no_handles
 
@@ -370,24 +370,24 @@ def test_the_recursion_limit_is_restored_after_an_exception(monkeypatch: pytest.
     assert sys.getrecursionlimit() == before
 
 
-# Guards.
+# Woken calls.
 
 
 class Exiting:
-    """Its guard is false until ``close``, and then raises SystemExit."""
+    """Its call waits until ``close``, and then raises SystemExit."""
 
     def __init__(self) -> None:
-        self.is_closing = False
+        self.is_closing = asyncio.Event()
 
-    @when(lambda self: sys.exit(5) if self.is_closing else False)
-    def take(self) -> None:
-        raise AssertionError("its guard never holds")
+    async def take(self) -> None:
+        await self.is_closing.wait()
+        sys.exit(5)
 
     def close(self) -> None:
-        self.is_closing = True
+        self.is_closing.set()
 
 
-def test_callers_get_an_error_if_a_guard_exits(client: Client) -> None:
+def test_a_caller_gets_an_error_if_its_woken_call_exits(client: Client) -> None:
     exiting = client.create(Exiting)
     seq = client.park(exiting, "take")
     (told,) = [reply for reply in client.send(calling(exiting, "close")) if reply.seq == seq]

@@ -13,7 +13,6 @@ from concoord_ray.protocol.applied import Crowded
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Acknowledge, Cancel, CloseSession, Delete, Entry, OpenSession, encode_message
-from concoord_ray.runtime.methods import when
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.state_machine.log import SECOND_NS, Log, calling, creation, error, refused, result
 from tests.state_machine.samples import Register
@@ -68,39 +67,6 @@ def test_a_refused_condition_wait_keeps_the_lock() -> None:
     assert isinstance(error(client.ask(calling(condition, "notify", owner="c"))), RuntimeError)
     client.call(condition, "notify", owner="b")
     client.call(condition, "release", owner="b")
-
-
-class Shelf:
-    """An object with two guarded methods."""
-
-    def __init__(self) -> None:
-        self.items: list[Any] = []
-
-    @when(lambda self: self.items)
-    def take(self) -> Any:
-        return self.items.pop()
-
-    @when(lambda self: len(self.items) > 1)
-    def take_all(self) -> list[Any]:
-        taken, self.items = self.items, []
-        return taken
-
-    def put(self, *items: Any) -> None:
-        self.items.extend(items)
-
-
-def test_a_refused_guarded_call_leaves_no_empty_wait_queue() -> None:
-    """Such a queue made later calls wait, and stopped every replica when one of them was woken."""
-    client = log_with(max_parked_calls=1).open()
-    full, shelf = client.create(Shelf), client.create(Shelf)
-    parked = client.park(full, "take")
-    assert_cannot_wait(client.ask(calling(shelf, "take")))
-    client.call(shelf, "put", "a")
-    assert client.call(shelf, "take") == "a"
-    client.send(Cancel(parked))
-    waiting = client.park(shelf, "take_all")
-    woken = client.send(calling(shelf, "put", "b", "c"))
-    assert [result(reply) for reply in woken if reply.seq == waiting] == [["b", "c"]]
 
 
 # Kept results.

@@ -10,18 +10,10 @@ from concoord_ray import objects
 from concoord_ray.objects import Condition, Counter, Lock, Semaphore
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Acknowledge, Cancel, CancelResult, CloseSession, decode_refusal
-from concoord_ray.runtime.methods import readonly, when
+from concoord_ray.runtime.methods import readonly
 from concoord_ray.threadingobject import DLock
 from tests.state_machine.log import Client, Log, calling, refused, result
 from tests.state_machine.samples import Blocker
-
-
-class Gate:
-    """Its guard is never true."""
-
-    @when(lambda self: False)
-    def enter(self) -> None:
-        raise AssertionError("it is shut")
 
 
 @pytest.mark.parametrize("why", ["CallCancelled", "CallTimeout"])
@@ -264,10 +256,7 @@ def test_timeouts_of_calls_that_did_not_run_say_that_a_retry_is_safe(log: Log, c
     late = client.entry(calling(client.create(Counter), "increment"))
     client.send(Cancel(late.seq, timed_out=True))
     (unsent,) = log.decide(late)
-    guarded = client.park(client.create(Gate), "enter")
-    told, _ = client.send(Cancel(guarded, timed_out=True))
-    for reply in (unsent, told):
-        assert "had no effect: a retry is safe" in text(reply)
+    assert "had no effect: a retry is safe" in text(unsent)
 
 
 def test_the_timeout_of_a_condition_wait_says_that_the_lock_was_released(client: Client, other: Client) -> None:

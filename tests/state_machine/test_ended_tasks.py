@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -18,8 +19,7 @@ from concoord_ray.objects import (
     Semaphore,
     WorkQueue,
 )
-from concoord_ray.runtime.methods import blocking, when
-from concoord_ray.state_machine.tables import sessions
+from concoord_ray.runtime.methods import blocking
 from concoord_ray.threadingobject import DEvent, DLock
 from tests.objects.calls import RestoredStory, Story
 
@@ -31,21 +31,17 @@ class Gate:
     """A user's class whose methods wait in each way that there is."""
 
     def __init__(self) -> None:
-        self.is_open = False
+        self.is_open = asyncio.Event()
         self.lock: Any = DLock()
         self.opened: Any = DEvent()
 
     def open(self) -> None:
-        self.is_open = True
+        self.is_open.set()
         self.opened.set()
 
-    @when(lambda self: self.is_open)
-    def walk(self) -> str:
+    async def walk(self) -> str:
+        await self.is_open.wait()
         return "through"
-
-    @when(lambda self: self.is_open)
-    def lock_behind(self) -> Any:
-        return self.lock.acquire()
 
     def lock_now(self, _concoord_command: Any) -> Any:
         return self.lock.acquire(_concoord_command)
@@ -143,20 +139,3 @@ def test_a_call_goes_on_waiting_without_the_lock_that_it_took_for_its_task() -> 
     assert story.end("worker", task="task") == {}
     assert story.does("other", "locked") == {"other": False}
     assert story.does("other", "open")[TASK] is True
-
-
-@STORIES
-@pytest.mark.parametrize("is_free", [False, True])
-def test_a_guarded_call_takes_no_lock_for_a_task_that_ended_long_ago(
-    kind: type[Story], is_free: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sessions, "_ENDED_TASKS", 2)
-    story = kind(Gate)
-    if not is_free:
-        story.does("other", "lock_now")
-    story.does(TASK, "lock_behind")
-    for task in ("task", "a", "b", "c"):
-        assert story.end("worker", task=task) == {}
-    assert story.does("other", "open")[TASK] == (True if is_free else "CallCancelled")
-    story.end("other")
-    assert story.does("next", "locked") == {"next": False}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from functools import partial
 from typing import Any, ClassVar
@@ -250,15 +251,15 @@ def test_a_chain_of_locks_that_are_taken_in_pairs_leaves_few_behind() -> None:
     assert len(group.objects) + len(group.deleted) < 150
 
 
-def test_a_call_that_waits_for_its_guard_still_gets_the_key_among_its_arguments(client: Client) -> None:
+def test_a_call_that_waits_still_has_the_key_among_its_arguments(client: Client) -> None:
     class Gate(Worker):
-        @concoord.when(lambda self: self.total)
-        def look(self, lock: Lock) -> bool:
+        async def look(self, lock: Lock) -> bool:
+            await asyncio.sleep(1)
             return lock.locked()
 
     locks, gate = family(client, Lock), client.create(Gate)
     assert client.send(replace(calling(gate, "look", Handle((locks, "1"))), family_keys=((locks, "1"),))) == []
-    assert [result(each) for each in client.send(calling(gate, "add"))] == [1, False]
+    assert [result(each) for each in client.log.pass_time(2)] == [False]
 
 
 def test_a_queue_stays_while_a_cancellation_could_return_its_item(log: JudgedLog, client: Client) -> None:
@@ -403,8 +404,9 @@ def test_slots_that_were_stamped_before_a_read_do_not_end_its_object() -> None:
 @pytest.mark.parametrize("why", ["held", "waiting", "timer", "quarantined", "idempotency key"])
 def test_an_idle_key_stays_while_it_is_needed(log: JudgedLog, client: Client, why: str) -> None:
     class Gate(Worker):
-        @concoord.when(lambda self: self.total)
-        def enter(self) -> None: ...
+        @concoord.takes
+        async def enter(self) -> None:
+            await asyncio.Event().wait()
 
     other, gates = log.open(), family(client, Lock if why == "held" else Gate, idle_ttl_s=8)
     calls: dict[str, Any] = {"held": ("acquire",), "waiting": ("enter",), "timer": ("add_later", 22)}
@@ -428,8 +430,8 @@ def test_an_idle_key_stays_while_another_object_needs_it(log: JudgedLog, client:
         def know(self, others: list[Any]) -> None:
             self.others = others
 
-        @concoord.when(lambda self: self.total)
-        def greet(self, others: list[Any]) -> int:
+        async def greet(self, others: list[Any]) -> int:
+            await asyncio.sleep(100)
             return int(others[0].total)
 
     friends = family(client, Friend, Handle(client.create(Lock, name="shared")), idle_ttl_s=8)
@@ -441,7 +443,7 @@ def test_an_idle_key_stays_while_another_object_needs_it(log: JudgedLog, client:
         idle(log, 5)
         ask(client, friends, 1, "add")
     assert names(log)[2:] == ["all[1]", "all[2]", "all[6]", "all[5]"]
-    assert [result(each) for each in client.send(of_key(friends, 5, "add"))] == [1, 7]
+    assert [result(each) for each in log.pass_time(100)] == [7]
     ask(client, family(client, Friend, name="pair", idle_ttl_s=8), 1, "know", given=(2,))
     assert idle(log, 10) == ["all", "pair"]
 

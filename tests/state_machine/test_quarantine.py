@@ -268,7 +268,7 @@ def test_a_release_through_a_suspended_object_frees_a_shared_lock_unless_it_is_a
     lock = client.create(Lock)
     bad = client.create(Worker, Handle(lock))
     client.call(bad, "acquire")
-    result(*log.blame(bad, client.entry(calling(bad, "release")), method="a guard"))
+    result(*log.blame(bad, client.entry(calling(bad, "release")), method="a task"))
     client.call(lock, "acquire")
     client.call(bad, "release")
     client.ask(Resume(bad))
@@ -325,9 +325,9 @@ def test_a_wait_that_a_quarantine_has_ended_does_not_release_the_lock_of_another
 
 
 def test_a_second_fault_in_the_entry_of_a_refused_upgrade_quarantines(log: JudgedLog, client: Client) -> None:
-    """The entry's acknowledgements are executed even so, and may run a guard."""
+    """The entry's acknowledgements are executed even so, and may wake a task."""
     bad, machine = client.create(Worker), log.machines[0]
-    fault_records = (FaultRecord((bad,), "a guard", "crashed", machine.next_slot, 0),) * 2
+    fault_records = (FaultRecord((bad,), "a task", "crashed", machine.next_slot, 0),) * 2
     machine.apply_batch(machine.next_slot, Batch(0, 0, (client.entry(upgrading(bad, Fixed)),)), fault_records)
     assert len(machine.quarantined) == 1
 
@@ -336,7 +336,7 @@ def test_a_second_fault_in_the_entry_of_a_refused_upgrade_quarantines(log: Judge
 def test_a_fault_record_on_an_entry_that_cannot_be_decoded_still_quarantines(
     log: JudgedLog, client: Client, extra: bytes
 ) -> None:
-    """The fault was in a guard that the entry's acknowledgements have run."""
+    """The fault was in a task that the entry's acknowledgements have woken."""
     bad = client.create(Worker)
     command = b"\x92" + encode_message(CloseSession())[1:] + extra
     log.blame(bad, replace(client.entry(CloseSession()), command=command))

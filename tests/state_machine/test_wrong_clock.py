@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime as dt
 import time
 from typing import Any
@@ -122,18 +123,19 @@ def test_a_copy_from_an_older_or_younger_ensemble_keeps_the_time_that_it_had_lef
 
 
 class Stamps:
-    """Notes the clocks in plain calls, in guarded calls and in timers."""
+    """Notes the clocks in plain calls, in woken calls and in timers."""
 
     def __init__(self) -> None:
         self.seen: list[tuple[Any, ...]] = []
-        self.is_open, self.waited = False, 0
+        self.is_open, self.waited = asyncio.Event(), 0
 
     def note(self, *, opens: bool = False) -> None:
-        self.is_open |= opens
+        if opens:
+            self.is_open.set()
         self.seen.append((time.time(), dt.datetime.now(dt.timezone.utc), time.monotonic_ns(), concoord.now()))
 
-    @concoord.when(lambda self: self.is_open)
-    def note_when_open(self) -> None:
+    async def note_when_open(self) -> None:
+        await self.is_open.wait()
         self.note()
 
     def note_later(self) -> None:

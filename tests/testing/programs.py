@@ -71,14 +71,17 @@ def held(cls: Any, *args: Any) -> Any:
 class Oven:
     def __init__(self) -> None:
         self.heat = 0
+        self.is_hot = asyncio.Event()
 
     def switch_on(self) -> None:
         self.heat += 1
         if self.heat < 3:
             concoord.call_later(SHORT_S / 2, self.switch_on)
+        else:
+            self.is_hot.set()
 
-    @concoord.when(lambda self: self.heat == 3)
-    def when_hot(self) -> int:
+    async def when_hot(self) -> int:
+        await self.is_hot.wait()
         return self.heat
 
 

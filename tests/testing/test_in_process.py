@@ -35,16 +35,20 @@ class Clock(concoord.Typed):
     def __init__(self, every_s: float = 10.0) -> None:
         self.every_s = every_s
         self.ticks: list[float] = []
+        self.ticked = asyncio.Event()
         self.kept: Any = None
         concoord.call_later(every_s, self._tick)
 
     def _tick(self) -> None:
         self.ticks.append(concoord.now())
+        self.ticked.set()
         concoord.call_later(self.every_s, self._tick)
 
     @concoord.method
-    @concoord.when(lambda self, n: len(self.ticks) >= n)
-    def after(self, n: int) -> list[float]:
+    async def after(self, n: int) -> list[float]:
+        while len(self.ticks) < n:
+            self.ticked.clear()
+            await self.ticked.wait()
         return self.ticks
 
     def keep_generator(self) -> None:

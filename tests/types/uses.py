@@ -21,7 +21,7 @@ class Account(concoord.Typed):
         return self._balance
 
     @concoord.method
-    @concoord.when(lambda self: self._balance)
+    @concoord.takes
     async def empty_into(self, other: "Account") -> str:
         return str(other.deposit(self._balance))
 

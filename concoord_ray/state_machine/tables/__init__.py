@@ -2,8 +2,8 @@
 
 ``object_table`` keeps the records of the objects. Each of these parts works on it, and uses only those before it:
 ``keyed_objects`` finds the object for a family's key, ``argument_decoding`` unpickles a call's arguments,
-``guard_evaluation`` parks a ``@when`` call until its guard holds, ``method_calls`` runs the method, and
-``constructors`` creates objects. ``answers`` encodes each result or error, and ``sessions`` keeps it for a retry.
+``method_calls`` runs the method, and ``constructors`` creates objects. ``answers`` encodes each result or error, and
+``sessions`` keeps it for a retry.
 ``deadlines`` has the timeouts and timers, and offers the repeated ones to the leader in a ``fair_order``.
 ``object_listings``, ``holders_and_waiters`` and ``state_preview`` report on the objects, for ``ps`` and ``inspect``.
 

@@ -1,7 +1,7 @@
 """Decode a call's arguments with the classes of the called object's group, and turn handles into instances.
 
 A method that may write can store its arguments. So the replicated objects among them join the called object's group,
-and their classes join its code. A read changes neither, since it runs on one replica only. Nor does a guard.
+and their classes join its code. A read changes neither, since it runs on one replica only.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class ArgumentDecoder:
         self._classes_of_read: dict[Any, Any] = {}
 
     def decode_for_read(self, record: Record, call: Call, given: list[int]) -> Arguments:
-        """Return the arguments of a read or a guard, and append the ids of the objects among them to ``given``."""
+        """Return the arguments of a read, and append the ids of the objects among them to ``given``."""
         if (plain := plain_arguments(call.args)) is not None:
             return plain
         classes = self._classes_of(record)
@@ -61,7 +61,7 @@ class ArgumentDecoder:
         self.last_given = given
         arguments = classes.arguments(call.args, partial(self._resolve_handle, given), call.values)
         if given:
-            if self.join_groups(record, given):
+            if self._join_groups(record, given):
                 # The group has other classes now, and perhaps other instances, so the arguments are stale.
                 return self.decode_for_write(record, call, [])
             if not record.code.is_shipped:
@@ -90,7 +90,7 @@ class ArgumentDecoder:
             group.add_classes(classes.classes(), classes.imported, self._objects.library)
         return result
 
-    def join_groups(self, record: Record, given: list[int]) -> bool:
+    def _join_groups(self, record: Record, given: list[int]) -> bool:
         """Merge the groups of the objects ``given`` into that of ``record``. Return whether any was merged."""
         others = dict.fromkeys(self._objects[object_id].group for object_id in given)
         others.pop(record.group, None)

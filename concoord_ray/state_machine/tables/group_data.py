@@ -2,8 +2,8 @@
 
 The data are a series of pickles that share one memo:
 
-1. (instances by object id, guard queues by object id, targets of inbound references), and then the
-   ``Record.caches`` and the ``Record.tasks`` by object id, if there are any;
+1. (instances by object id, an unused dict, targets of inbound references), and then the ``Record.caches`` and the
+   ``Record.tasks`` by object id, if there are any. Up to release 0.6.0 that dict had the queues of ``@when`` guards;
 2. any number of (object, attributes), if ``OutOfOrderPickler`` wrote the data;
 3. the list of ``pickling.corrections``;
 4. the instances of deleted objects that are still referred to, by object id;
@@ -46,7 +46,6 @@ from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import Alarm, Effects, KeepsTimes, Primitive, Waiter
-from concoord_ray.runtime.guards import GuardQueue
 from concoord_ray.runtime.hash_numbers import numbering
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import deep_stack, or_nothing
@@ -77,8 +76,6 @@ class Loaded(NamedTuple):
 
     #: By object id, including deleted objects.
     instances: dict[int, Any]
-    #: The guard queues by object id, for the objects in which calls wait for a ``@when`` guard.
-    guards: dict[int, GuardQueue]
     targets: list[Any]
     caches: dict[int, Any]
     tasks: dict[int, coroutines.Tasks]
@@ -313,13 +310,12 @@ class Writer:
 
 def _contents(records: Mapping[int, Record], targets: Sequence[Any]) -> tuple[Any, ...]:
     """Return the value of a group's first pickle."""
-    guards = {object_id: record.guards for object_id, record in records.items() if record.guards._wait_queues()}
     instances = {object_id: record.instance for object_id, record in records.items()}
     caches = {object_id: record.caches for object_id, record in records.items() if record.caches}
     tasks = {object_id: record.tasks for object_id, record in records.items() if record.tasks is not None}
     if caches or tasks:
-        return instances, guards, list(targets), caches, tasks
-    return instances, guards, list(targets)
+        return instances, {}, list(targets), caches, tasks
+    return instances, {}, list(targets)
 
 
 def _instances(group: Group) -> list[tuple[Any, Any]]:
@@ -404,12 +400,11 @@ class Reader:
         mark(self._object_id, "__setstate__")
         with loading(self._effects, self._object_id), numbering(f"{self._object_id}/{self._effects.wall_ns}"):
             self._prepare(group)
-            (instances, guards, targets, *rest), deleted = self._unpickle(data, n_keys=n_keys)
+            (instances, _, targets, *rest), deleted = self._unpickle(data, n_keys=n_keys)
         caches = rest[0] if rest else {}
         tasks = rest[1] if len(rest) > 1 else {}  # Release 0.4.0 has written none.
         return Loaded(
             instances=self._by_new_id({**instances, **deleted}),
-            guards=self._by_new_id(guards),
             targets=targets,
             caches=self._by_new_id(caches),
             tasks=self._by_new_id(tasks),

@@ -25,7 +25,6 @@ from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import Call, ObjectInfo, Outcome
 from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.runtime.context import Alarm, Primitive
-from concoord_ray.runtime.guards import GuardQueue
 from concoord_ray.state_machine.tables.answers import Answer, RevocableGrant
 from concoord_ray.state_machine.tables.user_code import Code, Library
 
@@ -224,7 +223,6 @@ class Group:
     def install(
         self,
         instances: dict[int, Any],
-        guards: dict[int, GuardQueue],
         targets: list[Any],
         caches: dict[int, Any],
         tasks: dict[int, coroutines.Tasks],
@@ -234,8 +232,6 @@ class Group:
             record.instance = instances[object_id]
             record.caches = caches.get(object_id)
             record.tasks = tasks.get(object_id)
-            record.guards = guards.get(object_id, record.guards)
-            record.guards.object_id = object_id
             # The class is loaded now, and a shipped one may have more methods than in the release that stored it.
             methods, about = record.code.interface_of(record.info.methods, record.info.about)
             record.info = msgspec.structs.replace(record.info, methods=methods, about=about)
@@ -255,7 +251,6 @@ class Record:
     code: Code
     group: Group
     instance: Any = None
-    guards: GuardQueue = field(default_factory=GuardQueue)
     #: (version id, "module:Class") of the classes that the object had before, or that upgrades have sent for it.
     past_classes: tuple[tuple[bytes, str], ...] = ()
     timer_failure: TimerFailure | None = None
@@ -270,9 +265,6 @@ class Record:
     creator: Creator | None = None
     #: The session that has called it last, which gets the output of its timers. Replicas may differ in this.
     last_caller: int = 0
-
-    def __post_init__(self) -> None:
-        self.guards.object_id = self.info.object_id
 
     @property
     def is_usable(self) -> bool:

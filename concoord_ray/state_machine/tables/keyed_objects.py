@@ -82,8 +82,8 @@ class KeyedObjects:
     def key_text(self, object_id: int, receivers: Iterable[Any], argument_ids: Iterable[int]) -> str:
         """Return the key text of the first replicated object among ``receivers``, or else that of ``object_id``.
 
-        A receiver is looked for in the group of ``object_id``, and in those of ``argument_ids``, since a read or a
-        guard reaches the groups of its arguments without joining them.
+        A receiver is looked for in the group of ``object_id``, and in those of ``argument_ids``, since a read
+        reaches the groups of its arguments without joining them.
         """
         called = self._objects.record(object_id)
         if called is None:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from operator import attrgetter
 from types import CoroutineType
 from typing import Any
-
-import msgspec
 
 from concoord_ray import coroutines
 from concoord_ray.pickling import values
@@ -18,13 +16,12 @@ from concoord_ray.protocol.commands import PLAIN_TYPES, Call, MethodFlag
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, text_of_key
 from concoord_ray.runtime.accepted_calls import OPERATORS, no_method, only_for_callers
-from concoord_ray.runtime.context import CallContext, Waiter
+from concoord_ray.runtime.context import CallContext
 from concoord_ray.runtime.methods import run_to_completion, with_command
 from concoord_ray.runtime.safe_repr import identity
-from concoord_ray.state_machine.tables.answers import Answer, raised, run, value
+from concoord_ray.state_machine.tables.answers import Answer, run, value
 from concoord_ray.state_machine.tables.argument_decoding import ArgumentDecoder
 from concoord_ray.state_machine.tables.groups import Record
-from concoord_ray.state_machine.tables.guard_evaluation import GuardEvaluator
 from concoord_ray.state_machine.tables.keyed_objects import KeyedObjects
 from concoord_ray.state_machine.tables.object_table import ObjectTable, refuse_unusable
 
@@ -33,13 +30,11 @@ _READONLY = int(MethodFlag.READONLY)
 _TAKES_COMMAND = int(MethodFlag.TAKES_COMMAND)
 _PARKS = int(MethodFlag.PARKS)
 _IN_CALLER = int(MethodFlag.IN_CALLER)
-_GUARDED = int(MethodFlag.GUARDED)
 _TAKES = int(MethodFlag.TAKES)
 _NEEDS_TIME = int(MethodFlag.NEEDS_TIME)
 _ON_LOOP = int(MethodFlag.ON_LOOP)
-_GUARDED_OR_ON_LOOP = _GUARDED | _ON_LOOP
 _IN_CALLER_OR_PROPERTY = _IN_CALLER | int(MethodFlag.PROPERTY)
-_WAYS_TO_WAIT = _PARKS | _GUARDED | int(MethodFlag.SUSPENDS)
+_WAYS_TO_WAIT = _PARKS | int(MethodFlag.SUSPENDS)
 
 #: The most common answers.
 _NONE = value(result=None)
@@ -49,13 +44,10 @@ _TRUE = value(result=True)
 class MethodCaller:
     """Runs calls on the objects of one table."""
 
-    def __init__(
-        self, objects: ObjectTable, keyed_objects: KeyedObjects, arguments: ArgumentDecoder, guards: GuardEvaluator
-    ) -> None:
+    def __init__(self, objects: ObjectTable, keyed_objects: KeyedObjects, arguments: ArgumentDecoder) -> None:
         self._objects = objects
         self._keyed_objects = keyed_objects
         self._arguments = arguments
-        self._guards = guards
         #: The class id and name of each read of a user's that has had to run twice here. This is not replicated.
         self._timed_reads: set[tuple[bytes, str]] = set()
 
@@ -85,31 +77,10 @@ class MethodCaller:
             if not may_run:
                 return refuse_unusable(command.object_id, record)
         mark(command.object_id, f"{record.info.class_name}.{command.method}")
-        flags = record.info.methods.get(command.method, 0)
-        if not flags & _GUARDED_OR_ON_LOOP:
+        if not record.info.methods.get(command.method, 0) & _ON_LOOP:
             return run(context, self._invoke, (record, context, command))
-        invoke = self._invoke_or_park if flags & _GUARDED else self._invoke
-        with coroutines.running() if flags & _ON_LOOP else nullcontext():
-            return run(context, invoke, (record, context, command))
-
-    def run_ready(self, object_id: int, context_of: Callable[[Waiter], CallContext]) -> tuple[Waiter, str, Any] | None:
-        """Run the next waiting call whose guard holds. Return (waiter, method, result), or None if none is ready.
-
-        ``context_of`` unparks the call, and returns the context to run it in.
-        """
-        record = self._objects.by_id.get(object_id)
-        if record is None:
-            return None
-        ready = self._guards.take_ready(record)
-        if ready is None:
-            return None
-        context = context_of(ready.waiter)
-        mark(object_id, f"{record.info.class_name}.{ready.call.method}")
-        if ready.error is not None:
-            return ready.waiter, ready.call.method, raised(ready.error)
-        with loop_for(record):
-            result = run(context, self._invoke, (record, context, ready.call))
-        return ready.waiter, ready.call.method, result
+        with coroutines.running():
+            return run(context, self._invoke, (record, context, command))
 
     def encode_result(self, object_id: int, result: Any) -> Answer:
         """Return the result of an object's method as an answer; replicated objects in it become handles."""
@@ -130,15 +101,6 @@ class MethodCaller:
             for record in group.objects.values():
                 by_identity[identity(record.instance)] = ensemble, record.info
         return by_identity
-
-    def _invoke_or_park(self, record: Record, context: CallContext, command: Call) -> Any:
-        """Run a ``@when`` method if its guard holds, and otherwise park the call."""
-        command = msgspec.structs.replace(command, args=bytes(command.args))  # Large ones are a memoryview.
-        parked = self._guards.park_unless_ready(record, command)
-        if parked is not None:
-            return parked
-        mark(command.object_id, f"{record.info.class_name}.{command.method}")
-        return run(context, self._invoke, (record, context, command))
 
     def _invoke(self, record: Record, context: CallContext, command: Call) -> Any:
         """Decode the arguments, run the method, and return its result.

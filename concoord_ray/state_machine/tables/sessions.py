@@ -23,7 +23,6 @@ from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import OpenSession, Outcome
 from concoord_ray.protocol.intervals import Intervals, Ranges
 from concoord_ray.runtime.context import Primitive, Waiter
-from concoord_ray.runtime.guards import has_run
 from concoord_ray.state_machine.tables.answers import Answer
 from concoord_ray.state_machine.tables.groups import Frozen, TargetKey
 
@@ -76,9 +75,8 @@ class EndedSessions:
         waited = Intervals()
         for seq in session.answers:
             executed.add(seq, seq)
-        for waiter in session.parked.values():
-            if has_run(waiter):
-                waited.add(waiter.seq, waiter.seq)
+        for seq in session.parked:
+            waited.add(seq, seq)
         self._calls[session.id] = _EndedCalls(executed, waited)
         if was_idle:
             self.idle[session.id] = None
@@ -225,8 +223,6 @@ class Session:
             return
         # A thaw releases what ended tasks held in the group, so those tasks must be remembered until then.
         needed = set(frozen_holders)
-        # A call that waits for a ``@when`` guard has yet to run, and may acquire something for its task then.
-        needed.update(waiter.owner.scope for waiter in self.parked.values() if not has_run(waiter))
         for oldest in self.ended_tasks:
             if Scope(self.id, oldest) not in needed:
                 del self.ended_tasks[oldest]

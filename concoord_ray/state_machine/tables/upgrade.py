@@ -40,7 +40,6 @@ from concoord_ray.state_machine.tables.family_records import Blueprint
 from concoord_ray.state_machine.tables.group_data import Loaded
 from concoord_ray.state_machine.tables.group_picklers import removed_method
 from concoord_ray.state_machine.tables.groups import Record
-from concoord_ray.state_machine.tables.guard_evaluation import regroup_waiting_calls
 from concoord_ray.state_machine.tables.method_calls import loop_for_methods
 from concoord_ray.state_machine.tables.object_table import ObjectTable, TableEffects
 from concoord_ray.state_machine.tables.user_code import Code, Library
@@ -80,9 +79,6 @@ def upgrade_objects(
 ) -> Answer | None:
     """Give objects another class. If that fails for one of them, nothing changes and the error is returned."""
     error: Answer | None = run(context, _upgrade, (records, command, objects.library, objects.effects))
-    if error is None:
-        for record in records:
-            regroup_waiting_calls(record)
     return error
 
 

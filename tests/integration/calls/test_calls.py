@@ -58,7 +58,7 @@ class Record:
     def note(self, number: int, _: bytes = b"") -> None:
         self.notes.append(number)
 
-    @concoord.when(lambda self: True)
+    @concoord.blocking
     def note_when_ready(self, number: int) -> None:
         self.notes.append(number)
 

@@ -79,11 +79,11 @@ class ActorShelf(Shelf):
         self.changed = asyncio.Condition()
         self.n_waiting = 0
 
-    async def _when(self, guard: Callable[[], Any], act: Callable[[], Any]) -> Any:
+    async def _when(self, is_ready: Callable[[], Any], act: Callable[[], Any]) -> Any:
         self.n_waiting += 1
         try:
             async with self.changed:
-                await self.changed.wait_for(guard)
+                await self.changed.wait_for(is_ready)
                 self.changed.notify_all()
                 return act()
         finally:
@@ -99,15 +99,10 @@ class ActorShelf(Shelf):
         return self.n_waiting
 
 
-class ReplicatedShelf(Shelf):
-    @concoord.when(lambda self: len(self.items) < ROOM)
-    def put(self, item: Any) -> None:
-        self.items.append(item)
-
+class ReplicatedShelf(ActorShelf):
     @concoord.takes
-    @concoord.when(lambda self: self.items)
-    def take(self) -> Any:
-        return self.items.pop(0)
+    async def take(self) -> Any:
+        return await super().take()
 
 
 class Kind(NamedTuple):
@@ -273,14 +268,16 @@ def a_waiting_call_of_a_process_that_is_killed(kind: Kind) -> Any:
         shelf.put.remote("new")
         return os.getpid()
 
-    shelf = full(kind)
+    shelf = full(kind) if kind is ACTORS else concoord.Queue.remote(ROOM)
+    if kind is not ACTORS:
+        get([shelf.put.remote("old") for _ in range(ROOM)])
     pid = get(in_task(put, shelf))
     until(lambda: waiting(shelf) == 1)
     os.kill(pid, signal.SIGKILL)
-    until(lambda: not isinstance(shelf, Handle) or not waiting(shelf))
-    get(shelf.take.remote())
+    until(lambda: kind is ACTORS or not waiting(shelf))
+    get(shelf.take.remote() if kind is ACTORS else shelf.get.remote())
     until(lambda: not waiting(shelf))
-    return 1 + len(get(shelf.all.remote()))
+    return 1 + (len(get(shelf.all.remote())) if kind is ACTORS else shelf.qsize())
 
 
 @differs(actor="item", replicated="CallCancelled", documented_as="would make the task the holder")

@@ -115,6 +115,37 @@ def test_a_second_cluster_takes_over_and_never_hands_back(tmp_path: Path) -> Non
 
 
 @pytest.mark.weekly
+def test_a_restart_is_refused_until_no_object_has_a_guard(tmp_path: Path) -> None:
+    with contextlib.closing(Side(release=unpack_last_release(tmp_path / "old"), **SIZE)) as old:
+        old(sides.wait_for_a_guard, "shelf")
+        with pytest.raises(AssertionError, match=r"has its old members(.|\n)*called 'shelf', in its method take"):
+            command(old, tmp_path, "restart")
+        assert old(sides.call, "shelf", "take", 0) == []
+
+        old(sides.replace_the_guard, "shelf")
+        way_back_in(command(old, tmp_path, "restart"))
+        old(sides.call, "shelf", "put", "new")
+        assert old(sides.taken) == ["old", "new"]
+        with pytest.raises(AssertionError, match=r"ConfigurationError: GuardedShelf.take has a @concoord.when guard"):
+            old(sides.guarded_shelf, "another")
+
+
+@pytest.mark.weekly
+def test_an_object_with_a_guard_is_taken_over_in_quarantine(tmp_path: Path) -> None:
+    settings = {**SIZE, "CONCOORD_ARCHIVE": (tmp_path / "archive").as_uri()}
+    with contextlib.closing(Side(release=unpack_last_release(tmp_path / "old"), **settings)) as old:
+        old(sides.wait_for_a_guard, "shelf")
+        with contextlib.closing(Side(**settings)) as new:
+            new(concoord.init)
+            until(lambda: has_ready_guest(Chain(settings["CONCOORD_ARCHIVE"], "default")))
+            old(sides.drain, 600)
+            with pytest.raises(AssertionError, match=r"Quarantined.*GuardedShelf.take has a @concoord.when guard"):
+                old(sides.taken)
+            new(sides.replace_the_guard, "shelf")
+            assert old(sides.call, "shelf", "take", 1) == ["old"]
+
+
+@pytest.mark.weekly
 def test_a_shutdown_leaves_what_this_release_starts_from_and_a_crash_does_not(tmp_path: Path) -> None:
     saved: dict[str, dict[str, Any]] = {
         name: {"storage": str(tmp_path / "storage"), "archive": (tmp_path / name).as_uri() if "both" in name else ""}

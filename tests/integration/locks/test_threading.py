@@ -129,21 +129,27 @@ class Buffer:
     def __init__(self, capacity: int) -> None:
         self.items: list[Any] = []
         self.capacity = capacity
+        self.changed = asyncio.Condition()
 
-    @concoord.when(lambda self: len(self.items) < self.capacity)
-    def put(self, item: Any) -> None:
-        self.items.append(item)
+    async def put(self, item: Any) -> None:
+        async with self.changed:
+            await self.changed.wait_for(lambda: len(self.items) < self.capacity)
+            self.items.append(item)
+            self.changed.notify_all()
 
-    @concoord.when(lambda self: self.items)
-    def take(self) -> Any:
-        return self.items.pop(0)
+    @concoord.takes
+    async def take(self) -> Any:
+        async with self.changed:
+            await self.changed.wait_for(lambda: self.items)
+            self.changed.notify_all()
+            return self.items.pop(0)
 
 
 Buffers = concoord.replicated(Buffer)
 
 
 @pytest.mark.promise
-def test_a_guarded_method_waits_for_its_guard(begin: Begin) -> None:
+def test_an_async_method_waits_for_its_condition(begin: Begin) -> None:
     buffer = Buffers.remote(2)
     first = begin(buffer.take)
     puts = [begin(buffer.put, n) for n in range(4)]

@@ -12,7 +12,6 @@ from concoord_ray.protocol.commands import (
     Delete,
     Lookup,
 )
-from concoord_ray.runtime.methods import when
 from tests.state_machine.log import Client, Handle, Log, calling, creation, error, refused, result
 from tests.state_machine.samples import Blocker, Register
 
@@ -41,16 +40,15 @@ def test_a_class_is_dropped_with_its_last_object(log: Log, client: Client) -> No
 
 
 class Gate:
-    """Its guard is true while the given counter is above zero."""
+    """It is open while the given counter is above zero."""
 
     def __init__(self, counter: Counter) -> None:
         if counter is None:
             raise ValueError("no counter")
         self.counter = counter
 
-    @when(lambda self: self.counter.getvalue() > 0)
-    def enter(self) -> str:
-        return "in"
+    def is_open(self) -> bool:
+        return self.counter.getvalue() > 0
 
 
 def construct_again(object_id: int, *args: Any, **kwargs: Any) -> Construct:
@@ -76,7 +74,7 @@ def test_calls_that_wait_in_a_reconstructed_object_fail(client: Client, other: C
 def test_a_reconstruction_that_raises_keeps_the_old_object(client: Client) -> None:
     gate = client.create(Gate, Handle(client.create(Counter, 1)))
     assert type(error(client.ask(construct_again(gate, None)))) is ValueError
-    assert client.call(gate, "enter") == "in"
+    assert client.call(gate, "is_open") is True
 
 
 def test_a_reconstruction_that_waits_keeps_the_old_object(client: Client, other: Client) -> None:
@@ -87,10 +85,9 @@ def test_a_reconstruction_that_waits_keeps_the_old_object(client: Client, other:
     assert [result(each) for each in replies if (each.session, each.seq) == (other.session, seq)] == [True]
 
 
-def test_guards_of_a_reconstructed_object_depend_on_its_new_arguments(client: Client, other: Client) -> None:
+def test_a_reconstructed_object_shares_state_with_its_new_arguments(client: Client) -> None:
     first, second = client.create(Counter), client.create(Counter)
     gate = client.create(Gate, Handle(first))
     client.ask(construct_again(gate, Handle(second)))
-    seq = other.park(gate, "enter")
-    replies = client.send(calling(second, "increment"))
-    assert [result(each) for each in replies if (each.session, each.seq) == (other.session, seq)] == ["in"]
+    client.call(second, "increment")
+    assert client.call(gate, "is_open") is True

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from typing import Any
 from unittest.mock import patch
@@ -27,19 +28,18 @@ from concoord_ray.protocol.reports import (
     decode_uses,
     decode_wait_graph,
 )
-from concoord_ray.runtime.methods import when
 from concoord_ray.state_machine.tables import holders_and_waiters
 from tests.state_machine.log import Client, Handle, Log, calling, refused, result
 
 
 class Shelf:
-    """Has an attribute, no repr, and calls that wait for a guard."""
+    """Has an attribute, no repr, and calls that wait in an async method."""
 
     def __init__(self) -> None:
         self.books = ["Emma"]
 
-    @when(lambda self: len(self.books) > 1)
-    def borrow(self) -> str:
+    async def borrow(self) -> str:
+        await asyncio.Event().wait()
         return self.books.pop()
 
     def spoil(self) -> None:
@@ -113,7 +113,7 @@ def test_the_report_is_limited_to_the_objects_with_most_waiters(log: Log, client
     assert shown == [("lock-4", 4, 2), ("lock-3", 3, 2)]
 
 
-def test_the_report_lists_calls_that_wait_for_guards_and_joins(log: Log, client: Client) -> None:
+def test_the_report_lists_calls_that_wait_in_async_methods_and_joins(log: Log, client: Client) -> None:
     shelf = client.create(Shelf, name="shelf")
     jobs = client.create(WorkQueue, name="jobs")
     table = client.create(RWLock, name="table")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import decimal
 import math
 from typing import Any
@@ -23,7 +24,7 @@ from concoord_ray.protocol.commands import (
     MethodFlag,
 )
 from concoord_ray.runtime import stack_and_memory_limits
-from concoord_ray.runtime.methods import method_flags, readonly, when
+from concoord_ray.runtime.methods import method_flags, readonly
 from concoord_ray.state_machine.tables.answers import raised, value
 from tests.state_machine.log import Client, Handle, Log, calling, creation, error, no_handles, refused, result
 from tests.state_machine.restored import RestoredLog
@@ -97,12 +98,11 @@ class TakesCommand:
     def last(self, a: int, b: int = 0, *, _concoord_command: Any) -> Any:
         return _concoord_command.seq > 0, a, b
 
-    @when(lambda self, a: a == 1)
-    def guarded(self, _concoord_command: Any, a: int, b: int) -> Any:
+    async def awaits(self, _concoord_command: Any, a: int, b: int) -> Any:
         return _concoord_command.seq > 0, a, b
 
 
-@pytest.mark.parametrize("method", ["first", "between", "last", "guarded"])
+@pytest.mark.parametrize("method", ["first", "between", "last", "awaits"])
 def test_positional_arguments_skip_the_command_parameter(method: str, client: Client) -> None:
     told = client.create(TakesCommand)
     assert client.call(told, method, 1, 2) == (True, 1, 2)
@@ -226,16 +226,15 @@ def test_only_readonly_methods_that_exist_can_be_read(log: Log, client: Client) 
     assert type(error(client.read(counter, "nope"))) is AttributeError
 
 
-def test_a_guarded_release_is_not_flagged_as_giving_back() -> None:
+def test_a_release_that_awaits_is_not_flagged_as_giving_back() -> None:
     class Gate:
         def acquire(self) -> bool:
             return True
 
-        @when(lambda self: False)
-        def release(self) -> None:
-            """Wait."""
+        async def release(self) -> None:
+            await asyncio.sleep(1)
 
-    assert method_flags(Gate)["release"] == MethodFlag.GUARDED | MethodFlag.PARKS
+    assert method_flags(Gate)["release"] == MethodFlag.ON_LOOP | MethodFlag.SUSPENDS | MethodFlag.PARKS
 
 
 def test_objects_of_a_class_share_its_help_texts_and_method_flags() -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from concoord_ray.objects import Counter, Lock, Semaphore
@@ -20,7 +22,6 @@ from concoord_ray.protocol.commands import (
     decode_refusal,
     encode_message,
 )
-from concoord_ray.runtime.methods import when
 from concoord_ray.threadingobject import DSemaphore
 from tests.state_machine.log import Client, Handle, Log, calling, creation, refused, result
 from tests.state_machine.samples import Blocker
@@ -83,7 +84,7 @@ def test_all_parked_calls_of_an_expired_session_are_answered(log: Log) -> None:
 
 
 class Tally:
-    """Counts, and then waits; or waits for its guard first."""
+    """Counts, and then waits."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -93,15 +94,13 @@ class Tally:
         self.count += 1
         return self.permits.acquire()
 
-    @when(lambda self: self.count > 1)
-    def wait_and_count(self) -> None:
+    async def count_and_sleep(self) -> None:
         self.count += 1
+        await asyncio.sleep(3600)
 
 
-@pytest.mark.parametrize(("method", "told"), [("count_and_wait", "remains in effect"), ("wait_and_count", "not ex")])
-def test_waiting_callers_of_an_expired_session_learn_whether_their_methods_had_begun(
-    log: Log, method: str, told: str
-) -> None:
+@pytest.mark.parametrize("method", ["count_and_wait", "count_and_sleep"])
+def test_waiting_callers_of_an_expired_session_learn_that_their_methods_had_begun(log: Log, method: str) -> None:
     dead = log.open()
     tally = dead.create(Tally)
     parked = dead.park(tally, method)
@@ -109,7 +108,7 @@ def test_waiting_callers_of_an_expired_session_learn_whether_their_methods_had_b
     (to_a_retry,) = log.decide(dead.again(parked, calling(tally, method)))
     for reply in (at_the_end, to_a_retry):
         assert refused(reply) == "SessionExpired"
-        assert told in decode_refusal(reply.payload).message
+        assert "remains in effect" in decode_refusal(reply.payload).message
 
 
 def test_an_expired_session_executes_nothing(log: Log) -> None:

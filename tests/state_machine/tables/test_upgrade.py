@@ -15,13 +15,12 @@ from concoord_ray.pickling.opaque_values import make_opaque
 from concoord_ray.protocol.commands import Cancel, CloseSession, Construct, Delete
 from concoord_ray.state_machine.tables.code_parts import DeepParts, Parts, whole_digest
 from tests.pickling.releases import Load
-from tests.state_machine.log import Client, Handle, calling, describe, error, refused, result, upgrading
+from tests.state_machine.log import Client, Handle, calling, error, refused, result, upgrading
 from tests.state_machine.restored import AlwaysRestoredLog
 
 FIRST = """
 import collections, enum
 from dataclasses import dataclass
-from concoord_ray import when
 from concoord_ray.threadingobject import DLock
 
 MISSING = object()
@@ -61,8 +60,6 @@ class Account:
     def meet(self, other): self.other = other
     def acquire(self, timeout=-1): return self.lock.acquire(timeout=timeout)
     def release(self): self.lock.release()
-    @when(lambda self: self.total >= 50)
-    def wait(self, n): return n
 """
 SECOND = FIRST.replace("STEP = 1", "STEP = 100").replace('"most": 5', '"most": 6')
 
@@ -111,24 +108,6 @@ def test_holders_waiters_deadlines_and_grants_stay(client: Client, load: Load) -
     assert result(first.only(holder.send(Cancel(holder.seq)))) is True
     client.upgrade(account, load(FIRST).Account, force=True)
     assert result(second.only(first.send(CloseSession()))) is True
-
-
-@pytest.mark.thorough
-@pytest.mark.parametrize(
-    ("old", "new", "outcomes"),
-    [
-        (">= 50", ">= 0", ["value 1", "value 0"]),
-        ("lambda self: self.total >= 50", "lambda self, n: self.total >= n", ["value 0"]),
-        ("@when(lambda self: self.total >= 50)", "", ["value 1", "value 0"]),
-        ("def wait", "def await_total", ["no public method 'wait' in version 2"] * 2),
-    ],
-)
-def test_waiting_calls_get_the_new_guards(client: Client, load: Load, old: str, new: str, outcomes: list[str]) -> None:
-    account = client.create(load(FIRST).Account)
-    client.park(account, "wait", 1)
-    client.park(account, "wait", 0)
-    _, *replies = client.send(upgrading(account, load(FIRST.replace(old, new)).Account))
-    assert all(outcome in describe(reply) for outcome, reply in zip(outcomes, replies, strict=True))
 
 
 @pytest.mark.thorough
