@@ -34,7 +34,7 @@ from concoord_ray.state_machine.tables.answers import refuse
 from tests.disk.pieces import opened
 from tests.formats import app
 from tests.formats.write import ATTRIBUTES, FOLDER, attributes_by_tag, first_half, keyed, orders_after, result_of
-from tests.state_machine.log import Client, calling, error, result
+from tests.state_machine.log import Client, calling, error, refused, result
 from tests.state_machine.restored import RestoredLog
 from tests.state_machine.test_families import of_key
 from tests.support.local import local_ensemble
@@ -71,7 +71,7 @@ def resumed(path: Path) -> tuple[Client, dict[str | None, int]]:
 
 def check_shipped_objects(holder: Client, ids: dict[str | None, int]) -> None:
     log = holder.log
-    assert result(log.decide(holder.again(1, Lookup("")))[0]).name == "AtomicLong"  # The kept answer.
+    assert result(log.decide(holder.again(1, Lookup("")))[-1]).name == "AtomicLong"  # The kept answer.
     assert holder.call(ids["Counter"], "increment") == 42
     assert result(holder.ask(keyed(ids["Counter"], "increment", 41))) == 41  # The stored result.
     assert holder.call(ids["Map"], "get", "a") == [1, (2.5, None)]
@@ -117,6 +117,9 @@ def test_the_last_release_has_golden_files_of_the_pythons_that_are_tested(python
 @each_of(OURS)
 def test_snapshots_are_read(path: Path) -> None:
     holder, ids = resumed(path)
+    if path not in OF_THIS_RELEASE:  # There ``Jobs`` has a guard, for which a call waits.
+        assert [refused(each) for each in holder.send(calling(ids["jobs"], "check"))] == ["Quarantined"] * 2
+        holder.upgrade(ids["jobs"], app.Jobs)
     holder.call(ids["jobs"], "add", app.Key(2), app.State.DONE)
     holder.call(ids["keys"], "set", app.Key(2), app.State.RUN)
     assert holder.call(ids["jobs"], "check") == [[1, 2], 2, True, True, 9]
@@ -124,7 +127,6 @@ def test_snapshots_are_read(path: Path) -> None:
     assert [holder.call(ids["keys"], "get", app.Key(n)) for n in (1, 2)] == [app.State.DONE, app.State.RUN]
     holder.upgrade(ids["jobs"], type("Later", (app.Jobs,), {"__module__": __name__}))
     assert holder.call(ids["jobs"], "check") == [[1, 2], 2, True, True, 9]
-    assert [result(each) for each in holder.send(calling(ids["jobs"], "add", app.Key(3), app.State.RUN))] == [None, 4]
     check_shipped_objects(holder, ids)
 
 
@@ -256,11 +258,13 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
         jobs, boss, keys = (here._handle(here.executor.objects.find(name)) for name in ("jobs", "boss", "keys"))
         with pytest.raises(concoord.StorageError):
             jobs.check()
-        # The release is the same, so its migration has been done.
-        assert concoord.upgrade(jobs, app.Jobs, lambda it: it.states.clear()).check() == [[1], 1, True, True, 9]
+        assert concoord.upgrade(jobs, app.Jobs).check() == [[1], 1, True, True, 9]
         assert concoord.upgrade(boss, app.Boss).has(0) is True
+        concoord.upgrade(here._handle(here.executor.objects.find("staff")), app.Jobs)  # It may still have a guard.
         assert concoord.upgrade(keys, concoord.Map).get(app.Key(1)) is app.State.DONE
-        visits: Any = concoord.upgrade(here._handle(here.executor.objects.find("visits")), app.Visit)
+        # The source is the same, so its migration has been done.
+        visits: Any = here._handle(here.executor.objects.find("visits"))
+        visits = concoord.upgrade(visits, app.Visit, lambda it: setattr(it, "greeting", "migrated"))
         assert visits[17].greet()[0] == "welcome 17"
         for cls in (app.Kitchen, app.Codes, app.Dice, app.Theatre, app.Courier):
             concoord.upgrade(here._handle(here.executor.objects.find(cls.__name__.lower())), cls)

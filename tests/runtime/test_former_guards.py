@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray.cluster.initial_snapshot import check_no_guards
+from concoord_ray.objects import Counter
 from concoord_ray.protocol.commands import CloseSession, Delete, MethodFlag, Resume, decode_refusal
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.state_machine.state_machine import StateMachine
@@ -59,7 +60,7 @@ def shown(load: Callable[..., Any], tmp_path: Path) -> type:
     """The class that the error shows."""
     source = "import asyncio\nimport concoord_ray as concoord\n" + textwrap.dedent(advice().partition("\n\n")[2])
     (tmp_path / "shown.py").write_text(source)
-    cls: type = load(source, "shown", str(tmp_path)).Buffer.__wrapped__
+    cls: type = load(source, "shown", str(tmp_path)).Buffer
     return cls
 
 
@@ -78,7 +79,7 @@ def test_the_replacement_in_the_error_waits_and_gives_nothing_to_a_dead_caller(l
 
 def test_a_class_with_a_guard_is_refused_for_a_new_object_and_in_an_upgrade(client: Client, shown: type) -> None:
     flags = {"take": int(MethodFlag.GUARDED | MethodFlag.PARKS)}  # As a caller of the last release sends them.
-    existing = client.create(concoord.Counter.__wrapped__)  # type: ignore[attr-defined]
+    existing = client.create(Counter)
     for command in (creation(shown), upgrading(existing, shown)):
         refusal = decode_refusal(client.ask(replace(command, methods=flags)).payload)
         assert refusal.error == "ConfigurationError"

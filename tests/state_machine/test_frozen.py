@@ -136,8 +136,7 @@ def test_an_upgrade_thaws(log: FreezingLog, client: Client, load: Load, source: 
     client.call(account, "share", 1)
     client.call(account, "acquire")
     client.park(account, "acquire")
-    client.park(account, "wait", 1)
-    assert len(log.freeze(account)) == 2
+    assert len(log.freeze(account)) == 1
     client.upgrade(account, load(source).Account, double, force=True)
     assert [result(reply) for reply in client.send(calling(account, "add"))] == [total]
     assert client.call(account, "share", 2) == [1, 2]

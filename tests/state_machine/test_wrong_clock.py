@@ -129,9 +129,10 @@ class Stamps:
         self.seen: list[tuple[Any, ...]] = []
         self.is_open, self.waited = asyncio.Event(), 0
 
-    def note(self, *, opens: bool = False) -> None:
-        if opens:
-            self.is_open.set()
+    def open(self) -> None:
+        self.is_open.set()
+
+    def note(self) -> None:
         self.seen.append((time.time(), dt.datetime.now(dt.timezone.utc), time.monotonic_ns(), concoord.now()))
 
     async def note_when_open(self) -> None:
@@ -156,7 +157,7 @@ def stamps() -> Any:
     for passed_ns in (0, 2000, SECOND_NS, 1):
         log.time_ns += passed_ns
         methods = ["note_when_open", "note", "note_later"] * 5
-        opening = calling(noted, "note", opens=passed_ns > 0)
+        opening = calling(noted, "open" if passed_ns else "note")
         faults = [FaultRecord((99,), "of another object", "crashed")] * (passed_ns == 2000)
         log.decide(*map(client.entry, (*(calling(noted, each) for each in methods), opening)), fault_records=faults)
     return client.call(noted, "report")
@@ -164,11 +165,11 @@ def stamps() -> Any:
 
 def test_each_call_is_later_than_the_one_before_and_no_timer_seems_early() -> None:
     waited, seen = stamps()
-    assert (waited, len(seen)) == (10, 54)
+    assert (waited, len(seen)) == (10, 51)
     for clock in zip(*seen, strict=True):
         assert list(clock) == sorted(set(clock))
     assert seen[-1][0] == pytest.approx(BEGAN_NS / 1e9 + 2, abs=1e-4)
-    assert sum(each[2] % SECOND_NS for each in seen) == 1_956_000, "later releases must replay the same times"
+    assert sum(each[2] % SECOND_NS for each in seen) == 1_753_000, "later releases must replay the same times"
 
 
 @pytest.mark.parametrize(

@@ -118,7 +118,7 @@ def test_a_second_cluster_takes_over_and_never_hands_back(tmp_path: Path) -> Non
 def test_a_restart_is_refused_until_no_object_has_a_guard(tmp_path: Path) -> None:
     with contextlib.closing(Side(release=unpack_last_release(tmp_path / "old"), **SIZE)) as old:
         old(sides.wait_for_a_guard, "shelf")
-        with pytest.raises(AssertionError, match=r"has its old members(.|\n)*called 'shelf', in its method take"):
+        with pytest.raises(AssertionError, match=r"(?s)has its old members.*called 'shelf', in its method take"):
             command(old, tmp_path, "restart")
         assert old(sides.call, "shelf", "take", 0) == []
 
@@ -139,7 +139,7 @@ def test_an_object_with_a_guard_is_taken_over_in_quarantine(tmp_path: Path) -> N
             new(concoord.init)
             until(lambda: has_ready_guest(Chain(settings["CONCOORD_ARCHIVE"], "default")))
             old(sides.drain, 600)
-            with pytest.raises(AssertionError, match=r"Quarantined.*GuardedShelf.take has a @concoord.when guard"):
+            with pytest.raises(AssertionError, match=r"(?s)Quarantined.*GuardedShelf.take has a @concoord.when"):
                 old(sides.taken)
             new(sides.replace_the_guard, "shelf")
             assert old(sides.call, "shelf", "take", 1) == ["old"]
