@@ -101,8 +101,8 @@ class ActorShelf(Shelf):
 
 class ReplicatedShelf(ActorShelf):
     @concoord.takes
-    async def take(self) -> Any:
-        return await super().take()
+    async def take_for_caller(self) -> Any:
+        return await self.take()
 
 
 class Kind(NamedTuple):
@@ -458,7 +458,7 @@ def a_timeout_of_ray_get_cancels_nothing(kind: Kind) -> Any:
 @differs(actor=[], replicated=["item"], documented_as="dropping its last `ObjectRef`")
 def a_dropped_ref_of_a_call_that_takes_something(kind: Kind) -> Any:
     shelf = kind.shelf.remote()
-    ref = shelf.take.remote()
+    ref = shelf.take.remote() if kind is ACTORS else shelf.take_for_caller.remote()
     until(lambda: waiting(shelf) == 1)
     del ref
     until(lambda: kind is ACTORS or not waiting(shelf))
