@@ -123,11 +123,9 @@ def check_kept_calls(saved: SavedState, origin: str) -> None:
 
 def check_no_guards(saved: SavedState) -> None:
     """Raise ConfigurationError if the last release's snapshot has objects with a guard, which would be quarantined."""
-    from concoord_ray.state_machine.quarantine import find_guarded  # noqa: PLC0415  # It would slow every first call.
-
     if format_of(saved.snapshot) == STATE_FORMAT:
         return
-    guarded = find_guarded(open_snapshot(saved).objects.by_id.values())
+    guarded = open_snapshot(saved).guarded
     # A family is upgraded as a whole, so it stands for its keys.
     infos = [record.info for record in guarded if not record.info.key_text]
     if not infos:

@@ -160,7 +160,7 @@ class StateMachine:
         #: The last slot that this process has executed whose batch had the leader's time.
         self._stamped_slot = -1
         #: The objects with a guard of release 0.6.0 that a snapshot has brought. The next slot suspends them.
-        self._guarded: list[Record] = []
+        self.guarded: list[Record] = []
 
         self.effects = effects = LogEffects(ensemble, config, on_user_code, marker)
         self.state: ReplicatedState = effects.state
@@ -282,7 +282,7 @@ class StateMachine:
         self._begin_slot(slot, batch, plan)
         recursion_limit = even_stack()
         try:
-            if fault_records or batch.fault_records or state.quarantines.pending or state.unreadable or self._guarded:
+            if fault_records or batch.fault_records or state.quarantines.pending or state.unreadable or self.guarded:
                 self._apply_with_fault_records(batch, fault_records)
             else:
                 if state.timers.may_be_due and self._timers.fire_due(batch):
@@ -341,9 +341,9 @@ class StateMachine:
         faults.enforce(by_entry.get(BEFORE_ENTRIES, ()), None)
         if state.unreadable:
             raise cannot_execute_unreadable(state)
-        if self._guarded:  # Only now do all replicas agree on which groups are frozen.
-            self._quarantines.suspend_guarded(self._guarded)
-            self._guarded = []
+        if self.guarded:  # Only now do all replicas agree on which groups are frozen.
+            self._quarantines.suspend_guarded(self.guarded)
+            self.guarded = []
             self._run_ready()
         if self._timers.fire_due(batch) or in_slot:  # A suspension withdraws calls, which may wake tasks.
             self._run_ready()
@@ -670,7 +670,7 @@ class StateMachine:
         self._callbacks.ready = []
         if load:  # Only now, so that a user's ``__setstate__`` sees the snapshot's time.
             snapshot.load(state, self.effects, skip)
-        self._guarded = find_guarded(state.objects.by_id.values())
+        self.guarded = find_guarded(state.objects.by_id.values())
         applied = self.outbox.applied
         self._quarantines.report()
         applied.digests = [own.digests for own in state.checks.unchecked.values()]

@@ -268,7 +268,7 @@ def a_waiting_call_of_a_process_that_is_killed(kind: Kind) -> Any:
         shelf.put.remote("new")
         return os.getpid()
 
-    shelf = full(kind) if kind is ACTORS else concoord.Queue.remote(ROOM)
+    shelf: Any = full(kind) if kind is ACTORS else concoord.Queue.remote(ROOM)
     if kind is not ACTORS:
         get([shelf.put.remote("old") for _ in range(ROOM)])
     pid = get(in_task(put, shelf))

@@ -48,7 +48,7 @@ class Gate:
         self.counter = counter
 
     def is_open(self) -> bool:
-        return self.counter.getvalue() > 0
+        return bool(self.counter.getvalue() > 0)
 
 
 def construct_again(object_id: int, *args: Any, **kwargs: Any) -> Construct:
