@@ -144,7 +144,7 @@ class CallbackRunner:
             if group is not None and group.frozen is not None:
                 group.frozen.alarms.append(Alarm(postponed, state.clock.time_ns + pause_ns))
             elif state.is_suspended(object_id):
-                state.set_alarm(Alarm(postponed, ON_HOLD_NS))
+                state.timers.set(Alarm(postponed, ON_HOLD_NS))
             else:
                 self._effects.alarm(postponed, pause_ns / 1e9)
 

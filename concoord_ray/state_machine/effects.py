@@ -119,13 +119,13 @@ class LogEffects:
             alarm: Alarm = RepeatedAlarm(primitive, self.state.clock.time_ns, delay_ns)
         else:
             alarm = Alarm(primitive, self.state.clock.time_ns + delay_ns)
-        self.state.set_alarm(alarm)
+        self.state.timers.set(alarm)
         return alarm
 
     def pin(self, primitive: Primitive) -> Pin:
         """Record that a primitive has a detached grant."""
         pin = Pin(primitive)
-        self.state.set_alarm(pin)
+        self.state.timers.set(pin)
         return pin
 
     def turn_off(self, alarm: Alarm) -> None:
@@ -170,14 +170,12 @@ class LogEffects:
         """Record a grant to a call, so that cancelling the call can undo it."""
         if session:  # Else it is a timer's callback, which nobody can cancel.
             self.state.grants.add(session, seq, RevocableGrant(primitive, grant))
-            self.state.objects.note_target(primitive.object_id)
 
     def holds(self, scope: Scope, primitive: Primitive) -> None:
         """Record that a scope holds a grant, so that the end of the scope releases it."""
         session = self.state.sessions.get(scope.session)
         if session is not None:
             session.hold(scope, primitive)
-            self.state.objects.note_target(primitive.object_id)
 
     def holds_no_more(self, scope: Scope, primitive: Primitive) -> None:
         """Undo ``holds``."""

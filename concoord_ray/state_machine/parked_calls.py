@@ -36,7 +36,6 @@ class ParkedCalls:
                 f"{self._max_parked_calls}. This one cannot wait too; try again when some have ended."
             )
         state.sessions.add_parked(session, waiter.seq, waiter)
-        state.objects.note_target(waiter.object_id)
         state.timers.set(waiter)
 
     def is_parked(self, waiter: Waiter) -> bool:

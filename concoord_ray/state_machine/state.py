@@ -238,16 +238,11 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
         if self.objects.group(object_id) is not None:
             self.timers.cancel_timers_of(object_id)
 
-    def set_alarm(self, alarm: Alarm) -> None:
-        """Add an alarm to the timers."""
-        self.timers.set(alarm)
-        self.objects.note_target(alarm.primitive.object_id)
-
     def touch_later(self, object_id: int, delay_ns: int) -> None:
         """Set an alarm that does nothing but add an object to ``touched``."""
         reminder = Primitive()
         reminder.object_id = object_id
-        self.set_alarm(Alarm(reminder, self.clock.time_ns + max(1, delay_ns)))
+        self.timers.set(Alarm(reminder, self.clock.time_ns + max(1, delay_ns)))
 
     def has_grants(self, session: Session) -> bool:
         """Return whether a session holds anything, also in a frozen group."""

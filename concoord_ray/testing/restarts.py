@@ -81,7 +81,7 @@ class Restarts:
             # A task may hand any value to the next round, such as a ``re.Match``. A snapshot would drop it.
             if not or_nothing(size_of, callbacks, {}, sys.maxsize):
                 return False
-        machine.state.set_alarm(Alarm(_NextRound(callbacks), machine.effects.time_ns))
+        machine.state.timers.set(Alarm(_NextRound(callbacks), machine.effects.time_ns))
         self._has_put_off = True
         return True
 

@@ -158,8 +158,6 @@ class DataPickler(StatePickler):
         self.reached: dict[int, Any] = {}
         #: The ids of the objects whose primitives the most recently written data contain.
         self.through_primitives: set[int] = set()
-        #: The number of values in the most recently written data. Many small ones take longer than their size suggests.
-        self.n_values = 0
         #: The ``count_keys`` of those data, if they have ``restores_itself``.
         self.n_keys = 0
 
@@ -188,7 +186,6 @@ class DataPickler(StatePickler):
             self.dump(value)
             self.dump(self._corrections.of(self._sets.met, self.exports))
             self.dump({object_id: self.reached[object_id] for object_id in alive if object_id in self.reached})
-            self.n_values = len(self._sets.met)
             self.n_keys = count_keys(self._sets.met) if self.restores_itself else 0
             self._sets.dump_layouts(self)
         finally:

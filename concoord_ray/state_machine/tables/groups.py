@@ -158,8 +158,6 @@ class Group:
     until_search: int = FIRST_SEARCH
     #: The ids of the objects that the last search found unreachable.
     unreached: tuple[int, ...] = ()
-    #: False if no session or deadline refers into the group, so that a copy of it need not search them all.
-    has_targets: bool = True
     #: False if the group has one shipped class and no other, not even that of a stored value. Every call asks.
     has_user_code: bool = field(init=False)
 

@@ -220,13 +220,6 @@ class ObjectTable:
         group = self.group(object_id)
         return () if group is None else tuple(sorted(group.objects))
 
-    def note_target(self, object_id: int) -> None:
-        """Record that a session or a deadline now refers into an object's group."""
-        if object_id in self.by_id:
-            self.by_id[object_id].group.has_targets = True
-        elif object_id in self._group_of_deleted:
-            self._group_of_deleted[object_id].has_targets = True
-
     def merge_groups(self, group: Group, joining: Group) -> None:
         """Merge two groups. The smaller joins the larger, so that no object changes its group often."""
         if group is joining:
@@ -235,7 +228,6 @@ class ObjectTable:
             group, joining = joining, group
         group.set_codes((*group.codes, *joining.codes), self.library)
         group.add_installed(joining.installed)
-        group.has_targets |= joining.has_targets
         self._dissolve(joining)
         for record in joining.objects.values():
             record.group = group
