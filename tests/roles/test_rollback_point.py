@@ -22,9 +22,9 @@ def with_slots(count: int, size_bytes: int = 1) -> RollbackPoint:
 def test_a_new_standby_replaces_the_old_one_and_the_log_below_it() -> None:
     point = with_slots(5)
     old = Mock()
-    point.move_to(1, b"", standby=old)
+    point.move_to(1, standby=old)
     point.fault_records = [Mock(slot=2), Mock(slot=3)]
-    point.move_to(3, b"", standby=Mock())
+    point.move_to(3, standby=Mock())
     old.kill.assert_called_once()
     assert point.take_job_values(3, 5) == [b"\3", b"\4"]
     assert [record.slot for record in point.fault_records] == [3]
@@ -52,7 +52,7 @@ def test_without_forks_a_snapshot_is_wanted_only_if_there_is_no_state_or_a_long_
         return point.wants_snapshot
 
     assert wants_snapshot()
-    point.move_to(1, b"", snapshot=ChunkedBytes.of(b"state"))
+    point.move_to(1, snapshot=ChunkedBytes.of(b"state"))
     assert not wants_snapshot()
     point.log += [b"call"] * 5000
     assert wants_snapshot()

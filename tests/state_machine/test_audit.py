@@ -13,8 +13,8 @@ import concoord_ray as concoord
 from concoord_ray.objects import Counter, values
 from concoord_ray.protocol.applied import Applied, Audited
 from concoord_ray.protocol.commands import Delete, EndSession, Resume
+from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.state_machine.tables.answers import refuse
 from tests.state_machine.log import Log, result
 
 
@@ -96,7 +96,7 @@ def test_a_restore_a_resume_and_the_end_of_a_session_are_one_line_each() -> None
     copy = StateMachine("here")
     copy.restore(log.machines[0].snapshot())
     for machine in log.machines:
-        machine.quarantine_modes.suspend(machine.objects[counter], refuse(concoord.Quarantined()), runs_releases=True)
+        machine._quarantines.suspend(machine.objects[counter], FaultRecord((counter,), "it", "crashed"), None)
     restore = copy.reinstatement(copy.objects[counter].info, "b", "here")
     for command in (restore, Resume(2), Resume(1), Delete(1, is_trial=True), EndSession(other.session, 1)):
         result(client.ask(command))
