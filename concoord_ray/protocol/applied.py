@@ -201,7 +201,7 @@ class NotesChanged(_SlotEvent, frozen=True):
     notes: tuple[Divergence, ...]
 
 
-class Restored(_SlotEvent, frozen=True):
+class SnapshotLoaded(_SlotEvent, frozen=True):
     """A snapshot has replaced the state."""
 
 
@@ -228,7 +228,7 @@ SlotEvent = Union[
     StatesDiffer,
     ObjectDiffered,
     NotesChanged,
-    Restored,
+    SnapshotLoaded,
 ]
 
 

@@ -31,8 +31,8 @@ from concoord_ray.protocol.applied import (
     QuarantinesChanged,
     Resized,
     RestDiffered,
-    Restored,
     SessionEnded,
+    SnapshotLoaded,
     TurnTaken,
 )
 from concoord_ray.protocol.client_messages import KeepAlive, Kept, Read, Reply, Request, ServiceMessage
@@ -308,7 +308,7 @@ class ReplicaCore:
                     self.state.note_difference(slot)
                 case ObjectDiffered(slot, is_first):
                     self.state.note_difference(slot, is_first=is_first)
-                case Restored():
+                case SnapshotLoaded():
                     self.state.repairs.end(now_s)
         self.output.executed(applied)
 

@@ -37,8 +37,8 @@ from concoord_ray.protocol.applied import (
     LeaseGranted,
     OutputLeft,
     Resized,
-    Restored,
     SessionEnded,
+    SnapshotLoaded,
     StatesDiffer,
 )
 from concoord_ray.protocol.batches import RULES_VERSION, Batch
@@ -668,7 +668,7 @@ class StateMachine:
         self._quarantines.report()
         applied.digests = [own.digests for own in state.checks.unchecked.values()]
         self.effects.report_differences()
-        applied.events.append(Restored())
+        applied.events.append(SnapshotLoaded())
         self.effects.outgoing.restored()
         if state.size is not None:
             applied.events.append(Resized(state.size, state.resized_slot))
