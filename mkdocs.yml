@@ -47,10 +47,8 @@ nav:
       - docs/tools.md
   - How to run it:
       - docs/running.md
-      - docs/shared-cluster.md
       - docs/keeping-state.md
       - docs/two-clusters.md
-      - docs/undo.md
       - docs/upgrading.md
       - docs/placement.md
       - deploy/README.md
@@ -60,6 +58,7 @@ nav:
   - Explanation:
       - docs/how-it-works.md
       - docs/speed.md
+      - docs/million-calls.md
       - docs/internals.md
       - SECURITY.md
   - API reference:
@@ -78,6 +77,7 @@ nav:
       - docs/limits.md
       - docs/glossary.md
       - CHANGELOG.md
+      - docs/earlier-releases.md
   - Contributing:
       - CONTRIBUTING.md
       - ARCHITECTURE.md
