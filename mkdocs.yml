@@ -35,6 +35,7 @@ nav:
   - docs/tutorial.md
   - How to build with it:
       - docs/objects.md
+      - docs/async-methods.md
       - docs/from-ray.md
       - docs/calling-ray.md
       - docs/locks.md
@@ -76,6 +77,7 @@ nav:
       - reference/errors.md
   - Reference:
       - docs/limits.md
+      - docs/details.md
       - docs/glossary.md
       - CHANGELOG.md
   - Contributing:
