@@ -20,7 +20,6 @@ plugins:
             group_by_category: false
             inherited_members: true
             members_order: source
-            merge_init_into_class: true
             separate_signature: true
             show_bases: false
             show_if_no_docstring: true

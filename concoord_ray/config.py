@@ -29,7 +29,13 @@ _NOT_BELOW = (
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
-    """Settings of one ensemble. Units are the last word of each name."""
+    """Settings of one ensemble. Units are the last word of each name.
+
+    ```py
+    ensemble = concoord.init(session_ttl_s=30)  # Give the settings to init, as keywords.
+    print(ensemble.config.session_ttl_s)
+    ```
+    """
 
     # Members.
     #: Number of members that store the log. Any minority of them may die.

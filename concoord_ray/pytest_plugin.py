@@ -19,7 +19,13 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def concoord_local(request: pytest.FixtureRequest) -> Iterator[LocalEnsemble]:
-    """A new ensemble in the test's own process, without Ray. ``advance(seconds)`` skips time on its clock."""
+    """A new ensemble in the test's own process, without Ray. ``advance(seconds)`` skips time on its clock.
+
+    ```py
+    def test_a_visit_is_counted(concoord_local):
+        assert concoord.Counter.remote().increment() == 1
+    ```
+    """
     from concoord_ray.testing import local  # noqa: PLC0415
 
     if "concoord_ensemble" in request.fixturenames:
@@ -38,7 +44,14 @@ def _concoord_shared() -> Iterator[SharedEnsembles]:
 
 @pytest.fixture
 def concoord_ensemble(_concoord_shared: SharedEnsembles, request: pytest.FixtureRequest) -> Iterator[Ensemble]:
-    """An ensemble on Ray, without earlier tests' objects. It is the default in the test and its tasks and actors."""
+    """An ensemble on Ray, without earlier tests' objects. It is the default in the test and its tasks and actors.
+
+    ```py
+    def test_a_task_counts_a_visit(concoord_ensemble):
+        count = ray.remote(lambda counter: counter.increment())
+        assert ray.get(count.remote(concoord.Counter.remote())) == 1
+    ```
+    """
     with _concoord_shared.lend(3 if "concoord_faults" in request.fixturenames else 1) as ensemble:
         yield ensemble
 
@@ -46,6 +59,13 @@ def concoord_ensemble(_concoord_shared: SharedEnsembles, request: pytest.Fixture
 @pytest.fixture
 def concoord_faults(concoord_ensemble: Ensemble) -> Faults:
     """Faults to inject into ``concoord_ensemble``: ``kill_leader()``, ``kill_acceptor()``, ``expire_session()``.
+
+    ```py
+    def test_the_count_outlives_the_leader(concoord_faults):
+        visits = concoord.Counter.remote(10)
+        concoord_faults.kill_leader()
+        assert visits.increment() == 11
+    ```
 
     With this fixture, that ensemble has three acceptors and three replicas.
     """

@@ -21,12 +21,14 @@ REFERENCE = {
     "handles": (
         "Objects and handles",
         """Every class, yours or shipped, creates objects by `remote`, `aio` or `keyed`, and takes a name by `options`.
-        You get a `Handle`, whose methods you can call directly, by `remote` or by `aio`.""",
+        You get a `Handle`, whose methods you can call directly, by `remote` or by `aio`. The examples in this reference
+        leave out their usual imports, such as `import concoord_ray as concoord`.""",
         "ReplicatedClass runtime.typed.Options Handle Method Family get list_objects delete",
     ),
     "classes": (
         "Your own classes",
-        "[Objects](../docs/objects.md) shows how to write a replicated class.",
+        """[Objects](../docs/objects.md) and [Async methods](../docs/async-methods.md) show how to write a replicated
+        class, and [Changing code](../docs/changing-code.md) has examples for `upgrade`.""",
         """replicated readonly when blocking takes gives_back Typed method now key random call_later Timer upgrade
         resume""",
     ),
@@ -108,12 +110,17 @@ def _reference():
 
 
 def _entry(name):
-    """Return the entry for a name. A shipped class leaves out what all classes have, and what its shipped base has."""
+    """Return the entry for a name. A shipped class leaves out what all classes have, and what its shipped base has.
+
+    Only the shipped classes and ``MultiLock`` show a constructor, because users never call those of the others.
+    """
     entry = f"::: concoord_ray.{name}"
+    if name == "MultiLock":
+        return f"{entry}\n    options: {{merge_init_into_class: true}}"
     if name not in objects.PLAIN:
         return entry
     methods = _own_methods(name)
-    entry += f"\n    options: {{members: {methods}, inherited_members: {methods}}}"
+    entry += f"\n    options: {{merge_init_into_class: true, members: {methods}, inherited_members: {methods}}}"
     if base := _shipped_base(name):
         entry += f"\n\n`{name}` also has all methods of [`{base.__name__}`][concoord_ray.{base.__name__}]."
     return entry

@@ -34,6 +34,10 @@ def backup(
 ) -> int:
     """Write the state of the whole ensemble to a file on this machine, or to a URL, while calls go on.
 
+    ```py
+    concoord.backup("monday.backup")
+    ```
+
     A URL names one object, as in ``s3://team/monday``, in any store that ``archive=`` takes. ``progress`` is called
     with three arguments: a description of the current step, the amount done, and the step's total, which is 0 while it
     is unknown.

@@ -60,7 +60,13 @@ class _Copying(NamedTuple):
 
 
 class ReplicatedClass(Generic[P, H_co]):
-    """A decorated class with its options. ``.remote(...)`` creates an object of it in an ensemble."""
+    """A decorated class with its options. ``.remote(...)`` creates an object of it in an ensemble.
+
+    ```python
+    visits = concoord.Counter.options(name="visits", get_if_exists=True).remote(10)
+    print(visits.increment())  # 11
+    ```
+    """
 
     def __init__(self, cls: type[Any], /, **options: Any) -> None:
         warning = check_class_options(cls, options, Options.__annotations__)

@@ -166,6 +166,20 @@ def replicated(*, determinism: Determinism = "refuse", **options: Unpack[Options
 def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **options: Any) -> Any:
     """Make a class replicated: its objects exist on every replica of an ensemble, and survive the loss of all but one.
 
+    ```python
+    @concoord.replicated
+    class Account:
+        def __init__(self, balance):
+            self.balance = balance
+
+        def deposit(self, amount):
+            self.balance += amount
+            return self.balance
+
+    account = Account.remote(100)
+    print(account.deposit(10))  # 110
+    ```
+
     The result is the class itself, with ``remote``, ``options`` and ``aio`` added; see ``ReplicatedClass``. It is an
     ordinary class, with these rules: its methods do no input or output, and its attributes, arguments and results can
     be pickled. Calls are executed one at a time, in the same order on every replica. Clocks and random numbers come

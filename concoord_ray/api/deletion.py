@@ -26,6 +26,12 @@ def delete(
 ) -> None:
     """Delete an object, given by name, id or handle. Waiting and later calls to it fail with NoSuchObject.
 
+    ```python
+    concoord.Counter.options(name="visits").remote()
+    concoord.delete("visits")
+    print(concoord.list_objects())  # []
+    ```
+
     Raises ObjectHeld while somebody holds a lock, a permit or a delivery of the object, because a new object of the
     same name could then have a second holder. ``force=True`` deletes it anyway, and the holders' blocks end with
     GrantLost. Raises NoSuchObject if there is no such object.

@@ -49,6 +49,12 @@ logger = logging.getLogger(__name__)
 class Ensemble:
     """A running ensemble. It outlives this process, as long as Ray runs.
 
+    ```py
+    ensemble = concoord.init()
+    ensemble.resize(acceptors=5)
+    print(ensemble.status().is_healthy)
+    ```
+
     This object stops or resizes only the run that ``init`` has started or found. After a shutdown or a recovery, use
     the object that the next ``init`` or ``recover`` returns, even if the state and the id are the same.
     """
@@ -146,6 +152,11 @@ def init(
 ) -> Ensemble:
     """Start the ensemble called ``name``, or attach to it if it runs.
 
+    ```py
+    concoord.init()  # The default ensemble. Its state ends with the Ray cluster.
+    concoord.init("shop", storage="/data/concoord", archive="s3://my-bucket/concoord")
+    ```
+
     Here and in all other functions, the ensemble's name defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
 
     A setting that is not given comes from the environment (``CONCOORD_STORAGE``, ``CONCOORD_REPLICAS``, ...), else from
@@ -205,6 +216,10 @@ def init(
 def take_over(name: str | None = None, *, timeout_s: float = 120.0, **settings: Any) -> Ensemble:
     """Have the cluster that owns the ensemble's archive hand it over to this one now, and wait until this one serves.
 
+    ```py
+    concoord.take_over(archive="s3://my-bucket/concoord")
+    ```
+
     Use it when this cluster's classes need libraries that the other cluster lacks. The hand-over is an orderly one: no
     call is lost, and callers in both clusters keep their sessions and notice only a pause. The other cluster becomes a
     guest, so it takes over again if this one ends, unless it has an earlier release of this package. If it has another
@@ -257,6 +272,10 @@ def _has_terminal() -> bool:
 def shutdown(name: str | None = None, *, force: bool = False, timeout_s: float = 120.0) -> None:
     """Stop the ensemble. No effect if there is none.
 
+    ```py
+    concoord.shutdown("shop")
+    ```
+
     Its state is lost, unless it has ``storage`` or an ``archive``: then ``init`` starts it again as it was. To remove
     the state, delete ``<storage>/<name>`` on every node, and ``<archive>/<name>``.
 
@@ -302,6 +321,11 @@ def _shut_down(plan: Plan, *, force: bool, timeout_s: float) -> None:
 def flush(name: str | None = None, *, timeout_s: float = 60.0) -> None:
     """Wait until the archive has every call that was acknowledged to any process before now. Safe to repeat.
 
+    ```py
+    orders.put("order-17")
+    concoord.flush()  # Now the order survives even a sudden loss of the whole cluster.
+    ```
+
     That takes about a second, and includes a check that no file that a restore needs is missing. Raises
     ArchiveUnavailable, with the reason, after ``timeout_s``; ConfigurationError if the ensemble has no archive;
     OutcomeUnknown if it is stopped meanwhile.
@@ -311,7 +335,14 @@ def flush(name: str | None = None, *, timeout_s: float = 60.0) -> None:
 
 
 def status(name: str | None = None) -> EnsembleStatus:
-    """Return the state of the ensemble and its members. Works while members are dead, but takes about a second then."""
+    """Return the state of the ensemble and its members. Works while members are dead, but takes about a second then.
+
+    ```py
+    status = concoord.status()
+    if not status.is_healthy:
+        print(status.warnings)
+    ```
+    """
     check_has_members("status()")
     name = or_default(name)
     plan = current_plan(name)

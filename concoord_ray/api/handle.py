@@ -139,6 +139,14 @@ class _Doc:
 class Method(Generic[P, R]):
     """One method of one object. Calling it blocks until the reply has arrived.
 
+    ```python
+    visits = concoord.Counter.remote()
+    print(visits.increment())  # 1
+    print(ray.get(visits.increment.remote()))  # 2
+    print(asyncio.run(visits.increment.aio()))  # 3
+    print(visits.increment.options(timeout=5)(10))  # 13
+    ```
+
     ``P`` and ``R`` are the types of its parameters and result. Type checkers know them for this package's objects, and
     for methods decorated with ``@method``. ``help`` and ``inspect.signature`` describe the method of the object's
     class, also in processes without that class.
@@ -544,6 +552,11 @@ class _RaysMethod(NamedTuple):
 
 class Handle(HandleBase, Reference, Generic[T]):
     """A reference to a replicated object. Its attributes are the object's public methods.
+
+    ```python
+    prices = concoord.Map.options(name="prices").remote({"tea": 3})  # prices is a Handle.
+    print(prices.get("tea"), len(prices), "tea" in prices)  # 3 1 True
+    ```
 
     ``len(handle)``, ``handle[key]``, ``x in handle`` and the like are calls too, if the object's class supports them. A
     handle itself is always true.

@@ -41,7 +41,13 @@ _DIRECTORY_TIMEOUT_S = 3.0
 
 @dataclass(frozen=True, slots=True)
 class MemberStatus:
-    """The state of one member. If it does not answer, the fields after ``index`` come from the view, or are None."""
+    """The state of one member. If it does not answer, the fields after ``index`` come from the view, or are None.
+
+    ```py
+    for member in concoord.status().replicas:
+        print(member.index, member.alive, member.is_leader)
+    ```
+    """
 
     role: str
     #: The member's index. It grows by 100 with each move to another node: replica 102 has replaced replica 2.
@@ -68,7 +74,13 @@ class MemberStatus:
 @with_defaults_for_old_pickles
 @dataclass(frozen=True, slots=True)
 class EnsembleStatus:
-    """The state of an ensemble at one moment, as reported by its members."""
+    """The state of an ensemble at one moment, as reported by its members.
+
+    ```py
+    status = concoord.status()
+    print(status.has_quorum, status.tolerates_node_failures)
+    ```
+    """
 
     name: str
     id: str

@@ -26,6 +26,11 @@ from concoord_ray.runtime.brief_repr import StateRepr
 def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
     """Return who holds what in the ensemble, since when, who waits for it, and which callers are in a deadlock.
 
+    ```python
+    with concoord.Lock.options(name="books").remote():
+        print([use.name for use in concoord.ps().used])  # ['books']
+    ```
+
     Objects with the most waiting calls come first. At most ``limit`` objects are listed, each with at most ``limit``
     holders and ``limit`` waiters; the total numbers are always included, and ``limit`` does not affect
     ``deadlocks``. This takes a cheap read for every 2,000 objects in use, and one for the deadlocks. Safe to retry.
@@ -41,6 +46,11 @@ def ps(*, ensemble: str | None = None, limit: int = 100) -> Uses:
 
 def inspect(name: str | int, *, ensemble: str | None = None, limit: int = 100) -> ObjectReport:
     """Return a report on one object: its class, methods, state and size, its holders, waiters and deadlocks.
+
+    ```python
+    concoord.Counter.options(name="visits").remote()
+    print(concoord.inspect("visits").use.class_name)  # Counter
+    ```
 
     In place of a name it takes an id, as ``concoord ls --all`` shows them. ``state`` has the first ``limit``
     attributes, or entries of a map or set, as shortened text; 200 at most. The ``__repr__`` of the object and of its

@@ -39,6 +39,11 @@ def get(name: str, cls: type[T], *, namespace: str | None = None, ensemble: str 
 def get(name: str, cls: Any = None, *, namespace: str | None = None, ensemble: str | None = None) -> Any:
     """Return the handle of the object called ``name``. Linearizable, safe to retry.
 
+    ```python
+    concoord.Counter.options(name="visits").remote(10)
+    print(concoord.get("visits").increment())  # 11
+    ```
+
     Like ``ray.get_actor``, this connects to Ray if needed, and takes a namespace as its second argument. It raises a
     NoSuchObject that is a ValueError, also if the ensemble has not been started.
 
@@ -97,6 +102,12 @@ def present_id(handle: Handle[Any]) -> int | None:
 
 def list_objects(*, namespace: str | None = None, ensemble: str | None = None) -> list[str]:
     """Return the full names of all objects, or the names within a namespace, in order of creation. Safe to retry.
+
+    ```python
+    concoord.Counter.options(name="visits").remote()
+    concoord.Lock.options(name="books").remote()
+    print(concoord.list_objects())  # ['visits', 'books']
+    ```
 
     The names are read in pages, between which other calls go on. An object that is deleted meanwhile may be missing.
     """

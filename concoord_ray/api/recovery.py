@@ -78,6 +78,11 @@ def recover(
 ) -> Ensemble:
     """Start an ensemble again from what is left of it, or from an earlier state. This never happens automatically.
 
+    ```py
+    concoord.recover()  # From what is left of an ensemble that has lost too many members.
+    concoord.recover(source="monday.backup")  # Or from a backup.
+    ```
+
     ``source`` is the file or URL of a backup, the URL of an archive, or the directory of one replica. ``at`` selects
     the state at that time from an archive: from ``source`` if it is given, and otherwise from the ensemble's own
     archive. A time without a zone is local time.

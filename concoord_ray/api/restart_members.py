@@ -94,6 +94,10 @@ def restart(
 ) -> Ensemble:
     """Replace all members by new ones, and keep objects, sessions, holders, waiters, watches and refs.
 
+    ```py
+    concoord.restart(method_timeout_s=120)  # Changes one setting, and keeps the others.
+    ```
+
     Calls wait meanwhile. The new members have this process's release of the package, and read the TLS certificate anew.
     ``settings`` are as for ``init``. Those that are not given stay, whatever the environment says. ``archive`` cannot
     change, and ``max_frame_bytes`` can only rise. Processes that are connected already keep their own timeouts and

@@ -46,6 +46,11 @@ def restore(
 ) -> Handle[Any]:
     """Add to the running ensemble a copy of the object ``name`` as it was at the time ``at``, and return its handle.
 
+    ```py
+    an_hour_ago = datetime.now() - timedelta(hours=1)
+    earlier = concoord.restore("orders", at=an_hour_ago, to="orders-earlier")
+    ```
+
     The copy is a new object called ``to``, by default ``name`` again. It has no holders and no waiters, and timers that
     have come due since ``at`` fire now. If the state is another ensemble's, or from before a recovery, each timer and
     ``ttl`` goes on with the time that it had left. Objects that shared state with it are copied with it, without names.

@@ -21,6 +21,11 @@ def resume(
 ) -> Handle[Any]:
     """End the quarantine of an object, given by name or handle, and of the objects that were quarantined with it.
 
+    ```py
+    print(concoord.inspect("orders").fault)  # Says why the object is quarantined.
+    orders = concoord.resume("orders")
+    ```
+
     The object continues with the same code from its last good state. That is the state before the faulty call.
     Holders whose sessions are alive keep what they hold. Returns the handle. Safe to repeat.
 

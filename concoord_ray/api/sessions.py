@@ -17,6 +17,11 @@ from concoord_ray.protocol.reports import SessionUses, decode_session_uses
 def lease(seconds: float, *, ensemble: str | None = None) -> contextlib.AbstractContextManager[None]:
     """Return a context manager that extends this process's lease to ``seconds`` for the duration of the block.
 
+    ```py
+    with lock, concoord.lease(300):
+        solve_in_native_code()
+    ```
+
     The process may then be silent for that long without losing its locks. Use it around a native call that holds the
     GIL for longer than ``session_ttl_s``. If the process hangs or its node is lost meanwhile, other processes wait that
     long for its locks. If blocks overlap, the longest lease applies. A lease never shortens ``session_ttl_s``.
@@ -35,6 +40,11 @@ def session_uses(session: int, *, ensemble: str | None = None, limit: int = 100)
 
 def kill_session(session: int, *, ensemble: str | None = None, limit: int = 100) -> SessionUses:
     """End a session as if its process had died, and return what the session held and waited for.
+
+    ```py
+    holder = concoord.get("books").inspect().holders[0]
+    concoord.kill_session(holder.session)
+    ```
 
     ``session`` is the number that ``ps`` shows. Everything that the session held is released at once, and granted to
     waiting calls. The process itself keeps running: its waiting calls, or else its next call, fail with SessionExpired,

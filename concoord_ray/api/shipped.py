@@ -54,6 +54,12 @@ def _lock_called(name: str, ensemble: str | None) -> Any:
 class MultiLock(ContextManager):
     """Several locks used as one: ``with concoord.MultiLock([a, b]) as token:`` takes all of them at once.
 
+    ```python
+    a, b = concoord.Lock.remote(), concoord.Lock.remote()
+    with concoord.MultiLock([a, b]):
+        print(a.locked(), b.locked())  # True True
+    ```
+
     ``locks`` are handles of Locks and RLocks of one ensemble, or names. A name means the Lock of that name, which is
     created if it does not exist. Looking up a name is a blocking call to the ensemble.
 

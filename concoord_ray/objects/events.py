@@ -28,7 +28,15 @@ from concoord_ray.runtime.waiting import Raised, WaitQueue
 
 @stored("Event")
 class Event(ShippedPrimitive):
-    """A flag that calls can wait for. It stays set when the process that set it ends."""
+    """A flag that calls can wait for. It stays set when the process that set it ends.
+
+    ```python
+    ready = concoord.Event.remote()
+    waiting = ready.wait.remote()
+    ready.set()
+    print(ray.get(waiting))  # True
+    ```
+    """
 
     def __init__(self) -> None:
         self._is_set = False
@@ -73,7 +81,15 @@ class Event(ShippedPrimitive):
 
 @stored("CountDownLatch")
 class CountDownLatch(ShippedPrimitive):
-    """A latch that opens when its count reaches zero, and stays open until a new count is set."""
+    """A latch that opens when its count reaches zero, and stays open until a new count is set.
+
+    ```python
+    loaded = concoord.CountDownLatch.remote(2)
+    loaded.count_down()
+    loaded.count_down()
+    print(loaded.wait(timeout=60))  # True
+    ```
+    """
 
     def __init__(self, count: int) -> None:
         self._count = _checked_count(count)
@@ -130,6 +146,12 @@ def _checked_count(count: int) -> int:
 @stored("Barrier")
 class Barrier(ShippedPrimitive):
     """A reusable barrier for ``parties`` callers. ``timeout`` is the default of ``wait``, in seconds.
+
+    ```python
+    barrier = concoord.Barrier.remote(2)
+    arrivals = [barrier.wait.remote(), barrier.wait.remote()]  # Usually, each party is a task of its own.
+    print(sorted(ray.get(arrivals)))  # [0, 1]
+    ```
 
     Unlike ``threading.Barrier``, it has no ``action``. Instead, the caller that gets 0 from ``wait`` can run the
     action.

@@ -104,6 +104,12 @@ class _LockGrant(NamedTuple):
 class Lock(ShippedPrimitive, Enterable[int]):
     """A mutual exclusion lock, granted first come, first served. Any process may release it, as in ``threading``.
 
+    ```python
+    lock = concoord.Lock.options(name="books", get_if_exists=True).remote()
+    with lock:
+        print(lock.locked())  # True
+    ```
+
     When a process ends, the locks that it holds are released: at once if its end is noticed, else within
     ``session_ttl_s``. Retries are safe: a retried call takes or releases the lock once.
 
@@ -598,6 +604,12 @@ class Lock(ShippedPrimitive, Enterable[int]):
 class RLock(Lock):
     """A re-entrant lock: its holder may acquire it again, and must release it as often. Nobody else may release it.
 
+    ```python
+    lock = concoord.RLock.remote()
+    with lock as outer_token, lock as inner_token:
+        print(outer_token == inner_token)  # True
+    ```
+
     The holder is the thread or asyncio task that acquired the lock. If a thread works for one Ray task and then for
     another, it is a new caller. Acquiring the lock again gives the same token. Only the ``ttl`` of the first
     ``acquire`` counts.
@@ -785,6 +797,19 @@ def _checked_lock(lock: Any) -> Lock:
 class Condition(ShippedPrimitive, Enterable[bool]):
     """A condition variable. ``lock`` is the handle of a Lock or RLock, which may be shared.
 
+    ```python
+    changed, orders = concoord.Condition.remote(), concoord.Counter.remote()
+
+    with changed:  # In a producer.
+        orders.increment()
+        changed.notify_all()
+
+    with changed:  # In a consumer.
+        while orders.getvalue() == 0:
+            changed.wait()
+        print(orders.decrement())  # 0
+    ```
+
     By default the condition creates its own RLock.
 
     Waiting calls are notified first come, first served.
@@ -948,6 +973,12 @@ class Condition(ShippedPrimitive, Enterable[bool]):
 @stored("Election")
 class Election(Shipped):
     """A leader election. Candidates become leader in order of arrival, each with a higher fencing token.
+
+    ```python
+    election = concoord.Election.options(name="scheduler", get_if_exists=True).remote()
+    with election.leading(name="copy 1") as token:
+        print(election.leader().name)  # copy 1
+    ```
 
     A leader leads until it resigns or its process ends. As with locks, a paused leader may lose the leadership without
     noticing. So pass the leader's token with every write, and have the receiver refuse older tokens.

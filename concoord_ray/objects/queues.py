@@ -85,12 +85,17 @@ class _TakenItems(NamedTuple):
 class Queue(ShippedPrimitive, ShippedContainer, Generic[T]):
     """A first-in, first-out queue of at most ``maxsize`` items; zero or less means no limit.
 
+    ```python
+    jobs = concoord.Queue.remote(maxsize=100)
+    jobs.put_many(["first", "second"])
+    print(jobs.get(timeout=5))  # first
+    ```
+
     Each item is taken exactly once, however often the call is retried, and is then gone, even if its consumer dies. If
     a dead consumer's items must return to the queue, use ``WorkQueue``. ``inspect`` shows who waits for items, for
     room, or in ``join``.
 
-    Keep items small: each is part of the replicated state, which cannot hold an ObjectRef. Pass large data by a path or
-    a key.
+    Keep items small: every replica has them all in memory. Pass large data by a path or a key.
 
     As with ``queue.Queue``, there is no ``len``, and ``bool(queue)`` is always True: use ``qsize`` and ``empty``.
     """
@@ -412,7 +417,14 @@ def _is_local_fault(error: BaseException) -> bool:
 
 @stored("LifoQueue")
 class LifoQueue(Queue[T]):
-    """Like ``Queue``, but the item put last is taken first."""
+    """Like ``Queue``, but the item put last is taken first.
+
+    ```python
+    jobs = concoord.LifoQueue.remote()
+    jobs.put_many(["first", "second"])
+    print(jobs.get())  # second
+    ```
+    """
 
     @override
     def _pop(self) -> _QueueItem:
@@ -425,6 +437,12 @@ class LifoQueue(Queue[T]):
 @stores(item=Shape.AFTER_FIRST, items=Shape.EACH_AFTER_FIRST)
 class PriorityQueue(Queue[T]):
     """Like ``Queue``, but the smallest item is taken first, and equal items in the order in which they were put.
+
+    ```python
+    jobs = concoord.PriorityQueue.remote()
+    jobs.put_many([(2, "routine"), (1, "urgent")])
+    print(jobs.get())  # (1, 'urgent')
+    ```
 
     Items are compared by ``<``, for example as tuples ``(priority, data)``. If a comparison raises, so does the ``put``
     of the later item, which is not added. The replicas unpickle the later fields of a tuple only if the earlier ones

@@ -36,6 +36,11 @@ _MOST_PERMITS = 2**53
 class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
     """Grants ``rate`` permits a second, first come, first served, and saves up to ``burst`` unused permits.
 
+    ```python
+    api = concoord.RateLimiter.remote(rate=0.1, burst=2)
+    print([api.acquire(blocking=False) for _ in range(3)])  # [True, True, False]
+    ```
+
     In any ``t`` seconds, at most ``burst + rate * t`` permits are granted, plus those that are refunded, even if the
     leader changes. A grant can be a millisecond or two late, and only saved permits make up for the delay. So for a
     rate above 50 a second, set ``burst`` to ``rate / 50``.

@@ -68,6 +68,14 @@ class _RWGrant(NamedTuple):
 class RWLock(ShippedPrimitive):
     """A read-write lock, granted strictly in order of arrival. Each thread or asyncio task holds it separately.
 
+    ```python
+    lock = concoord.RWLock.remote()
+    with lock.read():
+        print("other readers may be here too")  # other readers may be here too
+    with lock.write(timeout=5):
+        print("nobody else is here")  # nobody else is here
+    ```
+
     The lock is not re-entrant. A caller that holds the lock, or waits for it, gets a RuntimeError if it tries to
     acquire the lock again in either mode.
     """

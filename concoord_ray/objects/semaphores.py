@@ -49,6 +49,12 @@ class _PermitRequest(NamedTuple):
 class Semaphore(ShippedPrimitive, Enterable[bool]):
     """A counting semaphore, granted first come, first served.
 
+    ```python
+    connections = concoord.Semaphore.remote(3)
+    with connections:
+        print(connections.value())  # 2
+    ```
+
     When a process or Ray task ends, its permits are returned: at once if the end is noticed, else within
     ``session_ttl_s``. If one task acquires a permit and another releases it, write ``acquire(detach=True)``.
 
@@ -359,7 +365,16 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
 
 @stored("BoundedSemaphore")
 class BoundedSemaphore(Semaphore):
-    """A semaphore that limits its permits to the initial ``value``: releasing too many raises ValueError."""
+    """A semaphore that limits its permits to the initial ``value``: releasing too many raises ValueError.
+
+    ```python
+    connections = concoord.BoundedSemaphore.remote(3)
+    try:
+        connections.release()
+    except ValueError:
+        print("released too often")  # released too often
+    ```
+    """
 
     def __init__(self, value: int = 1, holders_only: bool = False) -> None:
         super().__init__(value, holders_only=holders_only)

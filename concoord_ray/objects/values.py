@@ -44,7 +44,13 @@ _MISSING: Any = object()
 
 @stored("Counter")
 class Counter(Shipped):
-    """An integer counter. Each call is applied exactly once, even if it was retried. A non-integer raises TypeError."""
+    """An integer counter. Each call is applied exactly once, even if it was retried. A non-integer raises TypeError.
+
+    ```python
+    visits = concoord.Counter.remote()
+    print(visits.increment(), visits.increment(10), visits.getvalue())  # 1 11 11
+    ```
+    """
 
     def __init__(self, value: int = 0) -> None:
         self._value = whole_number(value, "value")
@@ -74,7 +80,13 @@ class Counter(Shipped):
 @stored("AtomicReference")
 @stores(value=Shape.WHOLE, update=Shape.WHOLE)
 class AtomicReference(Watchable[None, V]):
-    """One value of any picklable type, None by default."""
+    """One value of any picklable type, None by default.
+
+    ```python
+    model = concoord.AtomicReference.remote("v1")
+    print(model.compare_and_set("v1", "v2"), model.get())  # True v2
+    ```
+    """
 
     def __init__(self, value: V | None = None) -> None:
         self._value = self._checked(cast("V", value))
@@ -155,7 +167,13 @@ class AtomicReference(Watchable[None, V]):
 @stored("AtomicLong")
 @stores()
 class AtomicLong(AtomicReference[int]):
-    """An integer of any size. Setting anything else raises TypeError, and changes nothing."""
+    """An integer of any size. Setting anything else raises TypeError, and changes nothing.
+
+    ```python
+    next_id = concoord.AtomicLong.remote(100)
+    print(next_id.get_and_increment(), next_id.get())  # 100 101
+    ```
+    """
 
     def __init__(self, value: int = 0) -> None:
         super().__init__(value)
@@ -230,6 +248,13 @@ class _EphemeralKeys(Primitive):
 @stores(value=Shape.WHOLE, new=Shape.WHOLE, default=Shape.WHOLE, items=Shape.VALUES)
 class Map(Watchable[K, V], KeepsTimes):
     """A dict whose items may expire, with the methods of Python's ``dict`` and of Hazelcast's map.
+
+    ```python
+    stock = concoord.Map.remote({"tea": 3})
+    stock.set("milk", 1, ttl=3600)
+    stock.alter_and_get("tea", lambda count: count - 1)  # One atomic call, unlike stock["tea"] -= 1.
+    print(stock.items())  # [('tea', 2), ('milk', 1)]
+    ```
 
     ``ttl`` is an item's time to live in seconds; None means forever. Each write of an item sets its time to live again.
     No call sees an expired item. ``keys``, ``values`` and ``items`` return lists, in order of insertion. Keys must be
@@ -585,7 +610,13 @@ Dict = Map
 
 @stored("Set")
 class Set(ShippedContainer, Generic[K]):
-    """A set whose elements may expire or be ephemeral, like the items of a ``Map``. Elements must be hashable."""
+    """A set whose elements may expire or be ephemeral, like the items of a ``Map``. Elements must be hashable.
+
+    ```python
+    seen = concoord.Set.remote()
+    print(seen.add("/home"), seen.add("/home"), "/home" in seen)  # True False True
+    ```
+    """
 
     def __init__(self, members: Iterable[K] = (), ttl: float | None = None, *, ephemeral: bool = False) -> None:
         self._members = Map(((member, None) for member in members), ttl, ephemeral=ephemeral)

@@ -229,6 +229,13 @@ def _token_of(receipt: str) -> int:
 class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     """A queue that keeps each item until a consumer acknowledges it.
 
+    ```python
+    photos = concoord.WorkQueue.remote(visibility_timeout=60)
+    photos.put("a.jpg")
+    with photos.processing() as delivery:  # If the block raises, or the process dies, the item comes back.
+        print(delivery.item)  # a.jpg
+    ```
+
     ``receive`` gives a ``Delivery``, and hides its item from other consumers. The attempt fails if the delivery is
     given up by ``nack``, if the receiver's process or Ray task ends, or after ``visibility_timeout`` seconds (None
     means no limit). The item then waits, and comes back at the end of the queue. After ``max_attempts`` attempts (None
@@ -241,8 +248,7 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     ``put`` waits while ``maxsize`` items are ready or delayed; zero or less means no limit. Items that come back may
     exceed that limit. ``inspect`` shows who has deliveries, and who waits for items, for room, or in ``join``.
 
-    Keep items small: each is part of the replicated state, which cannot hold an ObjectRef. Pass large data by a path or
-    a key.
+    Keep items small: every replica has them all in memory. Pass large data by a path or a key.
     """
 
     _taken_back: _TakenBack | None = None

@@ -17,7 +17,16 @@ V = TypeVar("V")
 @has_payload("value")
 @dataclass(frozen=True)
 class Change(Generic[K, V]):
-    """One change of a ``Map`` or an ``AtomicReference``."""
+    """One change of a ``Map`` or an ``AtomicReference``.
+
+    ```python
+    flags = concoord.Map.remote({"dark mode": True})
+    changes = flags.watch()
+    flags.pop("dark mode")
+    change = next(changes)
+    print(change.key, change.deleted)  # dark mode True
+    ```
+    """
 
     #: The object's version after this change; each change adds 1. ``watch(after=version)`` resumes after this change.
     version: int
@@ -31,6 +40,13 @@ class Change(Generic[K, V]):
 
 class Watch(ABC, Generic[K, V]):
     """An iterator over the changes of one object, for use with ``for`` or ``async for``.
+
+    ```python
+    model = concoord.AtomicReference.remote("v1")
+    changes = model.watch()
+    model.set("v2")
+    print(next(changes).value)  # v2
+    ```
 
     Use it in one thread or task only. It does not need to be closed.
     """

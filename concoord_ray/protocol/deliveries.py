@@ -18,7 +18,16 @@ T_co = TypeVar("T_co", covariant=True, default=Any)
 @has_payload("item")
 @dataclass(frozen=True)
 class Delivery(NamedByReceipt, Generic[T_co]):
-    """One attempt at one item of a ``WorkQueue``. It can be passed to other threads, tasks and processes."""
+    """One attempt at one item of a ``WorkQueue``. It can be passed to other threads, tasks and processes.
+
+    ```python
+    photos = concoord.WorkQueue.remote()
+    photos.put("a.jpg")
+    delivery = photos.receive()
+    print(delivery.item, delivery.attempt)  # a.jpg 1
+    photos.ack(delivery)
+    ```
+    """
 
     #: Reading it raises UnreadableValue if this process cannot unpickle the item.
     item: T_co = field(hash=False)
@@ -34,7 +43,16 @@ class Delivery(NamedByReceipt, Generic[T_co]):
 @has_payload("item")
 @dataclass(frozen=True)
 class DeadLetter(NamedById, Generic[T_co]):
-    """An item of a ``WorkQueue`` that was rejected, or has used up its attempts."""
+    """An item of a ``WorkQueue`` that was rejected, or has used up its attempts.
+
+    ```python
+    orders = concoord.WorkQueue.remote()
+    orders.put("twelve")
+    orders.reject(orders.receive(), reason="not a number")
+    letter = orders.dead_letters()[0]
+    print(letter.item, "is", letter.reason)  # twelve is not a number
+    ```
+    """
 
     #: Reading it raises UnreadableValue if this process cannot unpickle the item.
     item: T_co = field(hash=False)
@@ -55,7 +73,15 @@ class DeadLetter(NamedById, Generic[T_co]):
 @stored("QueueStats")
 @dataclass(frozen=True, slots=True)
 class QueueStats:
-    """The numbers of a ``WorkQueue``'s items, by their state."""
+    """The numbers of a ``WorkQueue``'s items, by their state.
+
+    ```python
+    photos = concoord.WorkQueue.remote()
+    photos.put_many(["a.jpg", "b.jpg", "c.jpg"])
+    photos.receive()
+    print(photos.stats())  # QueueStats(ready=2, delayed=0, in_flight=1, dead=0, done=0)
+    ```
+    """
 
     #: Items that can be received now.
     ready: int

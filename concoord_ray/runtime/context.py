@@ -150,6 +150,18 @@ class CallContext:
 def now() -> float:
     """Return the Unix time in seconds, in a replicated method. There ``time.time()`` returns the same.
 
+    ```python
+    @concoord.replicated
+    class Offer:
+        def __init__(self, seconds):
+            self.ends_at = concoord.now() + seconds
+
+        def is_open(self):
+            return concoord.now() < self.ends_at
+
+    print(Offer.remote(3600).is_open())  # True
+    ```
+
     The time is the same on every replica, and comes from the clock of the leader's node. It goes back only if that
     clock is set back by over a second, or the next leader's is that far behind. Otherwise each call has a later
     time than the one before, by a microsecond at least. To act after some seconds whatever the clocks do, use
@@ -163,13 +175,33 @@ def now() -> float:
 
 @stored("random")
 def random() -> Random:
-    """Return a ``random.Random`` that draws the same numbers on every replica; for replicated methods."""
+    """Return a ``random.Random`` that draws the same numbers on every replica; for replicated methods.
+
+    ```python
+    @concoord.replicated
+    class Die:
+        def roll(self):
+            return concoord.random().randint(1, 6)
+
+    print(1 <= Die.remote().roll() <= 6)  # True
+    ```
+    """
     return current().effects.random()
 
 
 @stored("key")
 def key() -> str | int:
     """Return the key of this object in its family, in a method or constructor. Raises RuntimeError if it has none.
+
+    ```python
+    @concoord.replicated
+    class Visitor:
+        def greet(self):
+            return f"Hello, {concoord.key()}"
+
+    visitors = Visitor.options(name="visitors").keyed()
+    print(visitors["Ada"].greet())  # Hello, Ada
+    ```
 
     If one replicated object calls a method of another, that method gets the other object's key.
     """

@@ -57,6 +57,19 @@ COMMAND = "_concoord_command"
 def readonly(method: _F) -> _F:
     """Mark a method that changes nothing. Its calls bypass the log, and are still linearizable.
 
+    ```python
+    @concoord.replicated
+    class Account:
+        def __init__(self, balance):
+            self._balance = balance
+
+        @concoord.readonly
+        def balance(self):
+            return self._balance
+
+    print(Account.remote(100).balance())  # 100
+    ```
+
     The method runs only on the leader, after a majority of acceptors has confirmed the leadership. A retry is safe.
 
     A change that such a method makes would be lost with the leader. So ``@replicated`` refuses one that assigns to an
@@ -79,6 +92,21 @@ def may_wait(method: Callable[..., Any]) -> bool:
 def blocking(method: _F) -> _F:
     """Mark a method that may wait. A method with a ``_concoord_command`` parameter does not need this mark.
 
+    ```python
+    from concoord_ray.threadingobject import DEvent
+
+    @concoord.replicated
+    class Gate:
+        def __init__(self):
+            self.opened = DEvent()
+
+        @concoord.blocking
+        def wait(self, timeout=None):
+            return self.opened.wait(timeout)
+
+    print(Gate.remote().wait(timeout=0.01))  # False
+    ```
+
     The mark lets the caller's process notice ``ray.cancel`` of such a call, and remove the call from its wait queue.
     """
     setattr(method, _BLOCKING, True)
@@ -87,6 +115,25 @@ def blocking(method: _F) -> _F:
 
 def takes(method: _F) -> _F:
     """Mark a blocking method that takes something for its caller: a lock, a permit, an item of a queue.
+
+    ```python
+    @concoord.replicated
+    class Inbox:
+        def __init__(self):
+            self.letters = asyncio.Queue()
+
+        def put(self, letter):
+            self.letters.put_nowait(letter)
+
+        @concoord.takes
+        async def take(self):
+            return await self.letters.get()
+
+    inbox = Inbox.remote()
+    letter = inbox.take.remote()
+    inbox.put("hello")
+    print(ray.get(letter))  # hello
+    ```
 
     If the caller never sees the result, whatever the call took is lost to all other callers. So dropping the
     ``ObjectRef`` of an unfinished call cancels the call, as ``ray.cancel`` does. Calls of other methods go on when
@@ -112,6 +159,27 @@ def undoable(method: _F) -> _F:
 
 def gives_back(method: _F) -> _F:
     """Mark a method that gives back a grant, such as ``release``. The method must not wait.
+
+    ```python
+    from concoord_ray.threadingobject import DSemaphore
+
+    @concoord.replicated
+    class CarPark:
+        def __init__(self, places):
+            self.places = DSemaphore(places)
+
+        @concoord.takes
+        def enter(self):
+            return self.places.acquire()
+
+        @concoord.gives_back
+        def leave(self):
+            self.places.release()
+
+    car_park = CarPark.remote(2)
+    print(car_park.enter())  # True
+    car_park.leave()
+    ```
 
     The caller's process sends such a call until it is executed or the session has ended: no timeout, cancellation,
     Ctrl-C or lack of a leader cancels it. The call is executed once. Do not repeat it after OutcomeUnknown.
@@ -247,6 +315,15 @@ class Block(Protocol[_T_co]):
 class Grant(Block[_T_co], Protocol):
     """One grant of a lock or semaphore, as ``holding(...)`` returns it. Enter it by ``with``, or call ``acquire``.
 
+    ```python
+    connections = concoord.Semaphore.remote(3)
+    grant = connections.holding(ttl=30)
+    grant.acquire()
+    grant.extend(60)
+    grant.release()
+    print(connections.value())  # 3
+    ```
+
     Its methods mean this grant from any thread or task and, once it is acquired, from any process that it is passed to.
     They never touch another. The thread or task that acquires it stays its holder, so the grant still ends with that
     process or Ray task. Each method has an ``.aio`` form. For another grant, call ``holding`` again.
@@ -263,7 +340,14 @@ class Grant(Block[_T_co], Protocol):
 
 
 class FencedGrant(Grant[int], Protocol):
-    """The ``Grant`` of a ``Lock``, an ``RLock`` or a ``MultiLock``."""
+    """The ``Grant`` of a ``Lock``, an ``RLock`` or a ``MultiLock``.
+
+    ```python
+    grant = concoord.Lock.remote().holding(ttl=30)
+    with grant as token:
+        print(grant.token == token)  # True
+    ```
+    """
 
     #: The fencing token, once the grant is acquired.
     token: int

@@ -19,7 +19,27 @@ LONGEST_DELAY_S = 1e9
 
 @stored("Timer", version=2)
 class Timer(Primitive):
-    """A callback scheduled by ``concoord.call_later``. Store the timer in an attribute if you may need to cancel it."""
+    """A callback scheduled by ``concoord.call_later``. Store the timer in an attribute if you may need to cancel it.
+
+    ```python
+    @concoord.replicated
+    class Reservation:
+        def __init__(self):
+            self.state = "reserved"
+            self.timer = concoord.call_later(600, self._lapse)
+
+        def _lapse(self):
+            self.state = "lapsed"
+
+        def pay(self):
+            if self.state == "reserved":
+                self.timer.cancel()
+                self.state = "paid"
+            return self.state
+
+    print(Reservation.remote().pay())  # paid
+    ```
+    """
 
     #: The ``Effects.lead_ns`` of the call that has set the timer.
     _lead_ns = 0
@@ -68,6 +88,22 @@ class Timer(Primitive):
 @stored("call_later")
 def call_later(seconds: float, callback: Callable[..., object], *args: Any) -> Timer:
     """Run ``callback(*args)`` once, after ``seconds``.
+
+    ```python
+    @concoord.replicated
+    class Alarm:
+        def __init__(self, seconds):
+            self.rung = asyncio.Event()
+            concoord.call_later(seconds, self._ring)
+
+        def _ring(self):
+            self.rung.set()
+
+        async def wait(self):
+            return await self.rung.wait()
+
+    print(Alarm.remote(0.01).wait())  # True
+    ```
 
     Call this function from a replicated method. The callback is usually a method of ``self``.
 

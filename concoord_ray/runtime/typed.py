@@ -28,6 +28,11 @@ T_co = TypeVar("T_co", covariant=True)
 class Options(TypedDict, total=False):
     """The options of ``@replicated(...)`` and ``.options(...)``.
 
+    ```python
+    concoord.Counter.options(name="visits", namespace="shop", get_if_exists=True).remote()
+    print(concoord.list_objects())  # ['shop/visits']
+    ```
+
     Ray's other options are accepted if they ask for something that a replicated object does anyway, such as
     ``max_restarts``. Those for an actor's own process, such as ``scheduling_strategy``, are ignored with one warning.
     All remaining options, such as ``num_gpus``, raise ConfigurationError, which says what to write instead.
@@ -59,6 +64,12 @@ class Keys(Iterator[str | int], AsyncIterator[str | int]):
 
 class Family(Protocol[T_co]):
     """One object for each key, as ``Class.options(name=...).keyed(...)`` returns it. It can be pickled, like a handle.
+
+    ```python
+    visits = concoord.Counter.options(name="visits").keyed()
+    visits["ann"].increment()
+    print("ann" in visits, "bob" in visits, list(visits.keys()))  # True False ['ann']
+    ```
 
     ``delete``, ``upgrade`` and ``get`` take a family, or its name, as they take an object.
     """
@@ -117,7 +128,23 @@ class TypedCreator(Protocol[P, T_co]):
 
 @stored("Typed")
 class Typed:
-    """A base class that tells type checkers what ``@replicated`` adds. Annotate handles with the class itself."""
+    """A base class that tells type checkers what ``@replicated`` adds. Annotate handles with the class itself.
+
+    ```python
+    @concoord.replicated
+    class Tally(concoord.Typed):
+        def __init__(self, total: int) -> None:
+            self._total = total
+
+        @concoord.method
+        def add(self, n: int) -> int:
+            self._total += n
+            return self._total
+
+    tally: Tally = Tally.remote(10)  # A type checker would refuse Tally.remote("ten").
+    print(tally.add(2))  # 12
+    ```
+    """
 
     __slots__ = ()
 
@@ -191,7 +218,20 @@ def method(function: Callable[Concatenate[Any, P], T]) -> TypedMethod[P, T]: ...
 
 
 def method(function: Callable[..., Any]) -> Any:
-    """Tell type checkers that a method has ``remote``, ``aio`` and ``options``. Put it above other decorators."""
+    """Tell type checkers that a method has ``remote``, ``aio`` and ``options``. Put it above other decorators.
+
+    ```python
+    @concoord.replicated
+    class Greeter(concoord.Typed):
+        @concoord.method
+        @concoord.readonly
+        def greet(self, name: str) -> str:
+            return f"Hello, {name}"
+
+    ref = Greeter.remote().greet.remote("Ada")  # A type checker knows that this is an ObjectRef[str].
+    print(ray.get(ref))  # Hello, Ada
+    ```
+    """
     return function
 
 

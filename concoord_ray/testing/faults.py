@@ -22,6 +22,14 @@ _POLL_S = 0.05
 class Faults:
     """Injects faults into an ensemble.
 
+    ```py
+    def test_a_lock_outlives_an_acceptor(concoord_faults):
+        lock = concoord.Lock.remote()
+        with lock:
+            concoord_faults.kill_acceptor()
+            assert lock.locked()
+    ```
+
     Each ``kill_*`` method first waits until the ensemble is at full strength, so repeated kills never lose state.
     """
 

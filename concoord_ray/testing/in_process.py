@@ -214,6 +214,14 @@ class _Ensembles:
 class LocalEnsemble:
     """Controls the time and the faults of a local ensemble. If a test uses several, it controls them all together.
 
+    ```python
+    with concoord.testing.local() as ensemble:
+        cache = concoord.Map.remote({"page": "<html>"}, ttl=600)
+        ensemble.restart()
+        ensemble.advance(601)
+        print("page" in cache)  # False
+    ```
+
     Get it from ``local()``, or from the fixture ``concoord_local``.
     """
 
@@ -280,6 +288,11 @@ class LocalEnsemble:
 @contextlib.contextmanager
 def local(*, restart_every_call: bool = False, **settings: Any) -> Iterator[LocalEnsemble]:
     """Run a new ensemble in this process for the length of a ``with`` block. It does not start Ray.
+
+    ```python
+    with concoord.testing.local(restart_every_call=True):
+        print(concoord.Counter.remote().increment())  # 1
+    ```
 
     Within the block, on all threads, every name of an ensemble stands for a local one, which starts when it is first
     used. Methods run on their caller's thread, so coverage and debuggers work. The clock stands still until ``advance``
