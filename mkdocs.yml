@@ -20,7 +20,6 @@ plugins:
             group_by_category: false
             inherited_members: true
             members_order: source
-            merge_init_into_class: true
             separate_signature: true
             show_bases: false
             show_if_no_docstring: true
@@ -35,6 +34,7 @@ nav:
   - docs/tutorial.md
   - How to build with it:
       - docs/objects.md
+      - docs/async-methods.md
       - docs/from-ray.md
       - docs/calling-ray.md
       - docs/locks.md
@@ -75,6 +75,7 @@ nav:
       - reference/errors.md
   - Reference:
       - docs/limits.md
+      - docs/details.md
       - docs/glossary.md
       - CHANGELOG.md
       - docs/earlier-releases.md
