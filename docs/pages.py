@@ -117,6 +117,8 @@ def _entry(name):
     entry = f"::: concoord_ray.{name}"
     if name == "MultiLock":
         return f"{entry}\n    options: {{merge_init_into_class: true}}"
+    if name.startswith("pytest_plugin."):  # Only pytest passes arguments to a fixture.
+        return f"{entry}\n    options: {{show_signature: false, separate_signature: false}}"
     if name not in objects.PLAIN:
         return entry
     methods = _own_methods(name)

@@ -94,7 +94,12 @@ class MethodTime(msgspec.Struct, frozen=True):
 
 
 class ExecutorLoad(msgspec.Struct, frozen=True):
-    """The load of an executor in about the last half minute. It executes one call at a time."""
+    """The load of an executor in about the last half minute. It executes one call at a time.
+
+    ```py
+    print(concoord.status().load)
+    ```
+    """
 
     period_s: float = 0.0
     #: The share of the period in which it had work, from 0 to 1.

@@ -32,6 +32,13 @@ def with_defaults_for_old_pickles(report: _Report) -> _Report:
 class Holder:
     """A holder of a lock or a permit.
 
+    ```python
+    lock = concoord.Lock.remote()
+    with lock.holding(name="nightly build") as token:
+        holder = lock.inspect().holders[0]
+        print(holder.name, holder.token == token)  # nightly build True
+    ```
+
     ``process`` names the holder's program, pid and host, and ``owner`` names its thread or task in that process.
     ``task``, ``actor``, ``file`` and ``function`` are empty if there is none, or if the method that acquired is not
     marked as one that may wait. A detached grant has the ``session`` 0.
@@ -64,7 +71,14 @@ class Holder:
 @with_defaults_for_old_pickles
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """One waiting call, and for how many seconds it has waited. The fields that ``Holder`` has too mean the same."""
+    """One waiting call, and for how many seconds it has waited. The fields that ``Holder`` has too mean the same.
+
+    ```python
+    permits = concoord.Semaphore.remote(0)
+    attempt = permits.acquire.remote(name="importer")
+    print(permits.inspect().waiting[0].name)  # importer
+    ```
+    """
 
     process: str
     session: int
@@ -88,7 +102,15 @@ class Waiting:
 @stored("Inspection")
 @dataclass(frozen=True, slots=True)
 class Inspection:
-    """The holders and waiting calls of one primitive. ``waiting`` is in the order in which calls will be served."""
+    """The holders and waiting calls of one primitive. ``waiting`` is in the order in which calls will be served.
+
+    ```python
+    lock = concoord.Lock.remote()
+    with lock:
+        inspection = lock.inspect()
+        print(len(inspection.holders), len(inspection.waiting))  # 1 0
+    ```
+    """
 
     #: The primitive's repr.
     primitive: str
@@ -101,6 +123,12 @@ class Inspection:
 @dataclass(frozen=True, slots=True)
 class ObjectUse:
     """The holders of one object, and the calls that wait in it.
+
+    ```python
+    with concoord.Lock.options(name="books").remote():
+        use = concoord.ps().used[0]
+        print(use.name, use.n_holders, use.n_waiting)  # books 1 0
+    ```
 
     ``n_holders`` and ``n_waiting`` are the full counts. ``holders`` and ``waiting`` may list only the first few.
     """
@@ -122,7 +150,13 @@ class ObjectUse:
 
 @dataclass(frozen=True, slots=True)
 class Deadlock:
-    """Callers that wait for each other in a cycle."""
+    """Callers that wait for each other in a cycle.
+
+    ```py
+    for deadlock in concoord.ps().deadlocks:
+        print([use.name for use in deadlock.objects])
+    ```
+    """
 
     #: The objects in the cycle. Each lists and counts only the holders and waiters that are part of the cycle.
     objects: tuple[ObjectUse, ...]
@@ -157,7 +191,13 @@ class WaitGraph:
 
 @dataclass(frozen=True, slots=True)
 class OutgoingCall:
-    """A call of a Ray task or actor that a replicated object has made, and whose outcome is not in the log yet."""
+    """A call of a Ray task or actor that a replicated object has made, and whose outcome is not in the log yet.
+
+    ```py
+    for call in concoord.inspect("ingest").outgoing:
+        print(call.target, call.state, call.age_s)
+    ```
+    """
 
     object_id: int
     #: The object's name, None if it has none; and its class.
@@ -177,7 +217,14 @@ class OutgoingCall:
 
 @dataclass(frozen=True, slots=True)
 class Uses:
-    """Holders and waiters in an ensemble at one moment."""
+    """Holders and waiters in an ensemble at one moment.
+
+    ```python
+    with concoord.Lock.remote():
+        uses = concoord.ps()
+        print(uses.n_used, uses.n_waiting, uses.deadlocks)  # 1 0 ()
+    ```
+    """
 
     #: Counts of objects, sessions (client processes), and waiting calls.
     n_objects: int
@@ -198,7 +245,13 @@ class Uses:
 
 @dataclass(frozen=True, slots=True)
 class SessionUses:
-    """The objects that one session holds or waits for."""
+    """The objects that one session holds or waits for.
+
+    ```py
+    ended = concoord.kill_session(42)
+    print(ended.process, [use.name for use in ended.used])
+    ```
+    """
 
     session: int
     #: The process's program, pid and host.
@@ -230,7 +283,13 @@ def has_text(described: ListedObject | ObjectInfo, text: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class TimerFailure:
-    """The last exception that a callback of an object's timers has raised."""
+    """The last exception that a callback of an object's timers has raised.
+
+    ```py
+    if failure := concoord.inspect("auction").timer_failure:
+        print(failure.count, failure.traceback)
+    ```
+    """
 
     #: How many times the object's timers have raised in all.
     count: int
@@ -254,7 +313,13 @@ class StateEntry:
 @with_defaults_for_old_pickles
 @dataclass(frozen=True, slots=True)
 class ObjectReport:
-    """A description of one object: its class, its state as text, its size, and who holds or waits for it."""
+    """A description of one object: its class, its state as text, its size, and who holds or waits for it.
+
+    ```python
+    concoord.Map.options(name="prices").remote({"tea": 3, "milk": 1})
+    print([entry.text for entry in concoord.inspect("prices").state])  # ['3', '1']
+    ```
+    """
 
     info: ObjectInfo
     #: "module.Class" of the object.

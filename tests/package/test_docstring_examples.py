@@ -19,13 +19,15 @@ import ray
 import concoord_ray as concoord
 from concoord_ray import objects, pytest_plugin, testing
 from concoord_ray.config import Config
+from concoord_ray.protocol import reports
 from concoord_ray.runtime.typed import Options
 from tests.package.test_documents import blocks
 
 _FIXTURES = ("concoord_local", "concoord_ensemble", "concoord_faults")
+_REPORTS = ("Uses", "ObjectUse", "ObjectReport", "Inspection", "Holder", "Waiting")
 _PUBLIC = {name: getattr(module, name) for module in (concoord, testing) for name in module.__all__}
 _PUBLIC |= {name: getattr(pytest_plugin, name) for name in _FIXTURES} | {"Config": Config, "Options": Options}
-_PUBLIC |= objects.PLAIN
+_PUBLIC |= {name: getattr(reports, name) for name in _REPORTS} | objects.PLAIN
 DOCSTRINGS = {
     name: inspect.cleandoc(public.__doc__)
     for name, public in _PUBLIC.items()

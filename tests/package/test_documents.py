@@ -29,12 +29,22 @@ def blocks(language: str, text: str) -> list[str]:
     return [code for found, code in _BLOCK.findall(text) if found == language]
 
 
+def as_typed(code: str, directory: Path) -> str:
+    """Return what a reader types to run a block. An async method needs its source, so its block is run from a file."""
+    if "    async def " not in code:
+        return code
+    script = directory / f"block_{len(list(directory.iterdir()))}.py"
+    script.write_text(code)
+    return f"exec(compile({code!r}, {str(script)!r}, 'exec'))\n"
+
+
 @pytest.mark.ray
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_pasted_examples_print_their_expected_output(tmp_path: Path) -> None:
-    pasted = "\n".join(code for text in TEXTS.values() for code in blocks("python", text))
-    expected = _EXPECTED.findall(pasted)
+    examples = [(text, code) for text in TEXTS.values() for code in blocks("python", text)]
+    pasted = "\n".join(code if text is README else as_typed(code, tmp_path) for text, code in examples)
+    expected = [line for _, code in examples for line in _EXPECTED.findall(code)]
     assert expected
     environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
     # Interactive, as in a terminal: there a blank line ends a class. An empty directory, so that nothing else helps.
