@@ -83,7 +83,13 @@ class Sizes(msgspec.Struct, frozen=True):
 
 
 class MethodTime(msgspec.Struct, frozen=True):
-    """The time that one method has taken in an executor."""
+    """The time that one method has taken in an executor.
+
+    ```py
+    for each in concoord.status().load.methods:
+        print(each.method, each.share)
+    ```
+    """
 
     #: "Class.method", or a description of other user code, such as a timer.
     method: str
@@ -97,7 +103,7 @@ class ExecutorLoad(msgspec.Struct, frozen=True):
     """The load of an executor in about the last half minute. It executes one call at a time.
 
     ```py
-    print(concoord.status().load)
+    print(f"busy for {concoord.status().load.busy:.0%} of the time")
     ```
     """
 
