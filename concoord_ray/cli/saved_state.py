@@ -116,7 +116,7 @@ def _add_recover(add: AddCommand) -> None:
         help="start again from what is left, from a backup, or from a moment in the past",
         description="Start again after a majority of the acceptors was lost for good, from the replica or the disk "
         "that has come furthest. Or go back to a backup, or to a moment in an archive; a healthy ensemble does that "
-        "only with --force. What was acknowledged after that state is lost. Get new handles afterwards; fencing tokens "
+        "only with --force. What was acknowledged after that state is lost. Old handles work again, and fencing tokens "
         "are above all that were ever given.",
     )
     parser.add_argument("--source", metavar="FILE_OR_URL", help="a backup, an archive, or the directory of a replica")
