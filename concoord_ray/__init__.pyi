@@ -59,6 +59,7 @@ from concoord_ray.errors import StorageError as StorageError
 from concoord_ray.errors import StorageFailed as StorageFailed
 from concoord_ray.errors import Unauthorized as Unauthorized
 from concoord_ray.errors import UnreadableValue as UnreadableValue
+from concoord_ray.errors import UpgradeRefused as UpgradeRefused
 from concoord_ray.objects.events import Barrier as Barrier
 from concoord_ray.objects.events import CountDownLatch as CountDownLatch
 from concoord_ray.objects.events import Event as Event

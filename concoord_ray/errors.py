@@ -66,6 +66,10 @@ class NotDeterministic(ConcoordError):
     """A replicated method would not give the same result on every replica."""
 
 
+class UpgradeRefused(ConcoordError, TypeError):
+    """The new class would break the object, so nothing has changed. The message lists all reasons, with remedies."""
+
+
 class Quarantined(ConcoordError):
     """The object's code has crashed, hung or answered differently in a replay, or its state cannot be saved or loaded.
 

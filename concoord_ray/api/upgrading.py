@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from types import FunctionType
-from typing import Any
+from typing import Any, Literal, NamedTuple, overload
 
-import msgspec
+from msgspec.structs import replace
 
 from concoord_ray.api.actor_compatibility import with_call_order
 from concoord_ray.api.class_encoding import encode_for_ensemble
 from concoord_ray.api.class_warnings import EditedClassWarning, warn_caller
+from concoord_ray.api.constructor_attributes import constructed_attributes
 from concoord_ray.api.creation import ClassWithOptions, find_options
 from concoord_ray.api.decorator import check_class
 from concoord_ray.api.ensemble import advising_take_over
@@ -19,18 +20,55 @@ from concoord_ray.api.lookup import handle_of
 from concoord_ray.api.outgoing_calls import enlist
 from concoord_ray.client.call_sites import own_site
 from concoord_ray.client.client_thread import Client
-from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, Quarantined, QuorumLost, SessionExpired
+from concoord_ray.errors import (
+    ConcoordError,
+    ConfigurationError,
+    OutcomeUnknown,
+    Overloaded,
+    Quarantined,
+    QuorumLost,
+    SessionExpired,
+    UpgradeRefused,
+)
 from concoord_ray.pickling.class_names import found_at
 from concoord_ray.pickling.class_resolution import package_of
-from concoord_ray.pickling.code_versions import OtherPython
+from concoord_ray.pickling.code_versions import OtherPython, function_version
 from concoord_ray.pickling.pinned_packages import pin
 from concoord_ray.pickling.state import named
 from concoord_ray.pickling.values import encode
 from concoord_ray.protocol.commands import EndWait, Lookup, ObjectInfo, Upgrade
 from concoord_ray.protocol.lineage import lineage_of
+from concoord_ray.protocol.reports import UpgradeReport, decode_upgrade_report
 from concoord_ray.runtime.typed import Family, Typed
 
+_Target = str | Handle[Any] | Typed | Family[Any]
+_Migrate = Callable[[Any], object] | None
 
+
+@overload
+def upgrade(
+    name_or_handle: _Target,
+    cls: Any,
+    migrate: _Migrate = None,
+    *,
+    classes: Iterable[type] = (),
+    force: bool = False,
+    check: bool = True,
+    dry_run: Literal[False] = False,
+    ensemble: str | None = None,
+) -> Handle[Any]: ...
+@overload
+def upgrade(
+    name_or_handle: _Target,
+    cls: Any,
+    migrate: _Migrate = None,
+    *,
+    classes: Iterable[type] = (),
+    force: bool = False,
+    check: bool = True,
+    dry_run: Literal[True],
+    ensemble: str | None = None,
+) -> UpgradeReport: ...
 def upgrade(
     name_or_handle: str | Handle[Any] | Typed | Family[Any],
     cls: Any,
@@ -38,8 +76,10 @@ def upgrade(
     *,
     classes: Iterable[type] = (),
     force: bool = False,
+    check: bool = True,
+    dry_run: bool = False,
     ensemble: str | None = None,
-) -> Handle[Any]:
+) -> Handle[Any] | UpgradeReport:
     """Give an object a new class, as one command of the log, and return its handle.
 
     The object keeps its state, identity, holders and waiters, and all of its handles reach the new code.
@@ -49,50 +89,88 @@ def upgrade(
 
     A family is upgraded as a whole: ``migrate`` runs for the object of each key, and later keys get the new class.
 
-    A suspended call or task goes on if its async functions are unchanged. The others get CancelledError at their await,
-    and EditedClassWarning lists them. An upgrade to another version of Python cancels all of them.
+    A suspended call or task finishes with the code that it began with, and EditedClassWarning lists those. Only an
+    upgrade to another version of Python cancels them. Globals and class attributes are as the new source has them.
+
+    Raises UpgradeRefused if the object would break: if it lacks an attribute that the new ``__init__`` assigns, if a
+    suspended call or a timer needs a method that is gone, or if a method has changed a variable that would start anew.
+    ``check=False`` upgrades all the same. ``dry_run=True`` migrates and checks a copy, and changes nothing. It raises
+    what the upgrade would, and otherwise returns an ``UpgradeReport`` in place of the handle.
 
     Values in the object's state are upgraded too, if their class is used by ``cls``, is listed in ``classes``, or is in
     the same package as ``cls`` and has been imported by this process.
 
-    Safe to repeat: if the object has this version already, ``migrate`` does not run again. If the object had this
-    version earlier and has been upgraded since, it keeps the later version, and EditedClassWarning is issued. That
-    happens, for example, when a worker with old code restarts and repeats its upgrade. ``force=True`` upgrades and
-    migrates in both cases, for example to roll back. It also lets the kept calls of a quarantined object return other
-    results than their callers got. ``ensemble`` defaults to the ensemble named in the decorator of ``cls``.
+    Safe to repeat: if the object has this version already, ``migrate`` does not run again; EditedClassWarning says so
+    if the object got this version without that function. If the object had this version earlier and has been upgraded
+    since, it keeps the later version, with the same warning. That happens when a worker with old code restarts.
+    ``force=True`` upgrades and migrates in both cases, for example to roll back. It also lets the kept calls of a
+    quarantined object return other results than their callers got. ``ensemble`` defaults to that of ``cls``.
     """
-    decorated = find_options(cls)
-    if decorated is None and isinstance(cls, type):  # The decorator has not checked this class.
-        check_class(cls, "refuse")
-    cls, options, by_state = decorated or ClassWithOptions(cls, {}, by_state=False)
+    decorated = _with_options(cls)
     classes = tuple(classes)
-    _check_arguments(cls, classes, migrate)
-    handle = handle_of(name_or_handle, ensemble or options.get("ensemble"), options.get("namespace"))
-    if handle.concoord_info().key_text:
-        raise ConfigurationError(f"{handle!r} is one key of a family, whose keys share a class: upgrade the family.")
-    stored_classes = _encode_by_id(classes)
-    new_class = encode_for_ensemble(cls)
-    command = Upgrade(
-        object_id=handle.concoord_info().object_id,
-        class_name=cls.__name__,
-        cls=new_class.encoded,
-        methods=with_call_order(cls, new_class.methods, options),
-        about=new_class.about,
-        migrate=b"" if migrate is None else encode(migrate),
-        classes=stored_classes,
-        force=force,
-        site=own_site(),
-        by_state=by_state,
-        uses_asyncio=new_class.uses_asyncio,
-    )
+    _check_arguments(decorated.cls, classes, migrate)
+    handle = _find_handle(name_or_handle, decorated, ensemble)
+    command, may_call_ray = _make_command(decorated, migrate, classes)
+    command = replace(command, force=force, skips_checks=not check, is_trial=dry_run)
+    if dry_run:
+        return _try_shards(handle, command)
     if isinstance(handle, SpreadHandle):
         _upgrade_shards(handle, command)
     else:
         _upgrade_one(handle, command)
-    if new_class.may_call_ray:
-        for shard in handle.concoord_shards().values() if isinstance(handle, SpreadHandle) else (handle,):
+    if may_call_ray:
+        for shard in _shards_of(handle):
             enlist(shard.concoord_connection(), shard.concoord_info().object_id)
     return handle
+
+
+def _with_options(cls: Any) -> ClassWithOptions:
+    """Return the class with the options of its decorator. One without a decorator gets the decorator's checks now."""
+    decorated = find_options(cls)
+    if decorated is None and isinstance(cls, type):
+        check_class(cls, "refuse")
+    return decorated or ClassWithOptions(cls, {}, by_state=False)
+
+
+def _find_handle(name_or_handle: _Target, decorated: ClassWithOptions, ensemble: str | None) -> Handle[Any]:
+    options = decorated.options
+    handle = handle_of(name_or_handle, ensemble or options.get("ensemble"), options.get("namespace"))
+    if handle.concoord_info().key_text:
+        raise ConfigurationError(f"{handle!r} is one key of a family, whose keys share a class: upgrade the family.")
+    return handle
+
+
+def _shards_of(handle: Handle[Any]) -> Iterable[Handle[Any]]:
+    return handle.concoord_shards().values() if isinstance(handle, SpreadHandle) else (handle,)
+
+
+def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Iterable[type]) -> tuple[Upgrade, bool]:
+    """Return the command, as yet without an object, and whether the new class may call Ray."""
+    cls = decorated.cls
+    stored_classes = _encode_by_id(classes)
+    new_class = encode_for_ensemble(cls)
+    command = Upgrade(
+        object_id=0,
+        class_name=cls.__name__,
+        cls=new_class.encoded,
+        methods=with_call_order(cls, new_class.methods, decorated.options),
+        about=new_class.about,
+        migrate=b"" if migrate is None else encode(migrate),
+        classes=stored_classes,
+        site=own_site(),
+        by_state=decorated.by_state,
+        lists_cancelled=True,
+        uses_asyncio=new_class.uses_asyncio,
+        wants_report=True,
+        constructed=constructed_attributes(cls),
+        migration_id=b"" if migrate is None else _version_of_migration(migrate),
+    )
+    return command, new_class.may_call_ray
+
+
+def _version_of_migration(migrate: Callable[[Any], object]) -> bytes:
+    # Only a function has a version. This one's covers its closure, so it also serves for a partial or a method.
+    return function_version(lambda: migrate)  # type: ignore[arg-type]
 
 
 def _check_arguments(cls: Any, classes: tuple[Any, ...], migrate: Any) -> None:
@@ -108,8 +186,7 @@ def _check_arguments(cls: Any, classes: tuple[Any, ...], migrate: Any) -> None:
 
 def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
     """Upgrade one object or shard, and give its handle the new methods. Warn if it keeps a later version."""
-    with advising_take_over(handle.concoord_connection()):
-        info = _send_upgrade(handle, msgspec.structs.replace(command, object_id=handle.concoord_info().object_id))
+    info, cancelled, report = _send_upgrade(handle, command)
     confirm_upgrade(handle.concoord_connection().client, info)
     handle.concoord_update(info)
     if info.about.class_id != command.about.class_id:
@@ -118,6 +195,41 @@ def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
             f"{info.version}). To go back, upgrade with force=True."
         )
         warn_caller(text, EditedClassWarning)
+    for text in _warnings(info, cancelled, report):
+        warn_caller(text, EditedClassWarning)
+
+
+def _warnings(info: ObjectInfo, cancelled: dict[str, int], report: UpgradeReport) -> Iterator[str]:
+    """Yield what the caller of an upgrade may not expect."""
+    if report.skips_migrate:
+        yield (
+            f"The migrate function was skipped: {named(info)} has this version of its class already, and was upgraded "
+            f"to it without that function. To run it now, upgrade once with force=True."
+        )
+    if cancelled:
+        places = "; ".join(f"{count} in {place}" for place, count in cancelled.items())
+        yield (
+            f"The upgrade of {named(info)} has cancelled calls and tasks that could not go on: {places}. Start a task "
+            f"again in migrate, or in a method."
+        )
+    if report.older:
+        text = f"After the upgrade of {named(info)}, these go on with older code: {'; '.join(map(str, report.older))}."
+        if not all(tasks.is_call for tasks in report.older):
+            text += " A task that never ends keeps that code, unless migrate cancels it and starts it anew."
+        yield text
+
+
+def _try_shards(handle: Handle[Any], trial: Upgrade) -> UpgradeReport:
+    """Try an upgrade on a copy of an object, or of each shard of a family, and return one report."""
+    reports = [_send_upgrade(shard, trial).report for shard in _shards_of(handle)]
+    return UpgradeReport(
+        old_version=min(report.old_version for report in reports),
+        new_version=max(report.new_version for report in reports),
+        n_migrated=sum(report.n_migrated for report in reports),
+        skips_migrate=any(report.skips_migrate for report in reports),
+        older=tuple(tasks for report in reports for tasks in report.older),
+        n_cancelled=sum(report.n_cancelled for report in reports),
+    )
 
 
 def _upgrade_shards(family: SpreadHandle, command: Upgrade) -> None:
@@ -129,12 +241,44 @@ def _upgrade_shards(family: SpreadHandle, command: Upgrade) -> None:
         info = last_shard.concoord_look_up()
         ensemble_id, _ = last_shard.concoord_reference()
         upgrade_id = f"{lineage_of(ensemble_id)} {info.object_id} {info.version}"
-        command = msgspec.structs.replace(command, upgrade_id=upgrade_id.encode())
+        command = replace(command, upgrade_id=upgrade_id.encode())
+    if not command.skips_checks:
+        _raise_any_refusal(family, replace(command, is_trial=True))
     family.concoord_in_each("upgrade", lambda shard: _upgrade_one(shard, command), last)
     family.concoord_update(family.concoord_look_up())
 
 
-def _send_upgrade(handle: Handle[Any], command: Upgrade) -> ObjectInfo:
+def _raise_any_refusal(family: SpreadHandle, trial: Upgrade) -> None:
+    """Try an upgrade on each shard, so that none has changed if one refuses it."""
+    for shard in _shards_of(family):
+        try:
+            _send_upgrade(shard, trial)
+        except UpgradeRefused:
+            raise
+        except ConcoordError:  # The upgrade itself will report this, and go on with the shards that it can reach.
+            continue
+
+
+class _Outcome(NamedTuple):
+    """The answer to an upgrade."""
+
+    info: ObjectInfo
+    #: The number of cancelled tasks, by their await.
+    cancelled: dict[str, int]
+    report: UpgradeReport
+
+
+def _send_upgrade(handle: Handle[Any], command: Upgrade) -> _Outcome:
+    """Send an upgrade for one object or shard."""
+    with advising_take_over(handle.concoord_connection()):
+        answer = _send_with_spares(handle, replace(command, object_id=handle.concoord_info().object_id))
+    info, cancelled, *encoded = answer
+    # An ensemble of release 0.6.0 sends no report.
+    report = decode_upgrade_report(encoded[0]) if encoded else UpgradeReport(info.version, info.version)
+    return _Outcome(info, cancelled, report)
+
+
+def _send_with_spares(handle: Handle[Any], command: Upgrade) -> Any:
     """Send an upgrade, together with this process's versions of other classes that the object's state contains.
 
     Classes of the new class's package are always sent. If the ensemble answers that another class was stored by a
@@ -148,23 +292,12 @@ def _send_upgrade(handle: Handle[Any], command: Upgrade) -> ObjectInfo:
     spares = _encode_own_versions(place for place in stored if package_of(place) == package)
     while True:
         try:
-            return _read_answer(client.call(msgspec.structs.replace(command, spares=spares, lists_cancelled=True)))
+            return client.call(replace(command, spares=spares))
         except OtherPython as error:
             missing = _encode_own_versions([error.full_name])
             if missing.keys() <= spares.keys():  # This process has nothing new to send.
                 raise
             spares.update(missing)
-
-
-def _read_answer(answer: Any) -> ObjectInfo:
-    """Return the ``ObjectInfo`` in the answer to an upgrade, and warn of the tasks that the upgrade has cancelled."""
-    info: ObjectInfo
-    info, cancelled = answer
-    if cancelled:
-        places = "; ".join(f"{count} in {place}" for place, count in cancelled.items())
-        text = f"The upgrade of {named(info)} has cancelled the calls and tasks that were suspended in changed code"
-        warn_caller(f"{text}: {places}. Start a task again in migrate, or in a method.", EditedClassWarning)
-    return info
 
 
 def _encode_by_id(classes: Iterable[type]) -> dict[bytes, bytes]:

@@ -14,7 +14,7 @@ from rich.filesize import decimal
 from concoord_ray.api import ensemble, inspection
 from concoord_ray.cli.options import OBJECT_HELP, add_command, add_number, add_output_options, meanings_of
 from concoord_ray.cli.output import columns, show
-from concoord_ray.cli.ps import deadlock_lines, object_lines, outgoing_lines
+from concoord_ray.cli.ps import deadlock_lines, object_lines, older_lines, outgoing_lines
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.logs import printable
 from concoord_ray.pickling.constructor_arguments import is_field
@@ -85,6 +85,7 @@ def report_as_plain(report: ObjectReport) -> dict[str, Any]:
         "deadlocks": msgspec.to_builtins(report.deadlocks),
         "n_outgoing": report.n_outgoing,
         "outgoing": msgspec.to_builtins(report.outgoing),
+        "older": msgspec.to_builtins(report.older),
         **use,
     }
 
@@ -113,6 +114,7 @@ def report_as_text(report: ObjectReport) -> str:
         lines = [*lines, "", heading, *map(printable, failure.traceback.splitlines())]
     _, *use_lines = object_lines([report.use])  # Without the empty line that begins a block.
     use_lines += outgoing_lines(report.outgoing, report.n_outgoing)
+    use_lines += older_lines(report.older)
     return "\n".join([*use_lines, *deadlock_lines(report.deadlocks), "", *lines])
 
 

@@ -15,7 +15,7 @@ from concoord_ray.cli.output import columns, duration, show
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.logs import printable
 from concoord_ray.protocol.callers import DETACHED, IN_TASK
-from concoord_ray.protocol.reports import Deadlock, Holder, ObjectUse, OutgoingCall, Uses, Waiting
+from concoord_ray.protocol.reports import Deadlock, Holder, ObjectUse, OlderTasks, OutgoingCall, Uses, Waiting
 
 #: Enough of a Ray task's id to tell it from others; ``--json`` has the whole id.
 _TASK_CHARACTERS = 16
@@ -57,7 +57,13 @@ def uses_as_text(uses: Uses) -> str:
     lines += object_lines(uses.used)
     if uses.n_used > len(uses.used):
         lines += ["", f"... and {uses.n_used - len(uses.used):,} more in use"]
-    return "\n".join([*lines, *outgoing_lines(uses.outgoing, uses.n_outgoing)])
+    return "\n".join([*lines, *outgoing_lines(uses.outgoing, uses.n_outgoing), *older_lines(uses.older)])
+
+
+def older_lines(older: Sequence[OlderTasks]) -> list[str]:
+    """Return a block with a line for each place at which calls or tasks wait in an older version of their class."""
+    rows = [(title_of(tasks), _FOLDERS_OF_AWAIT.sub("", str(tasks))) for tasks in older]
+    return ["", "Running older code:", *columns(rows, "  ")] if rows else []
 
 
 def outgoing_lines(calls: Sequence[OutgoingCall], count: int) -> list[str]:
@@ -129,7 +135,7 @@ def object_lines(used: Iterable[ObjectUse]) -> list[str]:
     return lines
 
 
-def title_of(use: ObjectUse | OutgoingCall) -> str:
+def title_of(use: ObjectUse | OlderTasks | OutgoingCall) -> str:
     """Return an object's name and class."""
     if not use.class_name:
         return f"what a deleted object had (id {use.object_id})"

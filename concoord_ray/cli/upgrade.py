@@ -25,7 +25,8 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         parents=[anywhere],
         help="give an object a new version of its class",
         description="Give an object a new version of its class, while calls continue. Its state, "
-        "holders and waiters stay. Safe to repeat.",
+        "holders and waiters stay, and suspended calls finish with the code that they began with. It is refused if it "
+        "would break the object. Safe to repeat.",
     )
     parser.add_argument("object", metavar="OBJECT", help="its name, as 'concoord ls --name ENSEMBLE' has it")
     parser.add_argument("-o", "--objectname", required=True, metavar="module.Class", help="the new class")
@@ -34,6 +35,8 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "--classes", nargs="+", default=[], metavar="module.Class", help="new versions of classes that it only stores"
     )
     parser.add_argument("--force", action="store_true", help="even if the object has, or has had, this version")
+    parser.add_argument("--no-check", dest="check", action="store_false", help="even if that would break the object")
+    parser.add_argument("--dry-run", action="store_true", help="migrate and check a copy, and say what would happen")
     parser.add_argument("--name", default=or_default(), help="of the ensemble; default: %(default)s")
     parser.set_defaults(run=_upgrade)
 
@@ -49,13 +52,19 @@ def _upgrade(options: argparse.Namespace) -> int:
     before = handle.concoord_info()
     try:
         with warnings.catch_warnings(record=True) as caught:
-            after = upgrade(handle, cls, migrate, classes=classes, force=options.force).concoord_info()
+            outcome = upgrade(
+                handle, cls, migrate, classes=classes, force=options.force, check=options.check, dry_run=options.dry_run
+            )
     except ConcoordError:
         raise
     except Exception as error:  # Whatever the user's code has raised.
         raise ConcoordError(f"Nothing has changed, because of {type(error).__name__}: {text_of(error)}") from error
     for warning in caught:
         print(f"concoord upgrade: {for_shell(str(warning.message), options.name)}", file=sys.stderr)
+    if options.dry_run:
+        print(f"Nothing has changed: this was a dry run.\n{for_shell(str(outcome), options.name)}")
+        return 0
+    after = outcome.concoord_info()
     verb = "stays at" if after == before else "has"
     print(f"{options.object!r} {verb} version {after.version} ({after.class_name}, {after.about.class_id.hex()[:6]}).")
     return 0

@@ -37,6 +37,9 @@ _WITHOUT_FLAGS = ("name", "path")
 #: Words that are neither a call nor a keyword with its value.
 _PHRASES = {
     "force=True, or --force": "--force",
+    "pass check=False": "pass --no-check",
+    "Pass this function as migrate": "Put this function into your module, and name it in --migrate",
+    "upgrade(dry_run=True)": "--dry-run",
     "with kill_session": "with 'concoord kill-session'",
     "a larger timeout_s": "a larger --timeout",
     "datetime, such as datetime.now() - timedelta(minutes=10)": "time, such as '10m ago'",
@@ -47,7 +50,8 @@ _VALUE = rf"{_STRING}|\(low, high\)|\.\.\.|True\b"
 _ARGUMENT = re.compile(rf"(?:(\w+)=)?({_VALUE}|[\w.]+)")
 _UNQUOTED_VALUE = re.compile(r"[\w/({\[-]")
 _PART = re.compile(
-    rf"(?<!\w)(?:{_STRING})(?!\w)"
+    r"(?<=\n) {4,}(?:def|if|self\.).*"  # A line of Python for the user to paste.
+    rf"|(?<!\w)(?:{_STRING})(?!\w)"
     rf"|(?<![\w.])(?P<function>[\w.]+)\((?P<arguments>(?:{_STRING}|\(low, high\)|[^()'\"])*)\)"
     rf"|\bconcoord\.(?P<bare>\w+)"
     rf"|(?<![\w.-])(?P<keyword>\w+)=(?P<value>{_VALUE}|)"

@@ -23,6 +23,9 @@ user's version of Python, a user's subclass works, and nothing in asyncio has to
 ensemble. The price is that their private fields are in snapshots. So an upgrade to another version of Python cancels
 all tasks (``upgrades``), and ``pickles`` supplies the fields that the new version has added.
 
+Any other upgrade leaves a frame with the code that it began with (``upgrades``). It is refused if the new class lacks
+one of the frame's ``later_uses``.
+
 No maintained library pickles the frames of CPython 3.10 to 3.14, which is why there is a compiler here.
 """
 
@@ -35,11 +38,18 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from concoord_ray.coroutines.frames import Frame
+    from concoord_ray.coroutines.later_uses import Arguments, Use, uses_after
     from concoord_ray.coroutines.loop import Callback, running
     from concoord_ray.coroutines.lost_values import drop_unpicklable
     from concoord_ray.coroutines.pickles import Vanished
     from concoord_ray.coroutines.tasks import CallTask, Tasks, task_of
-    from concoord_ray.coroutines.upgrades import NewCode
+    from concoord_ray.coroutines.upgrades import (
+        NewCode,
+        all_frames,
+        cancel_for_other_python,
+        runs_older_code,
+        with_dependants,
+    )
 
 #: All that the state machine uses, with its modules. They are imported on first use, since importing asyncio would slow
 #: the start of every executor.
@@ -50,6 +60,13 @@ _MODULES = {
     "Tasks": "tasks",
     "task_of": "tasks",
     "NewCode": "upgrades",
+    "all_frames": "upgrades",
+    "cancel_for_other_python": "upgrades",
+    "runs_older_code": "upgrades",
+    "with_dependants": "upgrades",
+    "Arguments": "later_uses",
+    "Use": "later_uses",
+    "uses_after": "later_uses",
     "Frame": "frames",
     "Vanished": "pickles",
     "drop_unpicklable": "lost_values",
@@ -57,17 +74,24 @@ _MODULES = {
 #: The nested functions of these modules are stored by name.
 _WITH_CALLBACKS = "asyncio.", "weakref", "_weakrefset"
 __all__ = [
+    "Arguments",
     "CallTask",
     "Callback",
     "Frame",
     "NewCode",
     "Tasks",
+    "Use",
     "Vanished",
+    "all_frames",
+    "cancel_for_other_python",
     "drop_unpicklable",
     "is_task_or_pending_future",
     "reducer_of",
     "running",
+    "runs_older_code",
     "task_of",
+    "uses_after",
+    "with_dependants",
 ]
 
 

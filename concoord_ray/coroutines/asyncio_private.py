@@ -262,3 +262,9 @@ def _try_coroutines() -> dict[str, bool]:
         outcomes["unstarted_frame"] = was_new and unstarted_frame(sleeping) is None
         outcomes["is_bare_yield"] = is_bare_yield(sleeping.cr_await)
     return outcomes
+
+
+def tasks_in_group(value: Any, parent: Any) -> list[Any]:
+    """Return the unfinished tasks of a value if it is a ``TaskGroup`` that ``parent`` has entered, and else none."""
+    is_group = type(value) is getattr(asyncio, "TaskGroup", None)  # Python 3.10 has none.
+    return list(value._tasks) if is_group and value._parent_task is parent else []

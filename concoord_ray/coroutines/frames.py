@@ -181,6 +181,10 @@ class Frame:
         missed = (name for name in self.losses if name in self.site.read_later and self.cells[name] == CellType())
         return "" if self.site.is_cleanup else self.losses.get(next(missed, ""), "")
 
+    def variables(self) -> dict[str, Any]:
+        """Return the variables that have a value."""
+        return {name: value for name, cell in self.cells.items() for value in gc.get_referents(cell)}
+
     def chain(self) -> Iterator[Frame]:
         """Yield this frame, the one that it awaits, and so on."""
         frame = self

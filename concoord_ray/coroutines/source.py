@@ -28,6 +28,8 @@ from concoord_ray.runtime.class_members import nested_code
 MARK = "concoord source"
 #: The line number under which the ``AsyncSource`` of an async function is attached.
 WHOLE = 0
+#: A key in the globals of functions that an upgrade has replaced, and that suspended calls or stored values still use.
+OLDER = "__concoord_older__"
 
 SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
 FunctionNode = ast.FunctionDef | ast.AsyncFunctionDef

@@ -110,18 +110,6 @@ class Task(Future, Owned):
         frames = self.frames
         return users_frame(frames).place if frames else self.method
 
-    @property
-    def is_cleaning_up_in_background(self) -> bool:
-        """Whether this is not the task of a call, and it was cancelled, or the end of another has woken it."""
-        if isinstance(self, CallTask):
-            return False
-        if self._n_cancels or self._waiting is None:
-            return bool(self._n_cancels)
-        if self.frames[-1].definition.module == asyncio.wait.__module__:  # ``wait_for`` has a future of its own.
-            return True
-        error = asyncio_private.state_of(self._waiting).exception  # That is how ``gather`` passes a cancellation on.
-        return self._waiting.cancelled() or isinstance(error, asyncio.CancelledError)
-
     def get_coro(self) -> NoReturn:
         """Refuse, since a frame has taken the place of the coroutine."""
         raise TypeError(
@@ -337,8 +325,8 @@ class Tasks(Primitive):
     _AFTER_CANCELLATION = "The await at which it was suspended raises CancelledError."
     #: Whether the object is deleted.
     has_ended = False
-    #: The arguments of ``note_upgrade``, until the upgrade ends.
-    _upgrade: tuple[bytes, list[str]]
+    #: Whether the last upgrade has left a task in older code. Otherwise ``ps`` need not look at the tasks.
+    may_run_older_code = False
     #: The object's ``outgoing.outbox.CallOutbox``, once it has called Ray.
     outbox: Any = None
 
@@ -458,15 +446,6 @@ class Tasks(Primitive):
         if task.key is not None and not self.has_ended:
             del self.keyed[task.key.text]
             effects.store_result(self.object_id, task.method, task.key, task.outcome())
-
-    def note_upgrade(self, code_id: bytes, cancelled: list[str]) -> None:
-        """Record that the tasks were carried over to new code before ``migrate``, and which awaits that cancelled."""
-        self._upgrade = code_id, cancelled
-
-    def take_upgrade(self, code_id: bytes) -> list[str] | None:
-        """Return those awaits, and forget them. None if the tasks are still to be carried over to this code."""
-        noted_id, cancelled = vars(self).pop("_upgrade", (None, None))
-        return cancelled if noted_id == code_id else None
 
     def end(self) -> None:
         """Cancel all tasks, since the object is deleted. They may hold locks that other objects of its group use."""

@@ -43,18 +43,9 @@ def variables_of(function: FunctionType) -> Variables:
     return Variables({name: namespace[name] for name in sorted(global_names(code)) if name in namespace}, bound)
 
 
-def bind(function: FunctionType, name: str, value: Any) -> None:
-    """Set one of the ``Variables.bound`` of a function."""
-    code = function.__code__
-    defaults = function.__defaults__ or ()
-    if name in code.co_freevars:
-        (function.__closure__ or ())[code.co_freevars.index(name)].cell_contents = value
-    elif name in (keywords := function.__kwdefaults__ or {}):
-        keywords[name] = value
-    else:
-        first_with_default = code.co_argcount - len(defaults)
-        index = code.co_varnames.index(name) - first_with_default
-        function.__defaults__ = (*defaults[:index], value, *defaults[index + 1 :])
+def assigns_to_global(code: CodeType) -> bool:
+    """Return whether a function, or one inside it, assigns to a global."""
+    return any(step.opname == "STORE_GLOBAL" for inner in nested_code(code) for step in dis.get_instructions(inner))
 
 
 def imported_by(code: CodeType) -> Iterator[str]:

@@ -91,6 +91,12 @@ def with_globals(reduction: Any, namespace: Any) -> Any:
     return make, (code, namespace, *arguments), *more, _fill_function
 
 
+def add_global(reduction: Any, name: str, value: Any) -> None:
+    """Let a function be restored with a global that it does not use. cloudpickle would leave that out."""
+    _, (_, namespace, *_), *_ = reduction
+    namespace[name] = value
+
+
 @stored("fill_function")
 def _fill_function(function: FunctionType, state: Any) -> None:
     """Fill a function, but keep the globals that it has. Other objects may have changed them since it was pickled."""

@@ -37,8 +37,9 @@ from concoord_ray.coroutines.contexts import default_of
 from concoord_ray.former_modules import find_moved
 from concoord_ray.pickling.bytecode import changed_by, imported_by, variables_of
 from concoord_ray.pickling.class_names import full_name_of, name_of
+from concoord_ray.pickling.cloudpickle_private import global_names
 from concoord_ray.pickling.code_digests import digest
-from concoord_ray.pickling.ray_tasks import is_task_of_ray, task_behind, task_parts
+from concoord_ray.pickling.ray_tasks import RemoteTask, is_task_of_ray, task_behind, task_parts
 from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.tracebacks import own_constants
 from concoord_ray.pickling.value_parts import PLAIN
@@ -267,6 +268,57 @@ def function_version(function: FunctionType) -> bytes:
     """Return a hash of a function, and of all the code that it uses and that is sent by value."""
     tokens = sorted(_Graph(function).reached_by(0))
     return hashlib.blake2b(b"".join(tokens)).digest()[:16]
+
+
+def behaviour_of(root: Any) -> frozenset[bytes]:
+    """Return what is equal for two values on a replica if they are equal, and so are all functions that they reach.
+
+    Unlike a version, this covers the present values of variables. Classes and Ray's tasks count by their names alone,
+    since an upgrade replaces them for old code too.
+    """
+    todo = [[root]]
+    seen = set()
+
+    def instead(value: Any) -> list[Any] | None:
+        kind = type(value)
+        if kind is RemoteTask:
+            return [value.name]
+        if kind in (FunctionType, ModuleType) and goes_by_value(value):
+            if identity(value) not in seen:
+                seen.add(identity(value))
+                todo.append(_behaviour_parts(value))
+            return [value.__name__.rpartition(".")[2]]
+        if issubclass(kind, type):
+            return [value.__qualname__]
+        read_parts = _PARTS.get(identity(kind))
+        return None if read_parts is None else read_parts(value)
+
+    # ``instead`` appends to the list.
+    return frozenset(
+        b"".join(digest(part, budget=_BUDGET, seed=0, instead=instead) for part in parts) for parts in todo
+    )
+
+
+def _behaviour_parts(code: Any) -> list[Any]:
+    if type(code) is ModuleType:
+        return sorted((name, value) for name, value in vars(code).items() if not name.startswith("__"))
+    if is_dispatcher(code):
+        return [dict(code.registry)]
+    variables = variables_of(code)
+    return [code.__code__, variables.bound, *used_globals(code.__code__, code.__globals__).items()]
+
+
+def used_globals(code: CodeType, namespace: dict[str, Any]) -> dict[str, Any]:
+    """Return the globals that bytecode uses. A module that is sent by value becomes the attributes that it names."""
+    names = {name for inner in nested_code(code) for name in inner.co_names}
+
+    def used(value: Any, inside: tuple[int, ...]) -> Any:
+        if type(value) is not ModuleType or not goes_by_value(value):
+            return value
+        attributes = () if identity(value) in inside else sorted(names & vars(value).keys())
+        return [(name, used(vars(value)[name], (*inside, identity(value)))) for name in attributes]
+
+    return {name: used(namespace[name], ()) for name in sorted(global_names(code)) if name in namespace}
 
 
 def sent_functions(cls: type) -> list[FunctionType]:

@@ -21,10 +21,10 @@ from typing import Any
 from typing_extensions import override
 
 from concoord_ray import coroutines
-from concoord_ray.coroutines.source import is_imported, needs_source
+from concoord_ray.coroutines.source import OLDER, is_imported, needs_source
 from concoord_ray.pickling import library_sentinels, thread_locks, weak_references
 from concoord_ray.pickling.aliasing import Memories, reducers
-from concoord_ray.pickling.cloudpickle_private import REDUCERS, copies_function, with_bytecode
+from concoord_ray.pickling.cloudpickle_private import REDUCERS, add_global, copies_function, with_bytecode
 from concoord_ray.pickling.code_versions import Version, fields_of, sent_version
 from concoord_ray.pickling.paths import came_by_value
 from concoord_ray.pickling.tracebacks import with_source
@@ -141,6 +141,8 @@ class StatePickler(CodePickler):
     @override
     def _reduce_code(self, obj: Any) -> Any:
         reduced = super()._reduce_code(obj)
+        if copies_function(reduced) and OLDER in obj.__globals__:
+            add_global(reduced, OLDER, value=True)
         # This process has imported the function, but stores it by value. So the one that restores it has no file.
         if copies_function(reduced) and is_imported(obj.__globals__) and needs_source(obj.__code__):
             return with_bytecode(reduced, with_source(obj.__code__))

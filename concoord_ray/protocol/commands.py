@@ -338,6 +338,16 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     #: Whether the result is a pair instead: the ``ObjectInfo``, and the number of cancelled tasks by their await.
     lists_cancelled: bool = False
     uses_asyncio: bool = False
+    #: Whether that pair gets a third item, an encoded ``UpgradeReport``. Such a caller also knows ``UpgradeRefused``.
+    wants_report: bool = False
+    #: The attributes that the new constructor always assigns, each with the text of its value.
+    constructed: dict[str, str] = {}
+    #: Whether to upgrade even if that would break the object; see ``tables.upgrade_checks``.
+    skips_checks: bool = False
+    #: Whether only to find out what would happen.
+    is_trial: bool = False
+    #: The version of ``migrate``, which is equal in all processes. Empty if the caller does not say.
+    migration_id: bytes = b""
 
 
 class Delete(_Command, frozen=True, array_like=True, tag=5):

@@ -176,6 +176,59 @@ class OutgoingCall:
 
 
 @dataclass(frozen=True, slots=True)
+class OlderTasks:
+    """The calls or background tasks of an object that began before an upgrade, and wait at one place in older code."""
+
+    #: The object, or the family for the tasks of all its keys; its name, None if it has none; and its class.
+    object_id: int
+    name: str | None
+    class_name: str
+    #: The method that was called, or the function that was started.
+    method: str
+    #: False for a background task.
+    is_call: bool
+    #: The await, as "Class.method at file:line".
+    place: str
+    count: int
+
+    def __str__(self) -> str:
+        kind = ("call" if self.is_call else "task") + ("" if self.count == 1 else "s")
+        return f"{self.count:,} {kind} of {self.method}, suspended in {self.place}"
+
+
+@dataclass(frozen=True, slots=True)
+class UpgradeReport:
+    """What an upgrade would do. ``concoord.upgrade(..., dry_run=True)`` returns this, and ``print`` shows it."""
+
+    #: The object's version before and after. They are equal if it has this version of the class, or has had it.
+    old_version: int
+    new_version: int
+    #: For how many objects ``migrate`` runs: one, or one for each key of a family.
+    n_migrated: int = 0
+    #: Whether the object was upgraded to this class without this ``migrate`` function, which now does not run.
+    skips_migrate: bool = False
+    #: The calls and tasks that go on with older code.
+    older: tuple[OlderTasks, ...] = ()
+    #: The number of calls and tasks that are cancelled, since another version of Python has suspended them.
+    n_cancelled: int = 0
+
+    def __str__(self) -> str:
+        if self.new_version == self.old_version:
+            lines = [f"The object would stay at version {self.old_version}."]
+        else:
+            lines = [f"The object would go from version {self.old_version} to {self.new_version}."]
+        if self.n_migrated:
+            lines.append("migrate would run" + ("." if self.n_migrated == 1 else f" for {self.n_migrated:,} keys."))
+        if self.skips_migrate:
+            lines.append("migrate would be skipped, though it has not run for this class. To run it, pass force=True.")
+        if self.n_cancelled:
+            lines.append(f"Calls and tasks of another version of Python would be cancelled: {self.n_cancelled:,}.")
+        if self.older:
+            lines += "These would go on with older code:", *(f"  {tasks}" for tasks in self.older)
+        return "\n".join(lines)
+
+
+@dataclass(frozen=True, slots=True)
 class Uses:
     """Holders and waiters in an ensemble at one moment."""
 
@@ -194,6 +247,8 @@ class Uses:
     #: The number of unfinished calls of Ray tasks and actors, and the oldest of them.
     n_outgoing: int = 0
     outgoing: tuple[OutgoingCall, ...] = ()
+    #: The calls and tasks that run an older version of their object's class; ``limit`` places at most.
+    older: tuple[OlderTasks, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -278,6 +333,8 @@ class ObjectReport:
     #: The first attributes or entries of the object, and the number of all. An ensemble of 0.6.0 reports none.
     state: tuple[StateEntry, ...] = ()
     n_state: int = 0
+    #: The calls and tasks that run an older version of the class; ``limit`` places at most.
+    older: tuple[OlderTasks, ...] = ()
 
     @property
     def version(self) -> int:
@@ -290,3 +347,4 @@ decode_uses = msgspec.msgpack.Decoder(Uses).decode
 decode_session_uses = msgspec.msgpack.Decoder(SessionUses).decode
 decode_wait_graph = msgspec.msgpack.Decoder(WaitGraph).decode
 decode_report = msgspec.msgpack.Decoder(ObjectReport).decode
+decode_upgrade_report = msgspec.msgpack.Decoder(UpgradeReport).decode

@@ -53,6 +53,11 @@ ADDITIONS: dict[str, Addition] = {
     "Cancel.regains_lock": Addition("0.7.0", ""),
     "DescribeObject.only_size": Addition("0.7.0", ""),
     "ListObjects.containing": Addition("0.7.0", ""),
+    **dict.fromkeys(
+        (f"Upgrade.{field}" for field in ("wants_report", "constructed", "skips_checks", "migration_id")),
+        Addition("0.7.0", ""),
+    ),
+    "Upgrade.is_trial": Addition("0.7.0", "upgrade(dry_run=True)"),
 }
 
 

@@ -8,7 +8,7 @@ A group's callbacks run in rounds, as in asyncio, until none is left. Tasks may 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextvars import Context
 from typing import Any
 
@@ -17,14 +17,12 @@ from typing_extensions import override
 from concoord_ray import coroutines
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, Waiter, current, entered
+from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, Waiter, current
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import run
-from concoord_ray.state_machine.tables.code_parts import DeepParts
 from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
 from concoord_ray.state_machine.tables.groups import Group
-from concoord_ray.state_machine.tables.user_code import Code
 
 #: No new round begins after this many steps, which take some 15 ms.
 _STEPS_PER_TURN = 500
@@ -154,23 +152,3 @@ def _call_and_drop_result(function: Any, args: tuple[Any, ...], variables: Conte
         function(*args)
     else:
         variables.run(function, *args)
-
-
-def carry_over_tasks(effects: Effects, groups: Iterable[Group], *, is_other_python: bool) -> list[str]:
-    """Move the tasks in upgraded groups to the new code. Return the await of each task that had to be cancelled."""
-    cancelled: list[str] = []
-    new_codes: dict[tuple[Code, ...], coroutines.NewCode] = {}
-    for group in groups:
-        for object_id, record in group.objects.items():
-            if record.tasks is None:
-                continue
-            before_migrate = record.tasks.take_upgrade(record.code.id)
-            cancelled += before_migrate or ()
-            if before_migrate is not None or not record.tasks.pending:
-                continue
-            if group.codes not in new_codes:
-                parts = DeepParts(cls for code in group.codes for cls in code.classes.values())
-                new_codes[group.codes] = coroutines.NewCode(parts.functions)
-            with entered(CallContext(effects, session=0, seq=0, caller="", object_id=object_id)):
-                cancelled += new_codes[group.codes].carry_over(record.tasks, is_other_python=is_other_python)
-    return cancelled

@@ -32,6 +32,7 @@ from concoord_ray.state_machine.tables.answers import Answer, no_such_id, no_suc
 from concoord_ray.state_machine.tables.groups import Group
 from concoord_ray.state_machine.tables.holders_and_waiters import find_obstacle, in_use, page_in_use, uses, wait_graph
 from concoord_ray.state_machine.tables.object_listings import describe_object, list_page
+from concoord_ray.state_machine.tables.older_tasks import find_older_tasks
 from concoord_ray.state_machine.tables.replication_modes import BY_STATE, EXPLANATIONS
 
 #: The status has at most this many notes of each kind.
@@ -126,6 +127,7 @@ def _list_uses(state: ReplicatedState, command: ListUses) -> Answer:
         used=listed,
         n_outgoing=count_calls(state, enlisted),
         outgoing=list_calls(state, enlisted, command.limit),
+        older=() if after else find_older_tasks(state.objects, state.objects.by_id.values(), command.limit),
     )
     return value((encode_message(page), after))
 
@@ -140,7 +142,9 @@ def _describe(state: ReplicatedState, command: DescribeObject) -> bytes | Answer
         return report
     own = (report.info.object_id,)
     calls = list_calls(state, own, command.limit)
-    return encode_message(dataclasses.replace(report, n_outgoing=count_calls(state, own), outgoing=calls))
+    records = () if command.only_size else state.keyed_objects.with_members(report.info.object_id)
+    older = find_older_tasks(state.objects, records, command.limit)
+    return encode_message(dataclasses.replace(report, n_outgoing=count_calls(state, own), outgoing=calls, older=older))
 
 
 def _find_kept_until(state: ReplicatedState, command: KeptUntil) -> Answer:

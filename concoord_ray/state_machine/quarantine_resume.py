@@ -35,7 +35,7 @@ from concoord_ray.state_machine.tables.group_picklers import saving
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.quarantine_cases import QuarantineCase
-from concoord_ray.state_machine.tables.upgrade import upgrade_objects
+from concoord_ray.state_machine.tables.upgrade import Findings, upgrade_objects
 
 #: The cases of the objects that are resumed together, by object id.
 _Component = dict[int, QuarantineCase]
@@ -80,7 +80,7 @@ class Resumption:
         object_id = command.object_id
         if self._state.objects.info(object_id) is None:
             return no_such_id(object_id)
-        self._replay_kept_calls(object_id, None)
+        self._replay_kept_calls(object_id, None, Findings())
         component = self._state.quarantines.component_of(object_id)
         self._thaw(component, blamed_id=object_id)
         for member_id in component:  # Each replica has replayed the kept calls by itself, and may differ now.
@@ -89,11 +89,11 @@ class Resumption:
             self._effects.outgoing.release(object_id)
         return value(None)
 
-    def upgrade(self, records: Sequence[Record], command: Upgrade) -> Answer | None:
+    def upgrade(self, records: Sequence[Record], command: Upgrade, findings: Findings) -> Answer | None:
         """Give objects another class, replay their kept calls with that class, and end their quarantine.
 
         If the upgrade raises, the error is returned. Nothing has changed then, except that objects of a family may have
-        replayed their kept calls. Raises CannotExecute.
+        replayed their kept calls. A trial changes nothing at all. Raises CannotExecute.
         """
         objects = self._state.objects
         quarantines = self._state.quarantines
@@ -106,7 +106,7 @@ class Resumption:
         replayed_ids = dict.fromkeys(filter(quarantines.has_kept_calls, quarantined_ids))
         for object_id in replayed_ids:
             # One replay covers a whole component, and this does nothing for its other objects.
-            if (error := self._replay_kept_calls(object_id, command)) is not None:
+            if (error := self._replay_kept_calls(object_id, command, findings)) is not None:
                 return error
         for object_id in replayed_ids:
             successor = objects.find(by_id[object_id].info.name or "")
@@ -114,20 +114,22 @@ class Resumption:
                 quarantined_ids.append(successor.object_id)
 
         others = [objects[object_id] for object_id in by_id if object_id not in replayed_ids]
-        if others and (error := self._upgrade_in_place(others, command)) is not None:
+        if others and (error := self._upgrade_in_place(others, command, findings)) is not None:
             return error
+        if command.is_trial:
+            return None
         self._thaw(quarantined_ids, blamed_id=command.object_id)
         self._suspend_unpicklable([case for case in frozen_cases if case.component not in by_id])
         return None
 
-    def _upgrade_in_place(self, records: Sequence[Record], command: Upgrade) -> Answer | None:
+    def _upgrade_in_place(self, records: Sequence[Record], command: Upgrade, findings: Findings) -> Answer | None:
         """Upgrade objects that have no kept calls. Returns the upgrade's error. Raises CannotExecute."""
         for record in records:
             group = record.group
             if group.data is not None and len(group.data) == 0:  # Other replicas may still have the object in memory.
                 cause = f"failed: its data are missing. {group.gap}"
                 raise cannot_execute(command.object_id, FaultKind.REPLAY, "unpickling", cause)
-        return upgrade_objects(self._state.objects, self._effects.own_context(), records, command)
+        return upgrade_objects(self._state.objects, self._effects.own_context(), records, command, findings)
 
     def _suspend_unpicklable(self, cases: Iterable[QuarantineCase]) -> None:
         """Suspend the objects at fault in these cases, if pickle had refused them. They were not upgraded themselves.
@@ -152,7 +154,7 @@ class Resumption:
                 raise cannot_execute(blamed_id, FaultKind.UNPICKLING, "unpickling", cause) from error
         self._quarantines.forget_ended()
 
-    def _replay_kept_calls(self, object_id: int, upgrade: Upgrade | None) -> Answer | None:
+    def _replay_kept_calls(self, object_id: int, upgrade: Upgrade | None, findings: Findings) -> Answer | None:
         """Replay the kept calls of an object's component, if it has any, but leave it frozen.
 
         Returns the error if ``upgrade`` raises. Raises CannotExecute.
@@ -162,16 +164,19 @@ class Resumption:
         component = self._state.quarantines.component_of(object_id)
         try:
             with MARKER.blaming(object_id):
-                if (failure := self._replay_incident(object_id, component, upgrade)) is not None:
+                if (failure := self._replay_incident(object_id, component, upgrade, findings)) is not None:
                     return failure
         except Exception as error:  # Whatever unpickling raises.
             count = sum(case.calls for case in component.values())
             cause = error.fault.cause if isinstance(error, CannotExecute) else f"failed: {summary_of(error)}"
             raise cannot_execute(object_id, FaultKind.REPLAY, f"replaying {count} answered calls", cause) from error
-        self._state.quarantines.discard_calls(object_id)
+        if upgrade is None or not upgrade.is_trial:
+            self._state.quarantines.discard_calls(object_id)
         return None
 
-    def _replay_incident(self, object_id: int, component: _Component, upgrade: Upgrade | None) -> Answer | None:
+    def _replay_incident(
+        self, object_id: int, component: _Component, upgrade: Upgrade | None, findings: Findings
+    ) -> Answer | None:
         """Replay a component's incident in a temporary state machine, and copy the component's objects from there.
 
         Returns the error if ``upgrade`` raises. After any error this state machine is as it was.
@@ -191,7 +196,9 @@ class Resumption:
         else:
             own_faults = (fault for fault in incident.fault_records if object_id in fault.objects)
             first_lifted = next((fault for fault in own_faults if fault not in in_force), component[object_id].fault)
-            if (error := replay.run_with_upgrade(upgrade, first_lifted)) is not None:
+            # The temporary state machine is a copy, so a trial is carried out there like any other upgrade.
+            error = replay.run_with_upgrade(replace(upgrade, is_trial=False), first_lifted, findings)
+            if error is not None or upgrade.is_trial:
                 return error
         self._replace_expired(component, temporary.state.objects)
         self._adopt_component(component, temporary)
@@ -293,7 +300,7 @@ class _IncidentReplay:
                 cause = f"failed: {fault.method} {fault.cause}. {ADVICE_ON_OTHER_REPLIES}"
                 raise CannotExecute(replace(fault, cause=cause))
 
-    def run_with_upgrade(self, upgrade: Upgrade, fault: FaultRecord) -> Answer | None:
+    def run_with_upgrade(self, upgrade: Upgrade, fault: FaultRecord, findings: Findings) -> Answer | None:
         """Replay the slots, and upgrade the object just before the slot of ``fault``. Returns the upgrade's error.
 
         If the object does not exist by then, the upgrade comes as soon as it does. If the command at fault is a
@@ -310,7 +317,7 @@ class _IncidentReplay:
             if not self._remaining:
                 raise ValueError("its constructor has failed")
             self._replay_slot()
-        if (error := self._upgrade(record, upgrade)) is not None:
+        if (error := self._upgrade(record, upgrade, findings)) is not None:
             return error
         if isinstance(faulty, (Create, Upgrade)):  # So that a replayed upgrade to the faulty class does nothing.
             record.past_classes += ((faulty.about.class_id, ""),)
@@ -333,13 +340,14 @@ class _IncidentReplay:
         entries[index] = replace(entries[index], command=encode_message(command))
         self._remaining[0] = replace(batch, entries=tuple(entries))
 
-    def _upgrade(self, record: Record, upgrade: Upgrade) -> Answer | None:
+    def _upgrade(self, record: Record, upgrade: Upgrade, findings: Findings) -> Answer | None:
         """Upgrade an object, or a family with its keys, in the temporary state machine. Returns the upgrade's error."""
         objects = self._state.objects
         # The objects for keys that stay frozen here are not needed: they have their own replay, or no kept calls.
         family = self._state.keyed_objects.with_members(upgrade.object_id)
         needed = [member for member in family if member is record or member.group.frozen is None]
-        if (error := upgrade_objects(objects, self._temporary.effects.own_context(), needed, upgrade)) is not None:
+        context = self._temporary.effects.own_context()
+        if (error := upgrade_objects(objects, context, needed, upgrade, findings)) is not None:
             return error
         for group in dict.fromkeys(member.group for member in needed):  # The upgrade has loaded them.
             self._state.unreadable.forget(group)

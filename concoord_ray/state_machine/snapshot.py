@@ -98,6 +98,7 @@ class _StoredObject(msgspec.Struct, array_like=True):
     is_closed: bool = False
     created_ns: int = 0
     creator: Creator | None = None
+    migrations: tuple[bytes, ...] | None = None
 
 
 class _StoredGroup(msgspec.Struct, array_like=True):
@@ -352,6 +353,7 @@ class _Draft:
             stored.suspension = record.suspension
             stored.created_ns = record.created_ns
             stored.creator = record.creator
+            stored.migrations = record.migrations
             objects.append(stored)
         return _StoredGroup(
             objects=objects,
@@ -450,6 +452,7 @@ def _restore_group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_I
                 suspension=member.suspension,
                 created_ns=member.created_ns,
                 creator=member.creator,
+                migrations=member.migrations,
             )
     return group
 

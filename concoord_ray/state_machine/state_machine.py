@@ -184,7 +184,7 @@ class StateMachine:
         self.copies = StateCopies(state, outbox, GroupCopier(state, effects, marker))
         self.deletion = deletion = Deletion(state, effects, cancellation, quarantines, config)
         creation = Creation(state, effects, notes, cancellation, deletion, config)
-        upgrades = Upgrades(state, effects, notes, resumption, deletion)
+        upgrades = Upgrades(state, notes, resumption, deletion)
         self._object_restore = ObjectRestore(state, effects, creation, quarantines, self.quarantine_modes)
         self._families = Families(state, effects, notes, creation, self._faults)
         self._idle_keys = IdleKeys(state, effects, deletion, config)

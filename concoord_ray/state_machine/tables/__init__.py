@@ -22,8 +22,9 @@ things apart:
   (``protocol.tags``).
 
 A group that cannot be loaded keeps its bytes, and one that cannot be pickled is quarantined. An ``upgrade`` writes a
-group's data, loads them with the new code (``class_replacement``), runs ``migrate`` on that copy, and swaps it in;
-after a change of Python it starts from the bytes. Golden files are in ``tests/formats``.
+group's data, loads them with the new code (``class_replacement``), runs ``migrate`` on that copy, and swaps it in,
+unless the ``upgrade_checks`` refuse it. After a change of Python it starts from the bytes. ``older_tasks`` counts the
+tasks that go on with old code. Golden files are in ``tests/formats``.
 
 A family is a named object with the code of its class, whose instance keeps only the constructor's arguments
 (``family_records``). A handle ``users[17]`` refers to the family's id and the key, never to an object's id. Its call

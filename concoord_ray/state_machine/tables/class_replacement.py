@@ -1,6 +1,10 @@
 """Give the instances in a group other classes: pickle the group, load a copy with the new classes, and swap it in.
 
 An ``upgrade`` does that, and so does the merge of two groups that have different versions of a class.
+
+Data may refer to the old code. A class becomes the new class of its name, and so does a function that the data hold. A
+variable becomes the new one if that is equal, and else a copy. The function of a suspended frame, or a stored lambda,
+keeps its old code, and gets globals of its own, with the old helpers and constants.
 """
 
 from __future__ import annotations
@@ -14,9 +18,11 @@ from typing import Any
 from typing_extensions import override
 
 from concoord_ray import coroutines
+from concoord_ray.coroutines.source import OLDER
+from concoord_ray.pickling.bytecode import assigns_to_global
 from concoord_ray.pickling.class_resolution import ClassTable, Resolve, package_of
 from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler, pickled_name
-from concoord_ray.pickling.code_versions import OtherPython, fields_of, sent_version
+from concoord_ray.pickling.code_versions import OtherPython, behaviour_of, fields_of, sent_version
 from concoord_ray.pickling.opaque_values import GroupTable, OpaqueValue
 from concoord_ray.pickling.schema_evolution import defaults_of, has_fixed_layout, with_defaults
 from concoord_ray.pickling.state import StatePickler
@@ -25,18 +31,16 @@ from concoord_ray.pickling.unpickling import IMPORTED, Finder, Makers
 from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.runtime.class_members import written_hash
+from concoord_ray.runtime.hash_numbers import numbering
 from concoord_ray.runtime.safe_repr import identity
-from concoord_ray.state_machine.tables.code_parts import NO_PART, whole_digest
+from concoord_ray.state_machine.tables.code_parts import NO_PART, is_code, whole_digest
 from concoord_ray.state_machine.tables.family_records import Blueprint
 from concoord_ray.state_machine.tables.group_data import Loaded, Reader, Writer
-from concoord_ray.state_machine.tables.group_picklers import Reference
+from concoord_ray.state_machine.tables.group_picklers import Reference, loading
 from concoord_ray.state_machine.tables.groups import Group, Record, Stub
 from concoord_ray.state_machine.tables.inner_values import values_in
 from concoord_ray.state_machine.tables.object_table import TableEffects
 from concoord_ray.state_machine.tables.user_code import LOCAL, Code, Library
-
-#: No snapshot has this slot, so the names of its ``Exports.unnamed`` are new.
-_NO_SLOT = -1
 
 
 def align_classes(group: Group, names: dict[str, Any], library: Library, effects: TableEffects) -> None:
@@ -105,8 +109,12 @@ class Rebuild(Reader):
         self._migrates = False
         #: The identities of all that the objects have in their attributes. None unless a task is suspended.
         self._in_attributes: set[int] | None = None
-        #: ``Writer.write_together`` of the variables that the new code takes over, until that has been read.
-        self._carried = b""
+        #: The globals of the old functions that the copy has.
+        self._old_globals: list[dict[str, Any]] = []
+        #: (code id, name) of the old function or module in whose place a new one was loaded, by the new one's identity.
+        self._superseded: dict[int, tuple[bytes, str]] = {}
+        #: The copies of those that old functions use, if the new one does something else.
+        self._old_helpers: dict[int, Any] = {}
         #: Whether the slower unpickler is needed; see ``_NeedsDefaults``.
         self._fills_defaults = False
         self._resolved: dict[tuple[bytes, Reference], Any] = {}
@@ -132,40 +140,76 @@ class Rebuild(Reader):
         group = self.group
         data = self._write() if group.data is None else group.data
         try:
-            loaded = self.load(group, data)
+            loaded = self._load_with_old_helpers(data)
         except _NeedsDefaults:
             self._fills_defaults = True
-            loaded = self.load(group, data)
+            loaded = self._load_with_old_helpers(data)
         for object_id, code in self._code_of.items():
             instance = loaded.instances[object_id]
             has_new_code = code.id != group.objects[object_id].code.id
             if has_new_code and type(instance) not in (code.cls, Blueprint, NoneType):
                 object.__setattr__(instance, "__class__", code.cls)  # Its own ``__reduce__`` has named the old class.
+        self._move_frames(loaded)
         return loaded
 
+    def _load_with_old_helpers(self, data: ChunkedBytes) -> Loaded:
+        """Load the copy, and let its old functions call the helpers that they were written for."""
+        loaded = self.load(self.group, data)
+        with loading(self._effects, self._object_id), numbering(f"{self._object_id}/helpers"):
+            places = [
+                (namespace, name, value)
+                for namespace in self._old_globals
+                for name, value in namespace.items()
+                if identity(value) in self._superseded
+            ]
+            # A helper is compared together with those that it calls, so all must be the old ones first.
+            for namespace, name, new in places:
+                namespace[name] = self._copy(*self._superseded[identity(new)])
+            for namespace, name, new in places:
+                if behaviour_of(namespace[name]) != behaviour_of(new):
+                    self._old_helpers[identity(new)] = namespace[name]
+        for namespace, name, new in places:
+            namespace[name] = self._old_helper(new)
+        # The groups would share these globals only until their next snapshot.
+        if len(self._groups) > 1 and self._old_globals and self._assigns_to_globals():
+            raise WouldShare
+        return loaded
+
+    def _old_helper(self, value: Any) -> Any:
+        return self._old_helpers.get(identity(value), value)
+
+    def _assigns_to_globals(self) -> bool:
+        """Return whether any function of the old code has an assignment to a global."""
+        functions = (function for code in self.group.codes for function in self.parts(code).functions)
+        return any(assigns_to_global(function.__code__) for function in functions)
+
+    def _move_frames(self, loaded: Loaded) -> None:
+        """Let the suspended frames whose code is unchanged run the functions that the copy has."""
+        new_codes: dict[Code, coroutines.NewCode] = {}
+        for object_id, tasks in loaded.tasks.items():
+            own = self._code_of[object_id]
+            if own not in new_codes:
+                # Another object of the group may have another version of this one's class.
+                full_names = own.stored.full_name, self.group.objects[object_id].code.stored.full_name
+                codes = [own, *(code for code in self._codes if code.stored.full_name not in full_names)]
+                functions = [function for code in codes for function in self.parts(code).functions]
+                new_codes[own] = coroutines.NewCode(functions, self._old_helper)
+            with loading(self._effects, object_id):
+                new_codes[own].adopt(tasks)
+
     def _write(self) -> ChunkedBytes:
-        """Pickle the loaded group, and the variables that its copy needs."""
+        """Pickle the loaded group, and the functions and variables that its copy needs."""
         group = self.group
         records = group.objects.values()
         is_suspended = any(record.tasks is not None and record.tasks.pending for record in records)
-        # A frame may hold any value inside a variable. To find them all is too slow for each key of a family.
-        writer = Writer(self._library, self._effects, _NO_SLOT if is_suspended else None)
+        writer = Writer(self._library, self._effects)
         drops = group.frozen is not None
         self._old_targets = self._inbound.of(group)
         data = writer.write(group, self._old_targets, drops=drops)
         self._stored = {code.id: writer.with_copies(code, group, drops=drops) for code in group.codes}
-        if names := self._carried_names():
-            code = self._library.codes[self._replaced]
-            stored = self._stored[code.id]
-            self._carried, self._stored[code.id] = writer.write_together(code, stored, names, group, drops=drops)
         if is_suspended and self._migrates:
             self._in_attributes = set(map(identity, values_in([record.instance for record in records])))
         return data
-
-    @property
-    def functions(self) -> list[FunctionType]:
-        """The functions of all the code that the copy has."""
-        return [function for code in self._codes for function in self.parts(code).functions]
 
     def receive(self, pickled: bytes) -> Callable[[Any], Any]:
         """Unpickle the ``migrate`` function.
@@ -232,38 +276,26 @@ class Rebuild(Reader):
 
     @override
     def _prepare(self, group: Group) -> None:
-        """Choose the code of the objects that are not upgraded. Copy changed variables into the new code."""
+        """Choose the code of the objects that are not upgraded. Give the new code the results in caches."""
         kept: dict[Code, Code] = {}
         for object_id, record in group.objects.items():
             if object_id not in self._code_of:
                 if record.code not in kept:
                     kept[record.code] = self._keep(record.code)
                 self._code_of[object_id] = kept[record.code]
-        if names := self._carried_names():
-            self._carry_over_variables(names)
+        # If other objects use the new code already, copies would overwrite what they rely on.
+        if self._replaced and self._codes[0].users == 1:
+            self._keep_cached_results(self._codes[0])
 
-    def _carried_names(self) -> list[str]:
-        """Return the variables of the new code that methods have changed in the replaced code.
-
-        There are none if other objects use the new code already, since copies would overwrite what they rely on.
-        """
-        if not self._replaced or self._codes[0].users != 1:
-            return []
-        return [name for name in self._stored[self._replaced].changed if name in self.parts(self._codes[0]).setters]
-
-    def _carry_over_variables(self, names: list[str]) -> None:
-        """Give these variables of the new code the values that they have in the replaced code."""
-        if self._carried:
-            together = self._unpickle_value(self._carried)
-            self._carried = b""
-            # All groups may share a copy by way of a variable, but not in their data.
-            self._resolved = {key: value for key, value in self._resolved.items() if key[1][0] != "part"}
-            self._resolved |= {(self._replaced, ("copy", name)): value for name, value in together.items()}
-        parts = self.parts(self._codes[0])
+    def _keep_cached_results(self, new: Code) -> None:
+        """Copy the results of each function with a cache to the new code, unless that function is edited."""
+        caches = self.parts(new).caches
+        names = [name for name in self._stored[self._replaced].changed if name in caches]
         for name in names:
-            if not self._is_as_before(self._replaced, name, parts.values[name]):
-                parts.assign(name, self._copy(self._replaced, name))
-        del self._parts[self._codes[0]]  # The data may refer to items of the variables, so these must be found again.
+            cache, attribute = caches[name]
+            setattr(cache, attribute, self._copy(self._replaced, name))
+        if names:
+            del self._parts[new]  # The data may refer to the results, so these must be found again.
 
     def _is_as_before(self, code_id: bytes, name: str, value: Any) -> bool:
         """Return whether a variable of the old code is equal to ``value``."""
@@ -357,11 +389,14 @@ class Rebuild(Reader):
             value = self.parts(code).find(name)
             if value is NO_PART or (isinstance(value, Collection) and self._is_open_to_migrate(code_id, name)):
                 continue
-            is_code = type(value) in (FunctionType, ModuleType) and not name.endswith("]")  # Not an item of a variable.
-            if is_code or self._is_as_before(code_id, name, value):
+            if is_code(value) and not name.endswith("]"):  # Not an item of a variable.
+                if self._library.codes[code_id].is_runnable:
+                    self._superseded.setdefault(identity(value), (code_id, name))
+                return value
+            if self._is_as_before(code_id, name, value):
                 return value
         copy = self._copy(code_id, name)
-        if len(self._groups) > 1 and not self._carried and type(copy) not in (FunctionType, ModuleType):
+        if len(self._groups) > 1 and type(copy) not in (FunctionType, ModuleType):
             raise WouldShare
         return copy
 
@@ -400,7 +435,11 @@ class Rebuild(Reader):
 
         Unpickling writes to this dict, so the globals of the new code cannot be used.
         """
-        return {"__name__": name.partition(":")[0]}
+        namespace: dict[str, Any] = {"__name__": name.partition(":")[0]}
+        if code_id == self._replaced:
+            namespace[OLDER] = True
+        self._old_globals.append(namespace)
+        return namespace
 
     @override
     def _recompiled(self, name: str, python: tuple[int, int]) -> CodeType:

@@ -11,15 +11,16 @@ import enum
 import gc
 import operator
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from functools import cached_property, partial
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import cached_property
 from itertools import chain, islice
 from types import CellType, CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple, TypeVar
 
 from concoord_ray import coroutines
 from concoord_ray.coroutines.source import is_imported
-from concoord_ray.pickling.bytecode import bind, variables_of
+from concoord_ray.pickling.bytecode import variables_of
+from concoord_ray.pickling.class_resolution import package_of
 from concoord_ray.pickling.code_digests import digest
 from concoord_ray.pickling.code_versions import fields_of, is_dispatcher
 from concoord_ray.pickling.corrections import dict_getter
@@ -65,9 +66,13 @@ class Parts:
         self.values: dict[str, Any] = {}
         #: The names of the class attributes and globals.
         self.variables: list[str] = []
-        #: A function that assigns to each of those, and to all else in which code can keep values: the variables of
-        #: closures, the defaults and attributes of functions, and caches.
-        self.setters: dict[str, Callable[[Any], object]] = {}
+        #: The names of those, and of all else in which code can keep values: the variables of closures, the defaults
+        #: and attributes of functions, and caches.
+        self.changeable: dict[str, None] = {}
+        #: Those of them in which a library's decorator keeps its own records, as tenacity does its statistics.
+        self.of_libraries: set[str] = set()
+        #: For the variables of caches: the cache, and the name of its attribute.
+        self.caches: dict[str, tuple[CommandCache, str]] = {}
         #: The dicts of globals.
         self.namespaces: dict[str, dict[str, Any]] = {}
         #: The variables of closures, by the names of their values.
@@ -98,11 +103,6 @@ class Parts:
     def digest(self, name: str) -> bytes:
         """Return the digest of a variable's value."""
         return digest(self.values[name], budget=_BUDGET, seed=0)
-
-    def assign(self, name: str, value: Any) -> None:
-        """Set a variable."""
-        self.values[name] = value
-        self.setters[name](value)
 
     def shareable(self) -> Iterator[tuple[str, Any]]:
         """Yield (name, value) for each function or variable that pickled data must refer to by name.
@@ -143,15 +143,14 @@ class Parts:
         """Add an attribute of a class, or an item of a dict of globals."""
         if self._see_first_time((identity(container), key)):
             name = self._add(prefix + key, value)
-            store = operator.setitem if type(container) is dict else setattr
-            if self._add_setter(name, partial(store, container, key)):
+            if self._note_if_changeable(name):
                 self.variables.append(name)
 
-    def _add_setter(self, name: str, setter: Callable[[Any], object]) -> bool:
-        """Record how to assign to a part, unless it is code. Return whether it is a variable."""
+    def _note_if_changeable(self, name: str) -> bool:
+        """List a part as changeable, unless it is code. Return whether it is a variable."""
         is_variable = not issubclass(type(self.values[name]), _NO_VARIABLES)
         if is_variable:
-            self.setters[name] = setter
+            self.changeable[name] = None
         return is_variable
 
     def _add(self, name: str, value: Any, levels: int = _LEVELS) -> str:
@@ -205,8 +204,9 @@ class Parts:
         if type(cache) is not CommandCache or not cache.version or not self._see_first_time(identity(cache)):
             return
         name = self._add(f"{name}/{cache.version.hex()}", cache.entries)
-        self._add_setter(name, partial(setattr, cache, "entries"))
-        self._add_setter(self._add(f"{name}.clears", cache.clears), partial(setattr, cache, "clears"))
+        clears_name = self._add(f"{name}.clears", cache.clears)
+        self.changeable |= dict.fromkeys((name, clears_name))
+        self.caches |= {name: (cache, "entries"), clears_name: (cache, "clears")}
         self._containers.append(vars(cache).values())
         if not self._has_items:
             return
@@ -231,6 +231,7 @@ class Parts:
         namespace = function.__globals__
         variables = variables_of(function)
         prefix = self._add_namespace(namespace)
+        n_changeable = len(self.changeable)
         self._containers.append(vars(function).values())
         if function.__kwdefaults__:
             self._containers.append(function.__kwdefaults__.values())
@@ -239,14 +240,17 @@ class Parts:
         cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
         for key, value in variables.bound.items():
             bound_name = self._add(f"{name}({key})", value)
-            self._add_setter(bound_name, partial(bind, function, key))
+            self._note_if_changeable(bound_name)
             if key in cells:
                 self.cells[bound_name] = cells[key]
         for key, value in sorted(vars(function).items()):
             if key == "__wrapped__":
                 self._add_cache(name, value)
             elif not key.startswith("__") and not issubclass(type(value), _NO_VARIABLES):
-                self._add_setter(self._add(f"{name}.{key}", value), partial(setattr, function, key))
+                self._note_if_changeable(self._add(f"{name}.{key}", value))
+        # ``functools.wraps`` gives a wrapper the module of the user's function, but not its globals.
+        if package_of(prefix) != package_of(str(function.__module__)):
+            self.of_libraries.update(islice(self.changeable, n_changeable, None))
         nested = list(nested_code(function.__code__))
         totals = Counter(bytecode.co_name for bytecode in nested)
         # The name includes how many nested functions have the same ``co_name``. So if an edit adds a lambda, the names
@@ -263,7 +267,7 @@ class CodeVariables(Parts):
         super().__init__(classes, has_items=False)
         names = [name for name in self.values if "'" not in name]  # A name that occurs again has a prime.
         self.n_names = len(names)
-        self.by_name = {name: self.values[name] for name in names if name in self.setters}
+        self.by_name = {name: self.values[name] for name in names if name in self.changeable}
         self._items = _SeenItems.of(self._searched())
 
     def is_current(self) -> bool:
@@ -279,7 +283,7 @@ class DeepParts(Parts):
 
     def __init__(self, classes: Iterable[Any]) -> None:
         super().__init__(classes)
-        n_outer_variables, n_searched = len(self.setters), 0
+        n_outer_variables, n_searched = len(self.changeable), 0
         while new_names := list(islice(self.values, n_searched, None)):
             n_searched += len(new_names)
             n_known_functions = len(self._functions)
@@ -288,11 +292,11 @@ class DeepParts(Parts):
             for name, function in islice(self._functions, n_known_functions, None):  # The loop appends to it.
                 self._add_function(name, function)
         #: The variables that only those functions use.
-        self.deep_variables = set(islice(self.setters, n_outer_variables, None))
+        self.deep_variables = set(islice(self.changeable, n_outer_variables, None))
 
     def _note_deep_functions(self, name: str) -> None:
         root = self.values[name]
-        is_variable = name in self.setters and "/" not in name  # A name with a slash is a cache's.
+        is_variable = name in self.changeable and not is_of_cache(name)
         if is_variable and not is_plain_table(root, _INNER_VALUES):
             places: Iterable[Place] = places_in(root, _INNER_VALUES)
         else:
@@ -334,8 +338,8 @@ class Exports(DeepParts):
         They count as items, so their names end in a bracket.
         """
         found = {}
-        for variable in self.setters:
-            if identity(type(self.values[variable])) in PLAIN or "/" in variable:  # That is a cache's.
+        for variable in self.changeable:
+            if identity(type(self.values[variable])) in PLAIN or is_of_cache(variable):
                 continue
             for value, _, steps in places_in(self.values[variable], _INNER_VALUES):
                 if UNORDERED in steps or _is_constant(value):
@@ -358,7 +362,7 @@ class Exports(DeepParts):
 
     def _find_unnamed(self, slot: int) -> dict[str, Any]:
         named = set(map(identity, chain(self.values.values(), self.cells.values(), self.namespaces.values())))
-        roots = [self.values[variable] for variable in self.setters]
+        roots = [self.values[variable] for variable in self.changeable]
         for namespace in self.namespaces.values():
             if not is_imported(namespace):
                 roots += (value for key, value in namespace.items() if not key.startswith("__"))
@@ -454,6 +458,16 @@ def _position(value: Any) -> list[Any] | None:
 def is_state(value: Any) -> bool:
     """Return whether a value belongs to one replicated object, so that no variable of the code may hold it."""
     return issubclass(type(value), Primitive) or coroutines.is_task_or_pending_future(value)
+
+
+def is_of_cache(name: str) -> bool:
+    """Return whether a part is the results of a cache of ``functools``, or one of them."""
+    return "/" in name
+
+
+def is_code(value: Any) -> bool:
+    """Return whether a part is a function, perhaps with a cache, or a module."""
+    return type(value) in (FunctionType, CommandCache, ModuleType)
 
 
 def describe_variable(name: str) -> str:

@@ -51,7 +51,7 @@ from concoord_ray.runtime.hash_numbers import numbering
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import deep_stack, or_nothing
 from concoord_ray.state_machine.tables.cache_sweep import CacheSweeper
-from concoord_ray.state_machine.tables.code_parts import NO_PART, Exports, whole_digest
+from concoord_ray.state_machine.tables.code_parts import NO_PART, Exports, is_code, is_of_cache, whole_digest
 from concoord_ray.state_machine.tables.group_picklers import (
     CodeReferences,
     CollectionPickler,
@@ -233,50 +233,32 @@ class Writer:
     def with_copies(self, code: Code, user: Group, *, drops: bool = False) -> StoredCode:
         """Return the stored form of a ``Code``, with pickled copies of some of its functions and variables.
 
-        The copies are of the variables that have changed, and of everything that the data written so far refer to. With
+        The copies are of the caches that have results, and of everything that the data written so far refer to. With
         these copies, the data can be loaded without this code. ``user`` is a group that uses the code.
         """
         parts = self._reader.parts(code)
-        stored = code.stored
-        changed = stored.find_changed(parts)
-        copies = self._copies(code, (*changed, *self._references.referred[code.id]), user, drops=drops)
-        return msgspec.structs.replace(stored, changed=changed, copies=stored.copies | copies)
+        changed = code.stored.find_changed(parts)
+        referred = self._references.referred[code.id]
+        names = [*filter(is_of_cache, changed), *referred]
+        of_code = [name for name in names if is_of_cache(name) or is_code(parts.values[name])]
+        copies = self._copies(code, of_code, self._references.without_functions(code), user, drops=drops)
+        # By now ``referred`` also has the variables that those copies refer to.
+        variables = [name for name in referred if name not in copies]
+        copies |= self._copies(code, variables, self._references.without_parts((code,)), user, drops=drops)
+        return msgspec.structs.replace(code.stored, changed=changed, copies=code.stored.copies | copies)
 
-    def _copies(self, code: Code, names: Iterable[str], user: Group, *, drops: bool) -> dict[str, bytes]:
+    def _copies(
+        self, code: Code, names: Iterable[str], exports: dict[int, Any], user: Group, *, drops: bool
+    ) -> dict[str, bytes]:
+        """Pickle each of these parts of a code, with references in place of ``exports``."""
         parts = self._reader.parts(code)
         pickler = self._for_variables(drops=drops)
-        pickler.exports = self._references.without_parts((code,))
+        pickler.exports = exports
         copies = {}
         for name in names:
             with deep_stack(), saving(self._effects):
                 copies[name] = bytes(self._retried(partial(pickler.write, user, parts.values[name]), user))
         return copies
-
-    def write_together(
-        self, code: Code, stored: StoredCode, names: Iterable[str], user: Group, *, drops: bool = False
-    ) -> tuple[bytes, StoredCode]:
-        """Return one pickle of these variables by their names, so that their copies share what they share.
-
-        It also has the parts that the data written so far refer to, if they are unnamed or in a changed variable. To
-        other parts it only refers. So ``stored``, the result of ``with_copies``, is returned with copies of those too.
-        """
-        parts = self._reader.parts(code)
-        prefixes = tuple(f"{name}[" for name in stored.changed)
-
-        def is_inside(name: str) -> bool:
-            return name in parts.unnamed or f"{name}[".startswith(prefixes)
-
-        referred = self._references.referred[code.id]
-        n_copied = len(referred)
-        values = {name: parts.values[name] for name in (*names, *filter(is_inside, referred))}
-        others = {identity(value): name for name, value in parts.shareable() if not is_inside(name)}
-        pickler = self._for_variables(drops=drops)
-        pickler.exports = {address: (code.id, ("part", name)) for address, name in others.items()}
-        pickler.exports |= self._references.without_parts((code,))
-        with deep_stack(), saving(self._effects):
-            together = bytes(self._retried(partial(pickler.write, user, values), user))
-        copies = self._copies(code, list(referred)[n_copied:], user, drops=drops)
-        return together, msgspec.structs.replace(stored, copies=stored.copies | copies)
 
     def write_code(
         self, code: Code, user: Group, is_of_group: Callable[[Any], bool], *, drops: bool = False

@@ -34,7 +34,7 @@ from concoord_ray.runtime.context import CallContext, Effects, Primitive, entere
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import deep_stack
-from concoord_ray.state_machine.tables.code_parts import Exports, describe_variable, is_state
+from concoord_ray.state_machine.tables.code_parts import Exports, describe_variable, is_code, is_of_cache, is_state
 from concoord_ray.state_machine.tables.groups import Group, Record
 from concoord_ray.state_machine.tables.user_code import Code, state_in_code
 
@@ -77,6 +77,19 @@ class CodeReferences:
         for address, (code_id, reference) in self.of(codes).items():
             kind, *_ = reference
             if kind not in _COPIED:
+                references[address] = code_id, reference
+        return references
+
+    def without_functions(self, code: Code) -> _Exports:
+        """Return ``without_parts``, and the references to variables, for the copy of a function or of cached results.
+
+        Such a copy must go on sharing a sentinel or a list with the data.
+        """
+        values = self._exports_of(code).values
+        references = self.without_parts((code,))
+        for address, (code_id, reference) in self.of((code,)).items():
+            kind, name, *_ = reference
+            if kind == "part" and not is_code(values[name]) and not is_of_cache(name):
                 references[address] = code_id, reference
         return references
 

@@ -1,11 +1,8 @@
 """Upgrade an object: pickle its group's data, load a copy with the new classes, migrate the copy, and swap it in.
 
-The group does not change before the swap, and the swap runs no user code. So a failed upgrade has no effect. An upgrade
-also fails if a timer that is pending after the migration could not be called. The objects of a family are upgraded
-together: no group is swapped before all are migrated.
-
-``migrate`` may start a background task again that the upgrade cancels. So such a task cleans up first, in the copy, and
-is then ``done()``. If that fails, as when it needs migrated data, the copy is made anew, and the task cleans up later.
+The group does not change before the swap, and the swap runs no user code. So an upgrade has no effect if it fails, if
+``upgrade_checks`` refuse it, or if it is a trial. The objects of a family are upgraded together: no group is swapped
+before all are migrated and checked.
 
 The upgraded object gets the new class, whatever that class is called. The other replicated objects of the group keep
 their classes. Every other instance in the group gets the new class with the same full name, if there is one. Old code
@@ -16,9 +13,9 @@ classes, or if ``migrate`` reads it.
 from __future__ import annotations
 
 import random
-from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any, NoReturn
 
@@ -26,27 +23,37 @@ import msgspec
 from typing_extensions import override
 
 from concoord_ray import coroutines
+from concoord_ray.errors import UpgradeRefused
+from concoord_ray.pickling.state import named
 from concoord_ray.pickling.trial_pickling import by_identity, check_picklable
 from concoord_ray.protocol.commands import Upgrade
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, entered
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
-from concoord_ray.runtime.safe_repr import identity, read_signature
-from concoord_ray.runtime.timer import Timer
+from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.state_machine.tables.answers import Answer, run
 from concoord_ray.state_machine.tables.class_replacement import Rebuild, WouldShare
 from concoord_ray.state_machine.tables.family_records import Blueprint
 from concoord_ray.state_machine.tables.group_data import Loaded
-from concoord_ray.state_machine.tables.group_picklers import removed_method
+from concoord_ray.state_machine.tables.group_picklers import saving
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.guard_evaluation import regroup_waiting_calls
 from concoord_ray.state_machine.tables.method_calls import loop_for_methods
-from concoord_ray.state_machine.tables.object_table import ObjectTable, TableEffects
-from concoord_ray.state_machine.tables.user_code import Code, Library
+from concoord_ray.state_machine.tables.object_table import ObjectTable
+from concoord_ray.state_machine.tables.older_tasks import OlderCounts
+from concoord_ray.state_machine.tables.upgrade_checks import Before, Checks, own_attributes
+from concoord_ray.state_machine.tables.user_code import Code
 
-#: How many steps may run before ``migrate``, for each that is ready at first. A task may ignore its cancellation.
-_CLEAN_UP_STEPS = 1000
+
+@dataclass
+class Findings:
+    """What an upgrade has done to its objects, or a trial to their copies."""
+
+    n_migrated: int = 0
+    #: The number of tasks that were cancelled for another version of Python, by their await.
+    cancelled: Counter[str] = field(default_factory=Counter)
+    older: OlderCounts = field(default_factory=OlderCounts)
 
 
 def is_known(record: Record, command: Upgrade) -> bool:
@@ -75,21 +82,37 @@ def is_needed(record: Record, command: Upgrade) -> bool:
     return is_present and not all(code.is_runnable for code in record.group.codes)
 
 
+def skips_migration(record: Record, command: Upgrade) -> bool:
+    """Return whether an object was upgraded to this class without the command's ``migrate``, which will not run."""
+    if not command.migration_id or record.migrations is None or command.migration_id in record.migrations:
+        return False
+    return command.about.class_id == record.info.about.class_id and not _migrates(record, command)
+
+
+def next_version(record: Record, command: Upgrade) -> int:
+    """Return the version that an object has after an upgrade."""
+    is_same = command.about.class_id == record.info.about.class_id or _is_recompiled(record, command)
+    is_new = is_needed(record, command) and (_migrates(record, command) or not is_same)
+    return record.info.version + is_new
+
+
 def upgrade_objects(
-    objects: ObjectTable, context: CallContext, records: Sequence[Record], command: Upgrade
+    objects: ObjectTable, context: CallContext, records: Sequence[Record], command: Upgrade, findings: Findings
 ) -> Answer | None:
     """Give objects another class. If that fails for one of them, nothing changes and the error is returned."""
-    error: Answer | None = run(context, _upgrade, (records, command, objects.library, objects.effects))
-    if error is None:
+    error: Answer | None = run(context, _upgrade, (objects, records, command, findings))
+    if error is None and not command.is_trial:
         for record in records:
             regroup_waiting_calls(record)
     return error
 
 
-def _upgrade(records: Sequence[Record], command: Upgrade, library: Library, effects: TableEffects) -> None:
-    """Give objects a new class. If user code raises, the error propagates and nothing has changed."""
+def _upgrade(objects: ObjectTable, records: Sequence[Record], command: Upgrade, findings: Findings) -> None:
+    """Give objects a new class. If user code raises, or a check refuses, nothing has changed."""
+    library = objects.library
     codes: list[Code] = []
     copies: list[_Migrating] = []
+    checks = Checks(command.constructed)
     mark(command.object_id, "__setstate__")
     try:
         # The objects' new class comes first.
@@ -97,30 +120,58 @@ def _upgrade(records: Sequence[Record], command: Upgrade, library: Library, effe
         for code_id, pickled in pickled_classes.items():
             # Retain each code at once, because a later code may use its classes.
             codes.append(library.retain(library.code_for(code_id, pickled)))
-        names = {name: cls for code in reversed(codes) for name, cls in code.all_names().items()}
-        by_id = dict(library.by_id)
-        batches = _batches(records, _batch_key)
-        for batch in batches:  # The loop may append to the list.
-            groups = list(dict.fromkeys(record.group for record in batch))
-            new_rebuild = partial(Rebuild, groups, library, effects, names, by_id)
-            migrated = [record for record in batch if command.migrate and _migrates(record, command)]
-            try:
-                copies.append(_load(new_rebuild, batch, migrated, codes, effects))
-            except WouldShare:
-                batches += _batches(batch, attrgetter("group"))
-            else:
-                _migrate(copies[-1], batch, command, codes[0])
-        for record in records:
-            _describe_anew(record, command, codes[0])
-        for copy in copies:
-            copy.commit()
-    except BaseException:
+        for copy in _load_copies(objects, records, command, codes):
+            copies.append(copy)
+            _migrate(copy, command, checks, findings)
+        replaced = dict.fromkeys(record.code for record in records if record.code is not codes[0])
+        with saving(objects.effects):
+            preserved = [name for old in replaced for name in checks.check_variables(old, codes[0])]
+        if not command.skips_checks:
+            _refuse_for(checks.reasons(has_migrate=bool(command.migrate)), records[0], command)
+        if not command.is_trial:
+            codes[0].count_as_changed(preserved)
+            for record in records:
+                _describe_anew(record, command, codes[0])
+            for copy in copies:
+                copy.commit()
+            copies.clear()
+    finally:
         for copy in copies:
             copy.discard()
-        raise
-    finally:
         for code in codes:
             library.release(code)
+
+
+def _refuse_for(reasons: Sequence[str], record: Record, command: Upgrade) -> None:
+    """Raise the error that lists these reasons, if there are any."""
+    if not reasons:
+        return
+    paragraphs = [
+        f"This upgrade would break {named(record.info)}. Nothing has changed.",
+        *reasons,
+        "To upgrade all the same, pass check=False.",
+    ]
+    # A caller of release 0.6.0 could not unpickle the subclass.
+    raise (UpgradeRefused if command.wants_report else TypeError)("\n\n".join(paragraphs))
+
+
+def _load_copies(
+    objects: ObjectTable, records: Sequence[Record], command: Upgrade, codes: Sequence[Code]
+) -> Iterator[_Migrating]:
+    """Yield copies of the groups of ``records``, in which these objects have the first of ``codes`` as their class."""
+    names = {name: cls for code in reversed(codes) for name, cls in code.all_names().items()}
+    by_id = dict(objects.library.by_id)
+    batches = _batches(records, _batch_key)
+    for batch in batches:  # The loop may append to the list.
+        groups = list(dict.fromkeys(record.group for record in batch))
+        rebuild = Rebuild(groups, objects.library, objects.effects, names, by_id)
+        migrates = bool(command.migrate) and any(_migrates(record, command) for record in batch)
+        try:
+            loaded = rebuild.load_upgraded(batch, codes, migrates=migrates)
+        except WouldShare:
+            batches += _batches(batch, attrgetter("group"))
+        else:
+            yield _Migrating(objects.effects, rebuild, loaded, batch, codes[0])
 
 
 def _batches(records: Iterable[Record], key: Callable[[Record], object]) -> list[list[Record]]:
@@ -147,61 +198,74 @@ def _migrates(record: Record, command: Upgrade) -> bool:
     return not is_known(record, command) and (command.force or not _is_recompiled(record, command))
 
 
-def _load(
-    new_rebuild: Callable[[], Rebuild],
-    records: Sequence[Record],
-    migrated: Sequence[Record],
-    codes: Sequence[Code],
-    effects: Effects,
-) -> _Migrating:
-    """Return a copy of the groups of ``records`` with the new class, in which ``migrated`` are ready to migrate."""
+def _migrate(copy: _Migrating, command: Upgrade, checks: Checks, findings: Findings) -> None:
+    """Migrate the objects in a copy, and check that they, their timers and their tasks can go on."""
+    loaded = copy.loaded
+    group = copy.rebuild.group
+    # A task may have ignored an earlier cancellation, so only a new one counts.
+    n_cancels = {task: task.cancelling() for tasks in loaded.tasks.values() for task in tasks.pending.values()}
+    if not all(code.is_runnable for code in group.codes):
+        for object_id, tasks in loaded.tasks.items():
+            with entered(CallContext(copy, 0, 0, "", object_id)):
+                findings.cancelled.update(coroutines.cancel_for_other_python(tasks))
 
-    def load() -> _Migrating:
-        rebuild = new_rebuild()
-        copy = _Migrating(effects, rebuild, rebuild.load_upgraded(records, codes, migrates=bool(migrated)), codes[0])
-        copy.carry_over_tasks(migrated)
-        return copy
-
-    copy = load()
-    if copy.clean_up():
-        return copy
-    copy.discard()
-    return load()
-
-
-def _migrate(migrating: _Migrating, records: Sequence[Record], command: Upgrade, code: Code) -> None:
-    """Migrate the copies of ``records``, and check that they can go on."""
-    rebuild = migrating.rebuild
-    loaded = migrating.loaded
+    upgraded = {}
     others = by_identity(loaded.instances.values())
-    for record in records:
-        object_id = record.info.object_id
-        instance = loaded.instances[object_id]
-        context = CallContext(migrating, 0, 0, "", object_id)
-        mark(object_id, "migrate")
-        if type(instance) is Blueprint:
-            context.begin_user_code()
-            context.run(instance.prepare, (code.cls,))
-        elif command.migrate and _migrates(record, command):
-            # Each object gets its own copy of the function, or groups might come to share one of its variables.
-            migrate = rebuild.receive(command.migrate)
-            context.begin_user_code()  # Only now, since unpickling may have seeded the generators or drawn from them.
-            with loop_for_methods(command.methods):
-                context.run(migrate, (instance,))
-        mark(object_id, "__getstate__", FaultKind.PICKLING)
+    for record in copy.records:
+        instance = loaded.instances[record.info.object_id]
+        upgraded[identity(instance)] = Before(record.code.cls, own_attributes(instance))
+        findings.n_migrated += _migrate_object(copy, record, command)
+        mark(record.info.object_id, "__getstate__", FaultKind.PICKLING)
         check_picklable(instance, others)
-    deleted = [loaded.instances.get(object_id) for object_id in rebuild.group.deleted]
-    _check_timers((*loaded.targets, *migrating.alarms), deleted)
+
+    going_on = _not_cancelled(n_cancels)
+    for task in going_on:
+        findings.older.note(group.objects[task.owner.object_id].info, task)
+    if command.skips_checks:
+        return
+    for record in copy.records:
+        if not record.info.is_family:
+            checks.check_attributes(loaded.instances[record.info.object_id])
+    for task in going_on:
+        mark(task.owner.object_id, "migrate")
+        checks.check_task(task, upgraded)
+    deleted = [loaded.instances.get(object_id) for object_id in group.deleted]
+    checks.check_timers((*loaded.targets, *copy.alarms), deleted)
+
+
+def _not_cancelled(n_cancels: dict[Any, int]) -> list[Any]:
+    """Return the tasks that the upgrade has not cancelled. ``n_cancels`` has the earlier ``cancelling()`` of each."""
+    if not n_cancels:  # This executor may not even have imported asyncio.
+        return []
+    ending = coroutines.with_dependants(task for task, before in n_cancels.items() if task.cancelling() > before)
+    return [task for task in n_cancels if task not in ending]
+
+
+def _migrate_object(copy: _Migrating, record: Record, command: Upgrade) -> bool:
+    """Run ``migrate`` on the copy of one object, if that is due. Return whether it has run."""
+    object_id = record.info.object_id
+    instance = copy.loaded.instances[object_id]
+    context = CallContext(copy, 0, 0, "", object_id)
+    mark(object_id, "migrate")
+    if type(instance) is Blueprint:
+        context.begin_user_code()
+        context.run(instance.prepare, (copy.code.cls,))
+        return False
+    if not command.migrate or not _migrates(record, command):
+        return False
+    # Each object gets its own copy of the function, or groups might come to share one of its variables.
+    migrate = copy.rebuild.receive(command.migrate)
+    context.begin_user_code()  # Only now, since unpickling may have seeded the generators or drawn from them.
+    with loop_for_methods(command.methods):
+        context.run(migrate, (instance,))
+    return True
 
 
 def _describe_anew(record: Record, command: Upgrade, code: Code) -> None:
-    """Give an object the ``info`` and ``past_classes`` that it has after an upgrade to ``code``."""
-    before = record.info.about
-    is_same = command.about.class_id == before.class_id or _is_recompiled(record, command)
-    version = record.info.version
-    if _migrates(record, command) or not is_same:
-        version += 1
-    past_classes = [(before.class_id, record.code.stored.full_name)]
+    """Give an object the ``info``, ``past_classes`` and ``migrations`` that it has after an upgrade to ``code``."""
+    version = next_version(record, command)
+    record.migrations = _migrations_after(record, command)
+    past_classes = [(record.info.about.class_id, record.code.stored.full_name)]
     past_classes += ((sent_id, "") for sent_id in (*command.classes, command.upgrade_id) if sent_id)
     record.past_classes = tuple(dict.fromkeys((*record.past_classes, *past_classes)))
     methods, about = code.interface_of(command.methods, command.about)
@@ -210,57 +274,34 @@ def _describe_anew(record: Record, command: Upgrade, code: Code) -> None:
     )
 
 
-def _check_timers(targets: Iterable[Any], deleted: Iterable[Any]) -> None:
-    """Raise TypeError if the callback of a pending timer among ``targets`` could not be called.
-
-    A callback that is a method of one of the ``deleted`` instances is not checked, because it is never called.
-    """
-    never_called = {identity(instance) for instance in deleted if instance is not None}
-    timers = (target.primitive for target in targets if isinstance(target, Alarm))
-    for timer in timers:
-        if type(timer) is not Timer or not timer.is_pending:
-            continue
-        if identity(getattr(timer._callback, "__self__", None)) in never_called:
-            continue
-        if obstacle := _find_obstacle(timer):
-            raise TypeError(
-                f"A pending timer could not be called after this upgrade: {obstacle}. Nothing has changed. Keep the "
-                f"method until its timers have run, or let migrate cancel the timer and start another."
-            )
-
-
-def _find_obstacle(timer: Timer) -> str:
-    """Return why a timer's callback cannot be called with its arguments, or "" if it can."""
-    if name := removed_method(timer._callback):
-        return f"the method {name!r} is gone"
-    callback: Any = timer._callback
-    args = timer._args
-    keywords = {}
-    if type(callback) is partial:
-        args = (*callback.args, *args)
-        keywords = callback.keywords
-        callback = callback.func
-    try:
-        read_signature(callback, follow_wrapped=False).bind(*args, **keywords)
-    except TypeError as error:
-        return f"{getattr(callback, '__qualname__', 'its callback')} does not take the timer's arguments ({error})"
-    except ValueError:  # Some builtins have no signature.
-        pass
-    return ""
+def _migrations_after(record: Record, command: Upgrade) -> tuple[bytes, ...] | None:
+    """Return the ``Record.migrations`` of an object after an upgrade."""
+    # Another Python gives a function another version, and a caller of release 0.6.0 sends none.
+    if not _migrates(record, command) or (command.migrate and not command.migration_id):
+        return None
+    ran = (command.migration_id,) if command.migrate else ()
+    if command.about.class_id != record.info.about.class_id:
+        return ran
+    if record.migrations is None:
+        # Other versions of stored classes are an upgrade too. A forced repeat says nothing of earlier functions.
+        return None if command.force else ran
+    return tuple(dict.fromkeys((*record.migrations, *ran)))
 
 
 class _Migrating(ReadOnlyEffects):
     """The ``Effects`` for ``migrate``, which may change a copy of the group, and start or cancel timers and tasks."""
 
-    def __init__(self, effects: Effects, rebuild: Rebuild, loaded: Loaded, code: Code) -> None:
-        """``rebuild`` has ``loaded`` the copy, with the new ``code``."""
+    def __init__(
+        self, effects: Effects, rebuild: Rebuild, loaded: Loaded, records: Sequence[Record], code: Code
+    ) -> None:
+        """``rebuild`` has ``loaded`` the copy, in which the objects of ``records`` have the new ``code``."""
         super().__init__(effects)
         self.rebuild = rebuild
         self.loaded = loaded
-        self._code = code
+        self.records = records
+        self.code = code
         #: The event loop's callbacks, which run once the copy is swapped in.
-        self._ready: deque[coroutines.Callback] = deque()
-        self._has_refused = False
+        self._ready: list[coroutines.Callback] = []
         #: The alarms that ``migrate`` has set. They are turned off if the upgrade fails.
         self.alarms: list[Alarm] = []
 
@@ -274,39 +315,6 @@ class _Migrating(ReadOnlyEffects):
         """Undo all that has reached beyond the copy."""
         for alarm in self.alarms:
             self._effects.turn_off(alarm)
-
-    def carry_over_tasks(self, records: Iterable[Record]) -> None:
-        """Move the tasks of these objects to the new code, or cancel them."""
-        object_ids = [record.info.object_id for record in records if record.info.object_id in self.loaded.tasks]
-        if not object_ids:
-            return
-        new_code = coroutines.NewCode(self.rebuild.functions)
-        is_other_python = not all(code.is_runnable for code in self.rebuild.group.codes)
-        for object_id in object_ids:
-            tasks = self.loaded.tasks[object_id]
-            with entered(CallContext(self, 0, 0, "", object_id)):
-                tasks.note_upgrade(self._code.id, new_code.carry_over(tasks, is_other_python=is_other_python))
-
-    def clean_up(self) -> bool:
-        """Run the cancelled background tasks until they end or wait. Return False if anything fails meanwhile."""
-        later = []
-        n_left = _CLEAN_UP_STEPS * len(self._ready)
-        while self._ready and n_left:
-            callback = self._ready.popleft()
-            task = coroutines.task_of(callback)
-            if callback.function is None or (task is not None and not task.is_cleaning_up_in_background):
-                later.append(callback)
-                continue
-            n_left -= 1
-            mark(callback.owner.object_id, "migrate")
-            context = CallContext(self, 0, 0, "", callback.owner.object_id)
-            context.begin_user_code()
-            with coroutines.running():
-                outcome = run(context, callback.function, callback.args)
-            if type(outcome) is Answer or self._has_refused:
-                return False
-        self._ready.extendleft(reversed(later))
-        return True
 
     @override
     def changing_tasks(self) -> None:  # type: ignore[override]
@@ -322,7 +330,6 @@ class _Migrating(ReadOnlyEffects):
             return self._effects.tasks_of(object_id)
         if object_id not in self.loaded.tasks:
             self.loaded.tasks[object_id] = coroutines.Tasks(object_id)
-            self.loaded.tasks[object_id].note_upgrade(self._code.id, [])
         return self.loaded.tasks[object_id]
 
     @override
@@ -354,5 +361,4 @@ class _Migrating(ReadOnlyEffects):
 
     @override
     def _refuse(self, what: str) -> NoReturn:
-        self._has_refused = True
         raise TypeError(f"migrate cannot {what}, since that could not be undone: call a method after the upgrade")

@@ -14,7 +14,7 @@ from __future__ import annotations
 import io
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 import msgspec
@@ -40,6 +40,7 @@ from concoord_ray.state_machine.tables.code_parts import (
     Exports,
     Parts,
     describe_variable,
+    is_of_cache,
     whole_digest,
 )
 from concoord_ray.state_machine.tables.inner_values import places_in
@@ -66,23 +67,23 @@ class StoredCode(msgspec.Struct, frozen=True):
     initial: dict[str, bytes] = {}
     #: The variables that methods have changed since the code arrived.
     changed: tuple[str, ...] = ()
-    #: Pickles, by name, of the changed variables and of the functions and variables that objects' data refer to. These
+    #: Pickles, by name, of the results in caches, and of the functions and variables that objects' data refer to. These
     #: copies are needed when the data are loaded with other code, or when the original no longer exists.
     copies: dict[str, bytes] = {}
     #: The installed packages whose classes the code uses.
     installed: tuple[str, ...] = ()
-    #: The ``whole_digest`` of each of ``Parts.setters`` when the code arrived. None if release 0.2.0 has received it.
+    #: The ``whole_digest`` of all ``Parts.changeable`` when the code arrived. None if release 0.2.0 has received it.
     initial_whole: dict[str, bytes] | None = None
 
     def find_changed(self, parts: DeepParts) -> tuple[str, ...]:
         """Return the names of the variables that have changed since the code arrived. ``parts`` are those of now."""
         if (initial := self.initial_whole) is not None:
-            changed = [name for name in parts.setters if whole_digest(parts.values[name]) != initial.get(name)]
+            changed = [name for name in parts.changeable if whole_digest(parts.values[name]) != initial.get(name)]
         else:
             changed = [name for name in parts.variables if parts.digest(name) != self.initial.get(name)]
             # ``initial`` does not show where an iterator was.
-            changed += (name for name in parts.setters if is_iterator(type(parts.values[name])))
-        # Release 0.5.0 kept no digests of these. If they counted as changed, an upgrade could edit no constant.
+            changed += (name for name in parts.changeable if is_iterator(type(parts.values[name])))
+        # Release 0.5.0 kept no digests of these. If they counted as changed, every upgrade would be refused.
         unknown = parts.deep_variables.difference(initial or ())
         return tuple(name for name in dict.fromkeys(changed) if name not in unknown)
 
@@ -140,7 +141,7 @@ class Code:
             python=PYTHON if collector.classes else None,
             initial={name: parts.digest(name) for name in parts.variables},
             installed=tuple(collector.installed),
-            initial_whole={name: whole_digest(parts.values[name]) for name in parts.setters},
+            initial_whole={name: whole_digest(parts.values[name]) for name in parts.changeable},
         )
         code = cls(stored)
         code.set(received, collector.classes)
@@ -177,6 +178,12 @@ class Code:
             if value is instance or issubclass(type(value), Primitive):
                 raise state_in_code(describe_variable(name), value)
 
+    def count_as_changed(self, names: Collection[str]) -> None:
+        """Record that these variables had been changed by methods already when the code arrived."""
+        if self.stored.initial_whole is not None:
+            initial = self.stored.initial_whole | dict.fromkeys(names, b"")  # No value has an empty digest.
+            self.stored = msgspec.structs.replace(self.stored, initial_whole=initial)
+
     def all_names(self) -> dict[str, Any]:
         """Return ``names``, plus the classes that were defined inside functions and whose names are unique."""
         local = [(LOCAL + name_of(cls), cls) for cls in self.classes.values() if not version_of(cls).full_name]
@@ -212,8 +219,8 @@ class Code:
         self.names = {version_of(sent).full_name: sent for sent in reversed(self.classes.values())}
         self.names.pop("", None)
         parts = Parts(self.classes.values(), has_items=False)
-        # A name with a slash is a cache's. A variable that had changed before a snapshot has had its warning.
-        watched = (name for name in parts.setters if "/" not in name and name not in self.stored.changed)
+        # A variable that had changed before a snapshot has had its warning.
+        watched = (name for name in parts.changeable if not is_of_cache(name) and name not in self.stored.changed)
         self.shared = SharedValues({name: parts.values[name] for name in watched})
 
 

@@ -1,0 +1,176 @@
+"""Find the attributes that a class's constructor always assigns, so that an upgrade can miss them in an old object.
+
+The names come from the bytecode, since a class may have no source in this process. The source only supplies the
+expressions for the ``migrate`` function that the refusal prints.
+"""
+
+from __future__ import annotations
+
+import ast
+import dataclasses
+import dis
+import inspect
+import textwrap
+from collections.abc import Iterator
+from itertools import pairwise
+from types import FunctionType
+from typing import Any
+
+from concoord_ray.coroutines.later_uses import mangled
+from concoord_ray.runtime.class_members import find_definition, functions_in, nested_code
+from concoord_ray.runtime.methods import can_suspend
+
+_RETURNS = frozenset({"RETURN_VALUE", "RETURN_CONST"})
+#: The next instruction does not run after these.
+_ENDS = _RETURNS | {"RAISE_VARARGS", "RERAISE", "JUMP_ABSOLUTE", "JUMP_FORWARD", "JUMP_BACKWARD"}
+#: A pasted line that still has this name raises NameError, where ``...`` would be assigned silently.
+_UNKNOWN = "VALUE  # Write the value here."
+
+
+def constructed_attributes(cls: type) -> dict[str, str]:
+    """Return the attributes that each new instance has, in the order of assignment, each with the text of its value.
+
+    Assignments in a base's ``__init__``, and in methods that the constructor always calls, count too. An attribute that
+    any method deletes does not, since an instance may lack that.
+    """
+    functions = [function for base in cls.__mro__ for member in vars(base).values() for function in _plain(member)]
+    steps = (step for each in functions for code in nested_code(each.__code__) for step in dis.get_instructions(code))
+    deleted = {step.argval for step in steps if step.opname == "DELETE_ATTR"}
+    assigned = _assigned_by(cls, cls.__mro__, "__init__", set())
+    return {name: text for name, text in assigned if name not in deleted}
+
+
+def _plain(member: Any) -> list[FunctionType]:
+    """Return the function of an ordinary method, and those that it wraps, the innermost first."""
+    return list(functions_in(member)) if type(member) is FunctionType else []
+
+
+def _assigned_by(cls: type, bases: tuple[type, ...], method: str, seen: set[Any]) -> Iterator[tuple[str, str]]:
+    """Yield the attributes that a method always assigns, with their values. It is looked up in ``bases``."""
+    owner, member = find_definition(bases, method)
+    if owner is None or not _plain(member) or member in seen:
+        return
+    seen.add(member)
+    function = _plain(member)[0]
+    code = function.__code__
+    if not code.co_argcount or can_suspend(code) or inspect.isgeneratorfunction(function):
+        return
+    flow = _Flow(function)
+    for name, offsets in flow.by_name.items():
+        if not flow.always_runs_one_of(offsets):
+            continue
+        kind, attribute = name
+        if kind == "assigns":
+            yield attribute, _text_of_value(owner, function, attribute)
+        elif kind == "calls":
+            yield from _assigned_by(cls, cls.__mro__, attribute, seen)
+        elif kind == "super":
+            yield from _assigned_by(cls, cls.__mro__[cls.__mro__.index(owner) + 1 :], "__init__", seen)
+        else:
+            named = tuple(base for base in cls.__mro__ if base.__name__ == attribute)
+            yield from _assigned_by(cls, named[0].__mro__ if named else (), "__init__", seen)
+
+
+class _Flow:
+    """The paths through a method's bytecode, and the instructions on them that concern ``self``."""
+
+    def __init__(self, function: FunctionType) -> None:
+        bytecode = dis.Bytecode(function)
+        steps = list(bytecode)
+        self._returns = {step.offset for step in steps if step.opname in _RETURNS}
+        self._next: dict[int, list[int]] = {step.offset: [] for step in steps}
+        for step, following in zip(steps, [*steps[1:], None], strict=True):
+            if following is not None and step.opname not in _ENDS:
+                self._next[step.offset].append(following.offset)
+            if step.opcode in dis.hasjrel or step.opcode in dis.hasjabs:
+                self._next[step.offset].append(step.argval)
+            # Python 3.10 has a jump to each handler instead of this table.
+            handlers = getattr(bytecode, "exception_entries", ())
+            self._next[step.offset] += (entry.target for entry in handlers if entry.start <= step.offset < entry.end)
+
+        #: The offsets of the instructions, by what ``_meaning_of`` says of them.
+        self.by_name: dict[tuple[str, str], set[int]] = {}
+        steps = [step for step in steps if step.opname != "EXTENDED_ARG"]
+        for before, step in pairwise(steps):
+            if (meaning := _meaning_of(before, step, function)) is not None:
+                self.by_name.setdefault(meaning, set()).add(step.offset)
+
+    def always_runs_one_of(self, offsets: set[int]) -> bool:
+        """Return whether the method cannot return without passing one of these instructions."""
+        todo = [0]
+        reached = {0}
+        for offset in todo:  # The loop appends to it.
+            new = set(self._next[offset]) - reached - offsets
+            reached |= new
+            todo += new
+        return reached.isdisjoint(self._returns)
+
+
+def _meaning_of(before: dis.Instruction, step: dis.Instruction, function: FunctionType) -> tuple[str, str] | None:
+    """Return ("assigns", attribute), ("calls", method), ("super", "") or ("base", class); None for any other step."""
+    code = function.__code__
+    if step.opname.startswith(("LOAD_METHOD", "LOAD_ATTR", "LOAD_SUPER_ATTR")) and step.argval == "__init__":
+        if before.opname in ("LOAD_GLOBAL", "LOAD_ATTR"):
+            return "base", before.argval
+        return ("super", "") if "super" in code.co_names else None
+    loaded = before.argval[-1] if type(before.argval) is tuple and before.argval else before.argval  # 3.13 loads two.
+    if not ("LOAD_FAST" in before.opname or before.opname == "LOAD_DEREF") or loaded != code.co_varnames[0]:
+        return None
+    if step.opname == "STORE_ATTR":
+        return "assigns", step.argval
+    # From Python 3.12 on, ``dis`` shows the look-up for a call as "NULL|self".
+    is_called = step.opname == "LOAD_METHOD" or (step.opname == "LOAD_ATTR" and "NULL|self" in step.argrepr)
+    return ("calls", step.argval) if is_called else None
+
+
+def _text_of_value(owner: type, function: FunctionType, attribute: str) -> str:
+    """Return the expression that a method assigns to an attribute, as ``def migrate(self)`` would write it."""
+    try:
+        definition: Any = ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
+    except (OSError, TypeError, SyntaxError):  # It was typed into an interpreter, or a dataclass has made it.
+        definition = None
+    if not isinstance(definition, ast.FunctionDef):
+        factory = getattr(getattr(owner, "__dataclass_fields__", {}).get(attribute), "default_factory", None)
+        name = "" if factory is dataclasses.MISSING else getattr(factory, "__name__", "")
+        return f"{name}()" if name.isidentifier() else _UNKNOWN
+    values = [
+        node.value
+        for node in ast.walk(definition)
+        if isinstance(node, (ast.Assign, ast.AnnAssign)) and node.value is not None
+        for target in (node.targets if isinstance(node, ast.Assign) else [node.target])
+        if isinstance(target, ast.Attribute) and mangled(target.attr, owner.__name__) == attribute
+    ]
+    if len(values) != 1:
+        return _UNKNOWN
+    rewriter = _ForMigrate(definition, function, owner)
+    text = ast.unparse(rewriter.visit(values[0]))
+    return f"{text}  # Write a value in place of {', '.join(rewriter.unknown)}." if rewriter.unknown else text
+
+
+class _ForMigrate(ast.NodeTransformer):
+    """Rewrites an expression of a method for a function outside of the class. Parameters become their defaults."""
+
+    def __init__(self, definition: ast.FunctionDef, function: FunctionType, owner: type) -> None:
+        parameters = definition.args
+        positional = [*parameters.posonlyargs, *parameters.args]
+        pairs = [
+            *zip(reversed(positional), reversed(parameters.defaults), strict=False),
+            *zip(parameters.kwonlyargs, parameters.kw_defaults, strict=True),
+        ]
+        self._instead = {parameter.arg: default for parameter, default in pairs if default is not None}
+        self._instead[function.__code__.co_varnames[0]] = ast.Name("self")
+        self._locals = {*function.__code__.co_varnames, *function.__code__.co_cellvars}
+        for loop in ast.walk(definition):
+            if isinstance(loop, ast.comprehension):  # From Python 3.12 on, its variables are among the method's.
+                self._locals -= {node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)}
+        self._class_name = owner.__name__
+        #: The variables of the method that the expression still has.
+        self.unknown: dict[str, None] = {}
+
+    def visit_Name(self, node: ast.Name) -> ast.expr:
+        if node.id in self._locals and node.id not in self._instead:
+            self.unknown[node.id] = None
+        return self._instead.get(node.id, node)
+
+    def visit_Attribute(self, node: ast.Attribute) -> ast.expr:
+        return ast.Attribute(self.visit(node.value), mangled(node.attr, self._class_name))

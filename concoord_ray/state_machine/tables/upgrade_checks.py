@@ -1,0 +1,228 @@
+"""Find out whether an upgrade would break its objects. The checks look at the migrated copy, before it is swapped in.
+
+Each check gives *reasons*: a text that says what would break, and what to do about it. The keys of a family mostly have
+the same reasons, so each text is listed once.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+from types import FunctionType, MemberDescriptorType
+from typing import Any, NamedTuple
+
+from concoord_ray import coroutines
+from concoord_ray.pickling.code_versions import sent_version
+from concoord_ray.runtime.brief_repr import StateRepr
+from concoord_ray.runtime.class_members import find_definition, functions_in
+from concoord_ray.runtime.context import Alarm
+from concoord_ray.runtime.safe_repr import identity, read_signature
+from concoord_ray.runtime.timer import Timer
+from concoord_ray.state_machine.tables.code_parts import DeepParts, describe_variable, is_of_cache, whole_digest
+from concoord_ray.state_machine.tables.group_picklers import removed_method
+from concoord_ray.state_machine.tables.user_code import Code
+
+_ABSENT: Any = object()
+
+
+class Before(NamedTuple):
+    """What an object had before its upgrade."""
+
+    #: None if the old class cannot be loaded.
+    cls: type | None
+    attributes: frozenset[str]
+
+
+class Checks:
+    """Collects the reasons to refuse one upgrade."""
+
+    def __init__(self, constructed: Mapping[str, str]) -> None:
+        """``constructed`` is ``Upgrade.constructed``."""
+        self._constructed = constructed
+        #: The attributes among those that some object lacks.
+        self._missing: set[str] = set()
+        self._reasons: dict[str, None] = {}
+
+    def reasons(self, *, has_migrate: bool) -> list[str]:
+        """Return all reasons that were found."""
+        missing = {name: text for name, text in self._constructed.items() if name in self._missing}
+        first = [_explain_missing(missing, has_migrate=has_migrate)] if missing else []
+        return [*first, *self._reasons]
+
+    def check_attributes(self, instance: Any) -> None:
+        """Note the attributes that the new constructor would have given to an object, and that it lacks."""
+        self._missing.update(name for name in self._constructed if not _has(instance, name))
+
+    def check_task(self, task: Any, upgraded: Mapping[int, Before]) -> None:
+        """Note what a suspended task will miss. ``upgraded`` has the upgraded objects by their identities."""
+        for frame in coroutines.all_frames(task):
+            for obstacle in _obstacles_of_frame(frame, upgraded):
+                kind = "call" if isinstance(task, coroutines.CallTask) else "task"
+                self._add(
+                    f"A {kind} of {task.method} is suspended in {frame.place}, and will finish with the code that it "
+                    f"began with. But {obstacle}. Keep what it needs until it has ended, or let migrate cancel it."
+                )
+
+    def check_timers(self, targets: Iterable[Any], deleted: Iterable[Any]) -> None:
+        """Note the pending timers among ``targets`` whose callbacks could not be called.
+
+        A callback that is a method of one of the ``deleted`` instances is not checked, because it is never called.
+        """
+        never_called = {identity(instance) for instance in deleted if instance is not None}
+        timers = (target.primitive for target in targets if isinstance(target, Alarm))
+        for timer in timers:
+            if type(timer) is not Timer or not timer.is_pending:
+                continue
+            if identity(getattr(timer._callback, "__self__", None)) in never_called:
+                continue
+            if obstacle := _obstacle_of_timer(timer):
+                self._add(
+                    f"A pending timer could not be called after this upgrade: {obstacle}. Keep the method until its "
+                    f"timers have run, or let migrate cancel the timer and start another."
+                )
+
+    def check_variables(self, old: Code, new: Code) -> list[str]:
+        """Note the variables that methods have changed in the old code, and that would start anew in the new code.
+
+        Return the variables of the new code that have such a changed value too. That happens if both versions have the
+        same helper class, or if ``migrate`` has assigned the value.
+        """
+        old_parts = None if old.cls is None else DeepParts(old.classes.values())
+        changed = old.stored.changed if old_parts is None else old.stored.find_changed(old_parts)
+        new_parts = DeepParts(new.classes.values())
+        own_names = [name for name in new_parts.changeable if not is_of_cache(name)]
+        own_names = [name for name in own_names if name not in new_parts.of_libraries]
+        preserved = []
+        for name in changed:
+            # The class or its module may have another name now. A variable without a namesake was removed on purpose.
+            namesakes = [other for other in own_names if _last_name(other) == _last_name(name)]
+            if not namesakes or is_of_cache(name):
+                continue
+            now = ""
+            if old_parts is not None:
+                value = old_parts.values[name]
+                equal = [other for other in namesakes if whole_digest(new_parts.values[other]) == whole_digest(value)]
+                preserved += equal
+                if equal:
+                    continue
+                now = f" It is now {StateRepr().line(value)}."
+            self._add(
+                f"A method has changed {describe_variable(name)}, which would start anew as the new source has it."
+                f"{now} Keep that value in an attribute of self instead, and let migrate set it."
+            )
+        return preserved
+
+    def _add(self, reason: str) -> None:
+        self._reasons[reason] = None
+
+
+def _last_name(variable: str) -> str:
+    """Return "last" for "shop:Tickets.last"."""
+    return variable.rstrip("'").partition(":")[2].rpartition(".")[2]
+
+
+def _explain_missing(missing: Mapping[str, str], *, has_migrate: bool) -> str:
+    advice = "Add these lines to your migrate function" if has_migrate else "Pass this function as migrate"
+    names = ", ".join(f"self.{name}" for name in missing)
+    reason = f"The new __init__ assigns {names}, which the object lacks, since an upgrade does not run __init__."
+    lines = [f"{reason} {advice}:", "", "    def migrate(self):"]
+    for name, text in missing.items():
+        lines += f'        if not hasattr(self, "{name}"):', f"            self.{name} = {text}"
+    return "\n".join(lines)
+
+
+def own_attributes(instance: Any) -> frozenset[str]:
+    """Return the names in an instance's ``__dict__``."""
+    return frozenset(object.__getattribute__(instance, "__dict__") if type(instance).__dictoffset__ else ())
+
+
+def _has(instance: Any, name: str) -> bool:
+    """Return whether an instance has an attribute, or its class supplies it. No property runs."""
+    found = inspect.getattr_static(instance, name, _ABSENT)
+    if type(found) is MemberDescriptorType or (found is _ABSENT and hasattr(type(instance), "__getattr__")):
+        return hasattr(instance, name)
+    return found is not _ABSENT
+
+
+# Suspended frames.
+
+
+def _obstacles_of_frame(frame: coroutines.Frame, upgraded: Mapping[int, Before]) -> Iterator[str]:
+    """Yield why a frame could not use its object, or a class, in the rest of its function."""
+    definition = frame.definition
+    if definition.is_installed or definition.source is None:
+        return
+    # In ``self._ship(await self._pack())``, the frame has looked up ``_ship`` before its await.
+    for name in filter(None, map(removed_method, frame.saved.values())):
+        yield f"self.{name} is gone"
+    variables = frame.variables()
+    for use in coroutines.uses_after(definition.source, frame.site.line if frame.position else None):
+        value = variables.get(use.variable) if use.variable in frame.cells else definition.namespace.get(use.variable)
+        if identity(value) in upgraded and use.attribute:
+            obstacle = _obstacle_in_object(value, upgraded[identity(value)], use)
+        elif issubclass(type(value), type) and sent_version(value) is not None:
+            obstacle = _obstacle_in_class(value, use)
+        else:
+            continue
+        if obstacle:
+            yield f"{'.'.join(filter(None, (use.variable, use.attribute)))} {obstacle}"
+
+
+def _obstacle_in_object(instance: Any, before: Before, use: coroutines.Use) -> str:
+    old_class, old = find_definition(getattr(before.cls, "__mro__", ()), use.attribute)
+    if not _has(instance, use.attribute):
+        # One that the object has never had is none of the upgrade's doing. Another call may yet assign it.
+        has_had_it = use.attribute in before.attributes or (old_class and type(old) is not MemberDescriptorType)
+        return "is gone" if has_had_it else ""
+    new = inspect.getattr_static(instance, use.attribute, None)
+    if use.arguments is None or type(new) not in (FunctionType, staticmethod, classmethod):
+        return ""
+    if type(old) is type(new) and _is_async(old) != _is_async(new):
+        return "has become async" if _is_async(new) else "is no longer async"
+    return _obstacle_in_call(getattr(instance, use.attribute), use.arguments)
+
+
+def _is_async(method: Any) -> bool:
+    return any(map(inspect.iscoroutinefunction, functions_in(method)))
+
+
+def _obstacle_in_class(cls: Any, use: coroutines.Use) -> str:
+    if use.attribute:
+        return "" if hasattr(cls, use.attribute) else "is gone"
+    return "" if use.arguments is None else _obstacle_in_call(cls, use.arguments)
+
+
+def _obstacle_in_call(function: Any, arguments: coroutines.Arguments) -> str:
+    error = _binding_error(function, (None,) * arguments.n_positional, dict.fromkeys(arguments.keywords))
+    return f"does not take its arguments any more ({error})" if error else ""
+
+
+# Timers.
+
+
+def _obstacle_of_timer(timer: Timer) -> str:
+    """Return why a timer's callback cannot be called with its arguments, or "" if it can."""
+    if name := removed_method(timer._callback):
+        return f"the method {name!r} is gone"
+    callback: Any = timer._callback
+    args = timer._args
+    keywords = {}
+    if type(callback) is partial:
+        args = (*callback.args, *args)
+        keywords = callback.keywords
+        callback = callback.func
+    if error := _binding_error(callback, args, keywords):
+        return f"{getattr(callback, '__qualname__', 'its callback')} does not take the timer's arguments ({error})"
+    return ""
+
+
+def _binding_error(function: Any, args: tuple[Any, ...], keywords: Mapping[str, Any]) -> str:
+    """Return Python's words for why a function does not take these arguments, or "" if it does."""
+    try:
+        read_signature(function, follow_wrapped=False).bind(*args, **keywords)
+    except TypeError as error:
+        return str(error)
+    except ValueError:  # Some builtins have no signature.
+        pass
+    return ""
