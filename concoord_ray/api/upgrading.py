@@ -293,6 +293,8 @@ def _send_with_spares(handle: Handle[Any], command: Upgrade) -> Any:
     while True:
         try:
             return client.call(replace(command, spares=spares))
+        except UpgradeRefused as refusal:
+            raise refusal from None  # The replica's traceback would only repeat the text.
         except OtherPython as error:
             missing = _encode_own_versions([error.full_name])
             if missing.keys() <= spares.keys():  # This process has nothing new to send.

@@ -387,14 +387,12 @@ def gate(version: int) -> type:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("upgrade", [(), (gate(2),), (gate(2), lambda _: None)], ids=["none", "upgrade", "migrate"])
-def test_a_frame_shares_the_variables_of_its_decorator(upgrade: tuple[Any, ...]) -> None:
+def test_a_frame_shares_the_variables_of_its_decorator() -> None:
     log = RebornLog()
     client = log.open()
     object_id = client.create(gate(1))
     client.park(object_id, "enter")
-    if upgrade:
-        client.upgrade(object_id, *upgrade)
+    assert "would start anew" in str(error(client.ask(upgrading(object_id, gate(2)))))
     assert client.call(object_id, "enter") == "busy"
     assert list(map(result, log.pass_time(1))) == ["entered"]
     assert client.send(calling(object_id, "enter")) == []
@@ -416,17 +414,17 @@ class Room:
         return n_inside
 
 
-def test_a_call_that_an_upgrade_cancels_cleans_up_in_the_new_globals() -> None:
+def test_an_older_call_does_not_count_down_a_global_that_has_started_anew() -> None:
     class Hall:
-        async def stay(self) -> None:
-            await nap()
-
+        stay = Room.stay
         count = Room.count
 
-    client = RebornLog().open()
+    log = RebornLog()
+    client = log.open()
     room = client.create(Room)
     client.park(room, "stay")
-    client.upgrade(room, Hall)
+    client.upgrade(room, Hall, check=False)
+    assert list(map(result, log.pass_time(1))) == [None]
     assert client.call(room, "count") == 0
 
 
@@ -468,9 +466,6 @@ def board(version: int) -> type:
     notes: list[int] = []
     settings = SimpleNamespace(level=0)
     handlers = {lambda: None, nap}
-    by_name: dict[str, list[int]] = {}
-    in_order: list[list[int]] = []
-    listeners: set[Any] = set()
 
     class Board:
         VERSION = version
@@ -487,23 +482,12 @@ def board(version: int) -> type:
             handlers.discard(await nap(min(handlers, key=lambda handler: handler.__name__)))
             return len(handlers)
 
-        async def share(self) -> Any:
-            in_order.append(by_name.setdefault("a", []))
-            in_order[0].append(await nap(1))
-            return len(by_name["a"])
-
-        async def listen(self) -> Any:
-            callbacks = [lambda: None for _ in range(2)]
-            listeners.update(callbacks)
-            listeners.discard(await nap(callbacks[0]))
-            return len(listeners)
-
     return Board
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("migrate", [(), (lambda _: None,)], ids=["upgrade", "migrate"])
-@pytest.mark.parametrize("method", ["append", "update", "discard", "share", "listen"])
+@pytest.mark.parametrize("method", ["append", "update", "discard"])
 def test_a_frame_shares_the_inside_of_a_variable_after_an_upgrade(method: str, migrate: tuple[Any, ...]) -> None:
     log = RebornLog()
     client = log.open()
@@ -511,49 +495,6 @@ def test_a_frame_shares_the_inside_of_a_variable_after_an_upgrade(method: str, m
     client.park(object_id, method)
     client.upgrade(object_id, board(2), *migrate)
     assert list(map(result, log.pass_time(1))) == [1]
-
-
-def registry(version: int) -> type:
-    jobs: dict[str, Any] = {}
-    idle = SimpleNamespace(name="idle")
-    history: list[Any] = []
-    seen: list[int] = []
-    hooks: list[Any] = []
-
-    def note(value: int) -> None:
-        seen.append(value)
-
-    class Registry:
-        VERSION = version
-
-        async def job(self) -> Any:
-            self.latest = jobs["a"] = {"log": []}
-            self.latest["log"].append(await nap(1))
-            return self.latest == {"log": [1]}
-
-        async def constant(self) -> Any:
-            history.append(idle)
-            await nap()
-            return history[0] is idle
-
-        async def hook(self) -> Any:
-            hooks.append(note)
-            await nap()
-            hooks[0](1)
-            return seen == [1]
-
-    return Registry
-
-
-@pytest.mark.parametrize("migrate", [(), (lambda _: None,)], ids=["upgrade", "migrate"])
-@pytest.mark.parametrize("method", ["job", "constant", "hook"])
-def test_a_changed_variable_shares_its_items_after_an_upgrade(method: str, migrate: tuple[Any, ...]) -> None:
-    log = Log()
-    client = log.open()
-    object_id = client.create(registry(1))
-    client.park(object_id, method)
-    client.upgrade(object_id, registry(2), *migrate)
-    assert list(map(result, log.pass_time(1))) == [True]
 
 
 ROUTED = """
@@ -597,15 +538,18 @@ def routed(request: pytest.FixtureRequest, load: Load, tmp_path: Path) -> Callab
 
 
 @pytest.mark.parametrize("routed", HANDLERS, indirect=True, ids=operator.itemgetter(1))
-def test_a_handler_goes_on_after_an_upgrade_with_its_changed_globals(routed: Callable[[int], type]) -> None:
+def test_the_changed_globals_of_a_handler_are_found_and_start_anew(routed: Callable[[int], type]) -> None:
     log = RebornLog()
     client = log.open()
     object_id = client.create(routed(1))
     client.park(object_id, "route")
     assert list(map(result, log.pass_time(1))) == [([1], 1)]
     client.park(object_id, "route")
-    client.upgrade(object_id, routed(10))
-    assert list(map(result, log.pass_time(1))) == [([1, 1], 11)]
+    assert "'NOTES'" in str(error(client.ask(upgrading(object_id, routed(10)))))
+    assert list(map(result, log.pass_time(1))) == [([1, 1], 2)]
+    client.upgrade(object_id, routed(100), check=False)
+    client.park(object_id, "route")
+    assert list(map(result, log.pass_time(1))) == [([100], 100)]
 
 
 @pytest.mark.parametrize("routed", HANDLERS[2:3], indirect=True)

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from typing import Any
 
 import pytest
+from msgspec import structs
 
 from concoord_ray.protocol.commands import Cancel
+from concoord_ray.protocol.reports import decode_upgrade_report
 from concoord_ray.runtime.methods import takes
 from tests.coroutines.restored import RebornLog
 from tests.state_machine.log import Client, Handle, calling, error, result, upgrading
@@ -30,6 +33,10 @@ class Base:
 
     async def _waits(self) -> None:
         await asyncio.wait_for(self._work(), 1000)
+
+    async def _groups(self) -> None:
+        async with asyncio.TaskGroup() as group:  # type: ignore[attr-defined,unused-ignore]
+            group.create_task(self._work())
 
     def _stopped(self) -> None:
         self.events.append("stopped")
@@ -56,14 +63,7 @@ class New(Base):
             (await self.jobs.get()).set_result("new")
 
 
-def start_if_done(worker: Any) -> None:
-    worker.events.append("migrated")
-    if worker.task.done():
-        worker.start()
-
-
 def replace(worker: Any) -> None:
-    worker.word = "stopped later"
     worker.task.cancel()
     worker.start()
 
@@ -74,11 +74,17 @@ def client() -> Client:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("main", ["_work", "_gathers", "_waits"])
-def test_migrate_finds_a_changed_task_done_and_starts_it_again(client: Client, main: str) -> None:
+@pytest.mark.parametrize("main", ["_work", "_gathers", "_waits", *(["_groups"] if sys.version_info >= (3, 11) else [])])
+def test_a_task_keeps_its_code_until_migrate_starts_it_anew(client: Client, main: str) -> None:
+    def upgrade(migrate: Any) -> list[str]:
+        *_, report = result(client.ask(structs.replace(upgrading(worker, New, migrate, force=True), wants_report=True)))
+        return [tasks.method for tasks in decode_upgrade_report(report).older]
+
     worker = client.create(Old, main)
-    client.upgrade(worker, New, start_if_done)
-    assert client.call(worker, "submit") == ("new", ["stopped", "migrated"])
+    assert upgrade(None) == ["_work"]
+    assert client.call(worker, "submit") == ("old", [])
+    assert upgrade(replace) == []
+    assert client.call(worker, "submit") == ("new", ["stopped"])
 
 
 FAREWELL = "farewell"
@@ -93,27 +99,8 @@ def test_a_cancelled_task_keeps_a_global_that_the_new_code_lacks(client: Client)
                 self.events.append(FAREWELL)
 
     worker = client.create(Polite)
-    client.upgrade(worker, New, start_if_done)
-    assert client.call(worker, "submit") == ("new", ["farewell", "migrated"])
-
-
-def test_an_unchanged_task_goes_on(client: Client) -> None:
-    worker = client.create(Old)
-    client.upgrade(worker, Old, start_if_done, force=True)
-    assert client.call(worker, "submit") == ("old", ["migrated"])
-
-
-def test_a_task_that_needs_migrated_data_cleans_up_afterwards(client: Client) -> None:
-    class Wordy(New):
-        word: str
-
-        def _stopped(self) -> None:
-            self.events.append("stopping")
-            self.events.append(self.word)
-
-    worker = client.create(Old)
-    client.upgrade(worker, Wordy, replace)
-    assert client.call(worker, "submit") == ("new", ["stopping", "stopped later"])
+    client.upgrade(worker, New, replace)
+    assert client.call(worker, "submit") == ("new", ["farewell"])
 
 
 def test_a_failed_migration_neither_starts_nor_cancels_a_task(client: Client) -> None:

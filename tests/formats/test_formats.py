@@ -256,8 +256,11 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
         jobs, boss, keys = (here._handle(here.executor.objects.find(name)) for name in ("jobs", "boss", "keys"))
         with pytest.raises(concoord.StorageError):
             jobs.check()
+        with pytest.raises(concoord.UpgradeRefused, match=r"Jobs\.added.* It is now 1\."):
+            concoord.upgrade(jobs, app.Jobs)
         # The release is the same, so its migration has been done.
-        assert concoord.upgrade(jobs, app.Jobs, lambda it: it.states.clear()).check() == [[1], 1, True, True, 9]
+        concoord.upgrade(jobs, app.Jobs, lambda it: it.states.clear(), check=False)
+        assert jobs.check() == [[1], 0, True, True, 9]
         assert concoord.upgrade(boss, app.Boss).has(0) is True
         assert concoord.upgrade(keys, concoord.Map).get(app.Key(1)) is app.State.DONE
         visits: Any = concoord.upgrade(here._handle(here.executor.objects.find("visits")), app.Visit)
@@ -277,7 +280,7 @@ def test_another_python_cancels_suspended_calls_and_tasks(path: Path, monkeypatc
         moving.restore(read_file(path)[1], load=False)
         restore(here.executor, moving.moved_to(here.client.boot.ensemble))
         kitchen, codes = (here._handle(here.executor.objects.find(name)) for name in ("kitchen", "codes"))
-        with pytest.warns(UserWarning, match="has cancelled the calls and tasks"):
+        with pytest.warns(UserWarning, match="has cancelled calls and tasks"):
             kitchen = concoord.upgrade(kitchen, app.Kitchen)
         assert kitchen.check() == [0, False, True, ["Ann", "Bob", "Cy"]]
         kitchen.cook("fish")

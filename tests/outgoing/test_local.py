@@ -176,28 +176,24 @@ class Job:
     async def unchanged(self):
         return await self.ref, await version.remote()
     async def changed(self):
-        return await self.ref, {0}
+        return await self.ref, {0}, await version.remote()
     async def result(self):
         return await asyncio.gather(*self.tasks)
-
-def restart(self):
-    assert self.tasks[1].done()
-    self.tasks[1] = asyncio.create_task(self.changed())
 """
 
 
 @pytest.mark.thorough
-@pytest.mark.filterwarnings("ignore:.*cancelled")
-def test_a_running_job_gets_the_upgraded_task_and_keeps_its_refs(ensemble: LocalEnsemble, tmp_path: Path) -> None:
+@pytest.mark.filterwarnings("ignore:.*older code")
+def test_an_unchanged_job_gets_the_upgraded_task_and_keeps_its_refs(ensemble: LocalEnsemble, tmp_path: Path) -> None:
     def load(version: int) -> Any:
         (file := tmp_path / f"job{version}.py").write_text(_SCRIPT.format(version))
         return runpy.run_path(str(file), run_name="__main__")
 
     job = load(1)["Job"].options(name="job").remote(str(tmp_path / "open"))
     new = load(2)
-    concoord.upgrade(job, new["Job"], migrate=new["restart"])
+    concoord.upgrade(job, new["Job"])
     (tmp_path / "open").touch()
-    assert ray.get(job.result.remote(), timeout=60) == [("opened", 2)] * 2
+    assert ray.get(job.result.remote(), timeout=60) == [("opened", 2), ("opened", 1, 1)]
 
 
 def test_keys_make_calls_and_a_failed_constructor_makes_none(ensemble: LocalEnsemble) -> None:

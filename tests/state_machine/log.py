@@ -169,9 +169,9 @@ class Client:
         """Call a method that answers at once."""
         return result(self.ask(calling(object_id, method, *args, **kwargs)))
 
-    def upgrade(self, object_id: int, cls: type, migrate: Any = None, *classes: type, force: bool = False) -> int:
-        """Upgrade an object, and return its version."""
-        return int(result(self.ask(upgrading(object_id, cls, migrate, *classes, force=force))).version)
+    def upgrade(self, object_id: int, cls: type, migrate: Any = None, *classes: type, **options: bool) -> int:
+        """Upgrade an object, and return its version. ``options`` are those of ``upgrading``."""
+        return int(result(self.ask(upgrading(object_id, cls, migrate, *classes, **options))).version)
 
     def park(self, object_id: int, method: str, *args: Any, **kwargs: Any) -> int:
         """Call a method that parks; returns the seq."""
@@ -208,11 +208,16 @@ def creation(
     )
 
 
-def upgrading(object_id: int, cls: type, migrate: Any = None, *classes: type, force: bool = False) -> Upgrade:
+def upgrading(
+    object_id: int, cls: type, migrate: Any = None, *classes: type, force: bool = False, check: bool = True
+) -> Upgrade:
     pickled = b"" if migrate is None else values.encode(migrate)
     others = {version_of(each).id: values.encode(each) for each in classes}
     about = About(version_of(cls).id)
-    return Upgrade(object_id, cls.__name__, values.encode(cls), method_flags(cls), about, pickled, others, force)
+    methods = method_flags(cls)
+    return Upgrade(
+        object_id, cls.__name__, values.encode(cls), methods, about, pickled, others, force, skips_checks=not check
+    )
 
 
 def calling(object_id: int, method: str, *args: Any, owner: str = "main", **kwargs: Any) -> Call:

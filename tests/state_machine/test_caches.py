@@ -124,5 +124,5 @@ def test_cache_clear_reaches_the_results_of_all_objects_also_across_an_upgrade(l
     assert refused(client.read(apart, "look")) == "ProtocolViolation", "only a command can forget the old result"
     assert (client.call(a, "ask", Handle(b)), client.call(apart, "ask")) == (30, 10)
     client.call(apart, "add_quietly")
-    client.upgrade(apart, load(source.replace("+ 0", "+ 5")).Account)
+    client.upgrade(apart, load(source.replace("+ 0", "+ 5")).Account, check=False)
     assert result(client.read(apart, "look")) == 15

@@ -138,9 +138,9 @@ def test_an_upgrade_thaws(log: FreezingLog, client: Client, load: Load, source: 
     client.park(account, "acquire")
     client.park(account, "wait", 1)
     assert len(log.freeze(account)) == 2
-    client.upgrade(account, load(source).Account, double, force=True)
+    client.upgrade(account, load(source).Account, double, force=True, check=False)
     assert [result(reply) for reply in client.send(calling(account, "add"))] == [total]
-    assert client.call(account, "share", 2) == [1, 2]
+    assert client.call(account, "share", 2) == ([1, 2] if source is FIRST else [2])
     assert len(client.send(calling(account, "release"))) == 1
 
 
@@ -195,7 +195,7 @@ def test_an_upgrade_continues_without_a_value_that_cannot_be_pickled(load: Load,
     second.take_applied()
     with pytest.raises(StorageError, match=r"incomplete.*because of Bad, object"):
         second.quarantine_modes.thaw(bad[0])
-    client.upgrade(bad[0], load(FIXED).Bad)
+    client.upgrade(bad[0], load(FIXED).Bad, check=False)
     log.restore()
     assert (client.call(bad[0], "show"), client.call(counter, "increment")) == (([1, 2], None), 5)
 

@@ -33,7 +33,8 @@ from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.runtime.class_members import written_hash
 from concoord_ray.runtime.hash_numbers import numbering
 from concoord_ray.runtime.safe_repr import identity
-from concoord_ray.state_machine.tables.code_parts import NO_PART, is_code, whole_digest
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
+from concoord_ray.state_machine.tables.code_parts import NO_PART, is_code, is_of_cache, whole_digest
 from concoord_ray.state_machine.tables.family_records import Blueprint
 from concoord_ray.state_machine.tables.group_data import Loaded, Reader, Writer
 from concoord_ray.state_machine.tables.group_picklers import Reference, loading
@@ -210,6 +211,20 @@ class Rebuild(Reader):
         if is_suspended and self._migrates:
             self._in_attributes = set(map(identity, values_in([record.instance for record in records])))
         return data
+
+    def changed_variables(self) -> list[str]:
+        """Return the names of the variables that methods have changed in the replaced code, except for caches."""
+        return [name for name in self._stored[self._replaced].changed if not is_of_cache(name)]
+
+    def old_value(self, name: str) -> Any:
+        """Return a copy of one of those variables, or ``NO_PART`` if that cannot be loaded with the new code."""
+        with loading(self._effects, self._object_id), numbering(f"{self._object_id}/{name}"):
+            try:
+                return self._copy(self._replaced, name)
+            except Exception as error:  # Whatever unpickling raises. The upgrade does not need the value.
+                if is_out_of_memory(error):
+                    raise
+                return NO_PART
 
     def receive(self, pickled: bytes) -> Callable[[Any], Any]:
         """Unpickle the ``migrate`` function.

@@ -233,17 +233,17 @@ class Writer:
     def with_copies(self, code: Code, user: Group, *, drops: bool = False) -> StoredCode:
         """Return the stored form of a ``Code``, with pickled copies of some of its functions and variables.
 
-        The copies are of the caches that have results, and of everything that the data written so far refer to. With
+        The copies are of the variables that have changed, and of everything that the data written so far refer to. With
         these copies, the data can be loaded without this code. ``user`` is a group that uses the code.
         """
         parts = self._reader.parts(code)
         changed = code.stored.find_changed(parts)
         referred = self._references.referred[code.id]
-        names = [*filter(is_of_cache, changed), *referred]
+        names = [*changed, *referred]
         of_code = [name for name in names if is_of_cache(name) or is_code(parts.values[name])]
         copies = self._copies(code, of_code, self._references.without_functions(code), user, drops=drops)
         # By now ``referred`` also has the variables that those copies refer to.
-        variables = [name for name in referred if name not in copies]
+        variables = [name for name in (*changed, *referred) if name not in copies]
         copies |= self._copies(code, variables, self._references.without_parts((code,)), user, drops=drops)
         return msgspec.structs.replace(code.stored, changed=changed, copies=code.stored.copies | copies)
 

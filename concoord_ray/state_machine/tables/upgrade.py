@@ -32,6 +32,7 @@ from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, entered
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.state_machine.tables.answers import Answer, run
 from concoord_ray.state_machine.tables.class_replacement import Rebuild, WouldShare
 from concoord_ray.state_machine.tables.family_records import Blueprint
@@ -43,7 +44,7 @@ from concoord_ray.state_machine.tables.method_calls import loop_for_methods
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.older_tasks import OlderCounts
 from concoord_ray.state_machine.tables.upgrade_checks import Before, Checks, own_attributes
-from concoord_ray.state_machine.tables.user_code import Code
+from concoord_ray.state_machine.tables.user_code import Code, Library
 
 
 @dataclass
@@ -122,10 +123,11 @@ def _upgrade(objects: ObjectTable, records: Sequence[Record], command: Upgrade, 
             codes.append(library.retain(library.code_for(code_id, pickled)))
         for copy in _load_copies(objects, records, command, codes):
             copies.append(copy)
-            _migrate(copy, command, checks, findings)
-        replaced = dict.fromkeys(record.code for record in records if record.code is not codes[0])
+            _migrate(copy, command, library, checks, findings)
+        # Only now, since ``migrate`` may have given a variable its old value.
+        replaced = {copy.records[0].code: copy.rebuild for copy in copies if copy.records[0].code is not codes[0]}
         with saving(objects.effects):
-            preserved = [name for old in replaced for name in checks.check_variables(old, codes[0])]
+            preserved = [name for old in replaced.values() for name in checks.check_variables(old, codes[0])]
         if not command.skips_checks:
             _refuse_for(checks.reasons(has_migrate=bool(command.migrate)), records[0], command)
         if not command.is_trial:
@@ -198,7 +200,7 @@ def _migrates(record: Record, command: Upgrade) -> bool:
     return not is_known(record, command) and (command.force or not _is_recompiled(record, command))
 
 
-def _migrate(copy: _Migrating, command: Upgrade, checks: Checks, findings: Findings) -> None:
+def _migrate(copy: _Migrating, command: Upgrade, library: Library, checks: Checks, findings: Findings) -> None:
     """Migrate the objects in a copy, and check that they, their timers and their tasks can go on."""
     loaded = copy.loaded
     group = copy.rebuild.group
@@ -213,12 +215,15 @@ def _migrate(copy: _Migrating, command: Upgrade, checks: Checks, findings: Findi
     others = by_identity(loaded.instances.values())
     for record in copy.records:
         instance = loaded.instances[record.info.object_id]
-        upgraded[identity(instance)] = Before(record.code.cls, own_attributes(instance))
+        old_class = _class_of(record.code, library) if n_cancels else None
+        upgraded[identity(instance)] = Before(old_class, own_attributes(instance))
         findings.n_migrated += _migrate_object(copy, record, command)
         mark(record.info.object_id, "__getstate__", FaultKind.PICKLING)
         check_picklable(instance, others)
 
     going_on = _not_cancelled(n_cancels)
+    if group.frozen is not None:  # The callers have had an error, so the thaw cancels their calls.
+        going_on = [task for task in going_on if not (isinstance(task, coroutines.CallTask) and task.waiters)]
     for task in going_on:
         findings.older.note(group.objects[task.owner.object_id].info, task)
     if command.skips_checks:
@@ -231,6 +236,17 @@ def _migrate(copy: _Migrating, command: Upgrade, checks: Checks, findings: Findi
         checks.check_task(task, upgraded)
     deleted = [loaded.instances.get(object_id) for object_id in group.deleted]
     checks.check_timers((*loaded.targets, *copy.alarms), deleted)
+
+
+def _class_of(code: Code, library: Library) -> type | None:
+    """Return the class of an old code, or None if it cannot be loaded. The upgrade may be the remedy for that."""
+    try:
+        cls: type = library.load(code).cls
+    except Exception as error:  # Whatever unpickling raises.
+        if is_out_of_memory(error):
+            raise
+        return None
+    return cls
 
 
 def _not_cancelled(n_cancels: dict[Any, int]) -> list[Any]:

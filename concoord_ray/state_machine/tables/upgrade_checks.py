@@ -19,7 +19,14 @@ from concoord_ray.runtime.class_members import find_definition, functions_in
 from concoord_ray.runtime.context import Alarm
 from concoord_ray.runtime.safe_repr import identity, read_signature
 from concoord_ray.runtime.timer import Timer
-from concoord_ray.state_machine.tables.code_parts import DeepParts, describe_variable, is_of_cache, whole_digest
+from concoord_ray.state_machine.tables.class_replacement import Rebuild
+from concoord_ray.state_machine.tables.code_parts import (
+    NO_PART,
+    DeepParts,
+    describe_variable,
+    is_of_cache,
+    whole_digest,
+)
 from concoord_ray.state_machine.tables.group_picklers import removed_method
 from concoord_ray.state_machine.tables.user_code import Code
 
@@ -82,14 +89,16 @@ class Checks:
                     f"timers have run, or let migrate cancel the timer and start another."
                 )
 
-    def check_variables(self, old: Code, new: Code) -> list[str]:
+    def check_variables(self, old: Rebuild, new: Code) -> list[str]:
         """Note the variables that methods have changed in the old code, and that would start anew in the new code.
 
         Return the variables of the new code that have such a changed value too. That happens if both versions have the
         same helper class, or if ``migrate`` has assigned the value.
         """
-        old_parts = None if old.cls is None else DeepParts(old.classes.values())
-        changed = old.stored.changed if old_parts is None else old.stored.find_changed(old_parts)
+        # A replica may have only the stored form of the old code, and must decide as the others do.
+        changed = old.changed_variables()
+        if not changed:
+            return []
         new_parts = DeepParts(new.classes.values())
         own_names = [name for name in new_parts.changeable if not is_of_cache(name)]
         own_names = [name for name in own_names if name not in new_parts.of_libraries]
@@ -97,11 +106,11 @@ class Checks:
         for name in changed:
             # The class or its module may have another name now. A variable without a namesake was removed on purpose.
             namesakes = [other for other in own_names if _last_name(other) == _last_name(name)]
-            if not namesakes or is_of_cache(name):
+            if not namesakes:
                 continue
+            value = old.old_value(name)
             now = ""
-            if old_parts is not None:
-                value = old_parts.values[name]
+            if value is not NO_PART:
                 equal = [other for other in namesakes if whole_digest(new_parts.values[other]) == whole_digest(value)]
                 preserved += equal
                 if equal:

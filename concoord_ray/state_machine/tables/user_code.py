@@ -67,7 +67,7 @@ class StoredCode(msgspec.Struct, frozen=True):
     initial: dict[str, bytes] = {}
     #: The variables that methods have changed since the code arrived.
     changed: tuple[str, ...] = ()
-    #: Pickles, by name, of the results in caches, and of the functions and variables that objects' data refer to. These
+    #: Pickles, by name, of the changed variables and of the functions and variables that objects' data refer to. These
     #: copies are needed when the data are loaded with other code, or when the original no longer exists.
     copies: dict[str, bytes] = {}
     #: The installed packages whose classes the code uses.

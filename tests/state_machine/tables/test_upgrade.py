@@ -82,13 +82,13 @@ def test_the_object_and_all_in_it_get_the_new_code_and_keep_their_state(client: 
     holder = client.create(AtomicReference, Handle(account))
     client.call(account, "add")
     client.call(account, "share", "before")
-    assert client.upgrade(account, load(SECOND).Account, double) == 2
+    assert client.upgrade(account, load(SECOND).Account, double, check=False) == 2
     assert client.call(account, "add") == 102
     assert client.call(holder, "apply", lambda held: held.add()) == 202
     assert client.call(account, "steps") == (100,) * 5
     assert client.call(account, "is_sound") is True
     assert client.call(account, "most") == (5, 6)
-    assert client.call(account, "share", "after") == ["before", "after"]
+    assert client.call(account, "share", "after") == ["after"]
     assert client.call(other, "steps") == (1,) * 5
     client.ask(Construct(account, "main", b""))
     assert client.call(account, "add") == 100
@@ -187,16 +187,36 @@ def test_repeated_and_outdated_upgrades_do_nothing_unless_they_are_forced(client
         "def count(one=1, seen=[], last=0): seen.append(one); return sum(seen) + last",
         "def count(*, seen=[]): seen.append(1); return len(seen)",
         "def count(): count.n += 1; return count.n\ncount.n = 0",
-        "seen = functools.cache(lambda: [])\ndef count(): seen().append(1); return len(seen())",
-        "seen = functools.cache(lambda _: [])\ndef count(): seen(len).append(1); return len(seen(len))",
+        "n = 0\ndef count():\n global n; n += 1; return n",
     ],
-    ids=["iterator", "closure", "default", "keyword default", "attribute", "cache", "the object's cache"],
+    ids=["iterator", "closure", "default", "keyword default", "attribute", "global"],
 )
-def test_what_functions_keep_outlasts_snapshots_and_upgrades(client: Client, load: Load, source: str) -> None:
-    source = f"import functools, itertools\n{source}\nclass Ids:\n def next(self): return count() * 1"
+def test_what_functions_keep_outlasts_snapshots_and_starts_anew_in_an_unchecked_upgrade(
+    client: Client, load: Load, source: str
+) -> None:
+    source = f"import itertools\n{source}\nclass Ids:\n def next(self): return count() * 1"
     ids = client.create(load(source).Ids)
     assert [client.call(ids, "next") for _ in range(3)] == [1, 2, 3]
-    client.upgrade(ids, load(source.replace("count() * 1", "count() * 10")).Ids)
+    new = load(source.replace("count() * 1", "count() * 10")).Ids
+    assert "would start anew" in str(error(client.ask(upgrading(ids, new))))
+    assert client.call(ids, "next") == 4
+    client.upgrade(ids, new, check=False)
+    assert [client.call(ids, "next") for _ in range(2)] == [10, 20]
+
+
+@pytest.mark.parametrize("argument", ["1", "len"], ids=["shared cache", "the object's cache"])
+def test_the_results_in_a_cache_outlast_snapshots_and_upgrades(client: Client, load: Load, argument: str) -> None:
+    source = f"""
+        import functools
+        seen = functools.cache(lambda _: [])
+        class Ids:
+            def next(self):
+                seen({argument}).append(1)
+                return len(seen({argument})) * 1
+    """
+    ids = client.create(load(source).Ids)
+    assert [client.call(ids, "next") for _ in range(3)] == [1, 2, 3]
+    client.upgrade(ids, load(source.replace("* 1", "* 10")).Ids)
     assert [client.call(ids, "next") for _ in range(2)] == [40, 50]
 
 
@@ -263,7 +283,7 @@ def test_an_object_goes_on_sharing_a_global_whose_longer_name_is_gone(client: Cl
 
 @pytest.mark.thorough
 def test_a_large_variable_has_the_digest_that_earlier_snapshots_have_of_it() -> None:
-    """With another digest it would count as changed, and an upgrade would copy it over the new code's value."""
+    """With another digest it would count as changed, and every upgrade would be refused."""
     parts = Parts([type("Table", (), {"ROWS": [[n] for n in range(30_000)]})])
     assert [parts.digest(name).hex() for name in parts.variables] == ["9603888c6066076c72dd11acfb946bdc"]
     assert whole_digest([iter([1, 2]), list(range(30_000))], 100).hex() == "bf70c7c5d3467a72c056b238729648ce"

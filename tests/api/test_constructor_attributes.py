@@ -1,0 +1,76 @@
+"""Which attributes a constructor always assigns, and with which values."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from concoord_ray.api.constructor_attributes import constructed_attributes
+
+
+class Base:
+    def __init__(self) -> None:
+        self.of_base = 1
+
+
+class Named:
+    def __init__(self) -> None:
+        self.of_named = 2
+
+
+class Mixed(Base, Named):
+    def __init__(self, size: int, limit: int = 5) -> None:
+        super().__init__()
+        Named.__init__(self)
+        self.sizes = [n * size for n in range(limit)]
+        self.__private: dict[str, Any] = {}
+        self.later = self._not_called
+        self.temporary = 1
+        self._reset()
+        if size:
+            self.either = self.sometimes = 1
+        else:
+            self.either = 2
+        for _ in range(size):
+            self.in_loop = 1
+        try:
+            self.tried = 1 / size
+        except ZeroDivisionError:
+            pass
+        if size < 0:
+            raise ValueError(size)
+        self.checked = self.__private
+        if size > 9:
+            return
+        self.after_return = 1
+
+    def _reset(self) -> None:
+        self.of_helper: list[int] = []
+
+    def _not_called(self) -> None:
+        self.never = 1
+        del self.temporary
+
+
+def test_only_what_every_instance_gets_counts() -> None:
+    assert list(constructed_attributes(Mixed).items()) == [
+        ("of_base", "1"),
+        ("of_named", "2"),
+        ("sizes", "[n * size for n in range(5)]  # Write a value in place of size."),
+        ("_Mixed__private", "{}"),
+        ("later", "self._not_called"),
+        ("of_helper", "[]"),
+        ("either", "VALUE  # Write the value here."),
+        ("checked", "self._Mixed__private"),
+    ]
+
+
+def test_the_fields_of_a_dataclass_count_though_its_constructor_has_no_source() -> None:
+    @dataclass
+    class Till:
+        notes: list[str] = field(default_factory=list)
+
+        def __post_init__(self) -> None:
+            self.total = 0
+
+    assert constructed_attributes(Till) == {"notes": "list()", "total": "0"}

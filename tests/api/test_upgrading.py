@@ -1,0 +1,300 @@
+"""Deploys as a user makes them: what goes on, what is refused, and what ``upgrade`` says."""
+
+from __future__ import annotations
+
+import re
+import textwrap
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray
+
+import concoord_ray as concoord
+from concoord_ray.cli.inspect import report_as_text
+from concoord_ray.cli.ps import uses_as_text
+from concoord_ray.cli.wording import for_shell
+from concoord_ray.testing import LocalEnsemble
+from tests.pickling.releases import Load
+
+Release = Callable[..., Any]
+goes_on_with_older_code = pytest.mark.filterwarnings("ignore:.*older code")
+
+
+@pytest.fixture
+def release(load: Load, tmp_path: Path, concoord_local: LocalEnsemble) -> Release:
+    """Return a function that loads a module from a file, after replacing each old text by the new one behind it."""
+    numbers = count()
+
+    def release(source: str, *edits: str, name: str = "shop") -> Any:
+        source = textwrap.dedent(source)
+        for old, new in zip(edits[::2], edits[1::2], strict=True):
+            assert old in source
+            source = source.replace(old, new)
+        (folder := tmp_path / str(next(numbers))).mkdir()
+        (folder / f"{name}.py").write_text(source)
+        return load(source, name, str(folder))
+
+    return release
+
+
+SHOP = """
+    import asyncio, enum, concoord_ray as concoord
+    from dataclasses import dataclass
+
+    class State(enum.Enum):
+        PAID = 1
+        SHIPPED = 2
+
+    @dataclass
+    class Parcel:
+        item: str
+
+    def label(item):
+        return f"old {item}"
+
+    @concoord.replicated
+    class Shop:
+        def __init__(self):
+            self.events = []
+        async def order(self, item):
+            self._charge(item)
+            await asyncio.sleep(60)
+            self._ship(Parcel(item), State.SHIPPED)
+            return label(item)
+        def _charge(self, item):
+            self.events.append("charged")
+        def _ship(self, parcel, state):
+            self.events.append("shipped")
+        def show(self):
+            return self.events
+"""
+NEW_ATTRIBUTES = "self.events = []", "self.events = []\n        self.__seen = {'limit': limit}\n        self.notes = []"
+
+
+def test_a_running_order_finishes_with_its_code_which_is_then_gone(
+    release: Release, concoord_local: LocalEnsemble
+) -> None:
+    shop = release(SHOP).Shop.options(name="shop").remote()
+    orders = [shop.order.remote("tea") for _ in range(2)]
+    edits = "label(item)", "label(item, 1)", "def label(item, 1)", "def label(item, n)", "old {", "new {"
+    with pytest.warns(concoord.EditedClassWarning, match=r"2 calls of order, suspended in Shop.order at .*shop.py:22"):
+        concoord.upgrade(shop, release(SHOP, *edits, '"shipped"', '"sent"').Shop)
+    concoord_local.restart()
+    for text in (uses_as_text(concoord.ps()), report_as_text(concoord.inspect("shop"))):
+        assert "Running older code:\n  shop (Shop)  2 calls of order, suspended in Shop.order at shop.py:22" in text
+    orders.append(shop.order.remote("jam"))
+    assert b"old " in bytes(concoord_local.executor.snapshot())
+    concoord_local.advance(60)
+    assert ray.get(orders) == ["old tea", "old tea", "new jam"]
+    assert shop.show() == ["charged"] * 3 + ["sent"] * 3
+    assert concoord.ps().older == concoord.inspect("shop").older == ()
+    assert b'return f"old ' not in bytes(concoord_local.executor.snapshot())
+
+
+def test_a_call_whose_code_is_unchanged_does_not_count_as_older(release: Release) -> None:
+    shop = release(SHOP).Shop.remote()
+    shop.order.remote("tea")
+    concoord.upgrade(shop, release(SHOP, '"shipped"', '"sent"', "item: str", "item: str\n    grams: int = 0").Shop)
+    assert concoord.ps().older == ()
+
+
+@goes_on_with_older_code
+def test_an_older_call_keeps_the_helpers_of_another_module(release: Release, concoord_local: LocalEnsemble) -> None:
+    source = SHOP.replace("import asyncio,", "import texts, asyncio,").replace("label(item)\n", "texts.label(item)\n")
+    helpers = "WORD = 'old'\ndef label(item): return word(), item\ndef word(): return WORD"
+    release(helpers, name="texts")
+    shop = release(source).Shop.remote()
+    order = shop.order.remote("tea")
+    for word in ("newer", "newest"):
+        release(helpers, "old", word, name="texts")
+        concoord.upgrade(shop, release(source).Shop)
+        concoord_local.restart()
+    assert len(concoord.ps().older) == 1
+    concoord_local.advance(60)
+    assert ray.get(order) == ("old", "tea")
+
+
+@pytest.mark.parametrize(
+    ("edits", "reason"),
+    [
+        (("_ship", "_send"), "self._ship is gone"),
+        (("parcel, state)", "parcel, state, day)"), "self._ship does not take its arguments"),
+        (("def _ship", "async def _ship", "self._ship", "await self._ship"), "self._ship has become async"),
+        (("SHIPPED", "SENT"), "State.SHIPPED is gone"),
+        (("item: str", "item: str\n    grams: int"), "Parcel does not take its arguments"),
+    ],
+)
+def test_an_upgrade_is_refused_while_a_call_needs_what_is_gone(
+    release: Release, concoord_local: LocalEnsemble, edits: tuple[str, ...], reason: str
+) -> None:
+    shop = release(SHOP).Shop.options(name="shop").remote()
+    order = shop.order.remote("tea")
+    new = release(SHOP, *edits).Shop
+    with pytest.raises(concoord.UpgradeRefused, match=f"A call of order is suspended in .* But {reason}"):
+        concoord.upgrade(shop, new)
+    concoord_local.advance(60)
+    assert (ray.get(order), concoord.inspect("shop").version) == ("old tea", 1)
+    assert concoord.upgrade(shop, new).concoord_info().version == 2
+
+
+@goes_on_with_older_code
+def test_a_method_that_a_call_has_behind_it_may_go(release: Release, concoord_local: LocalEnsemble) -> None:
+    shop = release(SHOP).Shop.remote()
+    order = shop.order.remote("tea")
+    concoord.upgrade(shop, release(SHOP, "_charge", "_bill", "def order", "def buy").Shop)
+    concoord_local.advance(60)
+    assert ray.get(order) == "old tea"
+
+
+def test_migrate_may_cancel_a_call_that_needs_what_is_gone(release: Release) -> None:
+    source = SHOP.replace("self._charge(item)", "self.running = asyncio.current_task()")
+    shop = release(source).Shop.remote()
+    order = shop.order.remote("tea")
+    concoord.upgrade(shop, release(source, "_ship", "_send").Shop, lambda self: self.running.cancel())
+    with pytest.raises(concoord.CallCancelled):
+        ray.get(order)
+
+
+def test_the_refusal_lists_all_reasons_and_prints_a_function_to_paste(
+    release: Release, concoord_local: LocalEnsemble
+) -> None:
+    shop = release(SHOP).Shop.remote()
+    shop.order.remote("tea")
+    edits = *NEW_ATTRIBUTES, "__init__(self)", "__init__(self, limit=5)", "_ship", "_send"
+    edits += "return self.events", "return self.__seen, self.notes"
+    with pytest.raises(concoord.UpgradeRefused, match=r"(?s)self\.notes.*_ship is gone.*check=False") as refusal:
+        concoord.upgrade(shop, release(SHOP, *edits).Shop)
+    (pasted,) = re.findall(r"(?s)    def migrate.*?\n\n", str(refusal.value))
+    assert pasted in for_shell(str(refusal.value), None)
+    concoord_local.advance(60)
+    new = release(SHOP + pasted, *edits[2:], edits[0], edits[1])
+    assert concoord.upgrade(shop, new.Shop, new.migrate).show() == ({"limit": 5}, [])
+
+
+def test_an_attribute_that_the_class_supplies_is_not_missed(release: Release) -> None:
+    shop = release(SHOP).Shop.remote()
+    edits = "self.events = []", "self.events = []\n        self.limit = 5", "class Shop:", "class Shop:\n    limit = 1"
+    assert concoord.upgrade(shop, release(SHOP, *edits).Shop).concoord_info().version == 2
+
+
+def add_notes(self: Any) -> None:
+    self.notes = []
+
+
+def add_event(self: Any, text: str = "migrated") -> None:
+    self.events.append(text)
+
+
+def test_a_migrate_function_that_comes_too_late_draws_a_warning(
+    release: Release, concoord_local: LocalEnsemble
+) -> None:
+    old = release(SHOP).Shop
+    shop = old.remote()
+    concoord.upgrade(shop, old, add_event)  # The object was created with this class, and needs no migration.
+    new = release(SHOP, "self.events = []", "self.events = []\n        self.notes = []").Shop
+    concoord.upgrade(shop, new, add_notes)
+    concoord_local.restart()
+    for migrate in (add_notes, None):  # As the other workers of a rolling deploy do.
+        concoord.upgrade(shop, new, migrate)
+    for late in (add_event, partial(add_event, text="other")):
+        assert concoord.upgrade(shop, new, late, dry_run=True).skips_migrate
+        with pytest.warns(concoord.EditedClassWarning, match="skipped.*force=True"):
+            concoord.upgrade(shop, new, late)
+    concoord.upgrade(shop, new, add_event, force=True)
+    for migrate in (add_notes, add_event):
+        concoord.upgrade(shop, new, migrate)
+    assert shop.show() == ["migrated"]
+
+
+def test_a_dry_run_reports_on_a_family_and_changes_nothing(release: Release, concoord_local: LocalEnsemble) -> None:
+    shops = release(SHOP).Shop.options(name="shops").keyed()
+    orders = [shops[key].order.remote("tea") for key in range(3)]
+    new = release(SHOP, "old {", "new {", "self.events = []", "self.events = []\n        self.notes = []").Shop
+    with pytest.raises(concoord.UpgradeRefused, match=r"self\.notes"):
+        concoord.upgrade(shops, new, dry_run=True)
+
+    def migrate(self: Any) -> None:
+        self.notes = concoord.call_later(1, self._charge, "again")
+
+    report = concoord.upgrade(shops, new, migrate, dry_run=True)
+    assert re.fullmatch(r"(?s).*from version 1 to 2.*for 3 keys.*3 calls of order, suspended in [^\n]*", str(report))
+    concoord_local.advance(60)
+    assert (ray.get(orders), shops[0].show()) == (["old tea"] * 3, ["charged", "shipped"])
+    assert concoord.inspect("shops").version == 1
+
+
+TICKETS = """
+    import concoord_ray as concoord
+    @concoord.replicated(determinism="ignore")
+    class Tickets:
+        last = 0
+        def next(self):
+            Tickets.last += 1
+            return Tickets.last * 1
+"""
+
+
+@pytest.mark.parametrize("creates_first", [False, True])
+def test_a_changed_variable_refuses_the_upgrade_or_starts_anew(release: Release, *, creates_first: bool) -> None:
+    tickets = release(TICKETS).Tickets.remote()
+    assert [tickets.next() for _ in range(3)] == [1, 2, 3]
+    new = release(TICKETS, "* 1", "* 10").Tickets
+    others = [new.remote()] if creates_first else []
+    with pytest.raises(concoord.UpgradeRefused, match=r"the attribute Tickets\.last.* It is now 3\."):
+        concoord.upgrade(tickets, new)
+    assert concoord.upgrade(tickets, new, check=False).next() == 10
+    del others
+
+
+def test_a_changed_variable_is_missed_under_another_name_but_may_move_to_self(release: Release) -> None:
+    tickets = release(TICKETS).Tickets.remote()
+    tickets.next()
+    with pytest.raises(concoord.UpgradeRefused):
+        concoord.upgrade(tickets, release(TICKETS, "Tickets", "Numbers", name="office").Numbers)
+    new = release(TICKETS, "Tickets.last", "self.last", "last = 0", "def __init__(self): self.last = 0").Tickets
+    assert concoord.upgrade(tickets, new, lambda self: setattr(self, "last", 1)).next() == 2
+
+
+def test_a_variable_of_an_unchanged_helper_class_stays_until_that_is_edited(release: Release) -> None:
+    source = """
+        import concoord_ray as concoord
+        class Ids:
+            last = 0
+            @classmethod
+            def next(cls):
+                cls.last += 1
+                return cls.last
+        @concoord.replicated(determinism="ignore")
+        class Tickets:
+            def next(self): return Ids.next() * 1
+    """
+    tickets = release(source).Tickets.remote()
+    tickets.next()
+    concoord.upgrade(tickets, release(source, "* 1", "* 10").Tickets)
+    with pytest.raises(concoord.UpgradeRefused, match=r"Ids\.last.* It is now 1\."):
+        concoord.upgrade(tickets, release(source, "+= 1", "+= 2").Tickets)
+    assert tickets.next() == 20
+
+
+def test_what_libraries_change_by_themselves_refuses_nothing(release: Release, concoord_local: LocalEnsemble) -> None:
+    source = """
+        import functools, logging, pathlib, re, tenacity, concoord_ray as concoord
+        log, WORD, ROOT = logging.getLogger("shop"), re.compile("a+"), pathlib.PurePath("/a")
+        @functools.cache
+        def double(n): return 2 * n
+        @concoord.replicated
+        class Shop:
+            @tenacity.retry(stop=tenacity.stop_after_attempt(2))
+            def work(self):
+                log.debug("%s %s", WORD.match("a"), str(ROOT))
+                return double(1) * 1
+    """
+    shop = release(source).Shop.remote()
+    shop.work()
+    concoord_local.restart()
+    shop.work()
+    assert concoord.upgrade(shop, release(source, "* 1", "* 10").Shop).work() == 20
