@@ -36,7 +36,7 @@ class Mixed(Base, Named):
         try:
             self.tried = 1 / size
         except ZeroDivisionError:
-            pass
+            self.failed = 1
         if size < 0:
             raise ValueError(size)
         self.checked = self.__private

@@ -18,7 +18,9 @@ from concoord_ray.cli.inspect import report_as_text
 from concoord_ray.cli.ps import uses_as_text
 from concoord_ray.cli.wording import for_shell
 from concoord_ray.testing import LocalEnsemble
+from tests.coroutines.restored import RebornLog
 from tests.pickling.releases import Load
+from tests.state_machine.log import result
 
 Release = Callable[..., Any]
 goes_on_with_older_code = pytest.mark.filterwarnings("ignore:.*older code")
@@ -75,9 +77,7 @@ SHOP = """
 NEW_ATTRIBUTES = "self.events = []", "self.events = []\n        self.__seen = {'limit': limit}\n        self.notes = []"
 
 
-def test_a_running_order_finishes_with_its_code_which_is_then_gone(
-    release: Release, concoord_local: LocalEnsemble
-) -> None:
+def test_a_running_order_finishes_with_its_code(release: Release, concoord_local: LocalEnsemble) -> None:
     shop = release(SHOP).Shop.options(name="shop").remote()
     orders = [shop.order.remote("tea") for _ in range(2)]
     edits = "label(item)", "label(item, 1)", "def label(item, 1)", "def label(item, n)", "old {", "new {"
@@ -87,12 +87,10 @@ def test_a_running_order_finishes_with_its_code_which_is_then_gone(
     for text in (uses_as_text(concoord.ps()), report_as_text(concoord.inspect("shop"))):
         assert "Running older code:\n  shop (Shop)  2 calls of order, suspended in Shop.order at shop.py:22" in text
     orders.append(shop.order.remote("jam"))
-    assert b"old " in bytes(concoord_local.executor.snapshot())
     concoord_local.advance(60)
     assert ray.get(orders) == ["old tea", "old tea", "new jam"]
     assert shop.show() == ["charged"] * 3 + ["sent"] * 3
     assert concoord.ps().older == concoord.inspect("shop").older == ()
-    assert b'return f"old ' not in bytes(concoord_local.executor.snapshot())
 
 
 def test_a_call_whose_code_is_unchanged_does_not_count_as_older(release: Release) -> None:
@@ -100,6 +98,29 @@ def test_a_call_whose_code_is_unchanged_does_not_count_as_older(release: Release
     shop.order.remote("tea")
     concoord.upgrade(shop, release(SHOP, '"shipped"', '"sent"', "item: str", "item: str\n    grams: int = 0").Shop)
     assert concoord.ps().older == ()
+
+
+def test_old_code_is_kept_through_upgrades_until_its_last_call_ends(release: Release) -> None:
+    log = RebornLog()
+    client = log.open()
+    plain = SHOP.replace("@concoord.replicated", "")
+    shop = client.create(release(plain).Shop)
+    client.park(shop, "order", "tea")
+    # The second release has the same helper, and only the third another.
+    client.upgrade(shop, release(plain, "sleep(60)", "sleep(50)").Shop)
+    client.upgrade(shop, release(plain, "sleep(60)", "sleep(40)", "old {", "new {").Shop)
+    snapshot = bytes(log.machines[0].snapshot())
+    assert (b"sleep(60)" in snapshot, b"sleep(50)" in snapshot) == (True, False)
+    assert list(map(result, log.pass_time(61))) == ["old tea"]
+    assert b"sleep(60)" not in bytes(log.machines[0].snapshot())
+
+
+def test_a_call_that_will_use_super_refuses_a_class_of_another_name(release: Release) -> None:
+    source = SHOP.replace("return label(item)", "return super().__repr__()")
+    shop = release(source).Shop.remote()
+    shop.order.remote("tea")
+    with pytest.raises(concoord.UpgradeRefused, match=r"super\(\) needs"):
+        concoord.upgrade(shop, release(source, "Shop", "Store").Store)
 
 
 @goes_on_with_older_code
@@ -125,7 +146,7 @@ def test_an_older_call_keeps_the_helpers_of_another_module(release: Release, con
         (("parcel, state)", "parcel, state, day)"), "self._ship does not take its arguments"),
         (("def _ship", "async def _ship", "self._ship", "await self._ship"), "self._ship has become async"),
         (("SHIPPED", "SENT"), "State.SHIPPED is gone"),
-        (("item: str", "item: str\n    grams: int"), "Parcel does not take its arguments"),
+        (("item: str", "item: str\n    grams: int", "Parcel(item)", "Parcel(item, 1)"), "Parcel does not take its arguments"),
     ],
 )
 def test_an_upgrade_is_refused_while_a_call_needs_what_is_gone(

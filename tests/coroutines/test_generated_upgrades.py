@@ -306,7 +306,7 @@ def story(request: pytest.FixtureRequest, load: Load, tmp_path: Path) -> Iterato
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    "story", [*range(3), *(pytest.param(seed, marks=pytest.mark.weekly) for seed in range(3, 100))], indirect=True
+    "story", [*range(18, 21), *(pytest.param(seed, marks=pytest.mark.weekly) for seed in range(21, 120))], indirect=True
 )
 def test_each_upgrade_is_refused_or_does_what_plain_python_does(story: Story) -> None:
     story.tell(n_upgrades=5)

@@ -350,6 +350,16 @@ def in_cents(worker: Any) -> None:
     worker.total *= 100
 
 
+def test_a_trial_replays_the_kept_calls_on_a_copy(log: JudgedLog, client: Client) -> None:
+    bad, slot = client.create(Worker), len(log.batches)
+    client.call(bad, "add", 1)
+    log.replay_with_fault(bad, slot)
+    assert result(client.ask(replace(upgrading(bad, Fixed, force=True), is_trial=True))).version == 1
+    assert log.quarantined() == {bad}
+    client.ask(Resume(bad))
+    assert client.call(bad, "add", 1) == 2
+
+
 def test_the_fixed_class_gets_the_kept_calls(log: JudgedLog, client: Client) -> None:
     lock = client.create(Lock)
     bad = client.create(Worker, Handle(lock))

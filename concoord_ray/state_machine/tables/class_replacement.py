@@ -21,9 +21,10 @@ from concoord_ray import coroutines
 from concoord_ray.coroutines.source import OLDER
 from concoord_ray.pickling.bytecode import assigns_to_global
 from concoord_ray.pickling.class_resolution import ClassTable, Resolve, package_of
-from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler, pickled_name
+from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler, make_function, pickled_name
 from concoord_ray.pickling.code_versions import OtherPython, behaviour_of, fields_of, sent_version
 from concoord_ray.pickling.opaque_values import GroupTable, OpaqueValue
+from concoord_ray.pickling.ray_tasks import RemoteTask
 from concoord_ray.pickling.schema_evolution import defaults_of, has_fixed_layout, with_defaults
 from concoord_ray.pickling.state import StatePickler
 from concoord_ray.pickling.state_digests import digest_graph
@@ -110,8 +111,8 @@ class Rebuild(Reader):
         self._migrates = False
         #: The identities of all that the objects have in their attributes. None unless a task is suspended.
         self._in_attributes: set[int] | None = None
-        #: The globals of the old functions that the copy has.
-        self._old_globals: list[dict[str, Any]] = []
+        #: The globals of the old functions that the copy has, also from before earlier upgrades, by their identities.
+        self._old_globals: dict[int, dict[str, Any]] = {}
         #: (code id, name) of the old function or module in whose place a new one was loaded, by the new one's identity.
         self._superseded: dict[int, tuple[bytes, str]] = {}
         #: The copies of those that old functions use, if the new one does something else.
@@ -159,7 +160,7 @@ class Rebuild(Reader):
         with loading(self._effects, self._object_id), numbering(f"{self._object_id}/helpers"):
             places = [
                 (namespace, name, value)
-                for namespace in self._old_globals
+                for namespace in self._old_globals.values()
                 for name, value in namespace.items()
                 if identity(value) in self._superseded
             ]
@@ -171,18 +172,23 @@ class Rebuild(Reader):
                     self._old_helpers[identity(new)] = namespace[name]
         for namespace, name, new in places:
             namespace[name] = self._old_helper(new)
-        # The groups would share these globals only until their next snapshot.
-        if len(self._groups) > 1 and self._old_globals and self._assigns_to_globals():
+        # The groups would share what old functions store only until their next snapshot.
+        if len(self._groups) > 1 and self._old_globals and self._may_old_code_store():
             raise WouldShare
         return loaded
 
     def _old_helper(self, value: Any) -> Any:
         return self._old_helpers.get(identity(value), value)
 
-    def _assigns_to_globals(self) -> bool:
-        """Return whether any function of the old code has an assignment to a global."""
-        functions = (function for code in self.group.codes for function in self.parts(code).functions)
-        return any(assigns_to_global(function.__code__) for function in functions)
+    def _may_old_code_store(self) -> bool:
+        """Return whether old functions may assign to a global, or fill a cache that the new code does not have."""
+        new_caches = self.parts(self._codes[0]).caches.keys()
+        for parts in map(self.parts, self.group.codes):
+            if self._old_helpers and parts.caches.keys() - new_caches:
+                return True
+            if any(assigns_to_global(function.__code__) for function in parts.functions):
+                return True
+        return False
 
     def _move_frames(self, loaded: Loaded) -> None:
         """Let the suspended frames whose code is unchanged run the functions that the copy has."""
@@ -323,9 +329,16 @@ class Rebuild(Reader):
     @override
     def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:
         makers = {**makers, pickled_name(OpaqueValue): self._opaque, IMPORTED: partial(_imported, makers[IMPORTED])}
+        makers[pickled_name(make_function)] = partial(self._make_function, makers[pickled_name(make_function)])
         if self._fills_defaults:
             return ConvertingUnpickler(file, Finder(makers, self._resolve), with_defaults)
         return super()._unpickler(file, makers)
+
+    def _make_function(self, make: Callable[..., Any], code: CodeType, namespace: dict[str, Any], *more: Any) -> Any:
+        """Make a function, and note its globals if an earlier upgrade has replaced it. It may share present helpers."""
+        if OLDER in namespace:
+            self._old_globals[identity(namespace)] = namespace
+        return make(code, namespace, *more)
 
     def _keep(self, code: Code) -> Code:
         """Return the ``Code`` for an object that is not upgraded: its old code, changed to use the new classes."""
@@ -411,7 +424,7 @@ class Rebuild(Reader):
             if self._is_as_before(code_id, name, value):
                 return value
         copy = self._copy(code_id, name)
-        if len(self._groups) > 1 and type(copy) not in (FunctionType, ModuleType):
+        if len(self._groups) > 1 and type(copy) not in (FunctionType, ModuleType, RemoteTask):
             raise WouldShare
         return copy
 
@@ -453,7 +466,7 @@ class Rebuild(Reader):
         namespace: dict[str, Any] = {"__name__": name.partition(":")[0]}
         if code_id == self._replaced:
             namespace[OLDER] = True
-        self._old_globals.append(namespace)
+        self._old_globals[identity(namespace)] = namespace
         return namespace
 
     @override

@@ -7,12 +7,14 @@ the same reasons, so each text is listed once.
 from __future__ import annotations
 
 import inspect
+from abc import ABCMeta
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from types import FunctionType, MemberDescriptorType
 from typing import Any, NamedTuple
 
 from concoord_ray import coroutines
+from concoord_ray.coroutines.source import OLDER
 from concoord_ray.pickling.code_versions import sent_version
 from concoord_ray.runtime.brief_repr import StateRepr
 from concoord_ray.runtime.class_members import find_definition, functions_in
@@ -31,6 +33,7 @@ from concoord_ray.state_machine.tables.group_picklers import removed_method
 from concoord_ray.state_machine.tables.user_code import Code
 
 _ABSENT: Any = object()
+_METHODS = FunctionType, staticmethod, classmethod
 
 
 class Before(NamedTuple):
@@ -166,11 +169,15 @@ def _obstacles_of_frame(frame: coroutines.Frame, upgraded: Mapping[int, Before])
     for name in filter(None, map(removed_method, frame.saved.values())):
         yield f"self.{name} is gone"
     variables = frame.variables()
+    is_renamed = "self" in variables and not isinstance(variables["self"], variables.get("__class__", object))
+    is_older = OLDER in definition.namespace
     for use in coroutines.uses_after(definition.source, frame.site.line if frame.position else None):
+        if use.variable == "super" and is_renamed:
+            yield "super() needs the class under its old name"
         value = variables.get(use.variable) if use.variable in frame.cells else definition.namespace.get(use.variable)
         if identity(value) in upgraded and use.attribute:
             obstacle = _obstacle_in_object(value, upgraded[identity(value)], use)
-        elif issubclass(type(value), type) and sent_version(value) is not None:
+        elif is_older and issubclass(type(value), type) and sent_version(value) is not None:
             obstacle = _obstacle_in_class(value, use)
         else:
             continue
@@ -185,10 +192,12 @@ def _obstacle_in_object(instance: Any, before: Before, use: coroutines.Use) -> s
         has_had_it = use.attribute in before.attributes or (old_class and type(old) is not MemberDescriptorType)
         return "is gone" if has_had_it else ""
     new = inspect.getattr_static(instance, use.attribute, None)
-    if use.arguments is None or type(new) not in (FunctionType, staticmethod, classmethod):
+    if use.arguments is None or type(new) not in _METHODS or type(old) not in _METHODS:
         return ""
-    if type(old) is type(new) and _is_async(old) != _is_async(new):
+    if _is_async(old) != _is_async(new):
         return "has become async" if _is_async(new) else "is no longer async"
+    if _obstacle_in_call(old.__get__(instance, type(instance)), use.arguments):  # That is no fault of the upgrade.
+        return ""
     return _obstacle_in_call(getattr(instance, use.attribute), use.arguments)
 
 
@@ -199,7 +208,9 @@ def _is_async(method: Any) -> bool:
 def _obstacle_in_class(cls: Any, use: coroutines.Use) -> str:
     if use.attribute:
         return "" if hasattr(cls, use.attribute) else "is gone"
-    return "" if use.arguments is None else _obstacle_in_call(cls, use.arguments)
+    # A metaclass may take other arguments than the signature says, as pydantic's does.
+    is_plain = type(cls) in (type, ABCMeta) and not hasattr(cls, "__signature__")
+    return _obstacle_in_call(cls, use.arguments) if is_plain and use.arguments is not None else ""
 
 
 def _obstacle_in_call(function: Any, arguments: coroutines.Arguments) -> str:
