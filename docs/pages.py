@@ -63,7 +63,8 @@ REFERENCE = {
         protocol.executor_results.MethodTime protocol.reports.Uses protocol.reports.ObjectUse
         protocol.reports.ObjectReport
         protocol.reports.SessionUses protocol.reports.Inspection protocol.reports.Holder protocol.reports.Waiting
-        protocol.reports.Deadlock protocol.reports.TimerFailure protocol.reports.OutgoingCall""",
+        protocol.reports.Deadlock protocol.reports.TimerFailure protocol.reports.OutgoingCall
+        protocol.reports.OlderTasks protocol.reports.UpgradeReport""",
     ),
     "testing": (
         "Fixtures for your tests",

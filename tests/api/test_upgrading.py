@@ -146,7 +146,10 @@ def test_an_older_call_keeps_the_helpers_of_another_module(release: Release, con
         (("parcel, state)", "parcel, state, day)"), "self._ship does not take its arguments"),
         (("def _ship", "async def _ship", "self._ship", "await self._ship"), "self._ship has become async"),
         (("SHIPPED", "SENT"), "State.SHIPPED is gone"),
-        (("item: str", "item: str\n    grams: int", "Parcel(item)", "Parcel(item, 1)"), "Parcel does not take its arguments"),
+        (
+            ("item: str", "item: str\n    grams: int", "Parcel(item)", "Parcel(item, 1)"),
+            "Parcel does not take its arguments",
+        ),
     ],
 )
 def test_an_upgrade_is_refused_while_a_call_needs_what_is_gone(

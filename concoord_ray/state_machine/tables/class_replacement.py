@@ -11,20 +11,19 @@ from __future__ import annotations
 
 import io
 from collections.abc import Callable, Collection, Sequence
-from functools import partial
-from types import CellType, CodeType, FunctionType, ModuleType, NoneType
+from functools import cached_property, partial
+from types import CellType, CodeType, NoneType
 from typing import Any
 
 from typing_extensions import override
 
 from concoord_ray import coroutines
 from concoord_ray.coroutines.source import OLDER
-from concoord_ray.pickling.bytecode import assigns_to_global
+from concoord_ray.pickling.bytecode import assigns_to_global, changed_by
 from concoord_ray.pickling.class_resolution import ClassTable, Resolve, package_of
 from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler, make_function, pickled_name
 from concoord_ray.pickling.code_versions import OtherPython, behaviour_of, fields_of, sent_version
 from concoord_ray.pickling.opaque_values import GroupTable, OpaqueValue
-from concoord_ray.pickling.ray_tasks import RemoteTask
 from concoord_ray.pickling.schema_evolution import defaults_of, has_fixed_layout, with_defaults
 from concoord_ray.pickling.state import StatePickler
 from concoord_ray.pickling.state_digests import digest_graph
@@ -35,7 +34,7 @@ from concoord_ray.runtime.class_members import written_hash
 from concoord_ray.runtime.hash_numbers import numbering
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
-from concoord_ray.state_machine.tables.code_parts import NO_PART, is_code, is_of_cache, whole_digest
+from concoord_ray.state_machine.tables.code_parts import NO_PART, is_code, is_of_cache, last_name, whole_digest
 from concoord_ray.state_machine.tables.family_records import Blueprint
 from concoord_ray.state_machine.tables.group_data import Loaded, Reader, Writer
 from concoord_ray.state_machine.tables.group_picklers import Reference, loading
@@ -109,8 +108,8 @@ class Rebuild(Reader):
         self._upgraded: frozenset[str] = frozenset()
         #: Whether a ``migrate`` function will run on the copy.
         self._migrates = False
-        #: The identities of all that the objects have in their attributes. None unless a task is suspended.
-        self._in_attributes: set[int] | None = None
+        #: Whether the group was loaded, and has a suspended task.
+        self._is_suspended = False
         #: The globals of the old functions that the copy has, also from before earlier upgrades, by their identities.
         self._old_globals: dict[int, dict[str, Any]] = {}
         #: (code id, name) of the old function or module in whose place a new one was loaded, by the new one's identity.
@@ -208,14 +207,12 @@ class Rebuild(Reader):
         """Pickle the loaded group, and the functions and variables that its copy needs."""
         group = self.group
         records = group.objects.values()
-        is_suspended = any(record.tasks is not None and record.tasks.pending for record in records)
+        self._is_suspended = any(record.tasks is not None and record.tasks.pending for record in records)
         writer = Writer(self._library, self._effects)
         drops = group.frozen is not None
         self._old_targets = self._inbound.of(group)
         data = writer.write(group, self._old_targets, drops=drops)
         self._stored = {code.id: writer.with_copies(code, group, drops=drops) for code in group.codes}
-        if is_suspended and self._migrates:
-            self._in_attributes = set(map(identity, values_in([record.instance for record in records])))
         return data
 
     def changed_variables(self) -> list[str]:
@@ -424,7 +421,7 @@ class Rebuild(Reader):
             if self._is_as_before(code_id, name, value):
                 return value
         copy = self._copy(code_id, name)
-        if len(self._groups) > 1 and type(copy) not in (FunctionType, ModuleType, RemoteTask):
+        if len(self._groups) > 1 and not is_code(copy) and not self._is_constant(code_id, name):
             raise WouldShare
         return copy
 
@@ -434,9 +431,31 @@ class Rebuild(Reader):
         It then gets a copy of a collection, so that it cannot change one that other objects share. But one that only a
         frame holds stays shared, or a suspended ``LOG.append(await f())`` would lose its write.
         """
-        if self._in_attributes is None:
-            return self._migrates
+        return self._migrates and (not self._is_suspended or self._is_in_attributes(code_id, name))
+
+    def _is_constant(self, code_id: bytes, name: str) -> bool:
+        """Return whether only old functions have a variable, and none of them writes to it.
+
+        Several groups may then share its copy. To copy a family's keys one by one takes ten times as long.
+        """
+        variable = name.partition("[")[0]
+        if variable in self._stored[code_id].changed or last_name(variable) in self._written_names:
+            return False
+        return not self._is_in_attributes(code_id, name)
+
+    def _is_in_attributes(self, code_id: bytes, name: str) -> bool:
         return identity(self.parts(self._library.codes[code_id]).find(name)) in self._in_attributes
+
+    @cached_property
+    def _in_attributes(self) -> set[int]:
+        """The identities of all that the objects of the loaded group have in their attributes."""
+        return set(map(identity, values_in([record.instance for record in self.group.objects.values()])))
+
+    @cached_property
+    def _written_names(self) -> set[str]:
+        """The names of the shared variables that the functions of the old code seem to change."""
+        functions = (function for code in self.group.codes for function in self.parts(code).functions)
+        return {name for function in functions for name in changed_by(function.__code__)}
 
     def _resolve_cell(self, code_id: bytes, name: str) -> CellType:
         """Return the new code's variable of a closure if it has the value that the data need; or else a new one."""

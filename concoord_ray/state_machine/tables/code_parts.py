@@ -470,6 +470,11 @@ def is_code(value: Any) -> bool:
     return type(value) in (FunctionType, CommandCache, ModuleType)
 
 
+def last_name(name: str) -> str:
+    """Return a variable's name without its module and class, such as "last" for "shop:Tickets.last"."""
+    return name.rstrip("'").partition(":")[2].rpartition(".")[2]
+
+
 def describe_variable(name: str) -> str:
     """Return the words for a variable with a name such as "shop:Shop.__init__(items)" or "shop:PRICES"."""
     variable_name, _, _ = name.partition("[")  # The name of an item goes on with its key.

@@ -27,6 +27,7 @@ from concoord_ray.state_machine.tables.code_parts import (
     DeepParts,
     describe_variable,
     is_of_cache,
+    last_name,
     whole_digest,
 )
 from concoord_ray.state_machine.tables.group_picklers import removed_method
@@ -108,7 +109,7 @@ class Checks:
         preserved = []
         for name in changed:
             # The class or its module may have another name now. A variable without a namesake was removed on purpose.
-            namesakes = [other for other in own_names if _last_name(other) == _last_name(name)]
+            namesakes = [other for other in own_names if last_name(other) == last_name(name)]
             if not namesakes:
                 continue
             value = old.old_value(name)
@@ -127,11 +128,6 @@ class Checks:
 
     def _add(self, reason: str) -> None:
         self._reasons[reason] = None
-
-
-def _last_name(variable: str) -> str:
-    """Return "last" for "shop:Tickets.last"."""
-    return variable.rstrip("'").partition(":")[2].rpartition(".")[2]
 
 
 def _explain_missing(missing: Mapping[str, str], *, has_migrate: bool) -> str:
