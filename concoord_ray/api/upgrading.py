@@ -169,8 +169,9 @@ def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Itera
 
 
 def _version_of_migration(migrate: Callable[[Any], object]) -> bytes:
-    # Only a function has a version. This one's covers its closure, so it also serves for a partial or a method.
-    return function_version(lambda: migrate)  # type: ignore[arg-type]
+    # Only a function has a version. That covers its closure, so a partial or a method goes into one.
+    function: Any = migrate if isinstance(migrate, FunctionType) else lambda: migrate
+    return function_version(function)
 
 
 def _check_arguments(cls: Any, classes: tuple[Any, ...], migrate: Any) -> None:

@@ -40,8 +40,13 @@ def uses_after(source: AsyncSource, line: int | None) -> tuple[Use, ...]:
     stop = None if line is None else _find_stop(function, line)
     later = function.body if stop is None else list(_parts_after(function, stop))
     nodes = [node for part in later for node in ast.walk(part)]
-    # A nested function may be defined before the await, and called after it.
-    names = {node.id for node in nodes if isinstance(node, ast.Name)}
+    # The await itself may call a function again and again, as ``wait_for(lambda: self._is_ready())`` does.
+    awaited = [] if stop is None else list(ast.walk(stop))
+    nodes += (node for part in awaited if isinstance(part, ast.Lambda) for node in ast.walk(part))
+    # A nested function may be defined before the await, and called during or after it.
+    # One that the await calls itself has a frame of its own, which knows better what is left of it.
+    running = {node.func for node in awaited if isinstance(node, ast.Call)}
+    names = {node.id for node in (*awaited, *nodes) if isinstance(node, ast.Name) and node not in running}
     for nested in ast.walk(function):
         if isinstance(nested, FunctionNode) and nested is not function and nested.name in names:
             nodes += ast.walk(nested)

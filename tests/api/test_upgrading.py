@@ -174,6 +174,24 @@ def test_a_method_that_a_call_has_behind_it_may_go(release: Release, concoord_lo
     assert ray.get(order) == "old tea"
 
 
+@pytest.mark.parametrize("predicate", ["self._is_open", "lambda: self._is_open()"])
+def test_the_predicate_of_a_waiting_call_must_stay(release: Release, predicate: str) -> None:
+    source = f"""
+        import asyncio, concoord_ray as concoord
+        @concoord.replicated
+        class Gate:
+            def __init__(self): self.changed = asyncio.Condition()
+            def _is_open(self): return False
+            async def enter(self):
+                async with self.changed:
+                    await self.changed.wait_for({predicate})
+    """
+    gate = release(source).Gate.remote()
+    gate.enter.remote()
+    with pytest.raises(concoord.UpgradeRefused, match=r"self\._is_open is gone"):
+        concoord.upgrade(gate, release(source, "_is_open", "_admits").Gate)
+
+
 def test_migrate_may_cancel_a_call_that_needs_what_is_gone(release: Release) -> None:
     source = SHOP.replace("self._charge(item)", "self.running = asyncio.current_task()")
     shop = release(source).Shop.remote()

@@ -26,6 +26,7 @@ from concoord_ray.coroutines.source import AsyncSource
         ("self.a()\nasync with here:\n self.b()", "b"),
         ("def f(): self.a()\ndef g(): self.b()\nawait here\nf()", "a"),
         ("await here\nself.a = 1\nself.b += self.a\nif hasattr(self, 'c'): self.c()", "b"),
+        ("await self.a(lambda: self.b(), here)", "b"),
         ("await here\nself.__a()", "_Shop__a"),
     ],
 )

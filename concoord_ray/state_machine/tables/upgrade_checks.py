@@ -71,7 +71,7 @@ class Checks:
             for obstacle in _obstacles_of_frame(frame, upgraded):
                 kind = "call" if isinstance(task, coroutines.CallTask) else "task"
                 self._add(
-                    f"A {kind} of {task.method} is suspended in {frame.place}, and will finish with the code that it "
+                    f"A {kind} of {task.method} is suspended in {task.place}, and will finish with the code that it "
                     f"began with. But {obstacle}. Keep what it needs until it has ended, or let migrate cancel it."
                 )
 
@@ -159,12 +159,13 @@ def _has(instance: Any, name: str) -> bool:
 def _obstacles_of_frame(frame: coroutines.Frame, upgraded: Mapping[int, Before]) -> Iterator[str]:
     """Yield why a frame could not use its object, or a class, in the rest of its function."""
     definition = frame.definition
+    variables = frame.variables()
+    # The frame may have a bound method already, as in ``self._ship(await self._pack())`` or ``wait_for(self._ready)``.
+    needed = [value for name, value in variables.items() if name in frame.site.read_later]
+    for name in filter(None, map(removed_method, (*frame.saved.values(), *needed))):
+        yield f"self.{name} is gone"
     if definition.is_installed or definition.source is None:
         return
-    # In ``self._ship(await self._pack())``, the frame has looked up ``_ship`` before its await.
-    for name in filter(None, map(removed_method, frame.saved.values())):
-        yield f"self.{name} is gone"
-    variables = frame.variables()
     is_renamed = "self" in variables and not isinstance(variables["self"], variables.get("__class__", object))
     is_older = OLDER in definition.namespace
     for use in coroutines.uses_after(definition.source, frame.site.line if frame.position else None):
