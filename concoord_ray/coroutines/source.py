@@ -29,6 +29,7 @@ MARK = "concoord source"
 #: The line number under which the ``AsyncSource`` of an async function is attached.
 WHOLE = 0
 #: A key in the globals of functions that an upgrade has replaced, and that suspended calls or stored values still use.
+#: Its value is the id of the present code with which those functions share their unchanged helpers.
 OLDER = "__concoord_older__"
 
 SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)

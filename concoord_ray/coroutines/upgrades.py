@@ -31,8 +31,8 @@ _PRIVATE_NAME = re.compile(r"\b__\w*[^\W_]\b")
 class NewCode:
     """The async functions that an object has after an upgrade."""
 
-    def __init__(self, functions: Iterable[FunctionType], old_helper: Callable[[Any], Any]) -> None:
-        """``old_helper`` returns the old version of an edited function, and any other value as it is."""
+    def __init__(self, functions: Iterable[FunctionType], old_helper: Callable[[Any, Any], Any]) -> None:
+        """``old_helper(globals, value)`` returns the old version of an edited function, and else the value."""
         self._old_helper = old_helper
         self._by_name: dict[str, list[tuple[AsyncSource, Definition]]] = {}
         #: The result of ``_find_equal`` for each old definition. Thousands of frames may share one.
@@ -55,7 +55,8 @@ class NewCode:
                 elif OLDER in frame.definition.namespace:
                     tasks.may_run_older_code = True
                     # In ``helper(await other())``, the frame has looked up ``helper`` before its await.
-                    frame.saved.update({key: self._old_helper(value) for key, value in frame.saved.items()})
+                    for key, value in frame.saved.items():
+                        frame.saved[key] = self._old_helper(frame.definition.namespace, value)
 
     def _find_equal(self, old: Definition) -> Definition | None:
         """Return the new function that does the same as an old one. None if that, or anything it uses, is edited."""

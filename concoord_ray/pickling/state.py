@@ -142,7 +142,7 @@ class StatePickler(CodePickler):
     def _reduce_code(self, obj: Any) -> Any:
         reduced = super()._reduce_code(obj)
         if copies_function(reduced) and OLDER in obj.__globals__:
-            add_global(reduced, OLDER, value=True)
+            add_global(reduced, OLDER, obj.__globals__[OLDER])
         # This process has imported the function, but stores it by value. So the one that restores it has no file.
         if copies_function(reduced) and is_imported(obj.__globals__) and needs_source(obj.__code__):
             return with_bytecode(reduced, with_source(obj.__code__))

@@ -115,6 +115,24 @@ def test_old_code_is_kept_through_upgrades_until_its_last_call_ends(release: Rel
     assert b"sleep(60)" not in bytes(log.machines[0].snapshot())
 
 
+@goes_on_with_older_code
+def test_calls_keep_their_own_helpers_in_a_group_with_several_versions(
+    release: Release, concoord_local: LocalEnsemble
+) -> None:
+    source = SHOP + "    def meet(self, other): self.other = other"
+    old = release(source).Shop
+    one, other = (old.options(name=name).remote() for name in ("one", "other"))
+    one.meet(other)
+    orders = [shop.order.remote("tea") for shop in (one, other)]
+    concoord.upgrade(one, release(source, "old {", "new {").Shop)
+    assert [tasks.name for tasks in concoord.ps().older] == ["one"]
+    orders.append(one.order.remote("tea"))
+    concoord.upgrade(one, old, force=True)
+    assert [(tasks.name, tasks.count) for tasks in concoord.ps().older] == [("one", 1)]
+    concoord_local.advance(60)
+    assert ray.get(orders) == ["old tea", "old tea", "new tea"]
+
+
 def test_a_call_that_will_use_super_refuses_a_class_of_another_name(release: Release) -> None:
     source = SHOP.replace("return label(item)", "return super().__repr__()")
     shop = release(source).Shop.remote()

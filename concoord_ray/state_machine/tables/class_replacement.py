@@ -10,6 +10,7 @@ keeps its old code, and gets globals of its own, with the old helpers and consta
 from __future__ import annotations
 
 import io
+from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from functools import cached_property, partial
 from types import CellType, CodeType, NoneType
@@ -111,11 +112,13 @@ class Rebuild(Reader):
         #: Whether the group was loaded, and has a suspended task.
         self._is_suspended = False
         #: The globals of the old functions that the copy has, also from before earlier upgrades, by their identities.
-        self._old_globals: dict[int, dict[str, Any]] = {}
-        #: (code id, name) of the old function or module in whose place a new one was loaded, by the new one's identity.
-        self._superseded: dict[int, tuple[bytes, str]] = {}
-        #: The copies of those that old functions use, if the new one does something else.
-        self._old_helpers: dict[int, Any] = {}
+        #: Each comes with the id of the code whose helpers it has.
+        self._old_globals: dict[int, tuple[dict[str, Any], bytes]] = {}
+        #: For the identity of a new function or module: the names of the old ones in whose place it was loaded, by the
+        #: ids of their codes. The objects of a group may have several versions of one class.
+        self._superseded: defaultdict[int, dict[bytes, str]] = defaultdict(dict)
+        #: The old helpers that do something else than the new ones, by the identities of their globals and of the new.
+        self._old_helpers: dict[tuple[int, int], Any] = {}
         #: Whether the slower unpickler is needed; see ``_NeedsDefaults``.
         self._fills_defaults = False
         self._resolved: dict[tuple[bytes, Reference], Any] = {}
@@ -156,28 +159,34 @@ class Rebuild(Reader):
     def _load_with_old_helpers(self, data: ChunkedBytes) -> Loaded:
         """Load the copy, and let its old functions call the helpers that they were written for."""
         loaded = self.load(self.group, data)
+        places = [
+            (namespace, code_id, name, value)
+            for namespace, code_id in self._old_globals.values()
+            for name, value in namespace.items()
+            if identity(value) in self._superseded
+        ]
         with loading(self._effects, self._object_id), numbering(f"{self._object_id}/helpers"):
-            places = [
-                (namespace, name, value)
-                for namespace in self._old_globals.values()
-                for name, value in namespace.items()
-                if identity(value) in self._superseded
-            ]
             # A helper is compared together with those that it calls, so all must be the old ones first.
-            for namespace, name, new in places:
-                namespace[name] = self._copy(*self._superseded[identity(new)])
-            for namespace, name, new in places:
+            for namespace, code_id, name, new in places:
+                old_names = self._superseded[identity(new)]
+                origin = code_id if code_id in old_names else next(iter(old_names))
+                namespace[name] = self._copy(origin, old_names[origin])
+            for namespace, _, name, new in places:
                 if behaviour_of(namespace[name]) != behaviour_of(new):
-                    self._old_helpers[identity(new)] = namespace[name]
-        for namespace, name, new in places:
-            namespace[name] = self._old_helper(new)
+                    self._old_helpers[identity(namespace), identity(new)] = namespace[name]
+        # An unchanged helper is the new one, so that old and new code share its cache.
+        for namespace, _, name, new in places:
+            namespace[name] = self._old_helper(namespace, new)
+        for namespace, _ in self._old_globals.values():
+            if OLDER in namespace:
+                namespace[OLDER] = self._codes[0].id
         # The groups would share what old functions store only until their next snapshot.
         if len(self._groups) > 1 and self._old_globals and self._may_old_code_store():
             raise WouldShare
         return loaded
 
-    def _old_helper(self, value: Any) -> Any:
-        return self._old_helpers.get(identity(value), value)
+    def _old_helper(self, namespace: dict[str, Any], value: Any) -> Any:
+        return self._old_helpers.get((identity(namespace), identity(value)), value)
 
     def _may_old_code_store(self) -> bool:
         """Return whether old functions may assign to a global, or fill a cache that the new code does not have."""
@@ -334,7 +343,7 @@ class Rebuild(Reader):
     def _make_function(self, make: Callable[..., Any], code: CodeType, namespace: dict[str, Any], *more: Any) -> Any:
         """Make a function, and note its globals if an earlier upgrade has replaced it. It may share present helpers."""
         if OLDER in namespace:
-            self._old_globals[identity(namespace)] = namespace
+            self._old_globals.setdefault(identity(namespace), (namespace, namespace[OLDER]))
         return make(code, namespace, *more)
 
     def _keep(self, code: Code) -> Code:
@@ -416,7 +425,7 @@ class Rebuild(Reader):
                 continue
             if is_code(value) and not name.endswith("]"):  # Not an item of a variable.
                 if self._library.codes[code_id].is_runnable:
-                    self._superseded.setdefault(identity(value), (code_id, name))
+                    self._superseded[identity(value)][code_id] = name
                 return value
             if self._is_as_before(code_id, name, value):
                 return value
@@ -484,8 +493,8 @@ class Rebuild(Reader):
         """
         namespace: dict[str, Any] = {"__name__": name.partition(":")[0]}
         if code_id == self._replaced:
-            namespace[OLDER] = True
-        self._old_globals[identity(namespace)] = namespace
+            namespace[OLDER] = code_id
+        self._old_globals[identity(namespace)] = namespace, code_id
         return namespace
 
     @override

@@ -104,6 +104,10 @@ class Parts:
         """Return the digest of a variable's value."""
         return digest(self.values[name], budget=_BUDGET, seed=0)
 
+    def own_variables(self) -> list[str]:
+        """Return the names of all that is changeable, except for caches and for the records of libraries."""
+        return [name for name in self.changeable if not is_of_cache(name) and name not in self.of_libraries]
+
     def shareable(self) -> Iterator[tuple[str, Any]]:
         """Yield (name, value) for each function or variable that pickled data must refer to by name.
 

@@ -26,7 +26,6 @@ from concoord_ray.state_machine.tables.code_parts import (
     NO_PART,
     DeepParts,
     describe_variable,
-    is_of_cache,
     last_name,
     whole_digest,
 )
@@ -104,8 +103,7 @@ class Checks:
         if not changed:
             return []
         new_parts = DeepParts(new.classes.values())
-        own_names = [name for name in new_parts.changeable if not is_of_cache(name)]
-        own_names = [name for name in own_names if name not in new_parts.of_libraries]
+        own_names = new_parts.own_variables()
         preserved = []
         for name in changed:
             # The class or its module may have another name now. A variable without a namesake was removed on purpose.

@@ -40,7 +40,6 @@ from concoord_ray.state_machine.tables.code_parts import (
     Exports,
     Parts,
     describe_variable,
-    is_of_cache,
     whole_digest,
 )
 from concoord_ray.state_machine.tables.inner_values import places_in
@@ -220,7 +219,7 @@ class Code:
         self.names.pop("", None)
         parts = Parts(self.classes.values(), has_items=False)
         # A variable that had changed before a snapshot has had its warning.
-        watched = (name for name in parts.changeable if not is_of_cache(name) and name not in self.stored.changed)
+        watched = (name for name in parts.own_variables() if name not in self.stored.changed)
         self.shared = SharedValues({name: parts.values[name] for name in watched})
 
 
