@@ -260,7 +260,7 @@ def _raise_any_refusal(family: SpreadHandle, trial: Upgrade) -> None:
             continue
 
 
-class _Outcome(NamedTuple):
+class _UpgradeAnswer(NamedTuple):
     """The answer to an upgrade."""
 
     info: ObjectInfo
@@ -269,14 +269,14 @@ class _Outcome(NamedTuple):
     report: UpgradeReport
 
 
-def _send_upgrade(handle: Handle[Any], command: Upgrade) -> _Outcome:
+def _send_upgrade(handle: Handle[Any], command: Upgrade) -> _UpgradeAnswer:
     """Send an upgrade for one object or shard."""
     with advising_take_over(handle.concoord_connection()):
         answer = _send_with_spares(handle, replace(command, object_id=handle.concoord_info().object_id))
     info, cancelled, *encoded = answer
     # An ensemble of release 0.6.0 sends no report.
     report = decode_upgrade_report(encoded[0]) if encoded else UpgradeReport(info.version, info.version)
-    return _Outcome(info, cancelled, report)
+    return _UpgradeAnswer(info, cancelled, report)
 
 
 def _send_with_spares(handle: Handle[Any], command: Upgrade) -> Any:

@@ -38,7 +38,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from concoord_ray.coroutines.frames import Frame
-    from concoord_ray.coroutines.later_uses import Arguments, Use, uses_after
+    from concoord_ray.coroutines.later_uses import Arguments, LaterUse, uses_after
     from concoord_ray.coroutines.loop import Callback, running
     from concoord_ray.coroutines.lost_values import drop_unpicklable
     from concoord_ray.coroutines.pickles import Vanished
@@ -65,7 +65,7 @@ _MODULES = {
     "runs_older_code": "upgrades",
     "with_dependants": "upgrades",
     "Arguments": "later_uses",
-    "Use": "later_uses",
+    "LaterUse": "later_uses",
     "uses_after": "later_uses",
     "Frame": "frames",
     "Vanished": "pickles",
@@ -78,9 +78,9 @@ __all__ = [
     "CallTask",
     "Callback",
     "Frame",
+    "LaterUse",
     "NewCode",
     "Tasks",
-    "Use",
     "Vanished",
     "all_frames",
     "cancel_for_other_python",

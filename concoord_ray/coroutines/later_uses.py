@@ -23,7 +23,7 @@ class Arguments(NamedTuple):
     keywords: tuple[str, ...]
 
 
-class Use(NamedTuple):
+class LaterUse(NamedTuple):
     """A use such as ``self.total``, ``self._ship(order)`` or ``Receipt(order)``."""
 
     variable: str
@@ -34,7 +34,7 @@ class Use(NamedTuple):
 
 
 @functools.lru_cache(maxsize=256)
-def uses_after(source: AsyncSource, line: int | None) -> tuple[Use, ...]:
+def uses_after(source: AsyncSource, line: int | None) -> tuple[LaterUse, ...]:
     """Return the uses that may follow the await in a line; with None, those of a function that has not begun."""
     function = source.parse()
     stop = None if line is None else _find_stop(function, line)
@@ -53,7 +53,7 @@ def uses_after(source: AsyncSource, line: int | None) -> tuple[Use, ...]:
     return tuple(dict.fromkeys(_uses_in(nodes, source.class_name)))
 
 
-def _uses_in(nodes: list[ast.AST], class_name: str) -> Iterator[Use]:
+def _uses_in(nodes: list[ast.AST], class_name: str) -> Iterator[LaterUse]:
     calls = {node.func: node for node in nodes if isinstance(node, ast.Call)}
     updated = {node.target for node in nodes if isinstance(node, ast.AugAssign)}
     attributes = [node for node in nodes if isinstance(node, ast.Attribute)]
@@ -61,13 +61,13 @@ def _uses_in(nodes: list[ast.AST], class_name: str) -> Iterator[Use]:
     optional = {node.attr for node in attributes if isinstance(node.ctx, ast.Store) and node not in updated}
     for call in calls.values():
         if isinstance(call.func, ast.Name):
-            yield Use(call.func.id, "", _arguments_of(call))
+            yield LaterUse(call.func.id, "", _arguments_of(call))
             if call.func.id == "hasattr":
                 optional.update(str(name.value) for name in call.args if isinstance(name, ast.Constant))
     for node in attributes:
         if isinstance(node.value, ast.Name) and node.attr not in optional:
             arguments = _arguments_of(calls[node]) if node in calls else None
-            yield Use(node.value.id, mangled(node.attr, class_name), arguments)
+            yield LaterUse(node.value.id, mangled(node.attr, class_name), arguments)
 
 
 def mangled(name: str, class_name: str) -> str:

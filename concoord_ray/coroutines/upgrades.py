@@ -14,7 +14,7 @@ import ast
 import functools
 import re
 from collections.abc import Callable, Iterable, Iterator
-from types import FunctionType
+from types import CodeType, FunctionType
 from typing import Any
 
 from concoord_ray.coroutines import asyncio_private
@@ -22,7 +22,6 @@ from concoord_ray.coroutines.frames import Definition, Frame
 from concoord_ray.coroutines.kept_values import stopped_generators
 from concoord_ray.coroutines.source import OLDER, AsyncSource, attached_source
 from concoord_ray.coroutines.tasks import Task, Tasks
-from concoord_ray.pickling.code_versions import behaviour_of, used_globals
 from concoord_ray.runtime.class_members import nested_code
 
 _PRIVATE_NAME = re.compile(r"\b__\w*[^\W_]\b")
@@ -31,8 +30,17 @@ _PRIVATE_NAME = re.compile(r"\b__\w*[^\W_]\b")
 class NewCode:
     """The async functions that an object has after an upgrade."""
 
-    def __init__(self, functions: Iterable[FunctionType], old_helper: Callable[[Any, Any], Any]) -> None:
-        """``old_helper(globals, value)`` returns the old version of an edited function, and else the value."""
+    def __init__(
+        self,
+        functions: Iterable[FunctionType],
+        behaviour_of_globals: Callable[[CodeType, dict[str, Any]], object],
+        old_helper: Callable[[dict[str, Any], Any], Any],
+    ) -> None:
+        """``behaviour_of_globals`` is equal for two functions if the helpers and constants that they use are.
+
+        ``old_helper(globals, value)`` returns the old version of an edited function, and any other value as it is.
+        """
+        self._behaviour_of_globals = behaviour_of_globals
         self._old_helper = old_helper
         self._by_name: dict[str, list[tuple[AsyncSource, Definition]]] = {}
         #: The result of ``_find_equal`` for each old definition. Thousands of frames may share one.
@@ -70,7 +78,10 @@ class NewCode:
             if (source.qualname, new.module) == (old.source.qualname, old.module)
         ]
         for source, new in namesakes or candidates:
-            if _meaning(source) == _meaning(old.source) and _behaviour_of_globals(new) == _behaviour_of_globals(old):
+            if _meaning(source) != _meaning(old.source):
+                continue
+            behaviour = self._behaviour_of_globals(new.code, new.namespace)
+            if behaviour == self._behaviour_of_globals(old.code, old.namespace):
                 return new
         return None
 
@@ -83,11 +94,6 @@ def _meaning(source: AsyncSource) -> tuple[object, ...]:
     parameters = [node.arg for node in ast.walk(function.args) if isinstance(node, ast.arg)]
     mangling = source.class_name if _PRIVATE_NAME.search(source.text) else ""
     return parameters, list(map(ast.dump, body)), source.free_variables, mangling
-
-
-def _behaviour_of_globals(definition: Definition) -> dict[str, frozenset[bytes]]:
-    used = used_globals(definition.code, definition.namespace)
-    return {name: behaviour_of(value) for name, value in used.items()}
 
 
 def all_frames(task: Task) -> list[Frame]:

@@ -299,16 +299,21 @@ def behaviour_of(root: Any) -> frozenset[bytes]:
     )
 
 
+def behaviour_of_globals(code: CodeType, namespace: dict[str, Any]) -> dict[str, frozenset[bytes]]:
+    """Return the ``behaviour_of`` each global that bytecode uses."""
+    return {name: behaviour_of(value) for name, value in _used_globals(code, namespace).items()}
+
+
 def _behaviour_parts(code: Any) -> list[Any]:
     if type(code) is ModuleType:
         return sorted((name, value) for name, value in vars(code).items() if not name.startswith("__"))
     if is_dispatcher(code):
         return [dict(code.registry)]
     variables = variables_of(code)
-    return [code.__code__, variables.bound, *used_globals(code.__code__, code.__globals__).items()]
+    return [code.__code__, variables.bound, *_used_globals(code.__code__, code.__globals__).items()]
 
 
-def used_globals(code: CodeType, namespace: dict[str, Any]) -> dict[str, Any]:
+def _used_globals(code: CodeType, namespace: dict[str, Any]) -> dict[str, Any]:
     """Return the globals that bytecode uses. A module that is sent by value becomes the attributes that it names."""
     names = {name for inner in nested_code(code) for name in inner.co_names}
 

@@ -116,19 +116,24 @@ def test_old_code_is_kept_through_upgrades_until_its_last_call_ends(release: Rel
 
 
 @goes_on_with_older_code
+@pytest.mark.parametrize("rolls_back", [False, True])
 def test_calls_keep_their_own_helpers_in_a_group_with_several_versions(
-    release: Release, concoord_local: LocalEnsemble
+    release: Release, concoord_local: LocalEnsemble, *, rolls_back: bool
 ) -> None:
-    source = SHOP + "    def meet(self, other): self.other = other"
+    source = SHOP + "        def meet(self, other): self.other = other"
     old = release(source).Shop
     one, other = (old.options(name=name).remote() for name in ("one", "other"))
     one.meet(other)
     orders = [shop.order.remote("tea") for shop in (one, other)]
-    concoord.upgrade(one, release(source, "old {", "new {").Shop)
+    concoord.upgrade(one, new := release(source, "old {", "new {").Shop)
     assert [tasks.name for tasks in concoord.ps().older] == ["one"]
     orders.append(one.order.remote("tea"))
-    concoord.upgrade(one, old, force=True)
-    assert [(tasks.name, tasks.count) for tasks in concoord.ps().older] == [("one", 1)]
+    if rolls_back:
+        concoord.upgrade(one, old, force=True)
+    else:
+        concoord.upgrade(other, new)
+    expected = [("one", 1)] if rolls_back else [("one", 1), ("other", 1)]
+    assert [(tasks.name, tasks.count) for tasks in concoord.ps().older] == expected
     concoord_local.advance(60)
     assert ray.get(orders) == ["old tea", "old tea", "new tea"]
 
@@ -224,7 +229,7 @@ def test_the_refusal_lists_all_reasons_and_prints_a_function_to_paste(
 ) -> None:
     shop = release(SHOP).Shop.remote()
     shop.order.remote("tea")
-    edits = *NEW_ATTRIBUTES, "__init__(self)", "__init__(self, limit=5)", "_ship", "_send"
+    edits: tuple[str, ...] = *NEW_ATTRIBUTES, "__init__(self)", "__init__(self, limit=5)", "_ship", "_send"
     edits += "return self.events", "return self.__seen, self.notes"
     with pytest.raises(concoord.UpgradeRefused, match=r"(?s)self\.notes.*_ship is gone.*check=False") as refusal:
         concoord.upgrade(shop, release(SHOP, *edits).Shop)

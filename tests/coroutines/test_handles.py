@@ -101,15 +101,15 @@ def test_a_timeout_ray_cancel_and_a_cancelled_aio_run_finally(ensemble: LocalEns
 
 
 @pytest.mark.thorough
-def test_an_upgrade_cancels_only_the_changed_functions(ensemble: LocalEnsemble, meeting: Any) -> None:
+def test_an_upgrade_leaves_only_the_changed_functions_in_older_code(ensemble: LocalEnsemble, meeting: Any) -> None:
     met = meeting.meet.remote("a", 3)
     held = meeting.hold.remote(1000)
     ensemble.wait_for_waiters(2)
     place = f"test_handles.py:{line_of('await asyncio.sleep(seconds)')}"
-    with pytest.warns(EditedClassWarning, match=rf"changed code: 1 in Rendezvous.hold at .*{place}\. Start"):
+    with pytest.warns(EditedClassWarning, match=rf"older code: 1 call of hold, suspended in .*{place}\.$"):
         concoord.upgrade(meeting, EditedRendezvous)
-    with pytest.raises(concoord.CallCancelled, match="an upgrade has changed that function"):
-        ray.get(held)
+    ensemble.advance(1000)
+    assert ray.get(held) == "held"
     ensemble.restart()
     assert "EditedRendezvous.meet" in str(concoord.inspect("meeting").use.waiting[0].name)
     assert meeting.meet("b", 3) == ray.get(met) == ["a", "holder", "b"]

@@ -25,7 +25,7 @@ from concoord_ray.runtime import brief_repr
 from concoord_ray.runtime.hash_numbers import hash_keys_again
 from concoord_ray.state_machine.tables import code_parts
 from concoord_ray.state_machine.tables.state_preview import preview, short_repr
-from tests.state_machine.log import Log
+from tests.state_machine.log import Log, error, upgrading
 
 _MOST_CALLS = 600_000
 _MOST_BYTES = 20 << 20
@@ -211,7 +211,7 @@ def test_a_sweep_reads_once_what_many_cached_results_share() -> None:
 
 
 @pytest.mark.slow
-def test_an_upgrade_carries_over_a_variable_with_countless_paths() -> None:
+def test_an_upgrade_is_refused_for_a_variable_with_countless_paths() -> None:
     class Planner:
         plan: Any = None
 
@@ -222,5 +222,5 @@ def test_an_upgrade_carries_over_a_variable_with_countless_paths() -> None:
     client = Log().open()
     client.call(planner := client.create(Planner), "swap", layers())
     Planner.added = lambda _: None  # type: ignore[attr-defined]
-    assert client.upgrade(planner, Planner) == 2
+    assert "would start anew" in str(error(client.ask(upgrading(planner, Planner))))
     assert client.call(planner, "swap", None) == 8

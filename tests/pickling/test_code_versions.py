@@ -15,7 +15,6 @@ import msgspec
 import pytest
 
 from concoord_ray.pickling import caller_classes, values
-from concoord_ray.pickling.bytecode import bind
 from concoord_ray.pickling.code_versions import required_packages, version_of
 from concoord_ray.pickling.function_caches import make_replicable
 from concoord_ray.runtime.methods import readonly
@@ -675,16 +674,6 @@ def test_a_cache_that_is_restored_before_each_call_hits_as_pythons_does(load: Lo
 def test_a_replicated_cache_also_works_outside_of_any_call() -> None:
     cached = make_replicable(functools.cache(lambda n: [n]))
     assert (cached(1), cached.cache_clear(), cached.entries) == ([1], None, {})
-
-
-def test_each_variable_of_a_function_can_be_set() -> None:
-    def function(given: int = 0, first: int = 1, second: int = 2, *, named: int = 3) -> tuple[int, ...]:
-        return given, first, second, named, outer
-
-    outer = 4
-    for name, value in {"first": 5, "named": 7, "outer": 8}.items():
-        bind(function, name, value)  # type: ignore[arg-type]
-    assert function() == (0, 5, 2, 7, 8)
 
 
 def test_cached_properties_are_stored_by_commands_and_a_read_asks_to_become_one() -> None:

@@ -23,7 +23,7 @@ from concoord_ray.coroutines.source import OLDER
 from concoord_ray.pickling.bytecode import assigns_to_global, changed_by
 from concoord_ray.pickling.class_resolution import ClassTable, Resolve, package_of
 from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler, make_function, pickled_name
-from concoord_ray.pickling.code_versions import OtherPython, behaviour_of, fields_of, sent_version
+from concoord_ray.pickling.code_versions import OtherPython, behaviour_of, behaviour_of_globals, fields_of, sent_version
 from concoord_ray.pickling.opaque_values import GroupTable, OpaqueValue
 from concoord_ray.pickling.schema_evolution import defaults_of, has_fixed_layout, with_defaults
 from concoord_ray.pickling.state import StatePickler
@@ -208,7 +208,7 @@ class Rebuild(Reader):
                 full_names = own.stored.full_name, self.group.objects[object_id].code.stored.full_name
                 codes = [own, *(code for code in self._codes if code.stored.full_name not in full_names)]
                 functions = [function for code in codes for function in self.parts(code).functions]
-                new_codes[own] = coroutines.NewCode(functions, self._old_helper)
+                new_codes[own] = coroutines.NewCode(functions, behaviour_of_globals, self._old_helper)
             with loading(self._effects, object_id):
                 new_codes[own].adopt(tasks)
 
@@ -335,12 +335,12 @@ class Rebuild(Reader):
     @override
     def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:
         makers = {**makers, pickled_name(OpaqueValue): self._opaque, IMPORTED: partial(_imported, makers[IMPORTED])}
-        makers[pickled_name(make_function)] = partial(self._make_function, makers[pickled_name(make_function)])
+        makers[pickled_name(make_function)] = partial(self._noting_globals, makers[pickled_name(make_function)])
         if self._fills_defaults:
             return ConvertingUnpickler(file, Finder(makers, self._resolve), with_defaults)
         return super()._unpickler(file, makers)
 
-    def _make_function(self, make: Callable[..., Any], code: CodeType, namespace: dict[str, Any], *more: Any) -> Any:
+    def _noting_globals(self, make: Callable[..., Any], code: CodeType, namespace: dict[str, Any], *more: Any) -> Any:
         """Make a function, and note its globals if an earlier upgrade has replaced it. It may share present helpers."""
         if OLDER in namespace:
             self._old_globals.setdefault(identity(namespace), (namespace, namespace[OLDER]))

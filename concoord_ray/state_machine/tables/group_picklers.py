@@ -9,7 +9,7 @@ from __future__ import annotations
 import copyreg
 import marshal
 import pickle
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
@@ -68,8 +68,23 @@ class CodeReferences:
                 self.bytecode_names.update((identity(bytecode), name) for name, bytecode in exports.bytecode.items())
                 # Most groups have one code, whose dict may be large, and need not be copied.
                 references = references | exports.references if references else exports.references
-            self._by_codes[codes] = references
+            self._by_codes[codes] = references | self._own_globals(codes) if len(codes) > 1 else references
         return self._by_codes[codes]
+
+    def _own_globals(self, codes: tuple[Code, ...]) -> _Exports:
+        """Return a reference to each dict of globals by way of the code that has most of its functions.
+
+        Release 2 reaches the globals of release 1 through a dataclass that both have. An upgrade must still know that a
+        frame with those globals belongs to release 1.
+        """
+        references: _Exports = {}
+        most: Counter[int] = Counter()
+        for exports in map(self._exports_of, codes):
+            for address, count in Counter(identity(function.__globals__) for function in exports.functions).items():
+                if count > most[address]:
+                    most[address] = count
+                    references[address] = exports.references[address]
+        return references
 
     def without_parts(self, codes: tuple[Code, ...]) -> _Exports:
         """Return only the references to classes and globals, for a pickle that has to contain the parts themselves."""

@@ -106,16 +106,14 @@ class Checks:
         own_names = new_parts.own_variables()
         preserved = []
         for name in changed:
-            # The class or its module may have another name now. A variable without a namesake was removed on purpose.
-            namesakes = [other for other in own_names if last_name(other) == last_name(name)]
-            if not namesakes:
+            namesakes = _namesakes(name, own_names)
+            if not namesakes:  # The variable was removed on purpose.
                 continue
             value = old.old_value(name)
             now = ""
             if value is not NO_PART:
-                equal = [other for other in namesakes if whole_digest(new_parts.values[other]) == whole_digest(value)]
-                preserved += equal
-                if equal:
+                if all(whole_digest(new_parts.values[other]) == whole_digest(value) for other in namesakes):
+                    preserved += namesakes
                     continue
                 now = f" It is now {StateRepr().line(value)}."
             self._add(
@@ -126,6 +124,12 @@ class Checks:
 
     def _add(self, reason: str) -> None:
         self._reasons[reason] = None
+
+
+def _namesakes(variable: str, names: list[str]) -> list[str]:
+    """Return the names that a variable has in the new code, where its class or its module may have another."""
+    exact = [name for name in names if name.rstrip("'") == variable.rstrip("'")]
+    return exact or [name for name in names if last_name(name) == last_name(variable)]
 
 
 def _explain_missing(missing: Mapping[str, str], *, has_migrate: bool) -> str:
@@ -180,7 +184,7 @@ def _obstacles_of_frame(frame: coroutines.Frame, upgraded: Mapping[int, Before])
             yield f"{'.'.join(filter(None, (use.variable, use.attribute)))} {obstacle}"
 
 
-def _obstacle_in_object(instance: Any, before: Before, use: coroutines.Use) -> str:
+def _obstacle_in_object(instance: Any, before: Before, use: coroutines.LaterUse) -> str:
     old_class, old = find_definition(getattr(before.cls, "__mro__", ()), use.attribute)
     if not _has(instance, use.attribute):
         # One that the object has never had is none of the upgrade's doing. Another call may yet assign it.
@@ -200,7 +204,7 @@ def _is_async(method: Any) -> bool:
     return any(map(inspect.iscoroutinefunction, functions_in(method)))
 
 
-def _obstacle_in_class(cls: Any, use: coroutines.Use) -> str:
+def _obstacle_in_class(cls: Any, use: coroutines.LaterUse) -> str:
     if use.attribute:
         return "" if hasattr(cls, use.attribute) else "is gone"
     # A metaclass may take other arguments than the signature says, as pydantic's does.
