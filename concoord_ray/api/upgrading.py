@@ -129,7 +129,7 @@ def _with_options(cls: Any) -> ClassWithOptions:
     decorated = find_options(cls)
     if decorated is None and isinstance(cls, type):
         check_class(cls, "refuse")
-    return decorated or ClassWithOptions(cls, {}, by_state=False)
+    return decorated or ClassWithOptions(cls, {})
 
 
 def _find_handle(name_or_handle: _Target, decorated: ClassWithOptions, ensemble: str | None) -> Handle[Any]:
@@ -158,7 +158,6 @@ def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Itera
         migrate=b"" if migrate is None else encode(migrate),
         classes=stored_classes,
         site=own_site(),
-        by_state=decorated.by_state,
         lists_cancelled=True,
         uses_asyncio=new_class.uses_asyncio,
         wants_report=True,

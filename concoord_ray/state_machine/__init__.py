@@ -17,7 +17,7 @@ Calls and sessions:
 
 - ``method_results`` turns a method's result into an answer.
 - ``lookups_and_listings`` answers the reads that call no method.
-- ``guarded_calls`` runs ``@when`` calls; ``idempotent_calls`` executes a call with an idempotency key once.
+- ``idempotent_calls`` executes a call with an idempotency key once.
 - ``timers`` fires timeouts, timers and alarms; ``polling`` notices which objects poll.
 - ``cancellation`` withdraws calls and gives grants back; ``session_lifecycle`` ends sessions and Ray tasks.
 
@@ -37,6 +37,5 @@ Code that cannot be repeated:
 
 - ``comparison_schedule`` decides when objects are compared, and ``comparison_digests`` what is read of them, under
   ``comparison_keys``. ``divergence_checks`` finds where this replica differs from the leader.
-- ``replication_by_state`` decides which slots need a copy, and holds back replies; ``group_copies`` makes and takes
-  one.
+- ``tables.differing_objects`` has the objects that the log has reported to differ.
 """

@@ -119,13 +119,13 @@ class LogEffects:
             alarm: Alarm = RepeatedAlarm(primitive, self.state.clock.time_ns, delay_ns)
         else:
             alarm = Alarm(primitive, self.state.clock.time_ns + delay_ns)
-        self.state.set_alarm(alarm)
+        self.state.timers.set(alarm)
         return alarm
 
     def pin(self, primitive: Primitive) -> Pin:
         """Record that a primitive has a detached grant."""
         pin = Pin(primitive)
-        self.state.set_alarm(pin)
+        self.state.timers.set(pin)
         return pin
 
     def turn_off(self, alarm: Alarm) -> None:
@@ -170,14 +170,12 @@ class LogEffects:
         """Record a grant to a call, so that cancelling the call can undo it."""
         if session:  # Else it is a timer's callback, which nobody can cancel.
             self.state.grants.add(session, seq, RevocableGrant(primitive, grant))
-            self.state.objects.note_target(primitive.object_id)
 
     def holds(self, scope: Scope, primitive: Primitive) -> None:
         """Record that a scope holds a grant, so that the end of the scope releases it."""
         session = self.state.sessions.get(scope.session)
         if session is not None:
             session.hold(scope, primitive)
-            self.state.objects.note_target(primitive.object_id)
 
     def holds_no_more(self, scope: Scope, primitive: Primitive) -> None:
         """Undo ``holds``."""
@@ -260,10 +258,10 @@ class LogEffects:
             text = f"{action}, by {call.describe_caller()}"
             self.outbox.applied.events.append(Audited(call.session, call.seq, text))
 
-    def report_modes(self) -> None:
-        """Tell the status how objects are replicated now, and which are not checked."""
+    def report_differences(self) -> None:
+        """Tell the status which objects differ between the replicas, and which are not checked."""
         state = self.state
-        notes = state.modes.describe(state.next_slot) + state.given_up_checks.describe(state.next_slot)
+        notes = state.differing.describe(state.next_slot) + state.given_up_checks.describe(state.next_slot)
         self.outbox.applied.replace_event(NotesChanged(notes))
 
     def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool, kind: TextKind = TextKind.PLAIN) -> bool:
@@ -290,7 +288,7 @@ class LogEffects:
         record = self.state.objects.record(call.object_id)
         last_caller = 0 if record is None else record.last_caller
         caller = self.callbacks.resumed or call
-        # A guard or a migration prints for the entry that has set it off. A timer has no entry.
+        # A migration prints for the entry that has set it off. A timer has no entry.
         return self.state.sessions.get(caller.session or self._marker.session or last_caller)
 
     def named(self, object_id: int) -> str:

@@ -14,7 +14,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from itertools import islice
 from typing import Any, get_args
 
 from msgspec.structs import replace
@@ -38,9 +37,9 @@ from concoord_ray.protocol.applied import (
     LeaseGranted,
     OutputLeft,
     Resized,
+    Restored,
     SessionEnded,
     StatesDiffer,
-    Unrepaired,
 )
 from concoord_ray.protocol.batches import RULES_VERSION, Batch
 from concoord_ray.protocol.callers import Owner
@@ -86,10 +85,10 @@ from concoord_ray.protocol.commands import (
     decode_refusal,
     encode_message,
 )
-from concoord_ray.protocol.copy_chain import REPAIR_SLOT_BYTES, SMALL_COPY_BYTES, CopyPlan
 from concoord_ray.protocol.decoding import decode_batch, decode_command, decode_large_command
 from concoord_ray.protocol.execution_marker import MARKER, Marker
 from concoord_ray.protocol.executor_results import Usage
+from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.protocol.user_code_faults import AFTER_ENTRIES, BEFORE_ENTRIES, FaultKind, FaultRecord
 from concoord_ray.runtime.context import CallContext
@@ -102,8 +101,6 @@ from concoord_ray.state_machine.comparison_digests import digest_states
 from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.families import Families
 from concoord_ray.state_machine.fault_records import FaultRecords
-from concoord_ray.state_machine.group_copies import GroupCopier
-from concoord_ray.state_machine.guarded_calls import GuardedCalls
 from concoord_ray.state_machine.idempotent_calls import IdempotentCalls
 from concoord_ray.state_machine.idle_keys import IdleKeys
 from concoord_ray.state_machine.lookups_and_listings import answer_read, find_status_notes, uses_of_session
@@ -112,14 +109,14 @@ from concoord_ray.state_machine.object_creation import Creation
 from concoord_ray.state_machine.object_deletion import Deletion
 from concoord_ray.state_machine.object_restore import ObjectRestore
 from concoord_ray.state_machine.outbox import as_reply
-from concoord_ray.state_machine.quarantine import CannotExecute, Quarantines, cannot_execute_unreadable
+from concoord_ray.state_machine.quarantine import CannotExecute, Quarantines, cannot_execute_unreadable, find_guarded
 from concoord_ray.state_machine.quarantine_modes import QuarantineModes, keep_release
 from concoord_ray.state_machine.quarantine_resume import Resumption
-from concoord_ray.state_machine.replication_by_state import StateCopies
 from concoord_ray.state_machine.session_lifecycle import SessionLifecycle
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, raised, refuse, run, value
 from concoord_ray.state_machine.tables.group_picklers import saving
+from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.sessions import Session
 from concoord_ray.state_machine.timers import Timers
@@ -127,8 +124,6 @@ from concoord_ray.state_machine.upgrade_command import Upgrades
 
 #: More fencing tokens than the calls in a full log can have drawn.
 _TOKENS_IN_LOG = 1 << 24
-#: How many of the large objects that wait for a repair are reported to the replica. No more fit into one slot.
-_NEXT_REPAIRS = REPAIR_SLOT_BYTES // SMALL_COPY_BYTES
 
 _OUT_OF_ORDER = Answer(REFUSED, encode_message(Refusal(OUT_OF_ORDER, "")))
 _DEFERRED = Answer(REFUSED, encode_message(Refusal(DEFERRED, "")))
@@ -150,7 +145,7 @@ class StateMachine:
     ) -> None:
         """Create a state machine with an empty state.
 
-        ``on_user_code`` is called before each method, constructor, guard, timer and migration of a user's. ``marker``
+        ``on_user_code`` is called before each method, constructor, timer and migration of a user's. ``marker``
         is told which slot and entry are being executed.
         """
         self._config = config = config or Config()
@@ -159,6 +154,8 @@ class StateMachine:
         self._crowded: tuple[int, ...] = ()
         #: The last slot that this process has executed whose batch had the leader's time.
         self._stamped_slot = -1
+        #: The objects with a guard of release 0.6.0 that a snapshot has brought. The next slot suspends them.
+        self.guarded: list[Record] = []
 
         self.effects = effects = LogEffects(ensemble, config, on_user_code, marker)
         self.state: ReplicatedState = effects.state
@@ -173,7 +170,6 @@ class StateMachine:
         self._cancellation = cancellation = Cancellation(state, effects, outbox, parked)
         self._sessions = SessionLifecycle(state, effects, outbox, cancellation, config)
         self._results = MethodResults(state, effects, notes, cancellation)
-        self._guarded_calls = GuardedCalls(state, effects, outbox, parked, self._results, self._sessions)
         self._idempotent_calls = IdempotentCalls(state, effects, answers, self._results, cancellation, config)
 
         self.quarantine_modes = QuarantineModes(state, effects, outbox, parked, cancellation, answers)
@@ -181,10 +177,9 @@ class StateMachine:
         self._faults = FaultRecords(state, effects, quarantines)
         resumption = Resumption(state, effects, notes, quarantines, self.quarantine_modes, self._new_temporary)
 
-        self.copies = StateCopies(state, outbox, GroupCopier(state, effects, marker))
         self.deletion = deletion = Deletion(state, effects, cancellation, quarantines, config)
         creation = Creation(state, effects, notes, cancellation, deletion, config)
-        upgrades = Upgrades(state, notes, resumption, deletion)
+        upgrades = Upgrades(state, effects, notes, resumption, deletion)
         self._object_restore = ObjectRestore(state, effects, creation, quarantines, self.quarantine_modes)
         self._families = Families(state, effects, notes, creation, self._faults)
         self._idle_keys = IdleKeys(state, effects, deletion, config)
@@ -221,7 +216,7 @@ class StateMachine:
             Enlist: lambda _session, _seq, command: outgoing.enlist(command),
             Attach: outgoing.attach,
             AwaitOrders: outgoing.await_orders,
-            Exchange: partial(outgoing.exchange, partial(self._run_ready, None)),
+            Exchange: partial(outgoing.exchange, self._run_ready),
         }
         for kind in AUDITED_COMMANDS:
             handlers[kind] = partial(execute_audited, self.effects, handlers[kind])
@@ -253,7 +248,6 @@ class StateMachine:
             "max_objects": len(state.objects),
             "max_idempotency_keys": len(state.keys) + len(state.waiting_keys),
             "max_parked_calls": state.sessions.n_parked,
-            "max_guard_conditions": state.guards.most_conditions(),
             "max_unacknowledged_bytes": max(kept_bytes),
             "max_sessions": len(state.sessions),
         }
@@ -267,26 +261,23 @@ class StateMachine:
         """Execute one slot. ``take_applied`` returns the results."""
         self.apply_batch(slot, decode_batch(batch_value))
 
-    def apply_batch(
-        self, slot: int, batch: Batch, fault_records: Sequence[FaultRecord] = (), plan: CopyPlan | None = None
-    ) -> None:
+    def apply_batch(self, slot: int, batch: Batch, fault_records: Sequence[FaultRecord] = ()) -> None:
         """Execute one decoded slot.
 
         ``fault_records`` must include every known record of a fault in this slot, whether that fault record is logged
-        in this slot or in a later one. Without a ``plan`` no copy of a state is taken or made.
+        in this slot or in a later one.
 
         Raises CannotExecute. After any exception the state is undefined.
         """
         state = self.state
-        first_reply = len(self.outbox.applied.replies)
-        self._begin_slot(slot, batch, plan)
+        self._begin_slot(slot, batch)
         recursion_limit = even_stack()
         try:
-            if fault_records or batch.fault_records or state.quarantines.pending or state.unreadable:
+            if fault_records or batch.fault_records or state.quarantines.pending or state.unreadable or self.guarded:
                 self._apply_with_fault_records(batch, fault_records)
             else:
                 if state.timers.may_be_due and self._timers.fire_due(batch):
-                    self._run_ready(None)
+                    self._run_ready()
                 for self._marker.entry, entry in enumerate(batch.entries):
                     self._apply_entry(entry)
                     state.clock.tick_all()
@@ -299,14 +290,13 @@ class StateMachine:
         state.end_slot(batch)
         for logged in batch.digests:
             state.checks.check(logged, self.outbox.applied)
+        if batch.differences:
+            state.checks.apply_reports(batch.differences, self.outbox.applied)
         samples_all = state.next_slot % self._config.digest_interval_slots == 0
         if samples_all or batch.compares or batch.examines:
             self._digest_states(batch, samples_all=samples_all)
-        if plan is not None and (state.copies.copied or plan.copies or plan.uncommitted or batch.repairs):
-            self._marker.entry = AFTER_ENTRIES
-            self.copies.end_slot(batch, plan, first_reply)
 
-    def _begin_slot(self, slot: int, batch: Batch, plan: CopyPlan | None) -> None:
+    def _begin_slot(self, slot: int, batch: Batch) -> None:
         """Check that a slot may be executed, and take over the leader's fencing token, entropy and clocks."""
         state = self.state
         if slot != state.next_slot:
@@ -319,8 +309,6 @@ class StateMachine:
         marker.session = 0
         self.effects.seeds.counts = {}
         self._crowded = batch.crowded
-        if state.modes or state.copies.copied or batch.differences or (plan is not None and plan.copies):
-            self.copies.begin_slot(batch, plan)
         if state.begin_slot(batch):
             self._stamped_slot = slot
 
@@ -341,14 +329,18 @@ class StateMachine:
         faults.enforce(by_entry.get(BEFORE_ENTRIES, ()), None)
         if state.unreadable:
             raise cannot_execute_unreadable(state)
-        if self._timers.fire_due(batch) or in_slot:  # A suspension withdraws calls, which may make guards true.
-            self._run_ready(None)
+        if self.guarded:  # Only now do all replicas agree on which groups are frozen.
+            self._quarantines.suspend_guarded(self.guarded)
+            self.guarded = []
+            self._run_ready()
+        if self._timers.fire_due(batch) or in_slot:  # A suspension withdraws calls, which may wake tasks.
+            self._run_ready()
 
         for index, entry in enumerate(batch.entries):
             self._marker.entry = index
             if index in by_entry:
                 faults.enforce(by_entry[index], entry)
-                self._run_ready(None)
+                self._run_ready()
             self._apply_entry(entry)
             state.clock.tick_all()
             faults.end_entry()
@@ -360,7 +352,7 @@ class StateMachine:
             is_late = faults.end_slot(batch.fault_records)
             applied.events.append(FaultRecordsExecuted(batch.fault_records, is_late=is_late))
         if in_slot or batch.fault_records:
-            self._run_ready(None)
+            self._run_ready()
             self._quarantines.report()
 
     def _drop_unused_keys(self, batch: Batch, touched: list[int]) -> None:
@@ -368,8 +360,7 @@ class StateMachine:
         self._marker.entry = AFTER_ENTRIES
         self.deletion.drop_as_new(touched)
         self._idle_keys.end_slot(touched, batch.applied_below)
-        if self._callbacks.ready:  # The tasks of a deleted object clean up.
-            self._run_ready(None)
+        self._run_ready()  # The tasks of a deleted object clean up.
 
     def _digest_states(self, batch: Batch, *, samples_all: bool) -> None:
         """Digest states after a slot. Now and then, also forget what was noted of objects that are gone."""
@@ -380,6 +371,7 @@ class StateMachine:
             digest_states(state, batch, self.outbox.applied, samples_all=samples_all)
         if samples_all:
             state.checks.forget_deleted()
+            state.differing.forget_ended(state.sessions)
 
     def take_applied(self) -> Applied:
         """Return the results of the slots applied since the last call, and what the replica must know of the state."""
@@ -387,7 +379,6 @@ class StateMachine:
         outbox = self.outbox
         applied = outbox.applied
         outbox.applied = Applied()
-        outbox.has_copy = False
         applied.next_slot = state.next_slot
         applied.time_ns = state.clock.time_ns
         applied.waiters = state.sessions.n_parked
@@ -395,7 +386,6 @@ class StateMachine:
         applied.wall_ns = state.clock.wall_ns
         applied.compare_at_ns = state.comparisons.compare_at_ns
         applied.uncompared_slot = state.comparisons.uncompared_slot
-        applied.last_copy = state.copies.last_copy
         applied.unchecked_slot = next(iter(state.checks.unchecked)) if state.checks.unchecked else state.next_slot
         if outbox.output.is_used and (outputs := outbox.output.end_job()):
             applied.events.append(OutputLeft(outputs))
@@ -403,8 +393,6 @@ class StateMachine:
             self._timers.report(applied)
         if state.checks.other_states and (faults := state.checks.list_differences()):
             applied.events.append(StatesDiffer(faults))
-        if state.modes.unrepaired:
-            applied.events.append(Unrepaired(tuple(islice(state.modes.unrepaired.items(), _NEXT_REPAIRS))))
         if state.sessions.kept_bytes >= outbox.limits.uncrowded_bytes and (sessions := outbox.limits.find_crowded()):
             applied.events.append(Crowded(sessions))
         return applied
@@ -422,7 +410,7 @@ class StateMachine:
         if session is not None:
             state.sessions.note_entry(session, state.next_slot, entry.acks)
             if session.parked and entry.acks and self._cancellation.withdraw_given_up(session, entry.acks):
-                self._run_ready(None)
+                self._run_ready()
             if entry.seq in session.answers or entry.seq in session.parked:
                 self.outbox.reply_again(session, entry.seq)
                 return
@@ -476,25 +464,24 @@ class StateMachine:
                 self.outbox.reply_once(entry, value(None))
             if command.seen_slot == NO_SLOT_AFTER:  # Otherwise the process may be alive, and use its objects again.
                 self.deletion.end_process(command.session)
-            self._run_ready(None)
+            self._run_ready()
         elif needs_no_session and type(command) is Keep:
             self.deletion.update_handles(command)
             if entry.seq:
                 self.outbox.reply_once(entry, value(None))
-            self._run_ready(None)
+            self._run_ready()
         else:
             ended = self.state.ended_sessions
             refusal = refuse(ended.error(entry.session, entry.seq), was_idle=entry.session in ended.idle)
             self.outbox.reply_once(entry, refusal)
 
     def _execute(self, session: Session, entry: Entry, command: Command) -> None:
-        """Execute a command that is seen for the first time, and then the guarded calls that it has made ready."""
+        """Execute a command that is seen for the first time, and then the tasks that it has made ready."""
         state = self.state
         answer = None
         if getattr(command, "family_keys", None):
             command, answer = self._families.provide_objects(session, entry.seq, command)
-            if self._callbacks.ready:  # A constructor has started a task.
-                self._run_ready(None)
+            self._run_ready()  # A constructor may have started a task.
         if answer is None and state.quarantines.pending:
             answer = self._faults.intercept(entry, command)
         if answer is None:
@@ -510,20 +497,12 @@ class StateMachine:
                 self.outbox.reply_once(entry, answer)
         if session.ended_tasks and type(command) is Call:
             self._sessions.release_if_task_ended(session, entry.seq, Owner(session.id, command.owner).scope)
-        if self._callbacks.ready or state.guards.waiting:
-            self._run_ready(command.object_id if type(command) is Call else None)
+        self._run_ready()
 
-    def _run_ready(self, changed_id: int | None) -> None:
-        """Run the event loop's callbacks, and the waiting ``@when`` calls, until nothing is ready.
-
-        ``changed_id`` is the object that has changed, or None if any may have.
-        """
-        while True:
-            if self._callbacks.ready:
-                self._callbacks.run_ready()
-            self._guarded_calls.run_ready(changed_id)
-            if not self._callbacks.ready:
-                return
+    def _run_ready(self) -> None:
+        """Run the event loop's callbacks that are ready, before the next command (Rule R18)."""
+        if self._callbacks.ready:
+            self._callbacks.run_ready()
 
     # The handlers that no other part has.
 
@@ -533,6 +512,8 @@ class StateMachine:
         # A release is never refused, or a crowded session would keep others from its locks.
         if session.id in self._crowded and not state.objects.gives_back(command):
             return self.outbox.limits.refuse_crowded()
+        if state.differing:
+            self._warn_if_differing(session, seq, command)
         if command.key is not None:
             return self._idempotent_calls.call(session, seq, command, command.key)
         # A read comes through the log if it has to create or keep the object of a key, or to fill a cache.
@@ -543,6 +524,12 @@ class StateMachine:
         context = CallContext(self.effects, session.id, seq, command.owner, command.object_id, command)
         result = state.methods.call(context, command)
         return self._results.answer_for(session, seq, command.object_id, command.method, result)
+
+    def _warn_if_differing(self, session: Session, seq: int, command: Call) -> None:
+        """Print a warning for a session's first call of an object that differs between the replicas (Rule R26)."""
+        if text := self.state.differing.take_warning(command.object_id, session.id):
+            context = CallContext(self.effects, session.id, seq, command.owner, command.object_id)
+            self.effects.take_output(context, f"Warning: {text}\n".encode(), is_stderr=True, kind=TextKind.WARNING)
 
     def _end_task(self, session: Session, _seq: int, command: EndTask) -> Answer:
         self._sessions.end_task(session, command.task)
@@ -676,10 +663,12 @@ class StateMachine:
         self._callbacks.ready = []
         if load:  # Only now, so that a user's ``__setstate__`` sees the snapshot's time.
             snapshot.load(state, self.effects, skip)
+        self.guarded = find_guarded(state.objects.by_id.values())
         applied = self.outbox.applied
         self._quarantines.report()
         applied.digests = [own.digests for own in state.checks.unchecked.values()]
-        self.effects.report_modes()
+        self.effects.report_differences()
+        applied.events.append(Restored())
         self.effects.outgoing.restored()
         if state.size is not None:
             applied.events.append(Resized(state.size, state.resized_slot))

@@ -1,4 +1,4 @@
-"""Execute an ``Upgrade``: choose the objects, and see to their quarantines and modes.
+"""Execute an ``Upgrade``: choose the objects, and see to their quarantines and comparisons.
 
 ``tables.upgrade`` moves the data to the new class.
 """
@@ -9,11 +9,14 @@ from concoord_ray.protocol.commands import Upgrade, encode_message
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.reports import UpgradeReport
 from concoord_ray.protocol.user_code_faults import THE_UPGRADE
+from concoord_ray.runtime.former_guards import guard_error
+from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.object_deletion import Deletion
+from concoord_ray.state_machine.quarantine import find_guarded
 from concoord_ray.state_machine.quarantine_resume import Resumption
 from concoord_ray.state_machine.state import ReplicatedState
-from concoord_ray.state_machine.tables.answers import Answer, no_such_id, value
+from concoord_ray.state_machine.tables.answers import Answer, no_such_id, refuse, value
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.upgrade import Findings, is_needed, next_version, skips_migration
 
@@ -27,11 +30,13 @@ class Upgrades:
     def __init__(
         self,
         state: ReplicatedState,
+        effects: LogEffects,
         notes: ExecutionNotes,
         resumption: Resumption,
         deletion: Deletion,
     ) -> None:
         self._state = state
+        self._effects = effects
         self._notes = notes
         self._resumption = resumption
         self._deletion = deletion
@@ -42,9 +47,13 @@ class Upgrades:
         records = self._state.keyed_objects.with_members(command.object_id)
         if not records:
             return no_such_id(command.object_id)
-        outdated = [record for record in records if is_needed(record, command)]
+        # An object with a guard can only go on with another class, even if that is one which it has had before.
+        guarded_ids = {record.info.object_id for record in find_guarded(records)}
+        outdated = [record for record in records if is_needed(record, command) or record.info.object_id in guarded_ids]
+        if outdated and (has_guard := guard_error(command.class_name, command.methods)) is not None:
+            return refuse(has_guard)
         old_version = records[0].info.version
-        new_version = next_version(records[0], command)
+        new_version = next_version(records[0], command) if records[0] in outdated else old_version
         skips_migrate = skips_migration(records[0], command)
         findings = Findings()
         # A fault that is blamed on the command's own object refuses the command, and quarantines nothing.
@@ -75,11 +84,9 @@ class Upgrades:
         """Have the upgraded objects compared, and delete the keys that are now as new."""
         # A replay of kept calls replaces records and groups, so they are looked up again by id.
         upgraded_ids = [record.info.object_id for record in outdated]
-        self._state.modes.forget(upgraded_ids)
         self._state.given_up_checks.forget(upgraded_ids, self._state.next_slot)
-        self._state.modes.declare(self._state.keyed_objects.with_members(command.object_id), command)
-        # An object that is replicated by state gets its copy only if it is noted, so none of those is left out.
-        noted = records if command.by_state else records[:_COMPARED_KEYS]
-        for record in noted:
+        if outdated and not command.by_state:
+            self._state.checks.note_upgrade(command.object_id, self._state.next_slot, self._effects.outbox.applied)
+        for record in records[:_COMPARED_KEYS]:
             self._notes.note_run(record.info.object_id, "migrate")
         self._deletion.drop_as_new(record.info.object_id for record in records)

@@ -55,7 +55,6 @@ class Sums:
     def double(self, n): return 2 * n
     @functools.cached_property
     def one(self): return 1
-    @concoord.when(lambda self: True)
     def add(self, n): return self.double(n) + self.one
 sys.stdout.buffer.write(cloudpickle.dumps((Sums, Sums.options(name="other"))))
 """
@@ -85,7 +84,6 @@ def test_a_task_can_use_a_class_that_the_last_release_has_decorated(tmp_path: Pa
     with concoord.testing.local():
         for cls in pickle.loads(pickled):
             assert cls.remote().add(2) == 5
-            assert cls.options()._creation((), {}, None).by_state
         assert set(concoord.list_objects()) == {"sums", "other"}
 
 

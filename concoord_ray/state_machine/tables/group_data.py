@@ -2,8 +2,8 @@
 
 The data are a series of pickles that share one memo:
 
-1. (instances by object id, guard queues by object id, targets of inbound references), and then the
-   ``Record.caches`` and the ``Record.tasks`` by object id, if there are any;
+1. (instances by object id, an unused dict, targets of inbound references), and then the ``Record.caches`` and the
+   ``Record.tasks`` by object id, if there are any. Up to release 0.6.0 that dict had the queues of ``@when`` guards;
 2. any number of (object, attributes), if ``OutOfOrderPickler`` wrote the data;
 3. the list of ``pickling.corrections``;
 4. the instances of deleted objects that are still referred to, by object id;
@@ -39,19 +39,18 @@ from concoord_ray.pickling.code_versions import PYTHON, OtherPython
 from concoord_ray.pickling.corrections import check_keys, correct, recover_corrections
 from concoord_ray.pickling.dropped_attributes import fill
 from concoord_ray.pickling.set_layouts import load_layouts
-from concoord_ray.pickling.trial_pickling import is_too_deep, size_of, snapshot_failure
+from concoord_ray.pickling.trial_pickling import is_too_deep, snapshot_failure
 from concoord_ray.pickling.unpickling import Makers, Unpickler
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import Alarm, Effects, KeepsTimes, Primitive, Waiter
-from concoord_ray.runtime.guards import GuardQueue
 from concoord_ray.runtime.hash_numbers import numbering
 from concoord_ray.runtime.safe_repr import identity
-from concoord_ray.runtime.stack_and_memory_limits import deep_stack, or_nothing
+from concoord_ray.runtime.stack_and_memory_limits import deep_stack
 from concoord_ray.state_machine.tables.cache_sweep import CacheSweeper
-from concoord_ray.state_machine.tables.code_parts import NO_PART, Exports, is_code, is_of_cache, whole_digest
+from concoord_ray.state_machine.tables.code_parts import NO_PART, Exports, is_code, is_of_cache
 from concoord_ray.state_machine.tables.group_picklers import (
     CodeReferences,
     CollectionPickler,
@@ -77,8 +76,6 @@ class Loaded(NamedTuple):
 
     #: By object id, including deleted objects.
     instances: dict[int, Any]
-    #: The guard queues by object id, for the objects in which calls wait for a ``@when`` guard.
-    guards: dict[int, GuardQueue]
     targets: list[Any]
     caches: dict[int, Any]
     tasks: dict[int, coroutines.Tasks]
@@ -121,8 +118,6 @@ class Writer:
         self._effects = effects
         #: The type of each value that was dropped.
         self.dropped: list[type] = []
-        #: The number of values in the data that were written last.
-        self.n_values = 0
         self._reader = Reader(library, effects, slot)
         self._references = CodeReferences(self._reader.parts)
         self.sweeper = CacheSweeper(library, effects, self._references)
@@ -183,7 +178,6 @@ class Writer:
             data = pickler.write_apart_from_code(group, value)
             if pickler.restores_itself:
                 self._reader.load(group, data)
-        self.n_values = pickler.n_values
         return data
 
     def _out_of_order(self) -> DataPickler:
@@ -193,42 +187,6 @@ class Writer:
         if drops:
             return DroppingVariablePickler(self.dropped, self._effects, self._references)
         return self._out_of_order()
-
-    def write_copy(self, group: Group, targets: Sequence[Any]) -> tuple[bytes, bytes]:
-        """Return a group's data, and the cached results that they refer to, which other replicas may not have.
-
-        A large table counts as unchanged since the last copy, unless the data refer to an item of a variable. So if a
-        method puts a new item into one and into its object, the two are no longer shared after this copy is loaded.
-
-        Raises SnapshotFailed. ``Reader.load_copy`` reads the result.
-        """
-        for code in group.codes:
-            code.exports = self._reader.parts(code, in_tables=False)
-        self._plain.by_name = self._for_collections.by_name = self._reader.parts(group.codes[-1]).by_name
-        data = bytes(self.write(group, targets))
-        results = {}
-        for code in group.codes:
-            parts = self._reader.parts(code)
-            referred = self._references.referred[code.id]
-            refers_to_item = any(name.endswith("]") for name in referred)
-            if refers_to_item and not parts.is_current():  # The item may have another name by now.
-                code.exports = None
-                return Writer(self._library, self._effects).write_copy(group, targets)
-            for cache_name, key in filter(None, map(parts.results.get, referred)):
-                if key in parts.values[cache_name]:  # Else a sweep has dropped it.
-                    results[code.id, cache_name, key] = parts.values[cache_name][key]
-            referred.clear()
-        if not results:
-            return data, b""
-        pickler = self._out_of_order()
-        pickler.exports = self._references.without_parts(group.codes)
-        try:
-            with deep_stack(), saving(self._effects):
-                return data, bytes(self._retried(partial(pickler.write, group, results), group))
-        except MemoryError:
-            raise
-        except BaseException as error:  # User code may raise anything.
-            raise snapshot_failure(error, _instances(group)) from error
 
     def with_copies(self, code: Code, user: Group, *, drops: bool = False) -> StoredCode:
         """Return the stored form of a ``Code``, with pickled copies of some of its functions and variables.
@@ -295,13 +253,12 @@ class Writer:
 
 def _contents(records: Mapping[int, Record], targets: Sequence[Any]) -> tuple[Any, ...]:
     """Return the value of a group's first pickle."""
-    guards = {object_id: record.guards for object_id, record in records.items() if record.guards._wait_queues()}
     instances = {object_id: record.instance for object_id, record in records.items()}
     caches = {object_id: record.caches for object_id, record in records.items() if record.caches}
     tasks = {object_id: record.tasks for object_id, record in records.items() if record.tasks is not None}
     if caches or tasks:
-        return instances, guards, list(targets), caches, tasks
-    return instances, guards, list(targets)
+        return instances, {}, list(targets), caches, tasks
+    return instances, {}, list(targets)
 
 
 def _instances(group: Group) -> list[tuple[Any, Any]]:
@@ -315,16 +272,6 @@ def _timers(group: Group, targets: Sequence[Any]) -> list[tuple[Any, list[Alarm]
         if isinstance(target, Alarm):
             by_id.setdefault(object_id_of(target), []).append(target)
     return [(record.info, by_id[object_id]) for object_id, record in group.objects.items() if object_id in by_id]
-
-
-def rough_size(record: Record, effects: Effects, limit_bytes: int) -> int:
-    """Return the pickled size of an object's group, up to a limit; 0 if it cannot be pickled so simply."""
-    contents = [(member.instance, member.caches) for member in record.group.objects.values()]
-    with deep_stack(), saving(effects):
-        size_bytes = or_nothing(size_of, contents, {}, limit_bytes)
-    if size_bytes is None:
-        return limit_bytes
-    return size_bytes or 0  # It is an empty list if pickling has raised.
 
 
 def _made_by(unpickler: Any) -> Iterable[Any]:
@@ -386,12 +333,11 @@ class Reader:
         mark(self._object_id, "__setstate__")
         with loading(self._effects, self._object_id), numbering(f"{self._object_id}/{self._effects.wall_ns}"):
             self._prepare(group)
-            (instances, guards, targets, *rest), deleted = self._unpickle(data, n_keys=n_keys)
+            (instances, _, targets, *rest), deleted = self._unpickle(data, n_keys=n_keys)
         caches = rest[0] if rest else {}
         tasks = rest[1] if len(rest) > 1 else {}  # Release 0.4.0 has written none.
         return Loaded(
             instances=self._by_new_id({**instances, **deleted}),
-            guards=self._by_new_id(guards),
             targets=targets,
             caches=self._by_new_id(caches),
             tasks=self._by_new_id(tasks),
@@ -415,19 +361,6 @@ class Reader:
         if not all(code.is_runnable for code in group.codes):
             group.set_codes([code for code in group.codes if code.is_runnable], self._library)
         return loaded.targets
-
-    def load_copy(self, group: Group, data: bytes, results: bytes) -> Loaded:
-        """Do ``load`` with what ``Writer.write_copy`` has returned. An equal result stays in its cache, and shared."""
-        if results:
-            object_id = group.first_id
-            mark(object_id, "__setstate__")
-            with loading(self._effects, object_id), numbering(f"{object_id}/results"):
-                for (code_id, name, key), result in self._unpickle_value(results).items():
-                    entries = self.parts(self._library.codes[code_id]).values[name]
-                    if key not in entries or whole_digest(entries[key]) != whole_digest(result):
-                        entries[key] = result
-            self._parts.clear()
-        return self.load(group, ChunkedBytes.of(data))
 
     def _by_new_id(self, by_id: dict[int, Any]) -> dict[int, Any]:
         return {self._new_ids.get(object_id, object_id): value for object_id, value in by_id.items()}

@@ -18,7 +18,7 @@ class LogClock(msgspec.Struct, kw_only=True):
     wall_ns: int
     #: ``Effects.expiry_time_ns`` minus ensemble time. It is 0 unless the state dates from release 0.1.0.
     expiry_offset_ns: int
-    #: The lead of the clocks that users' code reads (``protocol.clocks``). Timers and guarded calls have no entry. They
+    #: The lead of the clocks that users' code reads (``protocol.clocks``). Timers and tasks have no entry. They
     #: add to a further lead of their own group, so that no call's time depends on whether other groups are quarantined.
     lead_ns: int
     group_leads_ns: dict[int, int]
@@ -62,10 +62,6 @@ class LogClock(msgspec.Struct, kw_only=True):
     def tick_until(self, object_id: int, lead_ns: int) -> None:
         """Move on the clocks of an object's group until their lead is at least ``lead_ns``."""
         self.tick(object_id, max(0, lead_ns - self.lead_ns_of(object_id)))
-
-    def adopt_leads(self, group_leads_ns: dict[int, int]) -> None:
-        """Take the leads from the leader's copy of a slot, in which other timers may have run than here."""
-        self.group_leads_ns = group_leads_ns
 
     def _first_of_group(self, object_id: int) -> int:
         """Return the key of an object's group in ``group_leads_ns``."""

@@ -44,8 +44,11 @@ class TableEffects(Effects, Protocol):
     def note_given(self, object_ids: Iterable[int], method: str) -> None:
         """Record that a user's method gets these objects as arguments, and so may change them."""
 
-    def report_modes(self) -> None:
-        """Tell the status how objects are replicated now."""
+    def report_differences(self) -> None:
+        """Tell the status which objects differ between the replicas, and which are not checked."""
+
+    def named(self, object_id: int) -> str:
+        """Return the class, id and name of an object; empty if there is no such object."""
 
 
 class ObjectTable:
@@ -96,6 +99,11 @@ class ObjectTable:
         """Return the object called ``name``, None if there is none."""
         object_id = self._id_by_name.get(name)
         return None if object_id is None else self.by_id[object_id].info
+
+    def family_or_own(self, object_id: int) -> int:
+        """Return the id of an object's family, or the id itself if the object has none or does not exist."""
+        info = self.info(object_id)
+        return object_id if info is None else info.family or object_id
 
     def find_usable(self, object_id: int) -> Record | None:
         """Return the record of an object if it exists, is loaded, and is neither frozen nor suspended."""
@@ -212,13 +220,6 @@ class ObjectTable:
         group = self.group(object_id)
         return () if group is None else tuple(sorted(group.objects))
 
-    def note_target(self, object_id: int) -> None:
-        """Record that a session or a deadline now refers into an object's group."""
-        if object_id in self.by_id:
-            self.by_id[object_id].group.has_targets = True
-        elif object_id in self._group_of_deleted:
-            self._group_of_deleted[object_id].has_targets = True
-
     def merge_groups(self, group: Group, joining: Group) -> None:
         """Merge two groups. The smaller joins the larger, so that no object changes its group often."""
         if group is joining:
@@ -227,7 +228,6 @@ class ObjectTable:
             group, joining = joining, group
         group.set_codes((*group.codes, *joining.codes), self.library)
         group.add_installed(joining.installed)
-        group.has_targets |= joining.has_targets
         self._dissolve(joining)
         for record in joining.objects.values():
             record.group = group

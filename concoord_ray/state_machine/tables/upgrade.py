@@ -39,7 +39,6 @@ from concoord_ray.state_machine.tables.family_records import Blueprint
 from concoord_ray.state_machine.tables.group_data import Loaded
 from concoord_ray.state_machine.tables.group_picklers import saving
 from concoord_ray.state_machine.tables.groups import Record
-from concoord_ray.state_machine.tables.guard_evaluation import regroup_waiting_calls
 from concoord_ray.state_machine.tables.method_calls import loop_for_methods
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.older_tasks import OlderCounts
@@ -93,8 +92,7 @@ def skips_migration(record: Record, command: Upgrade) -> bool:
 def next_version(record: Record, command: Upgrade) -> int:
     """Return the version that an object has after an upgrade."""
     is_same = command.about.class_id == record.info.about.class_id or _is_recompiled(record, command)
-    is_new = is_needed(record, command) and (_migrates(record, command) or not is_same)
-    return record.info.version + is_new
+    return record.info.version + (_migrates(record, command) or not is_same)
 
 
 def upgrade_objects(
@@ -102,9 +100,6 @@ def upgrade_objects(
 ) -> Answer | None:
     """Give objects another class. If that fails for one of them, nothing changes and the error is returned."""
     error: Answer | None = run(context, _upgrade, (objects, records, command, findings))
-    if error is None and not command.is_trial:
-        for record in records:
-            regroup_waiting_calls(record)
     return error
 
 
