@@ -125,6 +125,19 @@ def test_an_operation_on_all_parts_says_how_far_it_got_and_a_repeat_completes_it
     assert [family[key].double() for key in (0, 7, 5, 1, 9, 6)] == [602] * 3 + [6] * 3
 
 
+def test_no_part_is_upgraded_if_one_refuses() -> None:
+    class Noting(concoord.Counter):
+        def __init__(self) -> None:
+            super().__init__()
+            self.notes: list[str] = []
+
+    family = counters()
+    family[KEYS["c"][0]].increment()  # The other ensembles have no object that could lack the attribute.
+    with pytest.raises(concoord.UpgradeRefused):
+        concoord.upgrade(family, Noting)
+    assert [concoord.inspect("all", ensemble=name).version for name in KEYS] == [1, 1, 1]
+
+
 @pytest.mark.thorough
 @pytest.mark.parametrize("fails_at", [2, 4, 5, 7, 9])
 def test_a_name_is_free_only_when_no_part_serves_keys(fails_at: int, concoord_local: LocalEnsemble) -> None:

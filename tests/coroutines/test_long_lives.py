@@ -78,10 +78,10 @@ def client() -> Client:
 def test_a_task_keeps_its_code_until_migrate_starts_it_anew(client: Client, main: str) -> None:
     def upgrade(migrate: Any) -> list[str]:
         *_, report = result(client.ask(structs.replace(upgrading(worker, New, migrate, force=True), wants_report=True)))
-        return [tasks.method for tasks in decode_upgrade_report(report).older]
+        return [tasks.place.partition(" at ")[0] for tasks in decode_upgrade_report(report).older]
 
     worker = client.create(Old, main)
-    assert upgrade(None) == ["_work"]
+    assert upgrade(None) == ["Old._work"]
     assert client.call(worker, "submit") == ("old", [])
     assert upgrade(replace) == []
     assert client.call(worker, "submit") == ("new", ["stopped"])

@@ -76,6 +76,8 @@ def test_three_releases_under_load_count_exactly(own_ensemble: MakeEnsemble, dri
         (folder / "tally.py").write_text(TALLY.format(release=release))
         if by_command:
             arguments = "upgrade", "tally", "-o", "tally.Tally", "--migrate", "tally.migrate", "--name", "releases"
+            trial = drivers.command(*arguments, "--dry-run", cwd=folder).finish()
+            assert f"from version {release - 1} to {release}" in "".join(trial)
             assert f"'tally' has version {release}" in drivers.command(*arguments, cwd=folder).finish()[-1]
         workers.append(drivers.start(WORKER, folder=str(folder), release=release))
         assert workers[-1].line() == "upgraded"
