@@ -116,7 +116,12 @@ def _start(
 def _start_with_cheapest_ref(
     connection: EnsembleConnection, call: PendingCall, finished: Callable[[], None]
 ) -> ray.ObjectRef[Any]:
-    """Start a call that has all its arguments, and return a ref of this process, or else one of the gateway."""
+    """Start a call that has all its arguments, and return a ref of this process, or else one of the gateway.
+
+    - A driver's call that cannot wait gets a ref of the driver's at once, which its reply resolves later.
+    - Any other call is given a moment. If a simple result has come by then, the ref is made with that value.
+    - All the rest get the gateway's ref, which is the only kind that ``ray.cancel`` reaches.
+    """
     client = connection.client
     # ``ray.cancel`` has to stop a call that is held back, and reaches only the gateway's refs.
     needs_gateway = _method_of(call) in connection.needs_gateway or client.tracker.is_held_back(call)

@@ -140,7 +140,7 @@ class CallbackRunner:
             postponed = _PostponedCallbacks(object_id, of_object)
             group = state.objects.group(object_id)
             if group is not None and group.frozen is not None:
-                group.frozen.alarms.append(Alarm(postponed, state.clock.time_ns + pause_ns))
+                group.frozen.add_alarm(Alarm(postponed, state.clock.time_ns + pause_ns))
             elif state.is_suspended(object_id):
                 state.timers.set(Alarm(postponed, ON_HOLD_NS))
             else:

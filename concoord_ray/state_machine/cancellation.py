@@ -123,17 +123,9 @@ class Cancellation:
 
         No hook of a frozen group may run, so the grants are given back only at the thaw.
         """
-        call = session.id, seq
-        for group in dict.fromkeys(map(self._state.objects.group, self._state.quarantines.cases)):
-            if group is None or group.frozen is None:
-                continue
-            frozen = group.frozen
-            void = [grant for holder, its_seq, grant in frozen.grants if (holder, its_seq) == call]
-            if void:
-                frozen.grants = [granted for granted in frozen.grants if granted[:2] != call]
-                frozen.void_grants += void
-                return True
-        return False
+        groups = dict.fromkeys(map(self._state.objects.group, self._state.quarantines.cases))
+        frozen_records = filter(None, (group.frozen for group in groups if group is not None))
+        return any(frozen.void_grants_of(session.id, seq) for frozen in frozen_records)
 
 
 def _timeout_error(waiter: Waiter | None) -> CallTimeout:

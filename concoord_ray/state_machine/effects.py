@@ -201,9 +201,7 @@ class LogEffects:
             ended = coroutines.Tasks(object_id)
             ended.has_ended = True
             return ended
-        if record.tasks is None:
-            record.tasks = coroutines.Tasks(object_id)
-        return record.tasks
+        return record.own_tasks()
 
     def store_result(self, object_id: int, method: str, key: CallKey, result: Any) -> None:
         """Store the result of an async call that was suspended, for the repeats of its idempotency key."""
@@ -224,10 +222,7 @@ class LogEffects:
     def caches(self, object_id: int) -> dict[Any, Any]:
         """Return the ``Record.caches`` of an object. For a deleted object, return a dict that is not kept."""
         record = self.state.objects.record(object_id)
-        if record is None:
-            return {}
-        record.caches = record.caches or {}
-        return record.caches
+        return {} if record is None else record.own_caches()
 
     def keeps_variable(self, variable: ContextVar[Any]) -> bool:
         """Return whether the running object will have the same context variable after a snapshot."""

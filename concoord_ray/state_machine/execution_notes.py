@@ -12,7 +12,6 @@ from concoord_ray.pickling.state import named
 from concoord_ray.protocol.applied import CallRaised, TimerRaised
 from concoord_ray.protocol.commands import REFUSED, Outcome
 from concoord_ray.protocol.execution_marker import Marker
-from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.protocol.user_code_faults import RAISES_IN_REPLAY, FaultKind, FaultRecord
 from concoord_ray.state_machine.comparison_schedule import may_differ
 from concoord_ray.state_machine.outbox import SlotOutbox
@@ -94,4 +93,4 @@ class ExecutionNotes:
         last = record.timer_failure
         is_repeat = last is not None and last.traceback == traceback and abs(now_s - last.at_s) < _LOG_AGAIN_S
         events.append(TimerRaised(f"{name} of {named(record.info)}", "" if is_repeat else traceback))
-        record.timer_failure = TimerFailure(1 if last is None else last.count + 1, now_s, traceback)
+        record.note_timer_failure(now_s, traceback)

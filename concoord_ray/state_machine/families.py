@@ -26,6 +26,7 @@ from concoord_ray.runtime.context import CallContext, Effects
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.fault_records import FaultRecords
 from concoord_ray.state_machine.object_creation import Creation, refuse_if_too_long
+from concoord_ray.state_machine.quarantine_errors import refuse_command
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, refuse
 from concoord_ray.state_machine.tables.groups import Record
@@ -77,16 +78,16 @@ class Families:
         name = keyed_name(family.info.name, key_text)
         if objects.find(name) is not None:
             return refuse(ObjectExists(f"An object called {name!r} exists, and is not of that family. Delete it."))
-        refusal = (
-            self._creation.refuse_if_no_room()
-            or refuse_if_too_long("key", key_text[1:-1])  # Without the quotes of a string.
-            or self._faults.intercept_creation(family, key_text, context.object_id)
-        )
-        if refusal is not None:
+        shown_key = key_text[1:-1]  # Without the quotes of a string.
+        if refusal := self._creation.refuse_if_no_room() or refuse_if_too_long("key", shown_key):
             return refusal
-        if objects.record(context.object_id) is not None:  # It was added for a kept call, and is constructed later.
-            return None
-        return self._construct(session, context, family, key_text)
+        fault = self._faults.take_fault_of_key(family, context.object_id)
+        if fault is None:
+            return self._construct(session, context, family, key_text)
+        if not fault.keeps_calls:  # No caller was told that the object exists.
+            return refuse_command(fault, None)
+        self._faults.keep_creation(family, key_text, context.object_id, fault)
+        return None
 
     def _construct(self, session: Session, context: CallContext, family: Record, key_text: str) -> Answer | None:
         """Run the constructor of the object for a key. Return its error, if any."""

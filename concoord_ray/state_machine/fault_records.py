@@ -23,7 +23,6 @@ from msgspec.structs import replace
 
 from concoord_ray.pickling.arguments import plain_arguments
 from concoord_ray.protocol.batches import Batch
-from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import (
     Call,
     Command,
@@ -271,29 +270,25 @@ class FaultRecords:
             # If the kept calls are discarded, a release among them must still take effect.
             keep_release(state, entry.session, entry.seq, command, is_in_incident=True)
 
-    def intercept_creation(self, family: Record, key_text: str, object_id: int) -> Answer | None:
-        """Return a command's refusal if a fault record blames the object that it would create for a key, else None.
+    def take_fault_of_key(self, family: Record, object_id: int) -> FaultRecord | None:
+        """Return the fault that keeps the constructor of a new key from running. None means that it may run.
 
-        If the command has to be kept instead, add that object without running its constructor, and quarantine it.
-        ``intercept`` then keeps the command.
+        Either a fault record blames that very constructor, or the calls of the whole family are being kept.
         """
-        family_id = family.info.object_id
         fault = self._creation_at_fault
         if fault is not None and fault.objects == (object_id,):
-            self._creation_at_fault = None
-            if not fault.keeps_calls:
-                return refuse_command(fault, None)
-        else:
-            fault = self._find_recording_fault((family_id,))
-            if fault is None:
-                return None
-        record = self._state.keyed_objects.add(object_id, family, key_text)
-        record.group.data = ChunkedBytes()  # Its data are missing until the replay constructs it.
+            self._creation_at_fault = None  # Or ``intercept`` would blame the command's own object too.
+            return fault
+        return self._find_recording_fault((family.info.object_id,))
+
+    def keep_creation(self, family: Record, key_text: str, object_id: int, fault: FaultRecord) -> None:
+        """Add the object for a key in quarantine, without data. The replay of the kept calls will construct it."""
+        family_id = family.info.object_id
+        self._state.keyed_objects.reserve(object_id, family, key_text)
         blueprint = self._state.keyed_objects.blueprint(family_id)
         # The family goes on, unless it is frozen already, or the key would have joined its group.
         is_alone = blueprint is not None and not blueprint.shared
         self._quarantines.freeze_together((object_id,) if is_alone else (family_id, object_id), fault)
-        return None
 
 
 def _freezes_group(fault: FaultRecord) -> bool:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, NoSuchObject, ObjectExists, Overloaded
 from concoord_ray.protocol.callers import Creator, cluster_of
@@ -90,7 +88,7 @@ class Creation:
         record = self._state.objects.record(command.object_id)
         if record is None or record.info.is_closed:
             return no_such_id(command.object_id)
-        record.info = replace(record.info, shards=command.shards)
+        record.link_shards(command.shards)
         return value(record.info)
 
     def finish_constructor(self, session: Session, context: CallContext, error: Answer | None) -> Answer | None:

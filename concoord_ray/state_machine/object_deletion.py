@@ -11,8 +11,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from itertools import chain
 
-from msgspec.structs import replace
-
 from concoord_ray.config import Config
 from concoord_ray.errors import NoSuchObject, ObjectHeld
 from concoord_ray.pickling.state import named
@@ -72,8 +70,7 @@ class Deletion:
         if not records:
             return no_such_id(command.object_id)
         if command.keeps_name:
-            family = records.pop(0)
-            family.info = replace(family.info, is_closed=True)
+            records.pop(0).close()
         if not command.is_trial:
             object_ids = [record.info.object_id for record in records]
             self._remove(object_ids)

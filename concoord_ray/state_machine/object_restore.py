@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from msgspec.structs import replace
-
 from concoord_ray.errors import ObjectExists, ProtocolViolation
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import ObjectInfo, Reinstate
@@ -103,10 +101,11 @@ class ObjectRestore:
         state = self._state
         for group in groups:
             if their_clocks is not None and group.frozen is not None:
-                group.frozen.shift = Clocks(
+                shift = Clocks(
                     time_ns=state.clock.time_ns - their_clocks.time_ns,
                     expiry_time_ns=self._effects.expiry_time_ns - their_clocks.expiry_time_ns,
                 )
+                group.frozen.shift_clocks(shift)
             state.objects.add_group(group)
         state.frozen_holders.review(groups)
 
@@ -115,4 +114,4 @@ class ObjectRestore:
         family_name, key_text = split_name(name)
         family = self._state.objects.find(family_name)
         if family is not None and family.is_family and not copy.info.is_family:
-            copy.info = replace(copy.info, family=family.object_id, key_text=key_text)
+            copy.join_family(family.object_id, key_text)

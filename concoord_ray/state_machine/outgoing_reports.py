@@ -38,7 +38,7 @@ def find_refs(state: ReplicatedState, command: FindRefs) -> bytes:
         object_id, _, ref_id = RefKey.parse(key).name.partition(".")
         record = state.objects.record(int(object_id))
         outbox = find_outbox(record)
-        is_unloaded = record is not None and record.group.data is not None
+        is_unloaded = record is not None and record.group.unloaded is not None
         if is_unloaded or (outbox is not None and outbox.has_call(ref_id)):
             keys.add(key)
     live_ids = {ref.id for ref in refs}
@@ -56,8 +56,8 @@ def _encoded_parts(state: ReplicatedState) -> Iterator[bytes]:
     for job in state.dispatchers.jobs.values():
         yield encode_message(job.waiting)
     for group in dict.fromkeys(map(state.objects.group, state.quarantines.cases)):
-        if group is not None and group.data is not None:
-            yield bytes(group.data)
+        if group is not None and group.unloaded is not None:
+            yield bytes(group.unloaded.data)
     for incident in state.quarantines.incidents.values():
         yield from (entry.command for batch in incident.batches for entry in batch.entries)
 

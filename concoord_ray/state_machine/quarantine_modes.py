@@ -28,7 +28,7 @@ from concoord_ray.state_machine.parked_calls import ParkedCalls
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, value
 from concoord_ray.state_machine.tables.group_data import Reader
-from concoord_ray.state_machine.tables.groups import Frozen, Group, KeptRelease, Record, Suspension
+from concoord_ray.state_machine.tables.groups import Group, KeptRelease, Record
 
 #: The maximum length of ``Frozen.releases``. Further releases are refused, like any other call of a frozen group.
 _MOST_RELEASES = 100_000
@@ -60,7 +60,7 @@ class QuarantineModes:
         ones, since they may wait in a primitive that other objects use.
         """
         state = self._state
-        record.suspension = Suspension(answer.outcome, answer.payload, runs_releases)
+        record.suspend(answer, runs_releases=runs_releases)
         waiters = state.sessions.parked_in((record.info.object_id,))
         self._cancellation.withdraw(waiters)
         for waiter in waiters:
@@ -79,17 +79,15 @@ class QuarantineModes:
         state.unreadable.forget(group)
         for member_id in group.objects:
             state.checks.forget(member_id)
-        if group.frozen is not None:
-            group.frozen.outcome = answer.outcome
-            group.frozen.payload = answer.payload
+        was_frozen = group.frozen is not None
+        frozen = group.freeze(answer)
+        if was_frozen:
             return
-        frozen = group.frozen = Frozen(answer.outcome, answer.payload)
         for session in state.sessions.values():
             for seq, waiter in list(session.parked.items()):
                 if group.has(waiter):
                     # The waiter stays in its queue until the thaw, since the group's data may not be loaded.
-                    frozen.waiters.append(waiter)
-                    frozen.void_grants += state.grants.take(session.id, seq)
+                    frozen.add_waiter(waiter, state.grants.take(session.id, seq))
                     self._parked_calls.unpark(session, seq)
                     self._outbox.reply_and_keep(session, seq, answer)
         state.inbound.set_aside(group.has, frozen)
@@ -109,16 +107,16 @@ class QuarantineModes:
         if group is not None and group.frozen is not None:
             mark(object_id, "__setstate__")
             Reader(objects.library, objects.effects).load_in_place(group)
-            self._thaw_loaded(group, group.frozen)
+            self._thaw_loaded(group)
             self._effects.outgoing.look_at(group.objects)
         elif (record := objects.record(object_id)) is not None:
             self._end_suspensions([record])
             self._effects.outgoing.look_at((object_id,))
 
-    def _thaw_loaded(self, group: Group, frozen: Frozen) -> None:
+    def _thaw_loaded(self, group: Group) -> None:
         """Thaw a loaded group, and run its primitives' hooks for the calls and scopes that have ended meanwhile."""
         state = self._state
-        group.frozen = None
+        frozen = group.thaw()
         state.frozen_holders.review(())
         ended_holdings = state.inbound.put_back(frozen)
         self._end_suspensions(group.objects.values())
@@ -142,7 +140,7 @@ class QuarantineModes:
         if not suspended:
             return
         for record in suspended.values():
-            record.suspension = None
+            record.end_suspension()
         state.timers.end_hold(suspended, state.clock.time_ns + 1)
 
     def _execute_release(self, group: Group, release: KeptRelease) -> None:
@@ -187,7 +185,7 @@ class QuarantineModes:
             if replaced.frozen is None or not replaced.objects.keys() <= original.objects.keys():
                 raise ValueError(f"the objects {list(original.objects)} cannot replace {list(replaced.objects)}")
             releases += [release for release in replaced.frozen.releases if release.slot >= source.state.next_slot]
-        original.frozen.releases += sorted(releases, key=lambda release: release.slot)
+        original.frozen.add_releases(sorted(releases, key=lambda release: release.slot))
         group = snapshot.copy_group(original, source.state.objects, source)
         state.objects.replace_group(group)
         state.keys.adopt(group.objects, source.state.keys)
@@ -209,5 +207,5 @@ def keep_release(
         return False
     call = replace(command, args=bytes(command.args))  # Large ones are a memoryview.
     release = KeptRelease(slot=state.next_slot, session=session, seq=seq, call=call, is_in_incident=is_in_incident)
-    group.frozen.releases.append(release)
+    group.frozen.add_releases([release])
     return True

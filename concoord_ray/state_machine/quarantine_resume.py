@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from concoord_ray.protocol.applied import Applied, CallRaised
 from concoord_ray.protocol.batches import Batch, has_raised, is_reported
-from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Command, Create, Resume, Upgrade, encode_message
 from concoord_ray.protocol.decoding import command_of
 from concoord_ray.protocol.execution_marker import MARKER
@@ -126,9 +125,9 @@ class Resumption:
     def _upgrade_in_place(self, records: Sequence[Record], command: Upgrade, findings: Findings) -> Answer | None:
         """Upgrade objects that have no kept calls. Returns the upgrade's error. Raises CannotExecute."""
         for record in records:
-            group = record.group
-            if group.data is not None and len(group.data) == 0:  # Other replicas may still have the object in memory.
-                cause = f"failed: its data are missing. {group.gap}"
+            unloaded = record.group.unloaded
+            if unloaded is not None and not unloaded.data:  # Other replicas may still have the object in memory.
+                cause = f"failed: its data are missing. {unloaded.gap}"
                 raise cannot_execute(command.object_id, FaultKind.REPLAY, "unpickling", cause)
         return upgrade_objects(self._state.objects, self._effects.own_context(), records, command, findings)
 
@@ -230,8 +229,7 @@ class Resumption:
             successor = replayed.find(info.name or "")
             if successor is not None:
                 # ``adopt`` needs a frozen object to replace.
-                record = self._state.keyed_objects.add(successor.object_id, objects[info.family], info.key_text)
-                record.group.data = ChunkedBytes()
+                state.keyed_objects.reserve(successor.object_id, objects[info.family], info.key_text)
                 component[successor.object_id] = state.quarantines.copy_case(info.object_id, successor.object_id)
                 self._modes.freeze(successor.object_id, refuse(CALL_IS_KEPT))
 
@@ -318,7 +316,7 @@ class _IncidentReplay:
         if (error := self._upgrade(record, upgrade, findings)) is not None:
             return error
         if isinstance(faulty, (Create, Upgrade)):  # So that a replayed upgrade to the faulty class does nothing.
-            record.past_classes += ((faulty.about.class_id, ""),)
+            record.count_as_past([faulty.about.class_id])
         self.run()
         if record.info.about.class_id != upgrade.about.class_id:
             raise ValueError("another upgrade is among them, so resume the object before you upgrade it")

@@ -50,9 +50,11 @@ from concoord_ray.state_machine.tables.groups import (
     Frozen,
     Group,
     Record,
+    SetAside,
     Stub,
     Suspension,
     TargetKey,
+    Unloaded,
     object_id_of,
 )
 from concoord_ray.state_machine.tables.holders_and_waiters import names_of
@@ -286,7 +288,7 @@ class _Draft:
         self._faults: dict[Group, FaultRecord] = {}
         for fault in omit:
             group = table.group(fault.objects[0])
-            if group is not None and group.data is None:
+            if group is not None and group.unloaded is None:
                 self._faults[group] = fault
         self._with_gaps = set(self._faults)
 
@@ -294,8 +296,10 @@ class _Draft:
         """Pickle a group's data. Those of a group that is not loaded are taken as they are."""
         if group.frozen is not None:
             self._frozen[group] = group.frozen.replaced(self.targets.key_of)
-        data = group.data
-        if data is None and group not in self._faults:
+        data = None
+        if group.unloaded is not None:
+            data = group.unloaded.data
+        elif group not in self._faults:
             data = self._write_what_can_be(partial(self._writer.write, group, self.targets.of(group)), [group])
         self.data[group] = data or ChunkedBytes()
         if data:
@@ -311,7 +315,7 @@ class _Draft:
         def is_of_group(obj: Any) -> bool:
             return identity(obj) in self._instances or is_state(obj)
 
-        loaded = [group for group in users if group.data is None]
+        loaded = [group for group in users if group.unloaded is None]
         first_user = (loaded or users)[0]
         stored = self._write_what_can_be(partial(self._writer.write_code, code, first_user, is_of_group), loaded)
         if stored is not None:
@@ -352,6 +356,7 @@ class _Draft:
             stored.creator = record.creator
             stored.migrations = record.migrations
             objects.append(stored)
+        gap = "" if group.unloaded is None else group.unloaded.gap
         return _StoredGroup(
             objects=objects,
             codes=[code.id for code in group.codes],
@@ -360,7 +365,7 @@ class _Draft:
             frozen=self._frozen.get(group),
             until_search=group.until_search,
             unreached=group.unreached,
-            gap=str(self._faults[group]) if group in self._with_gaps else group.gap,
+            gap=str(self._faults[group]) if group in self._with_gaps else gap,
         )
 
     def _store_info(self, info: ObjectInfo) -> _StoredObject:
@@ -424,21 +429,22 @@ def read(data: bytes | ChunkedBytes, ensemble: str, effects: TableEffects) -> Re
 
 def _restore_group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface], library: Library) -> Group:
     """Return a group with its records, and with its data still pickled."""
+    state: Unloaded | SetAside = Unloaded(data, stored.gap)
+    if stored.frozen is not None:
+        state = SetAside(stored.frozen.replaced(lambda key: Stub(*key)), Unloaded(data, stored.gap))
     group = Group(
         codes=tuple(library.codes[code_id] for code_id in stored.codes),
         installed=stored.installed,
-        data=data,
-        gap=stored.gap,
-        frozen=None if stored.frozen is None else stored.frozen.replaced(lambda key: Stub(*key)),
+        state=state,
         until_search=stored.until_search,
         unreached=stored.unreached,
     )
     for member in stored.objects:
         info = _restore_info(member, interfaces[member.interface])
         if member.code is None:
-            group.deleted[member.id] = Deleted.of(info)
+            group.add_stored(Deleted.of(info))
         else:
-            group.objects[member.id] = Record(
+            record = Record(
                 info=info,
                 code=library.codes[member.code],
                 group=group,
@@ -449,6 +455,7 @@ def _restore_group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_I
                 creator=member.creator,
                 migrations=member.migrations,
             )
+            group.add_stored(record)
     return group
 
 
@@ -476,7 +483,7 @@ def load(state: ReplicatedState, effects: TableEffects, skip: Collection[int]) -
     If a group fails to load, or has an object in ``skip``, its objects are listed in ``state.unreadable``.
     """
     table = state.objects
-    groups = [group for group in table.groups() if group.frozen is None and group.data is not None]
+    groups = [group for group in table.groups() if type(group.state) is Unloaded]
     loader = _Loader(table.library, effects)
     skipped_ids = frozenset(skip)
     for group in groups:
@@ -515,7 +522,8 @@ class _Loader:
         # Load codes in their order of arrival. A class that is in several codes then gets its globals from the first of
         # them, as it did when the codes arrived.
         for code in self._library.codes.values():
-            if code in first_users and code.is_runnable and first_users[code].data:
+            unloaded = first_users[code].unloaded if code in first_users else None
+            if unloaded is not None and unloaded.data and code.is_runnable:
                 self._attempt(self._reader.load_code, first_users[code], code)
 
     def load_groups(self, groups: Sequence[Group]) -> dict[Group | None, list[Any]]:
@@ -583,9 +591,7 @@ def import_groups(data: bytes, first_id: int, former_id: int, name: str) -> list
         new_ids = {member.id: all_new_ids[member.id] for member in stored.objects}
         for member in stored.objects:
             _rename(member, all_new_ids, former_id, name)
-        stored.frozen = stored.frozen.replaced(partial(_renumber_target, new_ids))
-        stored.frozen.new_ids = new_ids
-        stored.frozen.grants = []  # No call of the earlier state can be cancelled here.
+        stored.frozen = stored.frozen.renumbered(new_ids)
         stored.unreached = ()
         groups.append(_restore_group(stored, ChunkedBytes.of(pickled), exported.interfaces, library))
     return groups
@@ -606,9 +612,3 @@ def _rename(member: _StoredObject, new_ids: dict[int, int], former_id: int, name
         member.name = None
     member.id = new_ids[member.id]
     member.shards = ()
-
-
-def _renumber_target(new_ids: dict[int, int], key: TargetKey) -> TargetKey:
-    """Return a target's key with the new id of its object, or with another id in the group if the object has none."""
-    former_id, index = key
-    return new_ids.get(former_id, next(iter(new_ids.values()))), index

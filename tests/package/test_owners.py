@@ -1,12 +1,14 @@
 """A house rule: a field of the replicated state, or of ``AntiEntropy``, is written only by the module of its owner.
 
-The check reads the source. It follows attributes, items, loops, second names and annotated parameters. It ends at the
-things inside groups, such as records and waiters, and does not know what an owner's methods return.
+The check reads the source. It follows attributes, items, loops, second names and annotated parameters. It does not know
+what an owner's methods return. Groups, records and ``Frozen`` come from such methods, so their rule is stricter: in the
+state machine, every write to a field with one of their names counts, unless it is known to be another object's.
 """
 
 from __future__ import annotations
 
 import ast
+import dataclasses
 import inspect
 import re
 import typing
@@ -19,6 +21,7 @@ from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.unlogged_digests import UnloggedDigests
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.family_records import Rounds
+from concoord_ray.state_machine.tables.groups import Frozen, Group, Record
 from concoord_ray.state_machine.tables.quarantine_cases import Incident, QuarantineCase
 from concoord_ray.state_machine.tables.reply_digests import OwnDigests
 from concoord_ray.state_machine.tables.sessions import Session
@@ -148,3 +151,52 @@ def test_only_its_owner_writes_a_field() -> None:
 )
 def test_the_rule_finds_a_write(source: str) -> None:
     assert len(list(find_breaches(PACKAGE / "other.py", source))) == 1
+
+
+GROUP_FIELDS = {
+    *(field.name for owner in (Group, Record) for field in dataclasses.fields(owner)),
+    *Frozen.__struct_fields__,
+}
+#: These names stand for other objects that have fields with the same names.
+NOT_OF_GROUPS = re.compile(r"self|(.*\.)?(_?state|loaded|stored|answer|applied)")
+
+
+def find_writes_to_groups(source: str) -> Iterator[str]:
+    """Yield each expression in which a field of a ``Group``, a ``Record`` or a ``Frozen`` is assigned or changed."""
+    # A module may have a class of its own with such a field.
+    names = GROUP_FIELDS.difference(re.findall(r"^(?:    |        self\.)(\w+): ", source, re.MULTILINE))
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.Attribute(ctx=ast.Store() | ast.Del()):
+                field: ast.expr = node
+            case ast.Subscript(field, _, ast.Store() | ast.Del()):
+                pass
+            case ast.Call(ast.Attribute(field, method)) if CHANGING.fullmatch(method) and not hasattr(Group, method):
+                pass
+            case _:
+                continue
+        is_group_field = isinstance(field, ast.Attribute) and field.attr in names
+        if is_group_field and not NOT_OF_GROUPS.fullmatch(ast.unparse(field).rpartition(".")[0]):
+            yield ast.unparse(field)
+
+
+def test_only_their_module_writes_to_groups_and_records() -> None:
+    paths = list((PACKAGE / "state_machine").rglob("*.py"))
+    paths.remove(Path(inspect.getfile(Group)))
+    breaches = [f"{path.name}: {found}" for path in paths for found in find_writes_to_groups(path.read_text("utf-8"))]
+    assert breaches == [], "Call a method of the group, the record or Frozen, or give it one that keeps its invariant."
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "record.suspension = None",
+        "objects[1].group.state = RUNNING",
+        "group.until_search -= 1",
+        "del group.deleted[1]",
+        "group.frozen.alarms.append(alarm)",
+        "first.instance, other = pair",
+    ],
+)
+def test_the_rule_finds_a_write_to_a_group(source: str) -> None:
+    assert len(list(find_writes_to_groups(source))) == 1

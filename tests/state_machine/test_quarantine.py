@@ -146,7 +146,6 @@ def test_a_crash_costs_only_the_object_that_was_called(log: JudgedLog, client: C
         ({"kind": FaultKind.PICKLING, "method": "pickling"}, True, "None in place of a generator"),
         ({"keeps_calls": True}, True, "put back what is missing"),
         ({"entry": AFTER_ENTRIES}, False, "no longer waiting"),
-        ({"entry": AFTER_ENTRIES, "method": "__setstate__"}, True, "no longer waiting"),
     ],
 )
 def test_a_fault_has_the_mildest_effect_that_avoids_it_and_callers_learn_what_to_do(

@@ -103,7 +103,7 @@ class ArgumentDecoder:
             may_be_dropped = any(self._keyed_objects.unused_instance(object_id) is not None for object_id in involved)
             self._objects.merge_groups(record.group, other)
             if may_be_dropped:
-                record.group.until_search -= 1
+                record.group.count_towards_search(1)
         return bool(others)
 
     def _align(self, group: Group, model: Group) -> None:

@@ -60,7 +60,7 @@ class CacheSweeper:
 
     def sweep(self, group: Group, targets: Sequence[Any] = ()) -> bool:
         """Drop from the caches of a group and its code what cannot be pickled. Return whether there was any."""
-        if group.data is not None:
+        if group.unloaded is not None:
             return False
         self._object_id = group.first_id
         self._records = {identity(record.instance): record for record in group.objects.values()}

@@ -142,7 +142,7 @@ class Rebuild(Reader):
         If the group is frozen, the copy has None in place of values that cannot be pickled, as in a snapshot.
         """
         group = self.group
-        data = self._write() if group.data is None else group.data
+        data = self._write() if group.unloaded is None else group.unloaded.data
         try:
             loaded = self._load_with_old_helpers(data)
         except _NeedsDefaults:
@@ -279,7 +279,7 @@ class Rebuild(Reader):
             group.set_codes(self._codes, self._library)
             group.add_installed(package for code in group.codes for package in code.stored.installed)
         for object_id, record in self.group.objects.items():
-            record.code = self._library.codes[self._code_of[object_id].id]
+            record.set_code(self._library.codes[self._code_of[object_id].id])
         self._redirect_references(loaded.targets)
         for group in self._groups:
             group.install(*loaded)
@@ -291,13 +291,13 @@ class Rebuild(Reader):
         def in_place_of_stub(target: Any) -> Any:
             return new_targets[target.index] if type(target) is Stub and group.has(target) else target
 
-        if group.data is not None:  # The group was not loaded. If it is frozen, ``Group.install`` replaces its stubs.
+        if group.unloaded is not None:  # If it is frozen, ``Group.install`` replaces its stubs.
             if group.frozen is None:
                 self._inbound.replace(in_place_of_stub)
             return
         by_old = {identity(old): new for old, new in zip(self._old_targets, new_targets, strict=True)}
         if group.frozen is not None:
-            group.frozen = group.frozen.replaced(lambda target: by_old[identity(target)])
+            group.replace_frozen_targets(lambda target: by_old[identity(target)])
         elif by_old:
             self._inbound.replace(lambda target: by_old.get(identity(target), target))
 

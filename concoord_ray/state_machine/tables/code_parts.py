@@ -47,8 +47,6 @@ _WHOLE_BUDGET = 200_000
 _LEVELS = 3
 #: The items of a shared container get a name for each path to them, until this many have been read again.
 _MOST_REPEATED_ITEMS = 100_000
-#: A container with more items than this is a *large table*, which a copy of a state does not search again.
-_TABLE_ITEMS = 100
 #: Beyond those items, about this many values inside each variable get names.
 _INNER_VALUES = 2000
 #: After the name of a value, this names its ``__dict__``.
@@ -79,13 +77,9 @@ class Parts:
         self.cells: dict[str, CellType] = {}
         #: The bytecode of functions, also of nested ones.
         self.bytecode: dict[str, CodeType] = {}
-        #: For each cached result, and each item in one: the name of the cache's entries, and its key.
-        self.results: dict[str, tuple[str, Any]] = {}
         self._has_items = has_items
-        #: Views of all that was searched.
+        #: Views of the classes, modules and functions that were searched.
         self._containers: list[Collection[Any]] = []
-        #: The views of large tables, and of the containers in them, are moved here.
-        self._in_tables: list[Collection[Any]] = []
         self._n_repeated_items = 0
         self._seen: set[Any] = set()
         self._functions: list[tuple[str, FunctionType]] = []
@@ -125,7 +119,7 @@ class Parts:
                 yield name, value
 
     def _searched(self) -> list[Collection[Any]]:
-        """Return views of all that was searched outside of large tables, and of all that the functions refer to."""
+        """Return views of all that was searched, and of all that the functions refer to."""
         functions = self.functions
         cells = (cell for function in functions for cell in function.__closure__ or ())
         return [*self._containers, gc.get_referents(*functions, *cells, *self.cells.values())]
@@ -193,15 +187,10 @@ class Parts:
             if self._n_repeated_items > _MOST_REPEATED_ITEMS:
                 return
         is_dict = type(container) is dict
-        first = len(self._containers)
-        self._containers += (container.keys(), container.values()) if is_dict else (container,)
         for index, (key, item) in enumerate(container.items() if is_dict else enumerate(container)):
             if identity(type(item)) not in PLAIN:
                 subscript = key if identity(type(key)) in PLAIN else index
                 self._add(f"{name}[{subscript!r}]", item, levels)
-        if len(container) > _TABLE_ITEMS:
-            self._in_tables += self._containers[first:]
-            del self._containers[first:]
 
     def _add_cache(self, name: str, cache: Any) -> None:
         """Add the results of a cache. Their names have its version, so that an edited function starts without them."""
@@ -214,13 +203,9 @@ class Parts:
         self._containers.append(vars(cache).values())
         if not self._has_items:
             return
-        self._containers += dict.keys(cache.entries), dict.values(cache.entries)
         for key, result in cache.entries.items():
             if identity(type(result)) not in PLAIN:
-                n_before = len(self.values)
                 self._add(f"{name}[{key!r}]", result)
-                new_names = islice(reversed(self.values), len(self.values) - n_before)
-                self.results |= dict.fromkeys(new_names, (name, key))
 
     def _add_namespace(self, namespace: dict[str, Any]) -> str:
         """Add a dict of globals, and return the prefix for their names."""
@@ -331,10 +316,6 @@ class Exports(DeepParts):
         #: functions, and all beyond the limits above. Their names hold for one snapshot, whose code has their table.
         self.unnamed = {} if slot is None else self._find_unnamed(slot)
         self.values |= self.unnamed
-        self._outside_tables = _SeenItems.of(self._searched())
-        self._inside_tables = _SeenItems.of(self._in_tables)
-        #: A cache of the picklers, which would take a quarter of the time of a small copy to fill again.
-        self.by_name: dict[int, tuple[Any, Any]] = {}
 
     def _find_inner_values(self) -> dict[str, Any]:
         """Return all in the variables whose identity matters, such as the list ``METRICS.times``, by new names.
@@ -388,19 +369,6 @@ class Exports(DeepParts):
                 self.values[name] = value
                 if type(value) is FunctionType and goes_by_value(value):  # Its frames must find its globals again.
                     self._add_namespace(value.__globals__)
-
-    def is_current(self, *, in_tables: bool = True) -> bool:
-        """Return whether a new search would find the same.
-
-        Without ``in_tables``, large tables and inner values are not looked at.
-        """
-        if not self._outside_tables.are_still_in(self._searched()):
-            return False
-        if not in_tables:
-            return True
-        inner = self._find_inner_values()
-        is_same = inner.keys() == self._inner.keys() and all(inner[name] is self._inner[name] for name in inner)
-        return is_same and self._inside_tables.are_still_in(self._in_tables)
 
     @cached_property
     def references(self) -> dict[int, tuple[bytes, tuple[Any, ...]]]:

@@ -6,8 +6,6 @@ adds something unpicklable, the next snapshot finds that, and the object's group
 
 from __future__ import annotations
 
-import msgspec
-
 from concoord_ray.pickling.trial_pickling import by_identity, check_picklable
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Call, Construct, Create, ObjectInfo
@@ -15,7 +13,7 @@ from concoord_ray.runtime.context import UNPICKLING, CallContext
 from concoord_ray.state_machine.tables.answers import Answer, raised, run, value
 from concoord_ray.state_machine.tables.argument_decoding import ArgumentDecoder
 from concoord_ray.state_machine.tables.family_records import Blueprint
-from concoord_ray.state_machine.tables.groups import Group, Record
+from concoord_ray.state_machine.tables.groups import Group, Record, Unloaded
 from concoord_ray.state_machine.tables.keyed_objects import KeyedObjects, not_one_object
 from concoord_ray.state_machine.tables.method_calls import loop_for
 from concoord_ray.state_machine.tables.object_table import ObjectTable, refuse_unusable
@@ -40,8 +38,8 @@ class Constructors:
         return value(info_or_error)
 
     def _construct(self, object_id: int, context: CallContext, command: Create) -> ObjectInfo:
-        record = self._add(object_id, command, self._objects.library.code_for(command.class_id, command.cls))
-        record.last_caller = context.session
+        record = self._add(object_id, command, self._objects.library.code_for(command.class_id, command.cls), Group())
+        record.note_caller(context.session)
         given: list[int] = []
         context.begin_user_code(UNPICKLING)  # Only some replicas may have had to unpickle the class.
         args, kwargs = self._arguments.decode_for_write(record, Call(object_id, "__init__", "", command.args), given)
@@ -49,7 +47,7 @@ class Constructors:
         cls = record.code.cls
         others = [self._objects[other_id].instance for other_id in given]
         with loop_for(record):
-            record.instance = Blueprint(cls, args, kwargs, others) if command.is_family else cls(*args, **kwargs)
+            record.set_instance(Blueprint(cls, args, kwargs, others) if command.is_family else cls(*args, **kwargs))
         if command.idle_ttl_s is not None:
             record.instance.idle_ttl_s = command.idle_ttl_s
         check_picklable(record.instance, by_identity(others))
@@ -65,13 +63,12 @@ class Constructors:
         """
         object_id = self._objects.take_ids()
         full_name = ":".join((command.origin or command.class_name).rsplit(".", 1))
-        record = self._add(object_id, command, Code(StoredCode(command.class_id, full_name)))
-        record.group.data = ChunkedBytes()
+        group = Group(state=Unloaded(ChunkedBytes()))
+        self._add(object_id, command, Code(StoredCode(command.class_id, full_name)), group)
         return object_id
 
-    def _add(self, object_id: int, command: Create, code: Code) -> Record:
-        """Add an object to the table, without an instance, and in a group of its own."""
-        group = Group()
+    def _add(self, object_id: int, command: Create, code: Code, group: Group) -> Record:
+        """Add an object to the table, without an instance. ``group`` is new, and has no other object."""
         code = group.add_code(code, self._objects.library)
         methods, about = code.interface_of(command.methods, command.about)
         info = ObjectInfo(
@@ -141,13 +138,7 @@ class Constructors:
         if len(record.group.objects) == 1 and len(last.group.objects) == 1:
             record.group.set_codes(last.group.codes, objects.library)
         objects.merge_groups(record.group, last.group)
-        record.instance, last.instance = last.instance, record.instance
-        record.tasks, last.tasks = last.tasks, record.tasks
-        record.caches = last.caches
-        for owner in (record, last):
-            if owner.tasks is not None:
-                owner.tasks.object_id = owner.info.object_id
-        record.info = msgspec.structs.replace(record.info, given={})
+        record.take_data_of(last)
         objects.remove(last.info.object_id)
         return last.info.object_id
 
@@ -156,7 +147,7 @@ def _construct_keyed(record: Record, context: CallContext, blueprint: Blueprint)
     if record.group.has_user_code:
         context.begin_user_code()
     with loop_for(record):
-        record.instance = blueprint.construct(record.code.cls)
+        record.set_instance(blueprint.construct(record.code.cls))
     if not blueprint.is_checked:
         check_picklable(record.instance, by_identity(blueprint.shared))
         record.code.check_variables(record.instance)

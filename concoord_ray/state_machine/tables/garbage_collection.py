@@ -11,7 +11,7 @@ from collections.abc import Callable
 from concoord_ray.runtime.context import CallContext
 from concoord_ray.state_machine.tables.answers import Answer, run
 from concoord_ray.state_machine.tables.group_data import Writer
-from concoord_ray.state_machine.tables.groups import FIRST_SEARCH, Group
+from concoord_ray.state_machine.tables.groups import Group
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 
 #: Tells by an object's id whether it is permanent or has a handle.
@@ -28,13 +28,12 @@ def find_garbage(objects: ObjectTable, context: CallContext, group: Group, is_ke
     """
     if not any(map(is_kept, group.objects)):
         return list(group.objects)
-    group.until_search -= lost
+    group.count_towards_search(lost)
     if group.until_search > 0 or not group.is_running:
         return []
     unreached = find_unreached(objects, context, group, is_kept)
     garbage = sorted(set(unreached).intersection(group.unreached))
-    group.unreached = tuple(unreached)
-    group.until_search = max(FIRST_SEARCH, len(group.objects) - len(unreached))
+    group.note_search(unreached)
     return garbage
 
 

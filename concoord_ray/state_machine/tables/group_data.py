@@ -302,13 +302,10 @@ class Reader:
     def _makers(self) -> Makers:
         return {**self._table.makers(), pickled_name(supplied): self._supply}
 
-    def parts(self, code: Code, *, in_tables: bool = True) -> Exports:
-        """Return the functions and variables of a loaded ``Code``. ``in_tables`` is for ``Exports.is_current``."""
+    def parts(self, code: Code) -> Exports:
+        """Return the functions and variables of a loaded ``Code``."""
         if code not in self._parts:
-            known = code.exports if self._slot is None else None
-            if known is None or not known.is_current(in_tables=in_tables):
-                known = code.find_exports(self._slot)
-            self._parts[code] = known
+            self._parts[code] = code.find_exports(self._slot)
         return self._parts[code]
 
     def load_code(self, group: Group, code: Code) -> None:
@@ -327,7 +324,8 @@ class Reader:
             raise StorageError("its data are missing: they could not be written, or its constructor did not finish")
         self._object_id = group.first_id
         # Only the group's stored data can be from another state. Data that were just written have the present ids.
-        frozen = group.frozen if data is group.data else None
+        is_stored = group.unloaded is not None and data is group.unloaded.data
+        frozen = group.frozen if is_stored else None
         self._new_ids = {} if frozen is None else frozen.new_ids
         self._shift = None if frozen is None else frozen.shift
         mark(self._object_id, "__setstate__")
@@ -348,14 +346,15 @@ class Reader:
 
         Return the unpickled waiters, alarms, grants and primitives that sessions and deadlines refer to.
         """
-        if group.data is None:
+        unloaded = group.unloaded
+        if unloaded is None:
             return []
-        if group.gap:
-            raise StorageError(f"its snapshot is incomplete. {group.gap}")
+        if unloaded.gap:
+            raise StorageError(f"its snapshot is incomplete. {unloaded.gap}")
         for record in group.objects.values():
             if record.info.is_family:  # Its data do not refer to its class, but its keys need it.
                 self._library.load(record.code)
-        loaded = self.load(group, group.data)
+        loaded = self.load(group, unloaded.data)
         group.install(*loaded)
         # The data did not need the code that was compiled for another version of Python, so drop that code.
         if not all(code.is_runnable for code in group.codes):

@@ -6,12 +6,26 @@ Sessions and deadlines refer to waiters, alarms, primitives and grants inside a 
 A group is **frozen** when its code must not run, for example since its data cannot be loaded. Its inbound references
 then move into a ``Frozen`` record, so that neither a timeout nor the end of a session runs its code. A single object is
 **suspended** when its calls are refused while the rest of its group goes on.
+
+``Group.state`` says which of these holds, and only three methods of the group change it::
+
+    a snapshot is read                              a constructor runs
+            │                                               │
+            ▼                                               ▼
+        Unloaded ─────────────── install ──────────────▶ RUNNING
+            │                                            │     ▲
+          freeze                                      freeze  thaw
+            ▼                                            ▼     │
+    SetAside, with data ──────── install ──────────▶ SetAside, loaded
+
+This module owns ``Group``, ``Record`` and ``Frozen``. Others read their fields, and change them only by their methods.
 """
 
 from __future__ import annotations
 
+import enum
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -113,6 +127,45 @@ class Frozen(msgspec.Struct):
         """The answer to every call."""
         return Answer(self.outcome, self.payload)
 
+    def take_over(
+        self, alarms: Iterable[Any], holdings: Iterable[tuple[Scope, Any]], grants: Iterable[tuple[int, int, Any]]
+    ) -> None:
+        """Keep the references that the sessions and deadlines have given up."""
+        self.alarms += alarms
+        self.holdings += holdings
+        self.grants += grants
+
+    def add_waiter(self, waiter: Any, grants: Iterable[Any]) -> None:
+        """Keep a waiter whose call has got the ``answer``. What that call was granted is given back at the thaw."""
+        self.waiters.append(waiter)
+        self.void_grants += grants
+
+    def add_alarm(self, alarm: Alarm) -> None:
+        """Keep an alarm that must not ring before the thaw."""
+        self.alarms.append(alarm)
+
+    def add_releases(self, releases: Iterable[KeptRelease]) -> None:
+        """Keep releases for the thaw, which runs them in this order."""
+        self.releases += releases
+
+    def void_grants_of(self, session: int, seq: int) -> bool:
+        """Have the grants of a cancelled call given back at the thaw. Return whether it had any."""
+        void = [grant for holder, its_seq, grant in self.grants if (holder, its_seq) == (session, seq)]
+        self.grants = [granted for granted in self.grants if granted[:2] != (session, seq)]
+        self.void_grants += void
+        return bool(void)
+
+    def shift_clocks(self, by: Clocks) -> None:
+        """Have the times in a group from another ensemble moved to this one's clocks, when its data are loaded."""
+        self.shift = by
+
+    def renumbered(self, new_ids: dict[int, int]) -> Frozen:
+        """Return a stored record, whose targets are ``TargetKey``s, for a copy of its group with other object ids."""
+        any_id = next(iter(new_ids.values()))  # For the target of an object that the group has forgotten.
+        copy = self.replaced(lambda key: (new_ids.get(key[0], any_id), key[1]))
+        # No call of the earlier state can be cancelled in this one, so its grants are final.
+        return msgspec.structs.replace(copy, new_ids=new_ids, grants=[])
+
     def replaced(self, replace: Callable[[Any], Any]) -> Frozen:
         """Return a copy in which ``replace`` has been applied to each waiter, alarm, primitive and grant."""
         return msgspec.structs.replace(
@@ -123,6 +176,33 @@ class Frozen(msgspec.Struct):
             grants=[(session, seq, replace(target)) for session, seq, target in self.grants],
             void_grants=[replace(target) for target in self.void_grants],
         )
+
+
+class Running(enum.Enum):
+    """The state of a group that is loaded, and whose code may run."""
+
+    RUNNING = enum.auto()
+
+
+RUNNING = Running.RUNNING
+
+
+class Unloaded(NamedTuple):
+    """The state of a group whose data are still pickled."""
+
+    #: Empty if the data are missing.
+    data: ChunkedBytes
+    #: The reason why ``data`` are incomplete, because something could not be pickled. Empty if they are complete. Only
+    #: an upgrade loads incomplete data.
+    gap: str = ""
+
+
+class SetAside(NamedTuple):
+    """The state of a frozen group."""
+
+    frozen: Frozen
+    #: The state that the group would have otherwise.
+    underlying: Running | Unloaded
 
 
 class Deleted(NamedTuple):
@@ -148,12 +228,7 @@ class Group:
     codes: tuple[Code, ...] = ()
     #: The installed packages whose classes the group uses.
     installed: tuple[str, ...] = ()
-    #: The group's pickled data; None once they are loaded. Empty if the data are missing.
-    data: ChunkedBytes | None = None
-    #: The reason why ``data`` are incomplete, because something could not be pickled. Empty if they are complete. Only
-    #: an upgrade loads incomplete data.
-    gap: str = ""
-    frozen: Frozen | None = None
+    state: Running | Unloaded | SetAside = RUNNING
     #: Counts down to the next search for objects that nothing refers to.
     until_search: int = FIRST_SEARCH
     #: The ids of the objects that the last search found unreachable.
@@ -175,7 +250,18 @@ class Group:
     @property
     def is_running(self) -> bool:
         """Whether the group is loaded, and not frozen."""
-        return self.frozen is None and self.data is None
+        return self.state is RUNNING
+
+    @property
+    def frozen(self) -> Frozen | None:
+        """What the group keeps while it is frozen. None at other times."""
+        return self.state.frozen if type(self.state) is SetAside else None
+
+    @property
+    def unloaded(self) -> Unloaded | None:
+        """The pickled data of the group, whether it is frozen or not. None once they are loaded."""
+        state = self.state.underlying if type(self.state) is SetAside else self.state
+        return state if type(state) is Unloaded else None
 
     def has(self, target: Any) -> bool:
         """Return whether a waiter, alarm, grant or primitive belongs to this group."""
@@ -190,6 +276,56 @@ class Group:
             if code not in of_objects:
                 full_names += code.names or [code.stored.full_name]
         return full_names
+
+    # The members.
+
+    def add(self, record: Record, wall_ns: int) -> None:
+        """Add an object that is created now. Its record must name this group."""
+        record.created_ns = wall_ns
+        self.objects[record.info.object_id] = record
+
+    def add_stored(self, member: Record | Deleted) -> None:
+        """Add an object from a snapshot."""
+        if isinstance(member, Deleted):
+            self.deleted[member.info.object_id] = member
+        else:
+            self.objects[member.info.object_id] = member
+
+    def remove(self, object_id: int) -> None:
+        """Turn an object into a deleted one. The others may still refer to its instance, or to its primitives."""
+        record = self.objects.pop(object_id)
+        if self.objects:
+            self.deleted[object_id] = Deleted.of(record.info, record.instance)
+
+    def forget_deleted(self, object_id: int) -> None:
+        """Drop a deleted object to which nothing refers any more."""
+        del self.deleted[object_id]
+
+    def absorb(self, other: Group, library: Library) -> None:
+        """Take over the objects and the code of another group, which must not be used afterwards."""
+        self.set_codes((*self.codes, *other.codes), library)
+        self.add_installed(other.installed)
+        for record in other.objects.values():
+            record.group = self
+        self.objects.update(other.objects)
+        self.deleted.update(other.deleted)
+
+    def count_towards_search(self, n_lost: int) -> None:
+        """Bring the next search for unreachable objects nearer, since so many were deleted or lost their handles."""
+        self.until_search -= n_lost
+
+    def note_search(self, unreached: Collection[int]) -> None:
+        """Record the result of a search. It costs as much as a snapshot, so the next waits for the group to double."""
+        self.unreached = tuple(unreached)
+        self.until_search = max(FIRST_SEARCH, len(self.objects) - len(unreached))
+
+    # The code.
+
+    def move_to(self, library: Library) -> None:
+        """Let a group from another state machine use this library's ``Code`` of each id."""
+        self.codes = tuple(map(library.adopt, self.codes))
+        for record in self.objects.values():
+            record.code = library.codes[record.code.id]
 
     def set_codes(self, codes: Iterable[Code], library: Library) -> None:
         """Replace the group's codes. The new ones are retained first, so that the library keeps those that stay."""
@@ -218,6 +354,33 @@ class Group:
         self.installed = tuple(dict.fromkeys((*self.installed, *packages)))
         self._note_classes()
 
+    # The state.
+
+    def freeze(self, answer: Answer) -> Frozen:
+        """Stop the group's code, and give every call this answer. A frozen group only gets the new answer.
+
+        The caller must move the inbound references into the result.
+        """
+        if isinstance(self.state, SetAside):
+            self.state.frozen.outcome = answer.outcome
+            self.state.frozen.payload = answer.payload
+        else:
+            self.state = SetAside(Frozen(answer.outcome, answer.payload), self.state)
+        return self.state.frozen
+
+    def thaw(self) -> Frozen:
+        """Let a frozen group run again, which must be loaded. The caller must put back the result's references."""
+        state = self.state
+        assert type(state) is SetAside
+        assert state.underlying is RUNNING
+        self.state = RUNNING
+        return state.frozen
+
+    def replace_frozen_targets(self, replace: Callable[[Any], Any]) -> None:
+        """If the group is frozen, apply ``replace`` to each target that it keeps."""
+        if type(self.state) is SetAside:
+            self.state = SetAside(self.state.frozen.replaced(replace), self.state.underlying)
+
     def install(
         self,
         instances: dict[int, Any],
@@ -235,10 +398,9 @@ class Group:
             record.info = msgspec.structs.replace(record.info, methods=methods, about=about)
         for object_id, deleted in self.deleted.items():
             self.deleted[object_id] = Deleted.of(deleted.info, instances.get(object_id))
-        if self.frozen is not None and self.data is not None:
-            self.frozen = self.frozen.replaced(lambda stub: targets[stub.index])
-        self.data = None
-        self.gap = ""
+        if self.unloaded is not None:
+            self.replace_frozen_targets(lambda stub: targets[stub.index])
+        self.state = RUNNING if self.frozen is None else SetAside(self.frozen, RUNNING)
 
 
 @dataclass(slots=True, eq=False)
@@ -271,6 +433,83 @@ class Record:
     def is_usable(self) -> bool:
         """Whether the object is loaded, and neither frozen nor suspended."""
         return self.suspension is None and self.group.is_running
+
+    def set_instance(self, instance: Any) -> None:
+        """Keep what the constructor has made."""
+        self.instance = instance
+
+    def take_data_of(self, other: Record) -> None:
+        """Become the object that a constructor has just made. ``other`` gets the old data, to be deleted with them."""
+        self.instance, other.instance = other.instance, self.instance
+        self.tasks, other.tasks = other.tasks, self.tasks
+        self.caches = other.caches
+        for owner in (self, other):
+            if owner.tasks is not None:
+                owner.tasks.object_id = owner.info.object_id
+        self.info = msgspec.structs.replace(self.info, given={})  # The first constructor's arguments hold no more.
+
+    def own_tasks(self) -> coroutines.Tasks:
+        """Return ``tasks``, and create them at their first use."""
+        if self.tasks is None:
+            self.tasks = coroutines.Tasks(self.info.object_id)
+        return self.tasks
+
+    def own_caches(self) -> dict[Any, Any]:
+        """Return ``caches``, and create them at their first use."""
+        self.caches = self.caches or {}
+        return self.caches
+
+    def note_caller(self, session: int) -> None:
+        """Record who gets the output of the object's timers from now on."""
+        self.last_caller = session
+
+    def note_timer_failure(self, at_s: float, traceback: str) -> None:
+        """Count an exception that no caller has got, and keep the last."""
+        n_earlier = 0 if self.timer_failure is None else self.timer_failure.count
+        self.timer_failure = TimerFailure(n_earlier + 1, at_s, traceback)
+
+    def suspend(self, answer: Answer, *, runs_releases: bool) -> None:
+        """Give the object's calls this answer, while the rest of its group goes on."""
+        self.suspension = Suspension(answer.outcome, answer.payload, runs_releases)
+
+    def end_suspension(self) -> None:
+        """Let the object's calls run again."""
+        self.suspension = None
+
+    def link_shards(self, shards: tuple[tuple[str, int], ...]) -> None:
+        """Record where the shards of a family are."""
+        self.info = msgspec.structs.replace(self.info, shards=shards)
+
+    def set_blueprint(self, blueprint: Any, given: dict[str, str]) -> None:
+        """Give a family other arguments for its new keys. ``given`` has their texts."""
+        self.instance = blueprint
+        self.info = msgspec.structs.replace(self.info, given=given)
+
+    def close(self) -> None:
+        """Mark a family that has only kept its name, while it is being deleted from all its ensembles."""
+        self.info = msgspec.structs.replace(self.info, is_closed=True)
+
+    def join_family(self, family_id: int, key_text: str) -> None:
+        """Become the object of a key."""
+        self.info = msgspec.structs.replace(self.info, family=family_id, key_text=key_text)
+
+    def set_code(self, code: Code) -> None:
+        """Use another ``Code``, which the group must have."""
+        self.code = code
+
+    def note_upgrade(self, info: ObjectInfo, migrations: tuple[bytes, ...] | None, sent_ids: Iterable[bytes]) -> None:
+        """Record an upgrade, before ``set_code``. ``sent_ids`` are the other versions that it has brought."""
+        self._add_past_classes([(self.info.about.class_id, self.code.stored.full_name)])
+        self.count_as_past(sent_ids)
+        self.info = info
+        self.migrations = migrations
+
+    def count_as_past(self, class_ids: Iterable[bytes]) -> None:
+        """Record versions to which a later upgrade must not go back."""
+        self._add_past_classes((class_id, "") for class_id in class_ids)
+
+    def _add_past_classes(self, classes: Iterable[tuple[bytes, str]]) -> None:
+        self.past_classes = tuple(dict.fromkeys((*self.past_classes, *classes)))
 
     def may_be_of_class(self, origin: str) -> bool:
         """Return whether the class ``origin``, as "module.Class", may be a version of a class that the object has had.

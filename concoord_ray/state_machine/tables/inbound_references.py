@@ -62,8 +62,7 @@ class InboundReferences(NamedTuple):
 
         ``belongs`` selects the group's targets. The group's parked calls must have been answered already.
         """
-        frozen.alarms += self.timers.remove(belongs)
-        self.sessions.set_aside(belongs, frozen)
+        frozen.take_over(self.timers.remove(belongs), *self.sessions.set_aside(belongs))
 
     def put_back(self, frozen: Frozen) -> list[tuple[Scope, Primitive]]:
         """Undo ``set_aside``. Return (scope, primitive) for each holder that has ended in the meantime."""

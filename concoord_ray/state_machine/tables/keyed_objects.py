@@ -13,11 +13,12 @@ import msgspec
 
 from concoord_ray.pickling.constructor_arguments import argument_texts, with_default_texts
 from concoord_ray.pickling.trial_pickling import by_identity, check_picklable
+from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, IDLE_TTL, FamilyKey, keyed_name, text_of_key
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.state_machine.tables.family_records import Blueprint
-from concoord_ray.state_machine.tables.groups import Group, Record
+from concoord_ray.state_machine.tables.groups import RUNNING, Group, Record, Running, Unloaded
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 
 #: The methods of a family itself, with their flags. All other methods are for the objects of its keys.
@@ -69,8 +70,7 @@ class KeyedObjects:
     def add(self, object_id: int, family: Record, key_text: str, group: Group | None = None) -> Record:
         """Add the object for a key, without an instance. It joins ``group``, or gets a group of its own."""
         if group is None:
-            codes = tuple(map(self._objects.library.retain, family.group.codes))
-            group = Group(codes=codes, installed=family.group.installed)
+            group = self._new_group(family, RUNNING)
         name = keyed_name(family.info.name, key_text)
         info = msgspec.structs.replace(
             family.info, object_id=object_id, name=name, key_text=key_text, ensembles=(), shards=()
@@ -78,6 +78,14 @@ class KeyedObjects:
         record = Record(info, family.code, group, past_classes=family.past_classes)
         self._objects.add(record)
         return record
+
+    def reserve(self, object_id: int, family: Record, key_text: str) -> None:
+        """Add the object for a key with its data missing. The caller must then freeze the object's group."""
+        self.add(object_id, family, key_text, self._new_group(family, Unloaded(ChunkedBytes())))
+
+    def _new_group(self, family: Record, state: Running | Unloaded) -> Group:
+        codes = tuple(map(self._objects.library.retain, family.group.codes))
+        return Group(codes=codes, installed=family.group.installed, state=state)
 
     def key_text(self, object_id: int, receivers: Iterable[Any], argument_ids: Iterable[int]) -> str:
         """Return the key text of the first replicated object among ``receivers``, or else that of ``object_id``.
@@ -126,8 +134,7 @@ class KeyedObjects:
             texts[IDLE_TTL] = family.info.given[IDLE_TTL]
         members = self.with_members(family.info.object_id)
         blueprint.replace(family.instance, [member.info.key_text for member in members if member is not family])
-        family.instance = blueprint
-        family.info = msgspec.structs.replace(family.info, given=texts)
+        family.set_blueprint(blueprint, texts)
 
     def forget_blueprint(self, object_id: int) -> None:
         """Let the object for a key count as one of its family's present blueprint."""

@@ -21,7 +21,7 @@ from concoord_ray.runtime.methods import run_to_completion, with_command
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.state_machine.tables.answers import Answer, run, value
 from concoord_ray.state_machine.tables.argument_decoding import ArgumentDecoder
-from concoord_ray.state_machine.tables.groups import Record
+from concoord_ray.state_machine.tables.groups import RUNNING, Record
 from concoord_ray.state_machine.tables.keyed_objects import KeyedObjects
 from concoord_ray.state_machine.tables.object_table import ObjectTable, refuse_unusable
 
@@ -68,10 +68,10 @@ class MethodCaller:
     def call(self, context: CallContext, command: Call) -> Any:
         """Call a method and return its result, not yet encoded; or an ``Answer`` if it raised or was refused."""
         record = self._objects.by_id.get(command.object_id)
-        if record is None or record.instance is None or record.group.frozen is not None:
+        if record is None or record.instance is None or record.group.state is not RUNNING:
             return refuse_unusable(command.object_id, record)
         context.method = command.method
-        record.last_caller = context.session
+        record.note_caller(context.session)
         if record.suspension is not None:
             may_run = record.suspension.runs_releases and self._objects.gives_back(command)
             if not may_run:

@@ -22,7 +22,7 @@ from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
 from concoord_ray.protocol.family_keys import CONFIGURE
 from concoord_ray.runtime.context import CallContext, Effects, entered
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, refuse
-from concoord_ray.state_machine.tables.groups import Deleted, Group, Record
+from concoord_ray.state_machine.tables.groups import Group, Record
 from concoord_ray.state_machine.tables.inbound_references import InboundReferences
 from concoord_ray.state_machine.tables.user_code import Library
 
@@ -158,8 +158,7 @@ class ObjectTable:
     def add(self, record: Record) -> None:
         """Add a new object to the table, and to the group that its record names."""
         info = record.info
-        record.created_ns = self.effects.wall_ns
-        record.group.objects[info.object_id] = record
+        record.group.add(record, self.effects.wall_ns)
         self.by_id[info.object_id] = record
         insort(self._ids, info.object_id)
         if info.name is not None:
@@ -178,12 +177,10 @@ class ObjectTable:
         if len(self._ids) > 2 * len(self.by_id) + _SPARE_IDS:
             self._compact()
         group = record.group
-        del group.objects[object_id]
+        group.remove(object_id)
         if not group.objects:
             self._dissolve(group)
             return True
-        # The other objects of the group may still refer to the instance, or to its primitives.
-        group.deleted[object_id] = Deleted.of(record.info, record.instance)
         self._group_of_deleted[object_id] = group
         if record.tasks is not None and group.is_running:
             with entered(CallContext(self.effects, 0, 0, "", object_id)):
@@ -198,8 +195,7 @@ class ObjectTable:
 
     def forget_deleted(self, object_id: int) -> None:
         """Drop a deleted object from its former group, in which nothing refers to it any more."""
-        group = self._group_of_deleted.pop(object_id)
-        del group.deleted[object_id]
+        self._group_of_deleted.pop(object_id).forget_deleted(object_id)
 
     # Groups.
 
@@ -226,13 +222,8 @@ class ObjectTable:
             return
         if len(group.objects) + len(group.deleted) < len(joining.objects) + len(joining.deleted):
             group, joining = joining, group
-        group.set_codes((*group.codes, *joining.codes), self.library)
-        group.add_installed(joining.installed)
+        group.absorb(joining, self.library)
         self._dissolve(joining)
-        for record in joining.objects.values():
-            record.group = group
-        group.objects.update(joining.objects)
-        group.deleted.update(joining.deleted)
         self._group_of_deleted.update(dict.fromkeys(joining.deleted, group))
 
     def replace_group(self, new: Group) -> None:
@@ -240,17 +231,17 @@ class ObjectTable:
 
         Objects that this table has already deleted stay deleted.
         """
-        new.codes = tuple(map(self.library.adopt, new.codes))
+        new.move_to(self.library)
         for object_id in list(new.objects):
             if object_id not in self.by_id:
-                new.deleted[object_id] = Deleted.of(new.objects.pop(object_id).info)
+                new.remove(object_id)
         for old in dict.fromkeys(self.by_id[object_id].group for object_id in new.objects):
             self._dissolve(old)
         self._insert(new)
 
     def add_group(self, new: Group) -> None:
         """Add a group from another state machine. Its ids must start at ``next_id``, and its names must be unused."""
-        new.codes = tuple(map(self.library.adopt, new.codes))
+        new.move_to(self.library)
         for object_id, record in new.objects.items():
             if record.info.name:
                 self._id_by_name[record.info.name] = object_id
@@ -259,9 +250,7 @@ class ObjectTable:
         self._insert(new)
 
     def _insert(self, new: Group) -> None:
-        """Enter the records of a group from another table, and let them use this table's ``Code`` of the same id."""
-        for record in new.objects.values():
-            record.code = self.library.codes[record.code.id]
+        """Enter the records of a group from another table."""
         self.by_id.update(new.objects)
         self._group_of_deleted.update(dict.fromkeys(new.deleted, new))
 

@@ -362,19 +362,22 @@ class SessionTable(dict[int, Session]):
                 if answer.grants:
                     session.answers[seq] = answer._replace(grants=tuple(map(replace, answer.grants)))
 
-    def set_aside(self, belongs: Callable[[Any], bool], frozen: Frozen) -> None:
-        """Move the held primitives and the answers' grants that ``belongs`` selects into ``frozen``."""
+    def set_aside(self, belongs: Callable[[Any], bool]) -> tuple[list[tuple[Scope, Any]], list[tuple[int, int, Any]]]:
+        """Remove the held primitives and the answers' grants that ``belongs`` selects. Return them for a ``Frozen``."""
+        holdings = []
+        grants: list[tuple[int, int, Any]] = []
         for session in self.values():
             for scope, held in list(session.holdings.items()):
                 for primitive in list(filter(belongs, held)):
-                    frozen.holdings.append((scope, primitive))
+                    holdings.append((scope, primitive))
                     del held[primitive]
                 if not held:
                     del session.holdings[scope]
             for seq, answer in session.answers.items():
                 if answer.grants and belongs(answer.grants[0]):  # A call reaches only one group.
-                    frozen.grants += ((session.id, seq, grant) for grant in answer.grants)
+                    grants += ((session.id, seq, grant) for grant in answer.grants)
                     session.answers[seq] = answer._replace(grants=())
+        return holdings, grants
 
     def put_back(self, frozen: Frozen) -> list[tuple[Scope, Primitive]]:
         """Undo ``set_aside``, except for the holders that have ended. Return those."""

@@ -181,7 +181,7 @@ def _batches(records: Iterable[Record], key: Callable[[Record], object]) -> list
 def _batch_key(record: Record) -> object:
     """Return a value that is equal for groups which one pickle can copy. That is much faster than one for each."""
     group = record.group
-    return group.codes if group.data is None and group.frozen is None else group
+    return group.codes if group.is_running else group
 
 
 def _is_recompiled(record: Record, command: Upgrade) -> bool:
@@ -275,14 +275,12 @@ def _migrate_object(copy: _Migrating, record: Record, command: Upgrade) -> bool:
 def _describe_anew(record: Record, command: Upgrade, code: Code) -> None:
     """Give an object the ``info``, ``past_classes`` and ``migrations`` that it has after an upgrade to ``code``."""
     version = next_version(record, command)
-    record.migrations = _migrations_after(record, command)
-    past_classes = [(record.info.about.class_id, record.code.stored.full_name)]
-    past_classes += ((sent_id, "") for sent_id in (*command.classes, command.upgrade_id) if sent_id)
-    record.past_classes = tuple(dict.fromkeys((*record.past_classes, *past_classes)))
     methods, about = code.interface_of(command.methods, command.about)
-    record.info = msgspec.structs.replace(
+    info = msgspec.structs.replace(
         record.info, class_name=command.class_name, methods=methods, about=about, version=version
     )
+    sent_ids = filter(None, (*command.classes, command.upgrade_id))
+    record.note_upgrade(info, _migrations_after(record, command), sent_ids)
 
 
 def _migrations_after(record: Record, command: Upgrade) -> tuple[bytes, ...] | None:

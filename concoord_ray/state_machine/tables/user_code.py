@@ -116,8 +116,6 @@ class Code:
         self.names: dict[str, Any] = {}
         #: The last argument of ``interface_of``, and its result.
         self.interface: tuple[_Interface, _Interface] | None = None
-        #: The exports that the last copy of a state has found. The next can use them if no variable has changed.
-        self.exports: Exports | None = None
         #: While a snapshot is loaded: those of its ``Exports.unnamed`` to which data refer.
         self.unnamed: dict[str, Any] = {}
         self._variables: CodeVariables | None = None
@@ -213,7 +211,7 @@ class Code:
     def set(self, cls: type, classes: Iterable[Any]) -> None:
         """Store the unpickled main class ``cls``, and all ``classes`` that were sent by value with it."""
         self.cls = cls
-        self.exports = self._variables = None
+        self._variables = None
         self.classes = {version_of(sent).id: sent for sent in classes}
         self.names = {version_of(sent).full_name: sent for sent in reversed(self.classes.values())}
         self.names.pop("", None)
