@@ -117,7 +117,8 @@ def test_snapshots_are_read(path: Path) -> None:
     holder, ids = resumed(path)
     if path not in OF_THIS_RELEASE:  # There ``Jobs`` has a guard, for which a call waits.
         assert [refused(each) for each in holder.send(calling(ids["jobs"], "check"))] == ["Quarantined"] * 2
-        holder.upgrade(ids["jobs"], app.Jobs)
+        # The new code would count from 0 again.
+        holder.upgrade(ids["jobs"], app.Jobs, lambda jobs: setattr(type(jobs), "added", 1))
     holder.call(ids["jobs"], "add", app.Key(2), app.State.DONE)
     holder.call(ids["keys"], "set", app.Key(2), app.State.RUN)
     assert holder.call(ids["jobs"], "check") == [[1, 2], 2, True, True, 9]

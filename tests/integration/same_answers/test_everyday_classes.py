@@ -48,10 +48,12 @@ def compare(
     def upgrade(release: str) -> None:
         module = load(release)
         for name in names:
-            assert (
-                concoord.upgrade(name, concoord.replicated(getattr(module, name)), ensemble=ensemble).release()
-                == release
-            )
+            new = concoord.replicated(getattr(module, name))
+            if name == "Ids":  # Its numbers would start anew, so it keeps its first release.
+                with pytest.raises(concoord.UpgradeRefused):
+                    concoord.upgrade(name, new, ensemble=ensemble)
+            else:
+                assert concoord.upgrade(name, new, ensemble=ensemble).release() == release
 
     steps: list[Any]
     steps = [list, *events, partial(upgrade, "second"), events[0], partial(upgrade, "third"), list]
