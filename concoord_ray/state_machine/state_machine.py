@@ -592,6 +592,9 @@ class StateMachine:
             command = replace(command, object_id=state.keyed_objects.target_of(command))
         effects: ReadOnlyEffects
         if type(command) is Call and state.objects.is_readonly(command.object_id, command.method):
+            if state.differing and state.differing.owes_warning(command.object_id, entry.session):
+                # The client then sends it through the log, which alone can record that this caller was warned.
+                return as_reply(entry, refuse(ProtocolViolation("Only the log warns of an object that differs.")))
             if self._stamped_slot < since_slot and state.methods.needs_time(command):
                 return None
             effects = ReadEffects(self.effects, is_in_log=False)

@@ -85,7 +85,10 @@ class Upgrades:
         # A replay of kept calls replaces records and groups, so they are looked up again by id.
         upgraded_ids = [record.info.object_id for record in outdated]
         self._state.given_up_checks.forget(upgraded_ids, self._state.next_slot)
-        if outdated and not command.by_state:
+        # A class keeps its version when it only loses ``replicate="state"``, so that upgrade changes no object.
+        is_present = command.about.class_id == records[0].info.about.class_id
+        ends_presumption = is_present and self._state.differing.is_presumed(command.object_id)
+        if (outdated or ends_presumption) and not command.by_state:
             self._state.checks.note_upgrade(command.object_id, self._state.next_slot, self._effects.outbox.applied)
         for record in records[:_COMPARED_KEYS]:
             self._notes.note_run(record.info.object_id, "migrate")

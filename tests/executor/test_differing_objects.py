@@ -183,6 +183,31 @@ def test_each_caller_is_warned_once_also_of_the_other_keys_of_a_family(here: Mem
         assert re.search(r"Warning: .* called 'all' differs between the replicas in self\.pids", line)
 
 
+def test_a_caller_that_only_reads_is_warned_once(here: Members) -> None:
+    pids = create(here, name="reading")
+    call(here, pids, "store")
+    followers_object(here, pids)
+    with caller(here) as (client, lines):
+        for _ in range(2):
+            assert len(client.call(calling(pids, "read"), readonly=True)) == 1
+    (line,) = lines
+    assert "called 'reading' differs between the replicas" in line
+
+
+def test_an_upgrade_that_only_drops_replication_by_state_ends_the_warning(here: Members) -> None:
+    pids = here.client.call(replace(creation(Pids, name="declared"), by_state=True)).object_id
+    here.client.call(replace(upgrading(pids, Pids), by_state=True))
+    assert "was replicated by state" in warning_on(here, "declared")
+    here.client.call(upgrading(pids, Pids))
+    assert warning_on(here, "declared") == ""
+
+    followers_object(here, pids)
+    call(here, pids, "store")
+    followers_object(here, pids)
+    here.client.call(upgrading(pids, Pids))  # As each start of a program may do. It has removed no cause.
+    assert "in self.pids" in warning_on(here, "declared")
+
+
 def test_an_object_among_the_arguments_is_repaired(here: Members) -> None:
     pids, other = create(here), here.create(Map).object_id
     call(here, pids, "store_in", Handle(other, here.ensemble))

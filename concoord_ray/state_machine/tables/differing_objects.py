@@ -95,12 +95,20 @@ class DifferingObjects(dict[int, Difference]):
         if self._objects.info(object_id) is not None:
             self.setdefault(self._objects.family_or_own(object_id), Difference(is_presumed=True))
 
+    def is_presumed(self, object_id: int) -> bool:
+        """Return whether an object or a family is reported only because release 0.6.0 has replicated it by state."""
+        return object_id in self and self[object_id].is_presumed
+
+    def owes_warning(self, object_id: int, session: int) -> bool:
+        """Return whether an object is reported, and a session has not been warned of that."""
+        difference = self.find(object_id)
+        return difference is not None and session not in difference.warned
+
     def take_warning(self, object_id: int, session: int) -> str:
         """Return the warning for a caller of an object. It is empty if there is none, or the session has had it."""
-        difference = self.find(object_id)
-        if difference is None or session in difference.warned:
+        if not self.owes_warning(object_id, session):
             return ""
-        difference.warned.add(session)
+        self[self._objects.family_or_own(object_id)].warned.add(session)
         return self.explain(object_id)
 
     def forget_ended(self, open_sessions: Container[int]) -> None:
