@@ -1,4 +1,4 @@
-"""Fetch a snapshot from one of the replicas that are alive, for a backup or a recovery."""
+"""Fetch a snapshot from one of the replicas that are alive, for a backup, a recovery or a restart."""
 
 from __future__ import annotations
 

@@ -33,6 +33,7 @@ from msgspec.structs import asdict, replace
 from concoord_ray.api.ensemble import Ensemble
 from concoord_ray.api.health import await_answer
 from concoord_ray.api.names import or_default
+from concoord_ray.api.replica_snapshots import snapshot_of_any
 from concoord_ray.archive import ownership
 from concoord_ray.archive.manifest import Successor
 from concoord_ray.archive.ownership import Begin, OwnershipState, Release, Secret
@@ -262,10 +263,7 @@ def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
     replicas = _describe(old, _running_with_role(old, Role.REPLICA))
     if not replicas:
         raise QuorumLost("No replica answers.")
-    # A follower is preferred, since a snapshot would delay the leader's calls.
-    index = max(replicas, key=lambda report: (not report.is_leader, report.applied_slot)).member.index
-    slot = max(report.applied_slot for report in replicas)
-    saved = SavedState.of(member_requests.snapshot_of(old, index, slot, _left_s(until_s)))
+    saved = _recent_state(old, replicas, until_s)
     check_kept_calls(saved, f"the ensemble {old.name!r}")
     check_no_guards(saved)
     quarantined_before = {quarantine.object_id for quarantine in open_snapshot(saved).quarantined}
@@ -279,6 +277,16 @@ def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
             f"The new members cannot load {len(failed)} of its objects. With them, {failed[0]} Give them what they "
             f"lack in runtime_env=, or delete those objects."
         )
+
+
+def _recent_state(plan: Plan, replicas: list[MemberReport], until_s: float) -> SavedState:
+    """Return the state of one of these replicas, with all that any of them has applied."""
+    # A follower is preferred, since a snapshot would delay the leader's calls. But one that differs refuses.
+    prefers_leader = any(report.divergences for report in replicas)
+    in_order = sorted(replicas, key=lambda report: (report.is_leader != prefers_leader, -report.applied_slot))
+    slot = max(report.applied_slot for report in replicas)
+    _, snapshot = snapshot_of_any(plan, [(report.member.index, slot) for report in in_order], until_s)
+    return SavedState.of(snapshot)
 
 
 def _hand_over_archive(old: Plan, plan: Plan, successor: Successor, until_s: float) -> None:

@@ -9,10 +9,11 @@ from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray.api import restart_members
-from concoord_ray.cluster import gcs, members, named_actors
+from concoord_ray.cluster import gcs, member_requests, members, named_actors
 from concoord_ray.cluster.gcs import Phase, Run
 from concoord_ray.cluster.run_plan import Plan
-from tests.api.lifecycle.conftest import Cluster, holder
+from concoord_ray.paxos.messages import Role
+from tests.api.lifecycle.conftest import Cluster, holder, state
 
 
 @pytest.fixture
@@ -56,6 +57,22 @@ def test_a_shutdown_ends_a_restart(cluster: Cluster, runs: tuple[Plan, Plan]) ->
     assert gcs.plan_names() == ["here"]
     concoord.shutdown("here")
     assert (cluster.running, gcs.find_beside("here")) == (set(), None)
+
+
+def test_the_state_for_the_trial_comes_from_the_leader_if_the_followers_differ(
+    runs: tuple[Plan, Plan], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, _ = runs
+
+    def snapshot_of(plan: Plan, index: int, applied_slot: int, _timeout_s: float) -> bytes:
+        if index != 1:
+            raise concoord.ConcoordError("an object differs between the replicas, and the leader's state counts")
+        return state(plan.ensemble, applied_slot)
+
+    monkeypatch.setattr(member_requests, "snapshot_of", snapshot_of)
+    reports = restart_members._describe(old, [(Role.REPLICA, index) for index in range(3)])
+    replicas = [replace(report, is_leader=report.member.index == 1, applied_slot=7) for report in reports]
+    assert restart_members._recent_state(old, replicas, math.inf).next_slot == 7
 
 
 def test_only_the_named_settings_change(runs: tuple[Plan, Plan]) -> None:
