@@ -37,6 +37,8 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
     #: their states last agreed; and the first difference of its state.
     other_replies: dict[int, FaultRecord]
     other_states: dict[int, FaultRecord]
+    #: By the id of an object or a family: the slot of the last upgrade that has ended its report.
+    upgrade_slots: dict[int, int]
     #: The objects and families whose report an upgrade has ended. Until this replica has the leader's snapshot, their
     #: differences may be those of the old class, and must not be reported again. So no snapshot has this field.
     _upgraded: set[int] = set()
@@ -73,7 +75,7 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
             (object_id,) = fault.objects
             if self.given_up_checks.covers(object_id):  # The leader may still have digested the result.
                 continue
-            if self._is_tolerated(object_id):
+            if self._is_tolerated(fault):
                 self._ask_for_repair(fault, applied)
                 continue
             self.other_replies.setdefault(object_id, fault)
@@ -103,14 +105,20 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
         if self.objects.find_usable(object_id) is None or self.given_up_checks.covers(object_id):
             return
         fault = FaultRecord((object_id,), attribute, "differs from the leader's", slot=slot, kind=FaultKind.STATE)
-        if self._is_tolerated(object_id):
+        if self._is_tolerated(fault):
             self._ask_for_repair(fault, applied)
         else:
             self.other_states.setdefault(object_id, fault)
 
-    def _is_tolerated(self, object_id: int) -> bool:
-        """Return whether a difference of an object only needs the leader's snapshot, and is no fault."""
-        return self.differing.find(object_id) is not None or self.objects.family_or_own(object_id) in self._upgraded
+    def _is_tolerated(self, fault: FaultRecord) -> bool:
+        """Return whether a difference of an object only needs the leader's snapshot, and no report."""
+        (object_id,) = fault.objects
+        awaits_last_repair = self.objects.family_or_own(object_id) in self._upgraded
+        return self.differing.find(object_id) is not None or awaits_last_repair or self._is_before_upgrade(fault)
+
+    def _is_before_upgrade(self, fault: FaultRecord) -> bool:
+        """Return whether a difference is that of a class whose report an upgrade has ended since."""
+        return fault.slot < self.upgrade_slots.get(self.objects.family_or_own(fault.objects[0]), 0)
 
     def _ask_for_repair(self, fault: FaultRecord, applied: Applied, *, is_first: bool = False) -> None:
         difference = self.differing.find(fault.objects[0])
@@ -132,14 +140,16 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
 
     def apply_reports(self, reports: Iterable[FaultRecord], applied: Applied) -> None:
         """Apply ``Batch.differences``. This replica's faults of those objects end, and it asks for a repair instead."""
-        self.differing.report(reports)
+        # Each follower sends its own report, so that of one which lags may come after the upgrade.
+        self.differing.report(report for report in reports if not self._is_before_upgrade(report))
         for faults in (self.other_states, self.other_replies):
-            for object_id in list(filter(self._is_tolerated, faults)):
-                self._ask_for_repair(faults.pop(object_id), applied, is_first=True)
+            for fault in list(filter(self._is_tolerated, faults.values())):
+                self._ask_for_repair(faults.pop(fault.objects[0]), applied, is_first=True)
 
     def note_upgrade(self, object_id: int, slot: int, applied: Applied) -> None:
         """End the report of an object or a family, whose new class may be deterministic, and ask for a last repair."""
         if self.differing.forget(object_id):
+            self.upgrade_slots[object_id] = slot
             self._upgraded.add(object_id)
             applied.events.append(ObjectDiffered(slot, is_first=True))
 
@@ -149,7 +159,10 @@ class DivergenceChecks(msgspec.Struct, kw_only=True):
         self.other_states.pop(object_id, None)
 
     def forget_deleted(self) -> None:
-        """Forget the replies of objects that are gone."""
+        """Forget the replies and upgrades of objects that are gone."""
         self.other_replies = {
             object_id: fault for object_id, fault in self.other_replies.items() if self.objects.info(object_id)
+        }
+        self.upgrade_slots = {
+            object_id: slot for object_id, slot in self.upgrade_slots.items() if self.objects.info(object_id)
         }

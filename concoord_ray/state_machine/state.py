@@ -82,6 +82,7 @@ class StoredState(msgspec.Struct, kw_only=True):
     unchecked: dict[int, OwnDigests] = {}
     other_replies: dict[int, FaultRecord] = {}
     other_states: dict[int, FaultRecord] = {}
+    upgrade_slots: dict[int, int] = {}
     given_up_checks: dict[int, FaultRecord] = {}
     differing: dict[int, Difference] = {}
     #: Only release 0.6.0 has written these two: how it has replicated each object that differed, and which of those

@@ -19,7 +19,7 @@ from concoord_ray.runtime.methods import readonly
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.threadingobject import DQueue
 from tests.pickling.releases import Load
-from tests.state_machine.log import SECOND_NS, Client, Log, calling, describe, result
+from tests.state_machine.log import SECOND_NS, Client, Log, calling, describe, result, upgrading
 from tests.state_machine.test_quarantine import Worker
 
 
@@ -279,3 +279,26 @@ def test_variables_are_compared_but_not_what_reads_and_the_order_of_calls_leave_
     differed = follower.take_applied().events_of(RestDiffered)
     assert [variable.partition(":")[2] for event in differed for variable in event.variables] == [name] * bool(name)
     assert bool(differed) is bool(name)
+
+
+def test_a_report_that_comes_again_after_the_upgrade_does_not_blame_the_new_class() -> None:
+    log = Log()
+    client = log.open()
+    model = client.create(Model)
+    machine = log.machines[0]
+
+    def is_reported_after(batch: Batch) -> bool:
+        machine.apply_batch(machine.next_slot, batch)
+        return model in machine.state.differing
+
+    def report_of_last_slot() -> Batch:
+        fault = FaultRecord((model,), "self.address", "differs", slot=machine.next_slot - 1, kind=FaultKind.STATE)
+        return Batch(0, 0, (), differences=(fault,))
+
+    first_report = report_of_last_slot()
+    assert is_reported_after(first_report)
+    mended = type("Model", (Model,), {"is_mended": True})
+    assert not is_reported_after(Batch(0, 0, (client.entry(upgrading(model, mended)),)))
+    machine.restore(machine.snapshot())
+    assert not is_reported_after(first_report)
+    assert is_reported_after(report_of_last_slot())
