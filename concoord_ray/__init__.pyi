@@ -9,6 +9,7 @@ from concoord_ray.api.creation import ReplicatedClass as ReplicatedClass
 from concoord_ray.api.decorator import replicated as replicated
 from concoord_ray.api.deletion import delete as delete
 from concoord_ray.api.determinism import NondeterminismWarning as NondeterminismWarning
+from concoord_ray.api.durable_maps import durable_map as durable_map
 from concoord_ray.api.ensemble import Ensemble as Ensemble
 from concoord_ray.api.ensemble import flush as flush
 from concoord_ray.api.ensemble import init as init
@@ -41,6 +42,7 @@ from concoord_ray.errors import FrameTooLarge as FrameTooLarge
 from concoord_ray.errors import GrantLost as GrantLost
 from concoord_ray.errors import HistoryLost as HistoryLost
 from concoord_ray.errors import IdempotencyError as IdempotencyError
+from concoord_ray.errors import ItemsFailed as ItemsFailed
 from concoord_ray.errors import NoSuchObject as NoSuchObject
 from concoord_ray.errors import NotDeterministic as NotDeterministic
 from concoord_ray.errors import ObjectExists as ObjectExists

@@ -62,6 +62,19 @@ class ObjectExists(ConcoordError, ValueError):
     """The name is taken by another object. ``get_if_exists=True`` returns that object, if it has the same class."""
 
 
+class ItemsFailed(ConcoordError):
+    """Some items of a ``durable_map`` have failed, and all others are done. Run it again to retry only the failed."""
+
+    def __init__(
+        self, text: str = "", failures: dict[Any, str] | None = None, results: dict[Any, Any] | None = None
+    ) -> None:
+        super().__init__(text)
+        #: The traceback of each item that has failed, by the item.
+        self.failures = failures or {}
+        #: The result of each other item, by the item.
+        self.results = results or {}
+
+
 class NotDeterministic(ConcoordError):
     """A replicated method would not give the same result on every replica."""
 

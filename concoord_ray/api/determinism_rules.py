@@ -82,10 +82,8 @@ _RULES = (
         httpx: get post put delete request Client"""),
     Rule("blocks every call of the ensemble", "make the method async, and write 'await ref', "
          "'await asyncio.gather(*refs)' or 'await asyncio.wait(refs)'", "ray: get wait", can_run=False),
-    Rule("creates an actor", "let a task create a named, detached one, and write 'actor = await task.remote()'",
-         "ray.actor.ActorClass: remote options", can_run=False),
     Rule("calls Ray or the ensemble, and would do so on every replica", _IN_A_TASK, """
-        ray: put remote kill get_actor get_runtime_context init shutdown nodes cluster_resources;
+        ray: put remote get_actor get_runtime_context init shutdown nodes cluster_resources;
         concoord_ray: get delete init inspect list_objects shutdown status"""),
     Rule("asks for an address, which differs between replicas", "number things by a counter of the object",
          "builtins: id", is_sure=False),

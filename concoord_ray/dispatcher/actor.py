@@ -34,6 +34,7 @@ from concoord_ray.protocol.callers import cluster_of
 from concoord_ray.protocol.commands import AwaitOrders, Command, Exchange
 from concoord_ray.protocol.outgoing import ResultKind, SentRef
 from concoord_ray.ray_private import remote_functions
+from concoord_ray.ray_private.actor_handles import handle_of, is_actor_dead
 from concoord_ray.ray_private.cluster import ended_among
 from concoord_ray.ray_private.object_places import sizes_of
 from concoord_ray.ray_private.worker import own_job
@@ -54,6 +55,8 @@ class _RayBackend:
     """The ``Backend`` of a real ensemble."""
 
     load_task = staticmethod(remote_functions.loads)
+    load_actor = staticmethod(handle_of)
+    is_dead = staticmethod(is_actor_dead)
 
     def __init__(self, job: str, shelf: Shelf) -> None:
         self._job = job
@@ -66,6 +69,9 @@ class _RayBackend:
 
     def submit(self, callee: Any, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
         return (callee.options(**options) if options else callee).remote(*args, **kwargs)
+
+    def kill(self, actor: Any, *, no_restart: bool) -> None:
+        ray.kill(actor, no_restart=no_restart)
 
     def put(self, value: Any) -> Any:
         return ray.put(value)

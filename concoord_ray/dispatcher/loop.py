@@ -199,16 +199,22 @@ class Dispatcher:
                 tell(self._shelf.get(key))
 
     def _pause_before_survey_s(self) -> float:
-        has_questions = self._shelf.needs_sweep or self._readers or self._last_survey.unread
+        has_questions = self._shelf.needs_sweep or self._readers or self._last_survey.unread or self._actor_keys
         return self._survey_pause_s if has_questions else max(_IDLE_SURVEY_S, self._survey_pause_s)
 
+    @property
+    def _actor_keys(self) -> list[str]:
+        return [] if self._submitter is None else self._submitter.actors.keys
+
     def _survey(self) -> None:
-        """Ask which refs the state still has. Drop the others, and have the errors reported that nobody can read."""
+        """Ask which refs and actors the state has. Drop the others, and have errors reported that nobody can read."""
         began_s = monotonic()
         collects = began_s >= self._collect_at_s and bool(self._last_survey.keys or self._last_survey.unread)
-        answer = self._link.call(FindRefs(self._job, tuple(self._readers), collects), readonly=True)
+        answer = self._link.call(FindRefs(self._job, (*self._readers, *self._actor_keys), collects), readonly=True)
         in_use = self._last_survey = msgspec.msgpack.decode(answer, type=RefsInUse)
         self._shelf.sweep(in_use.keys, monotonic())
+        if self._submitter is not None:
+            self._submitter.actors.sweep(in_use.keys)
         self._surveyed_s = monotonic()
         took_s = self._surveyed_s - began_s
         # One slow answer, as in a failover, must not put off the next for long.

@@ -10,7 +10,7 @@ import ray
 from concoord_ray.errors import ResultTooLarge, UnreadableValue
 from concoord_ray.pickling.references import Reference
 from concoord_ray.pickling.values import encode
-from concoord_ray.protocol.outgoing import RefResult, ResultKind
+from concoord_ray.protocol.outgoing import EXCHANGE_BYTES, RefResult, ResultKind
 from concoord_ray.runtime.safe_repr import summary_of, text_of
 
 #: A longer traceback is cut to its end.
@@ -35,6 +35,13 @@ def encode_outcome(outcome: Future[Any], referred: list[Reference], most_bytes: 
         advice = "Pass its ref on without awaiting it, or raise max_frame_bytes with concoord.restart()"
         return _failed(ResultTooLarge(f"The result has {len(payload)} bytes, and at most {most_bytes} fit. {advice}."))
     return RefResult(kind, payload, text)
+
+
+def encode_error(error: BaseException) -> RefResult:
+    """Encode one of Ray's errors."""
+    outcome: Future[Any] = Future()
+    outcome.set_exception(error)
+    return encode_outcome(outcome, [], EXCHANGE_BYTES)
 
 
 def _failed(error: Exception) -> RefResult:

@@ -14,14 +14,19 @@ import ray
 
 from concoord_ray.client import calls
 from concoord_ray.client_on_ray.stored_refs import as_error_of_ray
+from concoord_ray.dispatcher.created_actors import ActorBackend, CreatedActors, died, limit_restarts
 from concoord_ray.dispatcher.ledger import Ledger
 from concoord_ray.dispatcher.results import encode_outcome
 from concoord_ray.dispatcher.shelf import Shelf
+from concoord_ray.pickling.actor_handles import dead_actor
 from concoord_ray.pickling.caller_classes import CalleesTypes
 from concoord_ray.pickling.code_versions import code_used_by
 from concoord_ray.pickling.ray_refs import ref_for_caller, refs_among
 from concoord_ray.pickling.references import Reference
 from concoord_ray.protocol.outgoing import (
+    ACTOR_ARGUMENT,
+    CREATED,
+    KILL,
     LARGE_RESULT_BYTES,
     CallSpec,
     Order,
@@ -31,7 +36,6 @@ from concoord_ray.protocol.outgoing import (
     SentRef,
     key_of_result,
 )
-from concoord_ray.ray_private.actor_handles import handle_of
 from concoord_ray.ray_private.remote_functions import parts_of, retries_of
 
 logger = logging.getLogger(__name__)
@@ -45,17 +49,17 @@ _OLDEST = 1000
 _LOST = "the process that had submitted this call for a replicated object was lost, or its cluster"
 
 
-class Backend(Protocol):
+class Backend(ActorBackend, Protocol):
     """The part of Ray that a local ensemble replaces."""
 
     def load_task(self, code: bytes) -> Any:
         """Return the remote function that a ``RemoteTask`` stands for."""
 
-    def submit(self, callee: Any, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
-        """Call a remote function or the method of an actor, and return what its ``.remote()`` returns."""
+    def load_actor(self, cluster: str, data: bytes) -> Any:
+        """Return the handle that an ``ActorHandle`` stands for, or None if its actor cannot be called."""
 
-    def put(self, value: Any) -> Any:
-        """Return a ref with this value. One of Ray's errors is raised where the ref is read."""
+    def submit(self, callee: Any, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
+        """Call a remote function, or the class or a method of an actor, and return what its ``.remote()`` returns."""
 
     def measure(self, ref: Any, then: Callable[[int], None]) -> None:
         """Call ``then`` on any thread, with the size of a call's result, when that is there. Do not fetch it."""
@@ -68,9 +72,6 @@ class Backend(Protocol):
 
     def describe(self, ref: Any) -> SentRef:
         """Return a ref as the replicas store it."""
-
-    def rebuild(self, sent: SentRef) -> Any:
-        """Return the ref for one of the replicated state."""
 
 
 class _Expected(NamedTuple):
@@ -105,7 +106,8 @@ class Submitter:
         self._running: dict[int, dict[str, dict[int, Any]]] = {}
         self._is_flushed = True
         self._task_of = functools.lru_cache(_CACHED)(self._load_task)
-        self._actor_of = functools.lru_cache(_CACHED)(handle_of)
+        self._actor_of = functools.lru_cache(_CACHED)(backend.load_actor)
+        self.actors = CreatedActors(ensemble, ledger, shelf, backend)
 
     @property
     def is_idle(self) -> bool:
@@ -118,17 +120,21 @@ class Submitter:
             if order.submission is not None:
                 self._start(order, order.submission, orders.code)
             elif order.cancel is not None:
+                self.actors.cancel(order)
                 self._cancel(self._running.get(order.object_id, {}).get(order.call_id, {}), order.cancel)
             for position, result in order.fetch.items():
                 ref = self._backend.rebuild(SentRef(result.text, result))
                 self._fetch(_Expected(order.object_id, order.call_id, position, ref, is_awaited=True))
         for object_id in orders.deleted:
             self._cancel_calls_of(object_id)
+        if orders.deleted:
+            self.actors.end_all(set(orders.deleted))
 
     def cancel_all(self) -> None:
         """Cancel the running calls, since the term is over."""
         for object_id in self._running:
             self._cancel_calls_of(object_id)
+        self.actors.end_all()
 
     def _cancel_calls_of(self, object_id: int) -> None:
         running = list(self._running.get(object_id, {}).values())
@@ -152,6 +158,9 @@ class Submitter:
     # Submitting.
 
     def _start(self, order: Order, call: CallSpec, code: dict[bytes, bytes]) -> None:
+        if call.creates_actor:
+            self.actors.create(order, call, functools.partial(self._create_actor, call, code))
+            return
         try:
             refs = self._submit(order, call, code)
         except BaseException as error:  # Unpickling runs user code, which may raise anything.
@@ -169,10 +178,7 @@ class Submitter:
         """Submit a call, and return its refs. Raises the call's error if it cannot or must not run."""
         if order.cancel is not None:
             raise ray.exceptions.TaskCancelledError(None, f"The call of {call.name} was cancelled.")
-
-        def resolve(ensemble: str | None, which: Any) -> Any:
-            return ref_for_caller(*call.refs[which]) if ensemble is None else calls.make_handle(ensemble, which)
-
+        resolve = functools.partial(self._resolve, call)
         # The callee is unpickled first, since it brings the classes that its arguments must have.
         if isinstance(call.target, bytes):
             callee, used_code = self._task_of(code[call.target])
@@ -180,8 +186,12 @@ class Submitter:
             _limit_task(callee, call, options)
         else:
             actor_id, class_name, cluster, data = call.target
-            actor = self._actor_of(cluster, data)
+            actor = self.actors.find(call.refs[-1]) if cluster == CREATED else self._actor_of(cluster, data)
             args, kwargs, options = CalleesTypes().load(call.arguments, resolve)
+            if call.name == KILL:
+                if actor is not None:
+                    self._backend.kill(actor, **kwargs)
+                return [self._backend.put(None)]
             callee = self._find_method(call, actor, actor_id, class_name, options)
         if options.get("num_returns") == 0:  # Only a ref tells when the call has ended.
             options["num_returns"] = 1
@@ -195,11 +205,31 @@ class Submitter:
             )
         return refs
 
+    def _create_actor(self, call: CallSpec, code: dict[bytes, bytes]) -> Any:
+        """Create an actor, and return its handle. Raises the error for its calls if it cannot or must not start."""
+        assert isinstance(call.target, bytes)
+        cls, used_code = self._task_of(code[call.target])
+        args, kwargs, options = CalleesTypes(used_code).load(call.arguments, functools.partial(self._resolve, call))
+        limit_restarts(call, parts_of(cls)[1], options)
+        return self._backend.submit(cls, args, kwargs, options)
+
+    def _resolve(self, call: CallSpec, ensemble: Any, which: Any) -> Any:
+        """Return the value for a persistent id in a call's arguments: a ref, or the handle of an actor or an object."""
+        if ensemble is None:
+            return ref_for_caller(*call.refs[which])
+        if ensemble != ACTOR_ARGUMENT:
+            return calls.make_handle(ensemble, which)
+        try:
+            return self.actors.find(call.refs[which])
+        except ray.exceptions.RayError:  # As in Ray, only the calls of a dead actor fail.
+            return dead_actor("Actor")
+
     def _load_task(self, code: bytes) -> tuple[Any, Callable[[], list[Any]]]:
         """Return a task, and a function that lists the classes and functions that have come with it."""
         task = self._backend.load_task(code)
         function, _ = parts_of(task)
-        return task, functools.cache(lambda: code_used_by(function) if inspect.isfunction(function) else [])
+        is_code = inspect.isfunction(function) or inspect.isclass(function)
+        return task, functools.cache(lambda: code_used_by(function) if is_code else [])
 
     def _find_method(
         self, call: CallSpec, actor: Any, actor_id: bytes, class_name: str, options: dict[str, Any]
@@ -214,9 +244,7 @@ class Submitter:
                 raise ray.exceptions.ActorUnavailableError(_LOST, actor_id)
             options["max_task_retries"] = max(-1, retries - call.n_losses)
         if actor is None:
-            error = ray.exceptions.ActorDiedError()
-            error.error_msg = f"The actor {class_name} has ended with its job, or was in another Ray cluster."
-            raise error
+            raise died(f"The actor {class_name} has ended with its job, or was in another Ray cluster.")
         return getattr(actor, call.name)
 
     # Results.

@@ -1,4 +1,4 @@
-"""Ray's own functions inside a replicated method: ``ray.cancel`` works, and the others say what to write instead.
+"""Ray's own functions inside a replicated method: ``cancel`` and ``kill`` work; the others say what to write instead.
 
 The decorator refuses most of them already. But it cannot see all, and any of them would connect the executor to Ray.
 """
@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 from concoord_ray.executor.sandbox_scope import sandboxed_call
 from concoord_ray.executor.stdlib_patches import Patch
 from concoord_ray.outgoing.refs import Ref
+from concoord_ray.pickling.ray_tasks import kill_actor
 
 _REFUSALS = {
     "get": "cannot block in ray.get. Make the method async, and write 'await ref' or 'await asyncio.gather(*refs)'",
@@ -19,9 +20,8 @@ _REFUSALS = {
     "put": "cannot call ray.put. Pass the value itself, or the ref of a task that returns it",
     # Every other function of Ray calls this one first.
     "init": (
-        "can call only Ray's tasks and actors. Use the rest of Ray in a task, and write 'await task.remote()'; to "
-        "create an actor, let that task return a named, detached one. Import a library's task by its own name, at the "
-        "top of your file"
+        "can call only Ray's tasks and actors. Use the rest of Ray in a task, and write 'await task.remote()'. "
+        "Import a library's task, or the class of its actor, by its own name, at the top of your file"
     ),
 }
 
@@ -53,6 +53,7 @@ class _InMethods:
 def ray_patches(ray: Any) -> Iterator[Patch]:
     """Yield the patches for the module ``ray``."""
     yield _InMethods(ray, "cancel", _cancel)
+    yield _InMethods(ray, "kill", kill_actor)
     for name, text in _REFUSALS.items():
         yield _InMethods(ray, name, partial(_refuse, text))
 

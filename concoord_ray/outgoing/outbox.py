@@ -13,11 +13,12 @@ from typing_extensions import override
 
 from concoord_ray.errors import FrameTooLarge, Overloaded
 from concoord_ray.outgoing.refs import Ref, cancelled_result
+from concoord_ray.pickling.actor_handles import OwnedHandle
 from concoord_ray.pickling.ray_tasks import RemoteTask
 from concoord_ray.pickling.values import Objects, ValuePickler, encode
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
-from concoord_ray.protocol.outgoing import CallNews, CallSpec, Order, RefResult, ResultKind
+from concoord_ray.protocol.outgoing import ACTOR_ARGUMENT, CallNews, CallSpec, Order, RefResult, ResultKind
 from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.context import KeepsTimes, Primitive, current
 
@@ -45,7 +46,8 @@ class OutboxCall(KeepsTimes):
     target: Any = None
     code: bytes = b""
     arguments: bytes = b""
-    refs: list[Ref] = field(default_factory=list)
+    #: The ``Ref``s in the arguments, and the handles of created actors. The call keeps those alive.
+    refs: list[Any] = field(default_factory=list)
     #: By index, the results that are in the object store and are awaited. Their values have yet to come.
     fetching: dict[int, Ref] = field(default_factory=dict)
     cancel: dict[str, bool] | None = None
@@ -71,7 +73,7 @@ class OutboxCall(KeepsTimes):
                 name=self.name,
                 target=self.target,
                 arguments=self.arguments,
-                refs=[ref.to_send() for ref in self.refs],
+                refs=[ref.to_send() if type(ref) is Ref else ref.concoord_to_send() for ref in self.refs],
                 awaited=[ref.is_awaited for ref in self.results],
                 is_repeat=self.is_repeat,
                 n_losses=self.n_losses,
@@ -83,6 +85,12 @@ class OutboxCall(KeepsTimes):
         """Record that the order is in an answer, so that the call may run from now on."""
         self.is_offered = True
 
+    def note_repeat(self) -> None:
+        """Prepare to be submitted again. Only the call that creates an actor has anything to do."""
+
+    def note_result(self, index: int, result: RefResult) -> None:
+        """Take note that a ref has got its result. Only the call that creates an actor has anything to do."""
+
     @override
     def _shift_times(self, by: Clocks) -> None:
         self.made_ns += by.time_ns
@@ -93,16 +101,20 @@ class _ArgumentPickler(ValuePickler):
 
     @override
     def persistent_id(self, obj: Any) -> Any:
-        if type(obj) is not Ref:
+        is_ref = type(obj) is Ref
+        if not is_ref and not issubclass(type(obj), OwnedHandle):
             return super().persistent_id(obj)
         refs: Any = self.referred
         refs.append(obj)
-        return None, len(refs) - 1
+        return None if is_ref else ACTOR_ARGUMENT, len(refs) - 1
 
 
-@stored("CallOutbox")
+@stored("CallOutbox", version=2)
 class CallOutbox(Primitive):
     """The unfinished calls of one object, in the order in which they were made."""
+
+    #: Once the object has created an actor: the ``actors.ActorLife`` for each of Ray's ids.
+    actors: dict[bytes, Any] | None = None
 
     def __init__(self, object_id: int) -> None:
         self.object_id = object_id
@@ -138,6 +150,23 @@ class CallOutbox(Primitive):
                 f"A replicated method cannot call {target.name} with num_returns={n_results!r}, as for a streaming "
                 f"generator. Return a list, or make one call for each item."
             )
+        call = self.add_call(target, parts, objects, most_bytes, n_results=max(1, n_results))
+        if n_results == 0:
+            return None
+        return call.results[0] if n_results == 1 else list(call.results)
+
+    def add_call(
+        self,
+        target: Any,
+        parts: tuple[Any, Any, Any],
+        objects: Callable[[], Objects],
+        most_bytes: int,
+        *,
+        n_results: int,
+        kind: type[OutboxCall] = OutboxCall,
+    ) -> OutboxCall:
+        """Do the part of ``call`` that the creation of an actor shares, and return the call."""
+        is_task = isinstance(target, RemoteTask)
         refs: list[Any] = []
         arguments = encode(parts, refs, objects, _ArgumentPickler)
         if len(arguments) > most_bytes:
@@ -145,18 +174,19 @@ class CallOutbox(Primitive):
                 f"The arguments of {target.name} have over {most_bytes} bytes, so it was not called. Pass bulk data "
                 f"by a ref: that of a task which loads them, or one that the caller has made with ray.put."
             )
-        call = self._add(target.name, max(1, n_results))
+        call = self._add(target.name, n_results, kind)
         call.target = target.digest if is_task else target.actor._fields
         call.code = target.code if is_task else b""
         call.arguments = arguments
         call.refs = refs
         for ref in refs:
-            ref.is_passed_on = True
-            if ref.source is not None:
-                ref.source.note_read(ref)
-        if n_results == 0:
-            return None
-        return call.results[0] if n_results == 1 else list(call.results)
+            if type(ref) is Ref:
+                ref.is_passed_on = True
+                if ref.source is not None:
+                    ref.source.note_read(ref)
+        if not is_task and isinstance(target.actor, OwnedHandle):
+            refs.append(target.actor)
+        return call
 
     def fetch(self, ref: Ref) -> Ref:
         """Return a ref that gets the value which ``ref`` has in the object store."""
@@ -164,7 +194,7 @@ class CallOutbox(Primitive):
         call.fetching[0] = ref
         return call.results[0]
 
-    def _add(self, name: str, n_results: int) -> OutboxCall:
+    def _add(self, name: str, n_results: int, kind: type[OutboxCall] = OutboxCall) -> OutboxCall:
         if len(self._calls) >= MOST_CALLS:
             raise Overloaded(
                 f"This object has {MOST_CALLS} unfinished calls of Ray, and cannot make more until some have ended. "
@@ -177,7 +207,7 @@ class CallOutbox(Primitive):
         # With the time, an id is not used again even if the object goes back to an earlier state.
         call_id = f"{self.object_id:x}_{effects.time_ns:x}_{self._n_made:x}"
         results = [Ref(f"{call_id}.{index}", name, self) for index in range(n_results)]
-        call = self._calls[call_id] = OutboxCall(call_id, name, results, effects.time_ns, *_calling_line())
+        call = self._calls[call_id] = kind(call_id, name, results, effects.time_ns, *_calling_line())
         if self._has_ended:
             self.end()
         else:
@@ -240,15 +270,16 @@ class CallOutbox(Primitive):
                 call.is_repeat = True
                 call.n_losses += not is_orderly
                 call.fetching = {}
+                call.note_repeat()
             call.is_offered = call.is_received = False
 
     def next_calls(self, limit: int) -> list[OutboxCall]:
         """Return the first calls whose orders the dispatcher lacks."""
         return list(islice(self._unconfirmed.values(), limit))
 
-    def has_call(self, ref_id: str) -> bool:
-        """Return whether the call of a ref is unfinished."""
-        return ref_id.partition(".")[0] in self._calls
+    def find_call(self, ref_id: str) -> OutboxCall | None:
+        """Return the call of a ref, if that is unfinished."""
+        return self._calls.get(ref_id.partition(".")[0])
 
     @property
     def unread_ids(self) -> list[str]:
@@ -290,6 +321,7 @@ class CallOutbox(Primitive):
         call.fetching.pop(index, None)
         is_heeded = ref.is_awaited or ref.is_passed_on or call.cancel is not None or call.target is None
         ref.settle(result)
+        call.note_result(index, result)
         if ref.has_failed and not is_heeded and not self._has_ended:
             self._unread[ref.id] = f"{call.label} at {call.file}:{call.line}", result
         if all(other.outcome is not None for other in reversed(call.results)):

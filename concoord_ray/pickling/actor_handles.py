@@ -4,17 +4,20 @@ The executor is not connected to Ray. So a handle travels and is stored as an ``
 Ray's bytes and never looks into them. A caller turns it into a handle of Ray again when it reads a result. If that is
 impossible, as for an actor of another cluster, the caller keeps the ``ActorHandle``, and only its calls fail.
 
-A stored handle does not keep its actor alive, and neither does the handle that a caller reads back.
+A stored handle does not keep its actor alive, and neither does the handle that a caller reads back. The
+exception is the stored handle of an actor that a method has created: an ``OwnedHandle``.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from concoord_ray.pickling.ray_tasks import WithOptions
+from concoord_ray.protocol.outgoing import KILL, SentRef
 from concoord_ray.protocol.tags import stored
-from concoord_ray.runtime.context import AlwaysPicklable, executing
+from concoord_ray.runtime.context import AlwaysPicklable, current, executing
 
 NOT_BY_RAY_CLIENT = "Through Ray Client, an actor's handle cannot be stored, nor a stored one called. Use a task."
 #: The beginnings of the names that libraries look up to learn what a value is, and of Ray's own attributes.
@@ -59,15 +62,93 @@ class ActorHandle(AlwaysPicklable):
         return f"Actor({class_name}, {self._actor_id.hex()})"
 
     def __eq__(self, other: object) -> bool:
-        return type(other) is ActorHandle and other._actor_id == self._actor_id
+        return type(other) is type(self) and other._actor_id == self._actor_id
 
     def __hash__(self) -> int:
         return int.from_bytes(self._actor_id, "big")  # The same in every process.
 
     def __getattr__(self, name: str) -> ActorMethod:
-        if name.startswith(_NOT_METHODS) and name not in _SPECIAL_METHODS:
+        if not is_method_name(name):
             raise AttributeError(f"{name} of an actor's handle can be used only in the caller")
         return ActorMethod(self, name)
+
+    def concoord_kill(self, *, no_restart: bool) -> None:
+        """Do ``ray.kill`` in a replicated method."""
+        current().effects.call_ray(ActorMethod(self, KILL), (), {"no_restart": no_restart}, {})
+
+
+class OwnedHandle(ActorHandle):
+    """The base of ``outgoing.actors.CreatedActor``, by which the picklers and the outbox know it."""
+
+    __slots__ = ()
+
+    def concoord_reduce(self, *, is_state: bool) -> tuple[Any, ...]:
+        """Return how to pickle the handle, as a part of the state or for a caller."""
+        raise NotImplementedError
+
+    def concoord_to_send(self) -> SentRef:
+        """Return the ref of Ray's handle, as a dispatcher needs it."""
+        raise NotImplementedError
+
+    def concoord_outbox(self) -> Any:
+        """Return the outbox of the object that has created the actor."""
+        raise NotImplementedError
+
+
+class AwaitedActor:
+    """A caller's handle for an actor that a method has only just created. Its first use waits for Ray's handle.
+
+    The unpickling cannot wait, since it may run on the thread of Ray's that would have to bring the answer.
+    """
+
+    __slots__ = ("_awaited",)  # Any public name may be a method of the actor.
+
+    def __init__(self, class_name: str, ref: Any) -> None:
+        self._awaited = [class_name, ref, None]
+
+    def concoord_handle(self) -> Any:
+        """Return Ray's handle, or a stand-in whose calls fail if the actor was not created."""
+        class_name, ref, handle = self._awaited
+        if handle is None:
+            outcome = ref.future()
+            handle = self._awaited[2] = outcome.result() if outcome.exception() is None else dead_actor(class_name)
+        return handle
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        """Let ``isinstance(handle, ray.actor.ActorHandle)`` be true, as ``ray.kill`` demands."""
+        return sys.modules["ray.actor"].ActorHandle
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.concoord_handle(), name)
+
+    def __repr__(self) -> str:
+        return repr(self.concoord_handle())
+
+    def __eq__(self, other: object) -> bool:
+        return bool(self.concoord_handle() == (other.concoord_handle() if type(other) is AwaitedActor else other))
+
+    def __hash__(self) -> int:
+        return hash(self.concoord_handle())
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return next, (iter([self.concoord_handle()]),)
+
+
+@stored("awaited_actor")
+def awaited_actor(class_name: str, ref: Any) -> AwaitedActor:
+    """Return a caller's handle for the ref of Ray's handle."""
+    return AwaitedActor(class_name, ref)
+
+
+def dead_actor(class_name: str) -> ActorHandle:
+    """Return a handle for an actor that was not created. It is of no cluster, so its calls fail."""
+    return ActorHandle(b"", class_name, "", b"")
+
+
+def is_method_name(name: str) -> bool:
+    """Return whether code that asks a handle for this attribute wants to call the actor."""
+    return not name.startswith(_NOT_METHODS) or name in _SPECIAL_METHODS
 
 
 class ActorMethod(NamedTuple):
@@ -98,7 +179,9 @@ class ActorMethod(NamedTuple):
 
 def is_actor_handle(kind: type) -> bool:
     """Return whether a class is that of Ray's handles, or ours. The ``repr`` of either identifies the actor."""
-    return kind is ActorHandle or (kind.__name__ == "ActorHandle" and kind.__module__ == "ray.actor")
+    return issubclass(kind, (ActorHandle, AwaitedActor)) or (
+        kind.__name__ == "ActorHandle" and kind.__module__ == "ray.actor"
+    )
 
 
 def reduce_of_ray(obj: Any) -> Any:

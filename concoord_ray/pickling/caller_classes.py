@@ -72,6 +72,7 @@ class OwnTypes:
             KNOWN: self._known,
             pickled_name(actor_handles.ActorHandle): actor_handles.for_caller,
             pickled_name(ray_tasks.RemoteTask): ray_tasks.task_for_caller,
+            pickled_name(ray_tasks.RemoteClass): ray_tasks.class_for_caller,
             pickled_name(ray_refs.arriving_ref): ray_refs.ref_for_caller,
             pickled_name(make_empty_class): self._new_class,
             pickled_name(make_empty_enum): self._new_enum,

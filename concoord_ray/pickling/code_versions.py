@@ -237,7 +237,8 @@ class _Graph:
             return [name_of(value)]
         if is_task_of_ray(kind):
             function, options = task_parts(value)
-            is_whole = self._is_task or type(function) is not FunctionType
+            is_code = type(function) is FunctionType or (isinstance(function, type) and goes_by_value(function))
+            is_whole = self._is_task or not is_code
             return [function if is_whole else sorted(_Graph(function, is_task=True).reached_by(0)), options]
         if kind is ModuleType and not goes_by_value(value):
             self.installed.add(value.__name__)

@@ -27,6 +27,7 @@ from weakref import WeakValueDictionary
 from typing_extensions import override
 
 from concoord_ray.errors import UnreadableValue
+from concoord_ray.pickling.actor_handles import OwnedHandle
 from concoord_ray.pickling.caller_classes import OwnTypes
 from concoord_ray.pickling.class_resolution import ClassTable, Resolve
 from concoord_ray.pickling.cloudpickle_private import REDUCERS, pickled_name
@@ -147,7 +148,7 @@ def _bytecode(python: tuple[int, int], make: Callable[..., CodeType], args: tupl
 
 # Making values opaque.
 
-_PART_TYPES = Reference, ReplicatedRef, pickle.PickleBuffer, _OpaqueClass
+_PART_TYPES = Reference, ReplicatedRef, OwnedHandle, pickle.PickleBuffer, _OpaqueClass
 #: Classes with their reductions, by identity. The values of one argument share these, which halves the time for each.
 _Reductions = dict[int, tuple[type, Any]]
 

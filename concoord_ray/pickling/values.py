@@ -146,6 +146,8 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
     def _reducer_of_ref(self, kind: type) -> Callable[[Any], Any] | None:
         if issubclass(kind, ray_refs.ReplicatedRef):
             return kind.reduce_to_store if self._is_state else lambda ref: (ray_refs.arriving_ref, tuple(ref.to_send()))
+        if issubclass(kind, actor_handles.OwnedHandle):
+            return partial(kind.concoord_reduce, is_state=self._is_state)
         return partial(ray_refs.reduce_ref, referred=self.referred) if ray_refs.is_ref_of_ray(kind) else None
 
     def _reduce_exception(self, error: BaseException) -> Any:
@@ -191,8 +193,8 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         return self._reduce_class(obj) if is_by_value else super().reducer_override(obj)
 
     def _reduce_function(self, function: FunctionType, *, is_by_value: bool) -> Any:
-        if ray_tasks.is_cancel_of_ray(function):
-            return reduce_tagged(ray_tasks.cancel_call)
+        if (stand_in := ray_tasks.stand_in_for(function)) is not None:
+            return reduce_tagged(stand_in)
         if (task := ray_tasks.task_behind(function)) is not None:
             is_method = function.__code__.co_argcount > 0  # So it is after ``.options()``, and pickle binds it again.
             return getattr, (ray_tasks.RemoteTask if is_method else task, "remote")

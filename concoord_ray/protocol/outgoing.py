@@ -16,6 +16,13 @@ LARGE_RESULT_BYTES = 100 << 10
 EXCHANGE_CALLS = 256
 EXCHANGE_BYTES = 1 << 20
 
+#: In place of a cluster, in a call's target: a method has created the actor, and the call's last ref is its handle.
+CREATED = "created by a method"
+#: In place of an ensemble, in a persistent id of a call's arguments: that ref of the call is such an actor's handle.
+ACTOR_ARGUMENT = 0
+#: In place of a method's name: the call is a ``ray.kill``, and has the keywords of that.
+KILL = "__ray_kill__"
+
 _KEY_PREFIX = "concoord-ref|"
 _KEY = re.compile(rb"concoord-ref\|[\w/.:-]*\|\w*\|[\w.]+;")
 
@@ -106,6 +113,8 @@ class CallSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: Whether an earlier dispatcher may have submitted the call, and how many of its retries that has used up.
     is_repeat: bool
     n_losses: int
+    #: Whether the task is the class of an actor, which the call creates (``outgoing.actors``).
+    creates_actor: bool = False
 
 
 class Order(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -121,6 +130,11 @@ class Order(msgspec.Struct, frozen=True, array_like=True, gc=False):
     fetch: dict[int, RefResult]
     #: The keywords of ``ray.cancel``, if that was called.
     cancel: dict[str, bool] | None
+
+    def as_creation(self) -> Order:
+        """Return this order, which has a submission, as one that creates an actor."""
+        assert self.submission is not None
+        return msgspec.structs.replace(self, submission=msgspec.structs.replace(self.submission, creates_actor=True))
 
 
 class Orders(msgspec.Struct, array_like=True):

@@ -33,7 +33,7 @@ _IMPORTED_ON_DEMAND = (
     "coroutines.pickles",
     "coroutines.tasks",
     "coroutines.lost_values",
-    "outgoing.outbox",
+    "outgoing.actors",
 )
 
 

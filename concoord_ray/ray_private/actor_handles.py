@@ -73,3 +73,14 @@ def is_actor_alive(handle: Any) -> bool:
         return bool(handle._get_local_state() == find("ray.core.generated.gcs_pb2", "ActorTableData.ALIVE"))
     except signs_of_change():
         return True
+
+
+def is_actor_dead(handle: Any) -> bool:
+    """Return whether an actor that this process has created has ended, and will not restart.
+
+    If Ray's internals change: return False. After the loss of its dispatcher such an actor may then start again.
+    """
+    try:
+        return bool(handle._get_local_state() == find("ray.core.generated.gcs_pb2", "ActorTableData.DEAD"))
+    except signs_of_change():
+        return False

@@ -1,4 +1,4 @@
-"""Assumptions about Ray's remote functions, and about the methods of actors: where they keep their options."""
+"""Assumptions about Ray's remote functions, and the classes and methods of actors: where they keep their options."""
 
 from __future__ import annotations
 
@@ -17,13 +17,17 @@ _PYTHON = bytes(sys.version_info[:2])
 def parts_of(task: Any) -> tuple[Any, dict[str, Any]]:
     """Return the plain function of a remote function, or of the result of its ``.options()``, and the options.
 
+    The same goes for the class of an actor.
+
     If Ray's internals change: raise TypeError. A class that uses a task cannot be replicated then.
     """
     try:
+        if isinstance(task, ray.actor.ActorClass):
+            return task.__ray_actor_class__, dict(task._default_options)  # type: ignore[attr-defined]
         if hasattr(task, "options"):
             return task.remote.__wrapped__, dict(task._default_options)
         variables = inspect.getclosurevars(task.remote).nonlocals
-        function, options = parts_of(variables["func_cls"])
+        function, options = parts_of(variables.get("func_cls") or variables["actor_cls"])
         return function, options | variables["updated_options"]
     except signs_of_change() as error:
         raise TypeError(f"With this Ray, {task!r} cannot be replicated: update concoord_ray.") from error

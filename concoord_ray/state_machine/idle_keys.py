@@ -13,6 +13,7 @@ object goes eight rounds after that. It goes between two slots, so each call fin
 from __future__ import annotations
 
 from concoord_ray.config import Config
+from concoord_ray.outgoing.actors import ActorLife
 from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.runtime.context import Waiter
 from concoord_ray.runtime.guards import has_run
@@ -146,9 +147,14 @@ class IdleKeys:
         rounds = None if record is None else state.rounds.get(record.info.family)
         if record is None or rounds is None:
             return False
-        if state.keys.has_any(object_id) or _has_tasks(record) or find_outbox(record):
+        if state.keys.has_any(object_id) or _has_tasks(record) or _has_calls(record):
             return False
         return rounds.number - rounds.called.get(object_id, rounds.number) >= _IDLE_ROUNDS
+
+
+def _has_calls(record: Record) -> bool:
+    """Return whether an object has an unfinished outgoing call. An actor that merely lives is none."""
+    return any(type(call) is not ActorLife for call in find_outbox(record) or ())
 
 
 def _has_tasks(record: Record) -> bool:

@@ -12,8 +12,11 @@ from typing import Any
 
 from concoord_ray.config import Config
 from concoord_ray.errors import FrameTooLarge
+from concoord_ray.outgoing.actors import create_actor
 from concoord_ray.outgoing.outbox import CallOutbox, OutboxCall
 from concoord_ray.outgoing.refs import FatalResult
+from concoord_ray.pickling.actor_handles import ActorMethod, OwnedHandle
+from concoord_ray.pickling.ray_tasks import RemoteClass
 from concoord_ray.pickling.values import encode
 from concoord_ray.protocol.applied import DispatchersMissing
 from concoord_ray.protocol.commands import NO_SESSION, Attach, AwaitOrders, Enlist, Exchange, encode_message
@@ -74,7 +77,13 @@ class OutgoingCalls:
         object_id = current().object_id
         group = self._state.objects.group(object_id)
         objects = partial(self._state.methods.objects_in_groups, () if group is None else (group.first_id,))
-        return self.outbox_of(object_id).call(target, (args, kwargs, options), objects, self._order_bytes)
+        parts = args, kwargs, options
+        if type(target) is RemoteClass:
+            return create_actor(self.outbox_of(object_id), target, parts, objects, self._order_bytes)
+        # Other objects of the group may have an actor's handle. Their calls too must not overtake its creation.
+        is_owned = type(target) is ActorMethod and isinstance(target.actor, OwnedHandle)
+        outbox = target.actor.concoord_outbox() if is_owned else self.outbox_of(object_id)
+        return outbox.call(target, parts, objects, self._order_bytes)
 
     def outbox_of(self, object_id: int) -> CallOutbox:
         """Return an object's outbox. That of a deleted object has ended."""

@@ -10,12 +10,14 @@ import gc
 from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 
+from concoord_ray.outgoing.actors import ActorLife, lives_with_handles
 from concoord_ray.outgoing.refs import watched
 from concoord_ray.pickling.state import named
 from concoord_ray.protocol.commands import PLAIN, DescribeOutgoing, FindRefs, encode_message
 from concoord_ray.protocol.outgoing import OutgoingSummary, RefKey, RefsInUse, keys_in
 from concoord_ray.protocol.reports import OutgoingCall
 from concoord_ray.runtime.context import current
+from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.state_machine.outgoing_calls import find_outbox
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.dispatchers import JobRecord
@@ -34,12 +36,15 @@ def find_refs(state: ReplicatedState, command: FindRefs) -> bytes:
     for data in _encoded_parts(state):
         keys.update(keys_in(data))
     keys = {key for key in keys if f"|{command.job}|" in key}
+    held_lives = lives_with_handles()
     for key in command.awaited:
         object_id, _, ref_id = RefKey.parse(key).name.partition(".")
         record = state.objects.record(int(object_id))
         outbox = find_outbox(record)
         is_unloaded = record is not None and record.group.data is not None
-        if is_unloaded or (outbox is not None and outbox.has_call(ref_id)):
+        call = None if outbox is None else outbox.find_call(ref_id)
+        is_dropped_actor = type(call) is ActorLife and identity(call) not in held_lives
+        if is_unloaded or (call is not None and not is_dropped_actor):
             keys.add(key)
     live_ids = {ref.id for ref in refs}
     unread = []

@@ -290,7 +290,8 @@ def local(*, restart_every_call: bool = False, **settings: Any) -> Iterator[Loca
     Ray tasks and actors cannot reach this ensemble. ``settings`` are fields of ``concoord_ray.config.Config``, and take
     precedence over those of ``concoord.init``.
 
-    The tasks that methods call run on threads of this process, and ``advance`` waits up to 2 s for them.
+    The tasks that methods call, and the actors that they create, run on threads of this process. ``advance`` waits up
+    to 2 s for their calls.
 
     With ``restart_every_call``, the ensemble goes on from a snapshot after every call, timer and round of tasks.
     If that fails, SnapshotFailed is raised by the next blocking call or ``advance`` to end, or else by the block.

@@ -1,7 +1,8 @@
 """The outgoing calls of a local ensemble. The dispatcher is the real one, but tasks run on threads of the test.
 
 A task is the test's own function, with the test's globals and mocks. It runs outside the sandbox, so it has the real
-clock. Of Ray's options it obeys ``num_returns``, and ``retry_exceptions`` with ``max_retries``. Actors need Ray.
+clock. Of Ray's options it obeys ``num_returns``, and ``retry_exceptions`` with ``max_retries``.
+``local_actors`` has the actors that methods create. Any other actor needs Ray.
 """
 
 from __future__ import annotations
@@ -28,11 +29,13 @@ from concoord_ray.client_on_ray.stored_refs import lost_error, value_of
 from concoord_ray.dispatcher.loop import Dispatcher
 from concoord_ray.dispatcher.shelf import Shelf
 from concoord_ray.dispatcher.submitter import TASK_RETRIES
-from concoord_ray.pickling import ray_refs, ray_tasks
+from concoord_ray.pickling import actor_handles, ray_refs, ray_tasks
 from concoord_ray.protocol.commands import Command, Entry, OpenSession, encode_message
 from concoord_ray.protocol.outgoing import RefKey, RefResult, ResultKind, SentRef
+from concoord_ray.ray_private.actor_handles import failed_call, fields_of, handle_of
 from concoord_ray.ray_private.remote_functions import parts_of
 from concoord_ray.testing.clock import Clock
+from concoord_ray.testing.local_actors import LOCAL, LocalActor, LocalMethod, TaskFunctionsOfTest
 from concoord_ray.testing.object_refs import LocalRef
 from concoord_ray.testing.replica import InProcessReplica
 
@@ -124,6 +127,7 @@ class LocalTasks:
         #: The tasks and the refs that have gone into an ensemble or come out of one. They stay until the block ends.
         self._tasks: dict[bytes, Any] = {}
         self._refs: dict[str, Any] = {}
+        self._actors: dict[bytes, LocalActor] = {}
         #: The tasks to run. None ends a thread.
         self._work: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._n_threads = 0
@@ -132,14 +136,22 @@ class LocalTasks:
 
     @contextlib.contextmanager
     def in_place_of_ray(self) -> Iterator[None]:
-        """Have tasks and refs pickled by their identity within the block."""
+        """Have tasks, refs and local actors pickled by their identity within the block."""
         for_tasks = ray_tasks.TaskFunctions(parts_of, self._dump_task, self.load_task)
         for_refs = ray_refs.RefFunctions(self.describe, self.rebuild, deposit=lambda *_: None)
+        for_actors = actor_handles.RayFunctions(fields_of, self.load_actor, failed_call)
         try:
-            with mock.patch.object(ray_tasks, "of_ray", for_tasks), mock.patch.object(ray_refs, "of_ray", for_refs):
+            with (
+                mock.patch.object(ray_tasks, "of_ray", for_tasks),
+                mock.patch.object(ray_refs, "of_ray", for_refs),
+                mock.patch.object(actor_handles, "of_ray", for_actors),
+                mock.patch.object(ray, "kill", partial(_kill, ray.kill)),
+            ):
                 yield
         finally:
             self._is_closed = True
+            for actor in list(self._actors.values()):
+                actor.concoord_kill(no_restart=True)
             for _ in range(_THREADS):
                 self._work.put(None)
 
@@ -170,24 +182,48 @@ class LocalTasks:
         return self._tasks[code]
 
     def submit(self, callee: Any, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
-        """Run a task on a thread, or call a real actor."""
+        """Run a task on a thread, create a local actor, or call an actor."""
         chosen = callee.options(**options) if options else callee  # Ray checks the options.
+        if type(chosen) is LocalMethod:
+            return chosen.remote(*args, **kwargs)
         if not ray_tasks.is_task_of_ray(type(callee)):
             return _call_with_values(chosen.remote, args, kwargs)
         function, options = parts_of(chosen)
-        refs = [LocalTaskRef(self._clock) for _ in range(options.get("num_returns") or 1)]
-        futures = [ref.future() for ref in refs]
-        for ref in refs:
-            ref.siblings = futures
-        self._work.put(partial(_run_task, function, args, kwargs, options, futures))
+        if isinstance(function, type):
+            actor = LocalActor(function, args, kwargs, options, TaskFunctionsOfTest(self._new_refs, _run_task, _settle))
+            self._actors[actor.concoord_id()] = actor
+            return actor
+        refs = self._new_refs(options.get("num_returns") or 1)
+        self._work.put(partial(_run_task, function, args, kwargs, options, refs[0].siblings))
         if self._n_threads < _THREADS:
             self._n_threads += 1
             threading.Thread(target=self._run_tasks, name="concoord-task", daemon=True).start()
         return refs
 
+    def _new_refs(self, count: int) -> list[LocalTaskRef]:
+        refs = [LocalTaskRef(self._clock) for _ in range(count)]
+        futures = [ref.future() for ref in refs]
+        for ref in refs:
+            ref.siblings = futures
+        return refs
+
     def _run_tasks(self) -> None:
         while (run := self._work.get()) is not None and not self._is_closed:
             run()
+
+    # Actors.
+
+    def load_actor(self, cluster: str, data: bytes) -> Any:
+        """Return the handle of a local actor, or of a real one."""
+        return self._actors.get(data) if cluster == LOCAL else handle_of(cluster, data)
+
+    def kill(self, actor: Any, *, no_restart: bool) -> None:
+        """Kill a local actor, or a real one."""
+        _kill(ray.kill, actor, no_restart=no_restart)
+
+    def is_dead(self, actor: LocalActor) -> bool:
+        """Return whether a local actor has ended for good."""
+        return actor.concoord_is_dead()
 
     # Refs.
 
@@ -231,6 +267,15 @@ class LocalTasks:
             follow(submitted)  # This may be the dispatcher's own thread, which is about to wait for the ref.
         self._dispatchers[ensemble, job].hand_out(sent.key, follow)
         return ref
+
+
+def _kill(of_ray: Callable[..., None], actor: Any, *, no_restart: bool = True) -> None:
+    if type(actor) is actor_handles.AwaitedActor:
+        actor = actor.concoord_handle()
+    if type(actor) is LocalActor:
+        actor.concoord_kill(no_restart=no_restart)
+    else:
+        of_ray(actor, no_restart=no_restart)
 
 
 def _call_with_values(function: Callable[..., Any], args: Any, kwargs: Any) -> Any:

@@ -10,11 +10,17 @@ from collections import ChainMap
 from functools import partial
 from typing import Any
 
+from typing_extensions import override
+
 from concoord_ray.errors import NoSuchObject
+from concoord_ray.outgoing.actors import own_handle
+from concoord_ray.pickling.actor_handles import ActorHandle
 from concoord_ray.pickling.arguments import plain_arguments
+from concoord_ray.pickling.cloudpickle_private import pickled_name
 from concoord_ray.pickling.code_versions import version_of
 from concoord_ray.pickling.opaque_values import GroupTable, OpaqueValue
 from concoord_ray.pickling.references import OF_ANOTHER_ENSEMBLE
+from concoord_ray.pickling.unpickling import Makers
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.family_keys import FamilyKey
@@ -28,6 +34,23 @@ from concoord_ray.state_machine.tables.object_table import ObjectTable, refuse_u
 
 #: The positional and the keyword arguments of a call.
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+
+
+class _ArgumentTable(GroupTable):
+    """Also turns Ray's handle of an actor that the group has created back into the group's own."""
+
+    group: Group
+
+    @override
+    def makers(self) -> Makers:
+        return {**super().makers(), pickled_name(ActorHandle): self._actor_handle}
+
+    def _actor_handle(self, actor_id: bytes, *fields: Any) -> ActorHandle:
+        for record in self.group.objects.values():
+            outbox = None if record.tasks is None else record.tasks.outbox
+            if outbox is not None and (own := own_handle(outbox, actor_id)) is not None:
+                return own
+        return ActorHandle(actor_id, *fields)
 
 
 class ArgumentDecoder:
@@ -141,7 +164,8 @@ class ArgumentDecoder:
     def _classes_of(self, record: Record) -> GroupTable:
         """Return the table that resolves the classes in arguments: first by the object's code, then by its group's."""
         names = [record.code.names, *(code.names for code in record.group.codes)]
-        classes = GroupTable(self._objects.library.by_id, names, record.group.installed)
+        classes = _ArgumentTable(self._objects.library.by_id, names, record.group.installed)
+        classes.group = record.group
         classes.receiver = record.code.cls
         return classes
 

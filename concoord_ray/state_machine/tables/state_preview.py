@@ -7,8 +7,10 @@ gets those bytes if they are few, and makes the text itself.
 
 from __future__ import annotations
 
+import dis
 from collections.abc import Callable, Iterable
-from itertools import islice
+from itertools import islice, pairwise
+from types import FunctionType
 from typing import Any
 
 from typing_extensions import override
@@ -20,7 +22,7 @@ from concoord_ray.pickling.trial_pickling import size_of
 from concoord_ray.pickling.values import encode
 from concoord_ray.protocol.reports import StateEntry
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.runtime.brief_repr import StateRepr, has_repr, is_repr_affordable, shown_attributes
+from concoord_ray.runtime.brief_repr import StateRepr, attributes_of, has_repr, is_repr_affordable, shown_attributes
 from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.safe_repr import ADDRESS, text_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
@@ -31,6 +33,8 @@ _MOST_ENTRIES = 200
 _MOST_PICKLED_BYTES = 128 << 10
 #: Characters shown of an object's repr.
 _REPR_CHARACTERS = 2_000
+#: The repr of a large object is used if the attributes that it reads have at most this many bytes.
+_MOST_SUMMARY_BYTES = 16 << 10
 
 
 class _ShippedRepr(StateRepr):
@@ -60,20 +64,42 @@ def _has_shipped_repr(kind: type) -> bool:
 def short_repr(instance: Any, *, is_large: bool = False) -> str:
     """Return an object's repr, shortened. If its class defines no repr, show the class name and the attributes.
 
-    The same goes for a user's object that ``is_large``, because its repr may print all of it.
+    The same goes for a user's object that ``is_large``, unless its repr reads only small attributes, such as counts.
     """
 
     def make() -> str:
         kind = type(instance)
         if _has_shipped_repr(kind):
             return _ShippedRepr().repr(instance) if issubclass(kind, AtomicReference) else repr(instance)
-        if has_repr(instance) and not is_large and is_repr_affordable(instance):
+        if has_repr(instance) and (_has_summary(instance) if is_large else is_repr_affordable(instance)):
             return repr(instance)
         shown = _ShippedRepr()
         return shown.with_attributes(instance, shown.maxlevel)
 
     text = _text_or_error(make)
     return text if len(text) <= _REPR_CHARACTERS else f"{text[:_REPR_CHARACTERS]}... ({len(text)} characters)"
+
+
+def _has_summary(instance: Any) -> bool:
+    """Return whether an object's repr uses ``self`` only to read attributes that are small."""
+    method = type(instance).__repr__
+    if type(method) is not FunctionType or method.__code__.co_argcount != 1 or method.__code__.co_cellvars:
+        return False
+    code = method.__code__
+    attributes = attributes_of(instance)
+    read = []
+    for step, following in pairwise(dis.get_instructions(code)):
+        names = step.argval if type(step.argval) is tuple else (step.argval,)
+        if "FAST" in step.opname and code.co_varnames[0] in names:
+            if (
+                names[-1] != code.co_varnames[0]
+                or following.opname != "LOAD_ATTR"
+                or following.argval not in attributes
+            ):
+                return False
+            read.append(attributes[following.argval])
+    is_small = size_of(read, {}, _MOST_SUMMARY_BYTES) is not None
+    return bool(read) and "super" not in code.co_names and is_small and is_repr_affordable(read)
 
 
 def preview(instance: Any, limit: int) -> tuple[tuple[StateEntry, ...], int]:

@@ -1,0 +1,353 @@
+"""``durable_map``: the caller's side. ``map_object`` has the replicated class, and ``map_workers`` runs the items."""
+
+from __future__ import annotations
+
+import functools
+import importlib.util
+import inspect
+import os
+import pickle
+import reprlib
+import sys
+import uuid
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from itertools import islice
+from numbers import Integral, Real
+from pathlib import Path
+from typing import Any, TypeVar
+
+import ray
+
+from concoord_ray.api import map_workers
+from concoord_ray.api.decorator import replicated
+from concoord_ray.api.lookup import get
+from concoord_ray.api.map_progress import ProgressDisplay
+from concoord_ray.api.upgrading import upgrade
+from concoord_ray.client_on_ray.ensemble_connection import stand_in
+from concoord_ray.errors import ItemsFailed, NoSuchObject, ObjectExists, UnreadableValue
+from concoord_ray.pickling.fingerprints import ExactHasher, NoFingerprint, qualified_name
+from concoord_ray.pickling.ray_tasks import is_task_of_ray, task_parts
+from concoord_ray.pickling.sampled_walk import hash_tokens
+
+Item = TypeVar("Item", bound=Hashable)
+
+#: The name under which ``map_object`` is loaded. Outside of this package its class is a user's in every respect.
+_OBJECT_MODULE = "concoord_durable_map"
+_CLASS_NAME = "DurableMap"
+#: How often a caller fetches the outcomes so far.
+_POLL_S = 0.5
+#: A hasher remembers all that it has read, so it serves only so many items.
+_ITEMS_PER_HASHER = 1000
+#: The options by which a call may wait for ever in Ray's queue.
+_RESOURCES = ("num_cpus", "num_gpus", "memory", "resources", "accelerator_type", "label_selector")
+#: The options that ``map_workers`` obeys itself, or that are about the user's function and not about its chunks.
+_NOT_FOR_CHUNKS = ("retry_exceptions", "num_returns", "max_concurrency", "concurrency_groups")
+#: Ray's default for ``max_retries``.
+_CRASH_RETRIES = 3
+
+
+def durable_map(
+    function: Any,
+    items: Iterable[Item],
+    *,
+    name: str,
+    max_in_flight: int | None = None,
+    retries: int = 0,
+    timeout: float | None = None,
+    chunksize: int = 1,
+) -> dict[Item, Any]:
+    """Return ``{item: function(item)}``, computed on Ray by a replicated object with this ``name``.
+
+    The work goes on if this process dies. Call this again, and only the items that are unfinished, failed or new run,
+    with the function and the environment of that call. Those in flight are awaited. ``concoord.delete(name)`` stops
+    the work, and forgets the results. An item may run twice if its process or its cluster is lost.
+
+    ``function`` is a function or a Ray task. It may also be a class, with or without ``@ray.remote``, or a
+    ``functools.partial`` of one: then up to ``max_in_flight`` actors each have an instance, and call it with the items.
+    Items have to be hashable, and are known by their value. Results are kept in the replicas' memory.
+
+    One call of Ray runs ``chunksize`` items, and ``max_in_flight`` such calls are under way at once: by default as many
+    as the cluster has CPUs. An item that raises, or runs for more than ``timeout`` seconds from its own start, is tried
+    ``retries`` more times, after pauses that double from 1 s to 60 s. Progress goes to ``sys.stderr``.
+
+    Raises ItemsFailed when all items have ended and some have failed; ObjectExists if another kind of object has the
+    name; and NoSuchObject if the object is deleted meanwhile. It is safe to repeat after any error.
+    """
+    _check_numbers(max_in_flight, retries, timeout, chunksize)
+    item_classes: dict[str, type] = {}
+    by_key = _by_key(items, item_classes)
+    settings = _settings_for(function, item_classes, timeout)
+    settings |= {"retries": int(retries), "max_in_flight": int(max_in_flight or _count_cpus())}
+    caller = _MapCaller(_open(name, settings), by_key, int(chunksize), item_classes)
+    caller.read()  # That may take long, and the chunks of an earlier run go on meanwhile.
+    caller.handle.begin()
+    with ProgressDisplay(name, len(by_key), len(caller.results)) as display:
+        while True:
+            caller.read()
+            display.show(len(caller.results), len(caller.tracebacks), caller.n_older_chunks)
+            if len(caller.results) + len(caller.tracebacks) == len(by_key):
+                break
+            if caller.add_unclaimed():
+                caller.handle.wait(_POLL_S)
+    results = {item: caller.results[key] for key, item in by_key.items() if key in caller.results}
+    if caller.tracebacks:
+        failures = {item: caller.tracebacks[key] for key, item in by_key.items() if key in caller.tracebacks}
+        raise ItemsFailed(_failure_text(name, failures, len(by_key)), failures, results)
+    return results
+
+
+def _check_numbers(max_in_flight: Any, retries: Any, timeout: Any, chunksize: Any) -> None:
+    counts = ("max_in_flight", 1 if max_in_flight is None else max_in_flight, 1), ("chunksize", chunksize, 1)
+    for keyword, number, least in (*counts, ("retries", retries, 0)):
+        if not isinstance(number, Integral) or int(number) < least:
+            raise ValueError(f"{keyword}={number!r}: give a whole number of at least {least}.")
+    if timeout is not None and not (isinstance(timeout, Real) and 0 < float(timeout) <= 1e8):
+        raise ValueError(f"timeout={timeout!r}: give a positive number of seconds, at most 1e8, or None.")
+
+
+def _count_cpus() -> int:
+    if stand_in() is not None:
+        return os.cpu_count() or 1
+    if not ray.is_initialized():
+        ray.init()
+    resources: Any = ray.cluster_resources
+    return max(2, int(resources().get("CPU", 0)))
+
+
+def _failure_text(name: str, failures: dict[Any, str], n_items: int) -> str:
+    first, traceback = next(iter(failures.items()))
+    listed = ", ".join([*map(reprlib.repr, islice(failures, 10)), *(["..."] if len(failures) > 10 else [])])
+    return (
+        f"{len(failures):,} of the {n_items:,} items of {name!r} have failed: {listed}. Run it again to retry only "
+        f"these. This error's failures has all their tracebacks, and its results has the other results. The "
+        f"traceback of {reprlib.repr(first)}:\n\n{traceback}"
+    )
+
+
+# Items and their keys.
+
+
+def _by_key(items: Iterable[Item], script_classes: dict[str, type]) -> dict[bytes, Item]:
+    """Return the different items by their keys. Add the script's classes that they have to ``script_classes``."""
+    of_script = map_workers.classes_of_script()
+
+    def name_class(cls: type) -> str:
+        if of_script.get(cls.__name__) is cls:
+            script_classes[cls.__name__] = cls
+        return qualified_name(cls)
+
+    by_key: dict[bytes, Item] = {}
+    for index, item in enumerate(_different(items)):
+        if not index % _ITEMS_PER_HASHER:
+            hasher = ExactHasher(name_class, normalize=_as_compared)
+        try:
+            key = hash_tokens((hasher.hashed(item),))
+        except NoFingerprint as error:
+            raise TypeError(f"durable_map cannot know the item {reprlib.repr(item)} by its value: {error}.") from None
+        if by_key.setdefault(key, item) is not item:
+            raise TypeError(
+                f"durable_map knows items by their value, and two that are not equal have the same: "
+                f"{reprlib.repr(item)}. Make their class a frozen dataclass, or pass their ids."
+            )
+    return by_key
+
+
+def _different(items: Iterable[Item]) -> dict[Item, None]:
+    listed = list(items)
+    try:
+        return dict.fromkeys(listed)
+    except TypeError as error:
+        raise TypeError(
+            f"The items of durable_map are the keys of its result, so they have to be hashable ({error}). Pass tuples, "
+            f"frozen dataclasses, paths or ids."
+        ) from None
+
+
+def _as_compared(value: Any) -> Any:
+    """Return one form for the numbers and texts that are equal, such as 1, 1.0 and NumPy's 1."""
+    kind = type(value)
+    if kind is int or kind is str or kind is tuple:
+        return value
+    if isinstance(value, float):
+        return int(value) if value.is_integer() else float(value)
+    if isinstance(value, Integral):
+        return int(value)
+    return "".join([value]) if kind.__module__ == "numpy" and isinstance(value, str) else value
+
+
+# The object.
+
+
+def _settings_for(function: Any, item_classes: dict[str, type], timeout: float | None) -> dict[str, Any]:
+    """Return the class attributes by which a ``MapOfChunks`` runs this function."""
+    is_partial = type(function) is functools.partial
+    inner = function.func if is_partial else function
+    options: dict[str, Any] = {}
+    if is_task_of_ray(type(inner)):
+        inner, options = task_parts(inner)
+    is_pool = isinstance(inner, type) and inner.__module__ != "builtins"  # ``str`` is meant as a function.
+    _check_callable(inner, is_pool=is_pool)
+    plain = functools.partial(inner, *function.args, **function.keywords) if is_partial else inner
+    timeout_s = None if timeout is None else float(timeout)
+    runner = map_workers.ChunkRunner(plain, item_classes, timeout_s, options)
+    if stand_in() is None:  # A local ensemble runs the test's own function, with its mocks.
+        runner.pack()
+    chosen = {key: value for key, value in options.items() if key not in _NOT_FOR_CHUNKS and value is not None}
+    if is_pool:
+        chosen = {"max_restarts": -1, "max_task_retries": _CRASH_RETRIES} | chosen
+    wrap = map_workers.class_for if is_pool else map_workers.task_for
+    wrapped = wrap(runner, getattr(inner, "__name__", type(inner).__name__))
+    return {
+        "task": ray.remote(**chosen)(wrapped) if chosen else ray.remote(wrapped),
+        "is_pool": is_pool,
+        "resources": repr([chosen.get(key) for key in _RESOURCES]),
+        "crash_retries": chosen.get("max_task_retries" if is_pool else "max_retries", _CRASH_RETRIES),
+        "timeout_s": timeout_s,
+    }
+
+
+def _has_call(cls: type) -> bool:
+    return any("__call__" in vars(base) for base in cls.__mro__)
+
+
+def _check_callable(function: Any, *, is_pool: bool) -> None:
+    if is_pool and not _has_call(function):
+        raise TypeError(f"durable_map calls the instances of {function.__name__}. Give it a __call__(self, item).")
+    if not callable(function):
+        raise TypeError(f"durable_map takes a function, a Ray task or a class, and not {function!r}.")
+    called = function.__call__ if is_pool else function
+    is_async = inspect.iscoroutinefunction(called) or inspect.isasyncgenfunction(called)
+    if is_async or inspect.isgeneratorfunction(called):
+        raise TypeError(
+            f"durable_map needs a plain function, and {called.__qualname__} is async or a generator. Wrap it in one "
+            f"that calls asyncio.run or list."
+        )
+
+
+@functools.cache
+def _object_module() -> Any:
+    """Load ``map_object`` as a user's module, so that its class is sent by value, checked and upgraded like any."""
+    spec: Any = importlib.util.spec_from_file_location(_OBJECT_MODULE, Path(__file__).with_name("map_object.py"))
+    module = sys.modules[_OBJECT_MODULE] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+def _open(name: str, settings: dict[str, Any]) -> Any:
+    """Return the handle of the object with this name, which has these settings and this job's environment."""
+    # The id makes it another version, even if the function differs only in data that a version does not cover.
+    attributes = {**settings, "__module__": _OBJECT_MODULE, "settings_id": uuid.uuid4().hex}
+    cls: Any = replicated(type(_CLASS_NAME, (_object_module().MapOfChunks,), attributes))
+    while True:
+        try:
+            return cls.options(name=name).remote()
+        except ObjectExists:
+            pass
+        try:
+            handle = get(name)
+        except NoSuchObject:  # It was deleted just now.
+            continue
+        info = handle.concoord_info()
+        if (info.about.module, info.class_name) != (_OBJECT_MODULE, _CLASS_NAME):
+            raise ObjectExists(f"The name {name!r} is that of a {info.class_name}. Give durable_map another name.")
+        return upgrade(handle, cls, force=True)
+
+
+class _MapCaller:
+    """All that one caller has read of the object, as far as it concerns its own items."""
+
+    def __init__(self, handle: Any, by_key: dict[bytes, Any], chunksize: int, class_names: Iterable[str]) -> None:
+        self.handle = handle
+        self._by_key = by_key
+        self._chunksize = chunksize
+        self._class_names = frozenset(class_names)
+        self.results: dict[bytes, Any] = {}
+        self.tracebacks: dict[bytes, str] = {}
+        self.n_older_chunks = 0
+        self._run = 0
+        #: How many entries it has read of each of the object's lists.
+        self._n_results = self._n_claimed = self._n_failures = 0
+        #: The keys of the items that have neither a result nor a claim.
+        self._unclaimed = dict.fromkeys(by_key)
+
+    def read(self) -> None:
+        """Read all that is new."""
+        is_all = False
+        while not is_all:
+            page = self.handle.read(self._run, self._n_results, self._n_claimed, self._n_failures)
+            run, results, claimed, failures, is_all, self.n_older_chunks = page
+            if run != self._run:
+                self._run = run
+                self._n_claimed = self._n_failures = 0
+                self.tracebacks = {}
+                self._unclaimed = {key: None for key in self._by_key if key not in self.results}
+            self._n_results += len(results)
+            self._n_claimed += len(claimed)
+            self._n_failures += len(failures)
+            for keys, data in results:
+                self.results |= self._own(keys, functools.partial(self._load_results, data))
+            for keys, *_ in (*results, *claimed) if self._unclaimed else ():
+                for key in _split(keys):
+                    self._unclaimed.pop(key, None)
+            for keys, data in failures:
+                self.tracebacks |= self._own(keys, functools.partial(_load_tracebacks, data, len(_split(keys))))
+
+    def _own(self, keys: bytes, load: Callable[[], list[Any]]) -> dict[bytes, Any]:
+        """Return the values for those of these keys that are this caller's. Others' values are not even loaded."""
+        listed = _split(keys)
+        if self._by_key.keys().isdisjoint(listed):
+            return {}
+        return {key: value for key, value in zip(listed, load(), strict=True) if key in self._by_key}
+
+    def _load_results(self, data: bytes) -> Any:
+        try:
+            return pickle.loads(data)
+        except Exception as error:  # Unpickling runs user code, which may raise anything.
+            name = self.handle.concoord_info().name
+            raise UnreadableValue(
+                f"A result of {name!r} cannot be unpickled in this process: {error!r}. Define or install what it "
+                f"needs, or forget all results with concoord.delete({name!r})."
+            ) from error
+
+    def add_unclaimed(self) -> bool:
+        """Add the items that nobody has claimed. Return False if another caller has got ahead, and must be read."""
+        for chunks in self._pages_to_add():
+            if not self.handle.add(self._run, self._n_claimed, chunks):
+                return False
+            self._n_claimed += len(chunks)
+            for keys, _ in chunks:
+                for key in _split(keys):
+                    del self._unclaimed[key]
+        return True
+
+    def _pages_to_add(self) -> Iterator[list[tuple[bytes, bytes]]]:
+        limits = _object_module()
+        unclaimed = list(self._unclaimed)
+        page: list[tuple[bytes, bytes]] = []
+        size_bytes = 0
+        for start in range(0, len(unclaimed), self._chunksize):
+            keys = unclaimed[start : start + self._chunksize]
+            items = map_workers.dump_values([self._by_key[key] for key in keys], self._class_names)
+            if len(items) > limits.PAGE_BYTES * 8:
+                raise ValueError(
+                    f"A chunk of {len(keys):,} items has {len(items):,} bytes, and at most {limits.PAGE_BYTES * 8:,} "
+                    f"are allowed. Give a smaller chunksize, or keep the data in storage and pass their paths."
+                )
+            page.append((b"".join(keys), items))
+            size_bytes += sum(map(len, page[-1]))
+            if size_bytes >= limits.PAGE_BYTES or len(page) >= limits.PAGE_ENTRIES:
+                yield page
+                page = []
+                size_bytes = 0
+        if page:
+            yield page
+
+
+def _split(keys: bytes) -> list[bytes]:
+    size = _object_module().KEY_BYTES
+    return [keys[start : start + size] for start in range(0, len(keys), size)]
+
+
+def _load_tracebacks(data: bytes | str, count: int) -> list[str]:
+    """Return the tracebacks that a worker has made, or so many times the text of an error of Ray's."""
+    return [data] * count if isinstance(data, str) else map_workers.load_tracebacks(data)

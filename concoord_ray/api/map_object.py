@@ -1,0 +1,286 @@
+"""The replicated object behind ``durable_map``: an ordinary class, which uses only what any user's class can.
+
+It knows an item only by a **key** of 16 bytes, and never unpickles an item or a result. It keeps them by the chunk, so
+that a million items are a few thousand values. The callers (``durable_maps``) work out which items are left.
+
+Each call of ``durable_map`` begins a **run**. That upgrades the object to a subclass with the run's settings, and
+forgets the failures and the chunks that wait. Every caller that is still there then adds those of its items that have
+no result and are not **claimed**. An item is claimed from ``add`` to the end of the run, and into the next if it is
+running. ``add`` refuses a caller that has not read all claims, so no item is added twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import deque
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from ray import cancel, kill
+
+import concoord_ray as concoord
+
+KEY_BYTES = 16
+#: A page has about this many bytes at most, and this many entries of each list.
+PAGE_BYTES = 1 << 20
+PAGE_ENTRIES = 2000
+_SHOWN_FAILURES = 3
+#: The pause before an item's first retry. It doubles with each further one.
+_BACKOFF_S = 1.0
+_MOST_BACKOFF_S = 60.0
+
+#: The keys of some items, the pickled list of those, the positions of the ones to run, and how often these have failed.
+#: It is a plain tuple, since an upgrade copies many of them. Without positions, all items are to run.
+Chunk = tuple[bytes, bytes, "list[int] | None", int]
+
+
+def _positions_of(chunk: Chunk) -> Sequence[int]:
+    keys, _, positions, _ = chunk
+    return range(len(keys) // KEY_BYTES) if positions is None else positions
+
+
+def _keys_at(keys: bytes, positions: Sequence[int]) -> bytes:
+    if len(positions) * KEY_BYTES == len(keys):
+        return keys
+    return b"".join([keys[position * KEY_BYTES : (position + 1) * KEY_BYTES] for position in positions])
+
+
+class _Attempt(NamedTuple):
+    """A chunk that is in flight, with the settings that it has got."""
+
+    chunk: Chunk
+    ref: Any
+    #: None for a task.
+    actor: Any
+    run: int
+    resources: str
+    timeout_s: float | None
+
+
+class _MapProgress:
+    """The counts of items. Only ``n_done`` includes earlier runs."""
+
+    def __init__(self, n_done: int, n_running: int) -> None:
+        self.n_done = n_done
+        self.n_running = n_running
+        self.n_waiting = self.n_failed = self.n_ended = 0
+        self.began_s = self.latest_s = time.time()
+        self.first_failures: list[str] = []
+
+    def note_end(self, n_done: int, n_failed: int, summaries: list[str]) -> None:
+        self.n_done += n_done
+        self.n_failed += n_failed
+        self.n_ended += n_done + n_failed
+        self.latest_s = time.time()
+        self.first_failures += summaries[: _SHOWN_FAILURES - len(self.first_failures)]
+
+    def __repr__(self) -> str:
+        rate = self.n_ended / max(self.latest_s - self.began_s, 1e-3)
+        counts = (
+            f"{self.n_done:,} done, {self.n_failed:,} failed, {self.n_running:,} running, {self.n_waiting:,} waiting"
+        )
+        failures = f"; first failures: {'; '.join(self.first_failures)}" if self.first_failures else ""
+        return f"{counts}, {rate:,.{0 if rate >= 100 else 2}f} items/s{failures}"
+
+
+class MapOfChunks:
+    """Runs chunks by a task or on a pool of actors, and keeps their outcomes."""
+
+    # Each run sets these in its subclass, so that they change in one step with the environment.
+
+    #: A task that runs a chunk, or the class of actors that do (``map_workers``).
+    task: Any = None
+    is_pool = False
+    #: The resources that it asks Ray for, as text.
+    resources = ""
+    #: How often Ray runs a single item again if its process dies.
+    crash_retries = 0
+    max_in_flight = 1
+    retries = 0
+    timeout_s: float | None = None
+
+    def __init__(self) -> None:
+        self.progress = _MapProgress(0, 0)
+        self._run = 0
+        #: The lists that callers read: keys with pickled results; claimed keys; and keys with their tracebacks.
+        self._results: list[tuple[bytes, bytes]] = []
+        self._claimed: list[tuple[bytes]] = []
+        self._failures: list[tuple[bytes, bytes | str]] = []
+        self._waiting: deque[Chunk] = deque()
+        #: The number of chunks that wait for a retry.
+        self._n_delayed = 0
+        self._running: dict[int, _Attempt] = {}
+        self._n_attempts = 0
+        #: The actors of this run that have no chunk.
+        self._starting: list[Any] = []
+        self._idle: list[Any] = []
+        self._is_over = asyncio.Event()
+
+    def __repr__(self) -> str:
+        return f"<DurableMap: {self.progress}>"
+
+    # For callers.
+
+    def begin(self) -> None:
+        """Begin a run. Chunks in flight go on, unless the new settings suggest that they will never end."""
+        self._run += 1
+        self.progress = _MapProgress(self.progress.n_done, self.progress.n_running)
+        self._claimed = []
+        self._failures = []
+        self._waiting.clear()
+        self._n_delayed = 0
+        for number, attempt in self._running.items():
+            positions = _positions_of(attempt.chunk)
+            self._claimed.append((_keys_at(attempt.chunk[0], positions),))
+            if attempt.resources != self.resources:  # The cluster may never have had those.
+                self._abort(number)
+            elif self.timeout_s is not None and (attempt.timeout_s is None or attempt.timeout_s > self.timeout_s):
+                concoord.call_later(min(self.timeout_s * len(positions), 1e9), self._abort, number)
+        self._go_on()
+
+    def add(self, run: int, n_claimed: int, chunks: list[tuple[bytes, bytes]]) -> bool:
+        """Claim and queue chunks. Return False, and do nothing, if there is a run or a claim that the caller lacks."""
+        if (run, n_claimed) != (self._run, len(self._claimed)):
+            return False
+        for keys, items in chunks:
+            self._claimed.append((keys,))
+            self._waiting.append((keys, items, None, 0))
+            self.progress.n_waiting += len(keys) // KEY_BYTES
+        self._go_on()
+        return True
+
+    @concoord.readonly
+    def read(self, run: int, n_results: int, n_claimed: int, n_failures: int) -> tuple[Any, ...]:
+        """Return the run, the next page of each list, whether that is all, and how many older chunks are in flight."""
+        if run != self._run:
+            n_claimed = n_failures = 0
+        pages = []
+        is_all = True
+        for entries, start in ((self._results, n_results), (self._claimed, n_claimed), (self._failures, n_failures)):
+            page = _page_of(entries[start : start + PAGE_ENTRIES])
+            is_all &= start + len(page) == len(entries)
+            pages.append(page)
+            if not is_all:  # One large entry in each list would be too much for one answer.
+                break
+        pages += [[]] * (3 - len(pages))
+        return self._run, *pages, is_all, sum(attempt.run != self._run for attempt in self._running.values())
+
+    async def wait(self, timeout_s: float) -> None:
+        """Return when no chunk is left, or after this time."""
+        with contextlib.suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(self._is_over.wait(), timeout_s)
+
+    # Running chunks.
+
+    def _go_on(self) -> None:
+        """Start as many chunks and actors as are allowed, and kill the actors that are needed no more."""
+        while self._waiting and len(self._running) < self.max_in_flight and (self._idle or not self.is_pool):
+            self._start(self._waiting.popleft(), self._idle.pop() if self.is_pool else None)
+        if self._waiting or self._n_delayed:
+            n_wanted = min(len(self._waiting), self.max_in_flight - len(self._running)) if self.is_pool else 0
+            while len(self._starting) + len(self._idle) < n_wanted:
+                # An actor gets a chunk only when it runs. The cluster may have no room for all of them.
+                self._starting.append(actor := self.task.remote())
+                actor.ready.remote().future().add_done_callback(partial(self._take_actor, actor))
+        else:
+            for actor in (*self._starting, *self._idle):
+                kill(actor)
+            self._starting = []
+            self._idle = []
+        if self._waiting or self._n_delayed or self._running:
+            self._is_over.clear()
+        else:
+            self._is_over.set()
+
+    def _take_actor(self, actor: Any, readiness: Any) -> None:
+        readiness.exception()  # If the actor could not start, its first chunk fails with the reason.
+        if actor in self._starting:
+            self._starting.remove(actor)
+            self._idle.append(actor)
+            self._go_on()
+
+    def _start(self, chunk: Chunk, actor: Any) -> None:
+        keys, items, positions, _ = chunk
+        n_items = len(_positions_of(chunk))
+        # A chunk that has crashed twice is split, which finds the item at fault.
+        retries = self.crash_retries if n_items == 1 else min(1, abs(self.crash_retries))
+        callee = (
+            self.task.options(max_retries=retries) if actor is None else actor.run.options(max_task_retries=retries)
+        )
+        ref = callee.remote(items, positions, len(keys) // KEY_BYTES)
+        self._n_attempts += 1
+        self._running[self._n_attempts] = _Attempt(chunk, ref, actor, self._run, self.resources, self.timeout_s)
+        self.progress.n_waiting -= n_items
+        self.progress.n_running += n_items
+        ref.future().add_done_callback(partial(self._finish, self._n_attempts))
+
+    def _abort(self, number: int) -> None:
+        attempt = self._running.get(number)
+        if attempt is not None and attempt.actor is None:
+            cancel(attempt.ref, force=True)
+        elif attempt is not None:
+            kill(attempt.actor)
+
+    def _finish(self, number: int, outcome: Any) -> None:
+        attempt = self._running.pop(number)
+        keys, items, _, n_failures = attempt.chunk
+        positions = _positions_of(attempt.chunk)
+        self.progress.n_running -= len(positions)
+        error = outcome.exception()
+        if attempt.actor is not None and error is None and attempt.run == self._run:
+            self._idle.append(attempt.actor)
+        elif attempt.actor is not None:
+            kill(attempt.actor)
+
+        if error is None:
+            results, failed, tracebacks, summaries = outcome.result()
+            if len(failed) < len(positions):
+                done = sorted(set(positions).difference(failed)) if failed else positions
+                self._results.append((_keys_at(keys, done), results))
+                self.progress.note_end(len(done), 0, [])
+            if failed:
+                self._fail((keys, items, failed, n_failures), attempt.run, tracebacks, summaries)
+        elif len(positions) > 1 and attempt.run == self._run:
+            self._waiting.extendleft([(keys, items, [position], n_failures) for position in reversed(positions)])
+            self.progress.n_waiting += len(positions)
+        else:
+            text = f"{type(error).__name__}: {error}"
+            if attempt.timeout_s is not None:
+                text += "\nAn item's process is also ended if the item does not stop at its timeout."
+            self._fail(attempt.chunk, attempt.run, text, [text.partition("\n")[0][:200]])
+        self._go_on()
+
+    def _fail(self, chunk: Chunk, run: int, tracebacks: bytes | str, summaries: list[str]) -> None:
+        """Give failed items another attempt, or record their failure."""
+        keys, items, positions, n_failures = chunk
+        n_items = len(_positions_of(chunk))
+        if run != self._run:  # The present code may have the fix.
+            self._waiting.appendleft((keys, items, positions, 0))
+        elif n_failures < self.retries:
+            self._n_delayed += 1
+            backoff_s = min(_BACKOFF_S * 2 ** min(n_failures, 16), _MOST_BACKOFF_S)
+            concoord.call_later(backoff_s, self._retry, run, (keys, items, positions, n_failures + 1))
+        else:
+            self._failures.append((_keys_at(keys, _positions_of(chunk)), tracebacks))
+            self.progress.note_end(0, n_items, summaries)
+            return
+        self.progress.n_waiting += n_items
+
+    def _retry(self, run: int, chunk: Chunk) -> None:
+        if run == self._run:
+            self._n_delayed -= 1
+            self._waiting.appendleft(chunk)
+            self._go_on()
+
+
+def _page_of(entries: Sequence[Any]) -> Sequence[Any]:
+    """Return the first entries that fit into a page, and at least one if there is any."""
+    size_bytes = 0
+    for count, entry in enumerate(entries):
+        size_bytes += sum(map(len, entry))
+        if count and size_bytes > PAGE_BYTES:
+            return entries[:count]
+    return entries

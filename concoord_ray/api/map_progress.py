@@ -1,0 +1,63 @@
+"""Show the progress of a ``durable_map``: as a bar on a terminal, and elsewhere as a line now and then."""
+
+from __future__ import annotations
+
+import datetime as dt
+import shutil
+import sys
+from time import monotonic  # A test of a local ensemble may put mocks into the module.
+
+_BAR_CHARACTERS = 20
+#: The pause after the first line in a log. It doubles with each further one.
+_FIRST_PAUSE_S = 5.0
+_LONGEST_PAUSE_S = 60.0
+
+
+class ProgressDisplay:
+    """A context manager that writes to ``sys.stderr``. Its end shows the last counts."""
+
+    def __init__(self, name: str, n_items: int, n_done: int) -> None:
+        """So many of the items were done before this run. They do not count for the rate."""
+        self._name = name
+        self._n_items = n_items
+        self._n_done_before = n_done
+        self._is_terminal = sys.stderr.isatty()
+        self._began_s = self._due_s = monotonic()
+        self._pause_s = _FIRST_PAUSE_S
+        #: The latest line, if it was not written.
+        self._unwritten = ""
+
+    def __enter__(self) -> ProgressDisplay:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._is_terminal or self._unwritten:
+            print(self._unwritten, file=sys.stderr, flush=True)  # noqa: T201
+
+    def show(self, n_done: int, n_failed: int, n_older_chunks: int) -> None:
+        """Show the counts, unless a log has just got a line."""
+        text = self._text(n_done, n_failed, n_older_chunks)
+        if self._is_terminal:
+            bar = "#" * (_BAR_CHARACTERS * (n_done + n_failed) // max(1, self._n_items))
+            line = f"{self._name} [{bar:{_BAR_CHARACTERS}}] {text}"[: shutil.get_terminal_size().columns - 1]
+            print(f"\r{line}\x1b[K", end="", file=sys.stderr, flush=True)  # noqa: T201
+            return
+        self._unwritten = f"{self._name}: {text}"
+        if monotonic() >= self._due_s:
+            print(self._unwritten, file=sys.stderr, flush=True)  # noqa: T201
+            self._unwritten = ""
+            self._due_s = monotonic() + self._pause_s
+            self._pause_s = min(2 * self._pause_s, _LONGEST_PAUSE_S)
+
+    def _text(self, n_done: int, n_failed: int, n_older_chunks: int) -> str:
+        parts = [f"{n_done:,} of {self._n_items:,} done"]
+        if n_failed:
+            parts.append(f"{n_failed:,} failed")
+        if n_older_chunks:
+            parts.append(f"{n_older_chunks:,} in flight from an earlier run")
+        rate = (n_done + n_failed - self._n_done_before) / max(monotonic() - self._began_s, 1e-3)
+        if rate > 0:
+            parts.append(f"{rate:,.{0 if rate >= 100 else 2}f} items/s")
+            if n_left := self._n_items - n_done - n_failed:
+                parts.append(f"{dt.timedelta(seconds=round(n_left / rate))} left")
+        return ", ".join(parts)

@@ -1,0 +1,252 @@
+"""The task and the actors that run the chunks of a ``durable_map``.
+
+They take and return pickles, so that neither the replicas nor the dispatcher load the user's code or data. This module
+goes to the workers by value: their environment need not have this package, and a stored task needs no later release.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import io
+import pickle
+import pkgutil
+import reprlib
+import signal
+import sys
+import threading
+import traceback
+import zlib
+from collections.abc import Callable, Collection
+from concurrent.futures import Future, wait
+from functools import partial
+from typing import Any
+
+import ray
+from ray import cloudpickle
+
+_cloudpickle: Any = cloudpickle
+_cloudpickle.register_pickle_by_value(sys.modules[__name__])
+
+#: An item that has not stopped this long after its timeout ends with its process.
+_GRACE_S = 5.0
+#: A longer traceback is cut to its end.
+_TRACEBACK_CHARACTERS = 8000
+_SCRIPT = "__main__"
+
+
+class _ChunkPickler(_cloudpickle.Pickler):  # type: ignore[misc]
+    """Pickles some classes of the script by name, so that the next run reads its own class, and not an old copy."""
+
+    def __init__(self, file: io.BytesIO, names: Collection[str]) -> None:
+        super().__init__(file)
+        self._names = names
+
+    def reducer_override(self, obj: Any) -> Any:
+        if isinstance(obj, type) and obj.__module__ == _SCRIPT and obj.__qualname__ in self._names:
+            return pkgutil.resolve_name, (f"{_SCRIPT}:{obj.__name__}",)
+        if isinstance(obj, ray.ObjectRef):
+            raise TypeError("durable_map cannot keep an ObjectRef, whose value ends with its owner. Use a path.")
+        return super().reducer_override(obj)
+
+
+class _ItemUnpickler(pickle.Unpickler):
+    """Finds those classes in a worker, which has no script."""
+
+    def __init__(self, data: bytes, classes: dict[str, type]) -> None:
+        super().__init__(io.BytesIO(data))
+        self._classes = classes
+
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        return (lambda place: self._classes.get(place) or found(place)) if found is pkgutil.resolve_name else found
+
+
+def dump_values(values: list[Any], names: Collection[str]) -> bytes:
+    """Pickle items or results. ``names`` are those of the script's classes that the reader has."""
+    buffer = io.BytesIO()
+    _ChunkPickler(buffer, names).dump(values)
+    return buffer.getvalue()
+
+
+def load_tracebacks(data: bytes) -> list[str]:
+    """Return the tracebacks in the outcome of a chunk."""
+    tracebacks: list[str] = pickle.loads(zlib.decompress(data))
+    return tracebacks
+
+
+def classes_of_script() -> dict[str, type]:
+    """Return the classes at the top level of this process's script, by their names."""
+    found = list(vars(sys.modules[_SCRIPT]).items())
+    return {
+        name: cls
+        for name, cls in found
+        if issubclass(type(cls), type) and (cls.__module__, cls.__name__) == (_SCRIPT, name)
+    }
+
+
+class ChunkRunner:
+    """Applies the user's function to the items of a chunk."""
+
+    def __init__(
+        self, function: Any, item_classes: dict[str, type], timeout_s: float | None, options: dict[str, Any]
+    ) -> None:
+        """``item_classes`` are the script's classes that the items have, and ``options`` are those of a Ray task."""
+        #: The function and those classes, or their pickle.
+        self._code: Any = function, {f"{_SCRIPT}:{name}": cls for name, cls in item_classes.items()}
+        self._result_names = frozenset(classes_of_script())
+        self._timeout_s = timeout_s
+        retried = options.get("retry_exceptions") or ()
+        self._code += (Exception if retried is True else tuple(retried),)
+        self._max_retries = options.get("max_retries")
+
+    def pack(self) -> None:
+        """Pickle the code now. A worker that cannot load it then fails its items, with the reason."""
+        self._code = _cloudpickle.dumps(self._code)
+
+    def run(self, data: bytes, positions: list[int] | None, count: int, bind: Callable[[Any], Any]) -> tuple[Any, ...]:
+        """Run the items at these positions, or all ``count``. ``bind`` turns the user's class into its instance.
+
+        Returns the pickled results; the positions that have failed, with their tracebacks; and a few summaries.
+        """
+        chosen = range(count) if positions is None else positions
+        results: dict[int, Any] = {}
+        failures: dict[int, str] = {}
+        items = None
+        try:
+            if type(self._code) is bytes:
+                self._code = pickle.loads(self._code)
+            code, classes, retried = self._code
+            items = _ItemUnpickler(data, classes).load()
+            function = bind(code)
+        except (Exception, SystemExit):  # User code may raise anything.
+            failures = dict.fromkeys(chosen, _traceback_text())
+        else:
+            for position in chosen:
+                try:
+                    results[position] = self._apply(function, items[position], retried)
+                except KeyboardInterrupt:  # Ray cancels a task so.
+                    raise
+                except BaseException:
+                    failures[position] = _traceback_text()
+        pickled = self._dump_results(results, failures)
+        if not failures:
+            return pickled, [], b"", []
+        failed = sorted(failures)
+        summaries = [_summary(None if items is None else [items[each]], failures[each]) for each in failed[:3]]
+        return pickled, failed, zlib.compress(pickle.dumps([failures[each] for each in failed])), summaries
+
+    def _apply(self, function: Any, item: Any, retried: Any) -> Any:
+        """Return one item's result. Ray sees no exception, so this obeys the ``retry_exceptions`` of a task."""
+        retries = 3 if self._max_retries is None else self._max_retries
+        while True:
+            try:
+                return function(item) if self._timeout_s is None else _call_within(self._timeout_s, function, item)
+            except retried:
+                if not retries:
+                    raise
+                retries -= 1
+
+    def _dump_results(self, results: dict[int, Any], failures: dict[int, str]) -> bytes:
+        """Pickle the results. One that cannot be pickled becomes a failure."""
+        try:
+            return dump_values(list(results.values()), self._result_names)
+        except Exception:  # Pickling runs user code, which may raise anything.
+            for position, result in results.items():
+                try:
+                    dump_values([result], self._result_names)
+                except Exception:
+                    failures[position] = _traceback_text()
+        return dump_values([result for each, result in results.items() if each not in failures], self._result_names)
+
+
+def _traceback_text() -> str:
+    return sys.intern(traceback.format_exc()[-_TRACEBACK_CHARACTERS:])  # Equal ones are then pickled only once.
+
+
+def _summary(item: list[Any] | None, text: str) -> str:
+    last_line = text.strip().rpartition("\n")[2][:200]
+    return last_line if item is None else f"{reprlib.repr(item[0])}: {last_line}"
+
+
+def _call_within(timeout_s: float, function: Any, item: Any) -> Any:
+    """Return ``function(item)``, or raise TimeoutError. Only the worker knows when an item has started."""
+    too_late = TimeoutError(f"The item has run for more than its timeout of {timeout_s:g} s.")
+    if threading.current_thread() is not threading.main_thread():
+        return _call_on_thread(timeout_s, partial(function, item), too_late)
+    is_running = True
+    is_late = False
+
+    def interrupt(*_: Any) -> None:
+        nonlocal is_late
+        if is_running:
+            is_late = True
+            raise KeyboardInterrupt  # It passes ``except Exception``, and also ends a ``ray.get``.
+
+    former = signal.signal(signal.SIGALRM, interrupt)
+    # A library's C code may never look at signals.
+    faulthandler.dump_traceback_later(timeout_s + _GRACE_S, exit=True, file=2)
+    try:
+        try:
+            signal.setitimer(signal.ITIMER_REAL, timeout_s, _GRACE_S / 2)
+            result = function(item)
+        finally:
+            is_running = False
+    except BaseException as error:
+        if not is_late:
+            raise
+        raise too_late.with_traceback(error.__traceback__) from None
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        faulthandler.cancel_dump_traceback_later()
+        signal.signal(signal.SIGALRM, former or signal.SIG_DFL)
+    if is_late:
+        raise too_late
+    return result
+
+
+def _call_on_thread(timeout_s: float, function: Callable[[], Any], too_late: TimeoutError) -> Any:
+    """Do the same in a local ensemble, whose tasks get no signals. An item that is late runs on."""
+    outcome: Future[Any] = Future()
+
+    def run() -> None:
+        try:
+            outcome.set_result(function())
+        except BaseException as error:  # User code may raise anything.
+            outcome.set_exception(error)
+
+    threading.Thread(target=run, name="concoord-item", daemon=True).start()
+    if wait([outcome], timeout_s).not_done:
+        raise too_late
+    return outcome.result()
+
+
+def task_for(runner: ChunkRunner, name: str) -> Any:
+    """Return a plain function with this name that runs a chunk."""
+
+    def run(data: bytes, positions: list[int] | None, count: int) -> tuple[Any, ...]:
+        return runner.run(data, positions, count, lambda function: function)
+
+    run.__name__ = run.__qualname__ = name
+    return run
+
+
+def class_for(runner: ChunkRunner, name: str) -> Any:
+    """Return a plain class with this name whose instances run chunks."""
+
+    class PoolActor:
+        instance: Any = None
+
+        def ready(self) -> None:
+            """Return once Ray has found room for the actor."""
+
+        def run(self, data: bytes, positions: list[int] | None, count: int) -> tuple[Any, ...]:
+            return runner.run(data, positions, count, self._instance_of)
+
+        def _instance_of(self, cls: Any) -> Any:
+            # If the constructor raises here, that fails one chunk. In ``__init__`` it would cost a process each time.
+            if self.instance is None:
+                self.instance = cls()
+            return self.instance
+
+    PoolActor.__name__ = PoolActor.__qualname__ = name
+    return PoolActor

@@ -1,0 +1,204 @@
+"""The actors that the methods of a local ensemble create. Each is an instance of the test's own class, on threads.
+
+As in Ray, a plain actor runs one call at a time, in order, and an async one has an event loop. Of Ray's options it
+obeys ``max_concurrency``, ``num_returns``, and ``max_restarts`` after a ``ray.kill`` with ``no_restart=False``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+import queue
+import threading
+import traceback
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from typing import Any, NamedTuple
+
+import ray
+
+from concoord_ray.dispatcher.created_actors import died
+from concoord_ray.pickling.actor_handles import ActorHandle, is_method_name
+
+#: In place of a cluster's name in the handle of a local actor.
+LOCAL = "local"
+#: Ray's default for the ``max_concurrency`` of an async actor.
+_ASYNC_CALLS = 1000
+
+
+class TaskFunctionsOfTest(NamedTuple):
+    """The functions of ``local_tasks`` that actors need too."""
+
+    #: Returns so many new refs for the results of one call.
+    new_refs: Callable[[int], list[Any]]
+    #: Runs a function with its args and kwargs, and gives futures its results or its error.
+    run: Callable[[Any, Any, Any, dict[str, Any], list[Future[Any]]], None]
+    #: Gives a future a value or one of Ray's errors, unless it has one.
+    settle: Callable[[Future[Any], Any], None]
+
+
+class _Process:
+    """One instance of an actor's class, from its constructor until it is killed."""
+
+    def __init__(self, cls: type, args: Any, kwargs: Any, options: dict[str, Any], of_test: TaskFunctionsOfTest):
+        self._of_test = of_test
+        self._class_name = cls.__name__
+        is_async = any(inspect.iscoroutinefunction(member) for _, member in inspect.getmembers(cls))
+        self._loop = asyncio.new_event_loop() if is_async else None
+        self._most_threads = options.get("max_concurrency") or (_ASYNC_CALLS if is_async else 1)
+        self._n_threads = 0
+        #: The calls to run. None ends the threads.
+        self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._lock = threading.Lock()
+        self._unfinished: set[Future[Any]] = set()
+        self._instance: Future[Any] = Future()
+        #: Why it has ended.
+        self.death = ""
+        if self._loop is not None:
+            _start_thread(self._run_loop, self._loop)
+        _start_thread(self._construct, cls, args, kwargs)
+
+    def _construct(self, cls: type, args: Any, kwargs: Any) -> None:
+        def construct(*values: Any, **keywords: Any) -> None:
+            self._instance.set_result(self._invoke(cls, *values, **keywords))
+
+        outcome: Future[Any] = Future()
+        self._of_test.run(construct, args, kwargs, {}, [outcome])
+        if (error := outcome.exception()) is not None:
+            self.end("".join(["has raised in its constructor:\n", *traceback.format_exception_only(error)]))
+            self._instance.set_result(None)
+
+    @staticmethod
+    def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
+        loop.run_forever()
+        tasks = asyncio.all_tasks(loop)
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            loop.run_until_complete(asyncio.wait(tasks, timeout=1))
+        loop.close()
+
+    def _invoke(self, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if self._loop is None:
+            return function(*args, **kwargs)
+
+        async def on_loop() -> Any:
+            returned = function(*args, **kwargs)
+            return await returned if inspect.iscoroutine(returned) else returned
+
+        with self._lock:
+            if self.death:
+                return None
+            running = asyncio.run_coroutine_threadsafe(on_loop(), self._loop)
+        return running.result()
+
+    def call(self, name: str, args: Any, kwargs: Any, futures: list[Future[Any]]) -> None:
+        """Have a method called, after the earlier ones."""
+
+        def method(*values: Any, **keywords: Any) -> Any:
+            instance = self._instance.result()
+            if self.death or name == "__ray_ready__":
+                return True
+            return self._invoke(getattr(instance, name), *values, **keywords)
+
+        method.__name__ = name
+        with self._lock:
+            self._unfinished.update(futures)
+            needs_thread = self._n_threads < min(self._most_threads, len(self._unfinished))
+            self._n_threads += needs_thread
+        for future in futures:
+            future.add_done_callback(self._unfinished.discard)
+        if self.death:
+            self._fail_calls()
+            return
+        self._calls.put(partial(self._of_test.run, method, args, kwargs, {}, futures))
+        if needs_thread:
+            _start_thread(self._run_calls)
+
+    def _run_calls(self) -> None:
+        while (run := self._calls.get()) is not None:
+            run()
+        self._calls.put(None)
+
+    def end(self, how: str) -> None:
+        """Fail all calls. One that has begun runs on, since a thread cannot be stopped."""
+        with self._lock:
+            if self.death:
+                return
+            self.death = f"The actor {self._class_name} {how}"
+            if self._loop is not None:
+                self._loop.call_soon_threadsafe(self._loop.stop)
+        self._fail_calls()
+        self._calls.put(None)
+
+    def _fail_calls(self) -> None:
+        for future in self._unfinished.copy():
+            self._of_test.settle(future, died(self.death))
+
+
+def _start_thread(function: Callable[..., None], *args: Any) -> None:
+    threading.Thread(target=function, args=args, name="concoord-actor", daemon=True).start()
+
+
+class LocalActor:
+    """The handle of a local actor, for the test and its tasks. Any public name may be a method of the actor."""
+
+    def __init__(self, cls: type, args: Any, kwargs: Any, options: dict[str, Any], of_test: TaskFunctionsOfTest):
+        self._class = cls
+        self._of_test = of_test
+        self._actor_id = os.urandom(16)
+        self._restarts = options.get("max_restarts") or 0
+        self._start = partial(_Process, cls, args, kwargs, options, of_test)
+        self._process = self._start()
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        """Let ``isinstance(handle, ray.actor.ActorHandle)`` be true."""
+        return ray.actor.ActorHandle
+
+    def __repr__(self) -> str:
+        return f"Actor({self._class.__name__}, {self._actor_id.hex()})"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return ActorHandle, (self._actor_id, self._class.__name__, LOCAL, self._actor_id)
+
+    def __getattr__(self, name: str) -> LocalMethod:
+        if not is_method_name(name) or not (name == "__ray_ready__" or callable(getattr(self._class, name, None))):
+            raise AttributeError(f"The actor {self._class.__name__} has no method {name!r}.")
+        return LocalMethod(self, name)
+
+    def concoord_id(self) -> bytes:
+        """Return the actor's id."""
+        return self._actor_id
+
+    def concoord_is_dead(self) -> bool:
+        """Return whether the actor has ended for good."""
+        return bool(self._process.death)
+
+    def concoord_kill(self, *, no_restart: bool) -> None:
+        """Do ``ray.kill``."""
+        process = self._process
+        if not no_restart and self._restarts and not process.death:
+            self._restarts -= 1
+            self._process = self._start()
+        process.end("was killed by ray.kill.")
+
+
+class LocalMethod(NamedTuple):
+    """A method of a ``LocalActor``."""
+
+    actor: LocalActor
+    name: str
+    n_results: int = 1
+
+    def options(self, *, num_returns: int = 1, **_: Any) -> LocalMethod:
+        """Return the method with Ray's options."""
+        return self._replace(n_results=max(1, num_returns))
+
+    def remote(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Call the method, and return its ref or refs."""
+        refs = self.actor._of_test.new_refs(self.n_results)
+        self.actor._process.call(self.name, args, kwargs, [ref.future() for ref in refs])
+        return refs[0] if self.n_results == 1 else refs

@@ -1,0 +1,100 @@
+"""Methods that create actors, in a local ensemble."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import ray
+
+import concoord_ray as concoord
+from concoord_ray.cli.inspect import report_as_text
+from concoord_ray.dispatcher import loop
+from concoord_ray.testing import LocalEnsemble, local
+from tests.integration.waiting import until
+from tests.outgoing import actor_programs
+from tests.outgoing.actor_programs import EXPECTED, Tally
+from tests.outgoing.programs import remote
+
+replicated: Any = concoord.replicated
+Creating = replicated(type("Creating", (actor_programs.Creating,), {}))
+Keeper = replicated(type("Keeper", (actor_programs.Keeper,), {}))
+
+
+@pytest.fixture
+def ensemble(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalEnsemble]:
+    monkeypatch.setattr(loop, "_SURVEY_S", 0.01)
+    monkeypatch.setattr(loop, "RETRY_S", 0.01)
+    with local() as started:
+        yield started
+
+
+def is_dead(actor: Any) -> bool:
+    return isinstance(actor.pid.remote().future().exception(60), ray.exceptions.ActorDiedError)
+
+
+@pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.thorough)])
+def test_programs_do_as_in_an_actor(restarts: bool) -> None:
+    with local(restart_every_call=restarts):
+        handle = Creating.remote()
+        assert {name: ray.get(getattr(handle, name).remote(), timeout=60) for name in EXPECTED} == EXPECTED
+    assert not ray.is_initialized()
+
+
+def test_an_actor_lives_while_the_state_has_its_handle(ensemble: LocalEnsemble) -> None:
+    keeper = Keeper.options(name="keeper").remote()
+    first, second = keeper.create(Tally, 1), keeper.create(Tally, 2)
+    assert isinstance(first, ray.actor.ActorHandle)
+    assert ray.get(first.add.remote(3), timeout=60) == [1, 3]
+    assert first == keeper.give() != second
+    keeper.replace(second)  # The handle that has come back keeps it alive too.
+    ensemble.restart()
+    assert "calls the actor _Tally" in report_as_text(concoord.inspect("keeper"))
+    keeper.drop(first)
+    until(lambda: is_dead(first) and concoord.inspect("keeper").n_outgoing == 1)
+    assert keeper.call(0, "add", 4) == [2, 4]
+    concoord.delete(keeper)
+    until(lambda: is_dead(second))
+
+
+def test_the_handle_of_an_actor_that_a_caller_has_killed_is_still_the_states_own(ensemble: LocalEnsemble) -> None:
+    keeper = Keeper.options(name="keeper").remote()
+    actor = keeper.create(Tally)
+    ray.kill(actor)
+    until(lambda: not concoord.inspect("keeper").n_outgoing)
+    with pytest.raises(ray.exceptions.ActorDiedError):
+        keeper.call(0, "pid")
+    keeper.drop(actor)
+
+
+def test_an_actor_keeps_a_key_from_being_idle_no_longer_than_its_calls_do(ensemble: LocalEnsemble) -> None:
+    actor = Keeper.options(name="sessions", idle_ttl=10).keyed()["ada"].create(Tally)
+    assert not is_dead(actor)
+    ensemble.advance(30)
+    until(lambda: is_dead(actor))
+
+
+def test_wrong_options_raise_at_the_await_and_shared_actors_are_refused(ensemble: LocalEnsemble) -> None:
+    keeper = Keeper.options(name="keeper").remote()
+    for options in ({"lifetime": "detached"}, {"name": "one", "get_if_exists": True}):
+        with pytest.raises(TypeError, match="let a task create"):
+            keeper.create(Tally, **options)
+    with pytest.raises(TypeError, match="let a task create"):
+        keeper.create(remote(lifetime="detached")(actor_programs._Tally))
+    actor = keeper.create(Tally, colour="red")
+    with pytest.raises(ValueError, match="colour"):
+        keeper.call(0, "pid")
+    with pytest.raises(ray.exceptions.ActorDiedError):
+        actor.pid.remote()
+
+
+def test_an_upgrade_keeps_the_actors(ensemble: LocalEnsemble) -> None:
+    keeper = Keeper.options(name="keeper").remote()
+    keeper.create(Tally, 1)
+    concoord.upgrade(keeper, Keeper, force=True)
+    dropped = keeper.create(Tally)
+    assert not is_dead(dropped)
+    keeper.drop(dropped)
+    until(lambda: is_dead(dropped))
+    assert keeper.call(0, "add", 2) == [1, 2]
