@@ -88,11 +88,6 @@ class CreatedActors:
         """The keys to ask the ensemble about."""
         return list(self._actors)
 
-    @property
-    def has_living(self) -> bool:
-        """Whether any actor has not ended."""
-        return not all(actor.has_ended for actor in self._actors.values())
-
     def _key_of(self, order: Order) -> str:
         return key_of_result(self._ledger.job, self._ensemble, order.object_id, f"{order.call_id}.0")
 

@@ -31,6 +31,7 @@ import ray.util.queue
 import concoord_ray as concoord
 from tests.bench import network
 from tests.bench.async_methods import async_methods
+from tests.bench.durable_maps import durable_maps
 from tests.bench.floor import DIRECT_CALL_TARGET, next_to_the_floor
 from tests.bench.measure import Row, Samples, latencies, rows, throughput_rows, throughputs
 from tests.bench.others import Etcd, others
@@ -330,6 +331,7 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="only calls next to bare actors, in three rounds")
     parser.add_argument("--refs", action="store_true", help="only the cost at rest, and that of .remote()")
     parser.add_argument("--floor", action="store_true", help="only calls by size, awaited calls, and first calls")
+    parser.add_argument("--map", action="store_true", help="only durable_map")
     parser.add_argument("--network", type=float, nargs="?", const=40, metavar="MS", help="only a delayed network")
     options = parser.parse_args()
     if options.network:
@@ -343,9 +345,9 @@ def main() -> None:
         with _ensemble("bench"):
             _print([*at_rest("bench"), *remote_calls("bench", rounds)])
         return
-    if options.floor:
+    if options.floor or options.map:
         with _ensemble("bench"):
-            _print(_goals(rounds))
+            _print(_goals(rounds) if options.floor else durable_maps("bench", rounds))
         return
     data = Path(tempfile.mkdtemp(prefix="bench-", dir="/dev/shm" if Path("/dev/shm").is_dir() else None))
     disk = Path(tempfile.mkdtemp(prefix="bench-"))
@@ -371,6 +373,7 @@ def main() -> None:
                 found += async_methods("bench", rounds)
                 found += beside_pollers("bench", rounds)
                 found += outgoing_calls("bench", rounds, is_durable=False)
+                found += durable_maps("bench", rounds)
                 found += _sizes(rounds)  # Last: the replicas are busy with its 10,000 cancellations afterwards.
         if not options.quick:
             with _ensemble("bench-stored", storage=str(disk / "data")):
