@@ -16,7 +16,7 @@ import concoord_ray as concoord
 from tests.integration import members, sides
 from tests.integration.drivers import Drivers
 from tests.integration.machines import with_descendants
-from tests.integration.outgoing.controllers import Recorder, check, generate, read_records
+from tests.integration.outgoing.controllers import Recorder, check, check_actors, generate, living_actors, read_records
 from tests.integration.outgoing.workers import Runner, dispatcher_of, dispatchers_pid, executions, get, replicated, work
 from tests.integration.sides import Side
 from tests.integration.waiting import until
@@ -121,6 +121,9 @@ def test_faults_of_members_repeat_no_call_and_lose_none(seed: int, new_cluster: 
     (tmp_path / "open").touch()
     assert side(result) == expected
     check(read_records(tmp_path), of_actor, n_losses=0)
+    check_actors(tmp_path, n_losses=0)
+    side(concoord.delete, "controller")
+    until(lambda: not living_actors(tmp_path), sides.PATIENCE_S)
 
 
 @pytest.mark.weekly
@@ -134,7 +137,7 @@ def test_only_running_calls_with_retries_are_repeated(seed: int, new_cluster: An
         side(fault)
     go_on_for_a_while(tmp_path)
     with contextlib.suppress(ProcessLookupError):  # Ray ends idle workers.
-        os.kill([pid for _, kind, _, pid in read_records(tmp_path) if kind != "actor"][-1], signal.SIGKILL)
+        os.kill([pid for _, kind, _, pid in read_records(tmp_path) if kind in ("plain", "once")][-1], signal.SIGKILL)
     go_on_for_a_while(tmp_path)
     kill_cluster(side)
     side = new_cluster(CONCOORD_STORAGE=str(tmp_path / "state"), **SMALL)
@@ -142,6 +145,9 @@ def test_only_running_calls_with_retries_are_repeated(seed: int, new_cluster: An
     (tmp_path / "open").touch()
     assert side(result) == expected
     check(read_records(tmp_path), of_actor, n_losses=5)
+    check_actors(tmp_path, n_losses=5)
+    side(concoord.shutdown)
+    until(lambda: not living_actors(tmp_path), sides.PATIENCE_S)
 
 
 def start_work(path: Path, max_retries: int) -> None:
