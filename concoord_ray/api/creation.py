@@ -14,6 +14,7 @@ from concoord_ray.api.actor_compatibility import check_class_options, with_call_
 from concoord_ray.api.class_encoding import encode_for_ensemble, may_call_ray
 from concoord_ray.api.class_warnings import (
     has_compared_libraries,
+    is_shipped,
     warn_caller,
     warn_of_edit,
     warn_of_libraries,
@@ -22,7 +23,7 @@ from concoord_ray.api.class_warnings import (
 from concoord_ray.api.ensemble import advising_take_over, attach_or_init
 from concoord_ray.api.handle import Handle, resolve_refs, resolve_refs_async
 from concoord_ray.api.names import ensembles_in, full_name, name_prefix
-from concoord_ray.api.outgoing_calls import enlist
+from concoord_ray.api.outgoing_calls import enlist, own_environment
 from concoord_ray.api.spread_families import check_ensemble_list, create_spread_family
 from concoord_ray.client.call_sites import own_site
 from concoord_ray.client.caller_names import current_owner
@@ -33,7 +34,7 @@ from concoord_ray.client_on_ray.reference_counting import CountedReference, watc
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.pickling.constructor_arguments import argument_texts, with_default_texts
 from concoord_ray.pickling.ray_refs import deposit_refs
-from concoord_ray.pickling.references import check_ensemble, family_keys
+from concoord_ray.pickling.references import check_ensemble, family_keys, mentions_tasks
 from concoord_ray.pickling.trial_pickling import unloadable_variable
 from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.commands import OWN, Create, HandleRef, Keep, Keeping, ObjectInfo
@@ -140,8 +141,8 @@ class ReplicatedClass(Generic[P, H_co]):
         connection.client.tracker.tasks.note_caller(creation.owner)
         with advising_take_over(connection):
             info: ObjectInfo = await connection.client.call_async(_prepare_for(connection, creation))
-        if may_call_ray(self._cls):
-            await asyncio.to_thread(enlist, connection, info.object_id)
+        if self._may_call_ray(creation.args):
+            await asyncio.to_thread(enlist, connection, info.object_id, may_exist=creation.get_if_exists)
         return cast("H_co", self._make_handle(connection, creation, info, texts))
 
     def _create(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_family: bool) -> H_co:
@@ -176,9 +177,13 @@ class ReplicatedClass(Generic[P, H_co]):
             if (explained := unloadable_variable(self._cls)) is None:
                 raise
             raise explained from error
-        if may_call_ray(self._cls):
-            enlist(connection, info.object_id)
+        if self._may_call_ray(creation.args):
+            enlist(connection, info.object_id, may_exist=creation.get_if_exists)
         return self._make_handle(connection, creation, info, texts)
+
+    def _may_call_ray(self, arguments: bytes) -> bool:
+        """Return whether a new object with these encoded arguments may call Ray. A shipped one only stores a task."""
+        return may_call_ray(self._cls) or (mentions_tasks(arguments) and not is_shipped(self._cls))
 
     def _make_handle(
         self, connection: EnsembleConnection, creation: Create, info: ObjectInfo, texts: dict[str, str]
@@ -241,7 +246,9 @@ class ReplicatedClass(Generic[P, H_co]):
             family_keys=family_keys(used),
             idle_ttl_s=self._idle_ttl_s,
             ensembles=ensembles if len(ensembles) > 1 else (),
-            creator=Creator(own_job(), site.file, site.line),
+            creator=Creator(
+                own_job(), site.file, site.line, own_environment() if self._may_call_ray(encoded) else None
+            ),
             ends_with=own_process() if self._name and self.chosen.get("lifetime") == "non_detached" else None,
             by_state=self._copying.by_state,
         )

@@ -2,33 +2,128 @@
 
 from __future__ import annotations
 
+import functools
 import logging
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, connection_to, in_cluster, stand_in
 from concoord_ray.cluster import dispatchers, gcs
 from concoord_ray.cluster.run_plan import Plan
-from concoord_ray.errors import ConcoordError, NoSuchObject
-from concoord_ray.protocol.callers import job_id_of
-from concoord_ray.protocol.commands import DescribeOutgoing, Enlist
-from concoord_ray.protocol.outgoing import OutgoingSummary
-from concoord_ray.ray_private.worker import own_job
+from concoord_ray.errors import ConcoordError, NoSuchObject, OtherVersion
+from concoord_ray.protocol.callers import JobEnvironment, job_id_of
+from concoord_ray.protocol.commands import ClaimCalls, DescribeOutgoing, Enlist
+from concoord_ray.protocol.outgoing import Claim, OutgoingSummary
+from concoord_ray.ray_private.worker import own_job, worker_id
+
+if TYPE_CHECKING:
+    from concoord_ray.api.handle import Handle
 
 logger = logging.getLogger(__name__)
 
 #: The status does not wait longer for the leader's summary.
 _STATUS_TIMEOUT_S = 2.0
 
+_is_shell = ContextVar("is_shell", default=False)
 
-def enlist(connection: EnsembleConnection, object_id: int) -> None:
-    """See to it that an object which may call Ray has a dispatcher.
+
+def own_environment() -> JobEnvironment | None:
+    """Return the environment that this process gives to a dispatcher. None if it starts none."""
+    return _environment_of(worker_id()) if stand_in() is None and own_job() else None
+
+
+@functools.lru_cache(maxsize=1)
+def _environment_of(_worker_id: bytes) -> JobEnvironment:
+    return in_cluster(dispatchers.own_environment)
+
+
+def enlist(connection: EnsembleConnection, object_id: int, *, may_exist: bool) -> None:
+    """See to it that an object which may call Ray has a dispatcher. If it waits for files, give it this job's.
 
     That cannot wait for the first call: this job may have ended by then, and Ray would have deleted its files.
     """
     with suppress(NoSuchObject):
-        _start(connection, [connection.client.call(Enlist(object_id))])
+        job = connection.client.call(Enlist(object_id))
+        environment = own_environment()
+        if may_exist and environment is not None and environment.has_files:
+            job = claim_calls(connection, object_id, Claim.GET_IF_EXISTS) or job
+        _start(connection, [job])
+
+
+def claim_calls(connection: EnsembleConnection, object_id: int, claim: Claim) -> str:
+    """Ask for an object's later calls. Return the job that has them then, or "" if the claim is not granted."""
+    command = _prepare_claim(connection, object_id, claim)
+    return "" if command is None else str(connection.client.call(command))
+
+
+def _prepare_claim(connection: EnsembleConnection, object_id: int, claim: Claim) -> ClaimCalls | None:
+    """If the ensemble would grant a claim, start the dispatcher for it, and return its command.
+
+    The dispatcher comes first, since readers of refs look for it, and it keeps the files if this process dies.
+    """
+    environment = own_environment()
+    if environment is None:
+        return None
+    run = in_cluster(gcs.find_current, connection.plan)
+    command = ClaimCalls(object_id, claim, own_job(), environment, is_guest=run is not None and run.is_guest)
+    try:
+        job = connection.client.call(msgspec.structs.replace(command, is_trial=True))
+    except OtherVersion:  # In an ensemble of the last release, calls neither wait nor move.
+        return None
+    if not job:
+        return None
+    _start(connection, [job])
+    return command
+
+
+@contextmanager
+def moving_calls(shards: list[Handle[Any]], *, may_call_ray: bool, force: bool) -> Iterator[ClaimCalls | None]:
+    """Yield the ``Upgrade.claim`` for an upgrade within the block. Afterwards, warn if the calls have not moved.
+
+    ``shards`` has the handle of an object, or those of a family's shards. ``may_call_ray`` is about the new class.
+    """
+    environment = own_environment()
+    may_claim = environment is not None and (environment.has_files or not _is_shell.get())
+    claim = None
+    for shard in shards if may_claim else ():
+        connection = shard.concoord_connection()
+        object_id = shard.concoord_info().object_id
+        if may_call_ray:  # The old class may not have, and ``migrate`` may start a task that does so at once.
+            connection.client.call(Enlist(object_id))
+        claim = _prepare_claim(connection, object_id, Claim.FORCED_UPGRADE if force else Claim.UPGRADE) or claim
+    yield claim
+    for shard in shards if may_call_ray else ():
+        connection = shard.concoord_connection()
+        with suppress(NoSuchObject):
+            job = connection.client.call(Enlist(shard.concoord_info().object_id))
+            _start(connection, [job])
+            if environment is not None:
+                _warn_of_other_environment(shard, job, environment)
+
+
+def _warn_of_other_environment(handle: Handle[Any], job: str, own: JobEnvironment) -> None:
+    theirs = in_cluster(dispatchers.environment_of_dispatcher, job, handle.concoord_connection().plan.ensemble)
+    if theirs is not None and theirs.digest != own.digest:
+        logger.warning(
+            "The tasks of %r keep the modules and variables of job %s. To change those, upgrade it in a job with a new "
+            "runtime_env, or call concoord.upgrade with force=True.",
+            handle,
+            job_id_of(job),
+        )
+
+
+@contextmanager
+def as_shell() -> Iterator[None]:
+    """Mark the upgrades of the ``concoord`` command, whose job takes over an object's calls only if it has files."""
+    token = _is_shell.set(True)
+    try:
+        yield
+    finally:
+        _is_shell.reset(token)
 
 
 def start_missing_dispatchers(connection: EnsembleConnection) -> OutgoingSummary:
@@ -76,6 +171,12 @@ def outgoing_notes(plan: Plan, *, has_unserved_jobs: bool) -> list[str]:
     notes = [f"the outgoing calls of job {job_id_of(job)} wait for a dispatcher." for job in summary.stalled_jobs]
     if summary.held:
         notes.append(_held_text(summary))
+    if summary.without_files:
+        notes.append(
+            f"the outgoing calls of these objects wait for a job with a working_dir or py_modules, as theirs had: "
+            f"{summary.without_files}. Submit that job again: its get_if_exists or upgrade takes them over. "
+            f"concoord.resume lets them go without files."
+        )
     if summary.with_refs:
         notes.append(f"these objects hold ObjectRefs, whose values are not replicated: {summary.with_refs}.")
     return notes

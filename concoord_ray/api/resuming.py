@@ -8,9 +8,10 @@ from typing import Any
 
 from concoord_ray.api.handle import Handle, SpreadHandle
 from concoord_ray.api.lookup import handle_of, present_id
-from concoord_ray.api.outgoing_calls import start_missing_dispatchers
+from concoord_ray.api.outgoing_calls import claim_calls, start_missing_dispatchers
 from concoord_ray.client.call_sites import own_site
 from concoord_ray.protocol.commands import DiscardCalls, Resume
+from concoord_ray.protocol.outgoing import Claim
 from concoord_ray.runtime.typed import Family, Typed
 
 logger = logging.getLogger(__name__)
@@ -28,6 +29,7 @@ def resume(
     calls were kept, and are executed first. ``discard_calls=True`` drops them instead, **which loses their changes**.
 
     After ``restore``, or a ``recover`` that went back in time, this also lets the object's calls of Ray leave.
+    Calls that wait for a job with files go too: with this job's files if it has any, and else without.
 
     Raises Quarantined if the state still cannot be loaded, or a kept call still fails.
     """
@@ -43,5 +45,6 @@ def resume(
     if n_discarded:
         logger.warning("%r has lost the changes of up to %d calls, as discard_calls=True asked", handle, n_discarded)
     client.call(Resume(object_id, own_site(), releases_calls=True))
+    claim_calls(handle.concoord_connection(), object_id, Claim.RESUME)
     start_missing_dispatchers(handle.concoord_connection())
     return handle

@@ -16,7 +16,7 @@ from concoord_ray.api.decorator import check_class
 from concoord_ray.api.ensemble import advising_take_over
 from concoord_ray.api.handle import Handle, SpreadHandle
 from concoord_ray.api.lookup import handle_of
-from concoord_ray.api.outgoing_calls import enlist
+from concoord_ray.api.outgoing_calls import moving_calls
 from concoord_ray.client.call_sites import own_site
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, Quarantined, QuorumLost, SessionExpired
@@ -55,6 +55,9 @@ def upgrade(
     Values in the object's state are upgraded too, if their class is used by ``cls``, is listed in ``classes``, or is in
     the same package as ``cls`` and has been imported by this process.
 
+    The Ray tasks that the object calls from now on run in this job, with its modules and variables, even if the class
+    is unchanged. That needs ``force=True`` if this job has an earlier ``runtime_env`` of the object's, or lacks files.
+
     Safe to repeat: if the object has this version already, ``migrate`` does not run again. If the object had this
     version earlier and has been upgraded since, it keeps the later version, and EditedClassWarning is issued. That
     happens, for example, when a worker with old code restarts and repeats its upgrade. ``force=True`` upgrades and
@@ -85,13 +88,13 @@ def upgrade(
         by_state=by_state,
         uses_asyncio=new_class.uses_asyncio,
     )
-    if isinstance(handle, SpreadHandle):
-        _upgrade_shards(handle, command)
-    else:
-        _upgrade_one(handle, command)
-    if new_class.may_call_ray:
-        for shard in handle.concoord_shards().values() if isinstance(handle, SpreadHandle) else (handle,):
-            enlist(shard.concoord_connection(), shard.concoord_info().object_id)
+    shards = list(handle.concoord_shards().values()) if isinstance(handle, SpreadHandle) else [handle]
+    with moving_calls(shards, may_call_ray=new_class.may_call_ray, force=force) as claim:
+        command = msgspec.structs.replace(command, claim=claim)
+        if isinstance(handle, SpreadHandle):
+            _upgrade_shards(handle, command)
+        else:
+            _upgrade_one(handle, command)
     return handle
 
 

@@ -10,6 +10,7 @@ from typing import Any
 from concoord_ray import objects
 from concoord_ray.api import lookup, shipped
 from concoord_ray.api.names import or_default
+from concoord_ray.api.outgoing_calls import as_shell
 from concoord_ray.api.upgrading import upgrade
 from concoord_ray.classic.user_classes import load_class, load_function
 from concoord_ray.cli.wording import for_shell
@@ -48,7 +49,7 @@ def _upgrade(options: argparse.Namespace) -> int:
     handle = lookup.get(options.object, ensemble=options.name)
     before = handle.concoord_info()
     try:
-        with warnings.catch_warnings(record=True) as caught:
+        with warnings.catch_warnings(record=True) as caught, as_shell():
             after = upgrade(handle, cls, migrate, classes=classes, force=options.force).concoord_info()
     except ConcoordError:
         raise

@@ -97,7 +97,11 @@ def as_error_of_ray(error: BaseException, traceback: str = "") -> BaseException:
 
 def lost_error(key: str) -> BaseException:
     """Return the error for a value that has ended with its cluster or its dispatcher."""
-    origin = "a process that is gone, or in another cluster: concoord_ray replicates a ref, and not its value"
+    origin = (
+        "a process that is gone, or in another cluster. concoord_ray replicates a ref, and not its value: a result of "
+        "100 kB or more that no method has awaited is lost with its dispatcher, and its task does not run again. If "
+        "one task loads data for another, do both in one task, or write the data to storage and pass their path."
+    )
     return ray.exceptions.ObjectLostError(RefKey.parse(key).name, None, origin)
 
 

@@ -3,7 +3,7 @@
 A dispatcher is a detached actor on the head node, so it keeps no node alive. Its tasks inherit its job, with that job's
 ``runtime_env``, import path and namespace, and Ray keeps all that while the actor lives. So a dispatcher is started by:
 
-1. the job itself, when it creates an object that may call Ray, or stores a ref;
+1. the job itself, when it creates an object that may call Ray, claims one, or stores a ref;
 2. in the next cluster, the job that starts the ensemble;
 3. failing these, the reconciler, with the ``runtime_env`` that one of those jobs has noted in the GCS.
 """
@@ -11,6 +11,7 @@ A dispatcher is a detached actor on the head node, so it keeps no node alive. It
 from __future__ import annotations
 
 import functools
+import hashlib
 import importlib
 import logging
 from collections.abc import Iterable
@@ -22,10 +23,11 @@ import ray
 
 from concoord_ray.cluster import actors, member_requests, named_actors, ray_nodes
 from concoord_ray.cluster.run_plan import Plan
+from concoord_ray.protocol.callers import JobEnvironment, cluster_of
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.ray_private.actor_handles import fields_of, handle_of, is_actor_alive
 from concoord_ray.ray_private.key_value_store import records
-from concoord_ray.ray_private.worker import worker_id
+from concoord_ray.ray_private.worker import own_job, worker_id
 
 logger = logging.getLogger(__name__)
 
@@ -36,6 +38,8 @@ _MOST_PATIENCE_S = 300.0
 _LEAVE_TIMEOUT_S = 5.0
 #: The parts of a ``runtime_env`` that Ray deletes when their job and its detached actors have ended.
 _FILES_OF_JOB = ("working_dir", "py_modules", "py_executable")
+#: The parts of a ``runtime_env`` that make no difference to a task.
+_WITHOUT_EFFECT = ("config", "excludes")
 #: Readers wait in the actor, each for one result.
 _MOST_READERS = 1_000_000
 
@@ -62,6 +66,23 @@ def _own_runtime_env() -> dict[str, Any]:
     return {key: value for key, value in ray.get_runtime_context().runtime_env.items() if value}
 
 
+def _describe(runtime_env: dict[str, Any], cluster: str) -> JobEnvironment:
+    counted = {key: value for key, value in runtime_env.items() if key not in _WITHOUT_EFFECT and key[0] != "_"}
+    digest = hashlib.blake2b(msgspec.msgpack.encode(counted, order="sorted"), digest_size=12).hexdigest()
+    return JobEnvironment(digest if counted else "", "working_dir" in counted or "py_modules" in counted, cluster)
+
+
+def own_environment() -> JobEnvironment:
+    """Return the environment that a dispatcher would get from this process."""
+    return _describe(_own_runtime_env(), cluster_of(own_job()))
+
+
+def environment_of_dispatcher(job: str, ensemble: str) -> JobEnvironment | None:
+    """Return the environment that a job's dispatcher was given in this cluster. None if it was not started here."""
+    note = _read_note(_note_key(job, ensemble))
+    return None if note is None else _describe(note.runtime_env, note.cluster)
+
+
 def start_dispatcher(plan: Plan, job: str, runtime_env: dict[str, Any] | None = None) -> Any:
     """Return the actor of a job's dispatcher. If there is none, start it with this process's environment."""
     actor = named_actors.find_actor(plan.dispatcher_name(job))
@@ -80,7 +101,7 @@ def start_dispatcher(plan: Plan, job: str, runtime_env: dict[str, Any] | None = 
     cls = importlib.import_module(f"{PACKAGE}.dispatcher.actor").DispatcherActor  # It is a caller, and imports ``api``.
     actor = actors.actor_class(cls).options(**options).remote(plan.name, plan.ensemble, job)
     _, _, cluster, handle = fields_of(actor)
-    note = _DispatcherNote(cluster, handle, runtime_env or _own_runtime_env())
+    note = _DispatcherNote(cluster, handle, _own_runtime_env() if runtime_env is None else runtime_env)
     records().put(key, msgspec.msgpack.encode(note), overwrite=True)
     return actor
 
@@ -115,7 +136,7 @@ def forget_dispatcher(job: str, ensemble: str) -> None:
 
 
 def dismiss_dispatchers(plan: Plan) -> None:
-    """Before a shutdown, let the dispatchers log their last results, and end their terms without using up retries."""
+    """Before a shutdown, let the dispatchers log their last results, and end their terms in order."""
     jobs = jobs_with_dispatchers(plan)
     if plan.config.storage:
         found = filter(None, (named_actors.find_actor(plan.dispatcher_name(job)) for job in jobs))

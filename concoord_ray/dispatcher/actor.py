@@ -18,21 +18,23 @@ from concurrent.futures import Future, wait
 from typing import Any
 
 import ray
+from ray.util.placement_group import PlacementGroup, placement_group_table
 
 import concoord_ray.api.handle  # noqa: F401  # It teaches the picklers to make handles.
 from concoord_ray.client.pending_call import PARKS
 from concoord_ray.client_on_ray import stored_refs
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, connection_to
 from concoord_ray.cluster import gcs
-from concoord_ray.cluster.dispatchers import forget_dispatcher
+from concoord_ray.cluster.dispatchers import environment_of_dispatcher, forget_dispatcher, own_environment
 from concoord_ray.config import Config
 from concoord_ray.dispatcher.loop import RETRY_S, Dispatcher
 from concoord_ray.dispatcher.shelf import Shelf
 from concoord_ray.errors import ConcoordError, NoSuchObject, SessionExpired
 from concoord_ray.pickling import ray_refs
-from concoord_ray.protocol.callers import cluster_of
+from concoord_ray.pickling.ray_tasks import is_task_of_ray
+from concoord_ray.protocol.callers import JobEnvironment, cluster_of, without_further
 from concoord_ray.protocol.commands import AwaitOrders, Command, Exchange
-from concoord_ray.protocol.outgoing import ResultKind, SentRef
+from concoord_ray.protocol.outgoing import RefKey, ResultKind, SentRef
 from concoord_ray.ray_private import remote_functions
 from concoord_ray.ray_private.cluster import ended_among
 from concoord_ray.ray_private.object_places import sizes_of
@@ -63,9 +65,25 @@ class _RayBackend:
         #: Ray passes this value through the queue of its submissions, and then through that of results to unpickle.
         self._probe = ray.put(None)
         self._n_fetched = 0
+        self._known_groups: set[Any] = set()
 
     def submit(self, callee: Any, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
+        defaults = remote_functions.parts_of(callee)[1] if is_task_of_ray(type(callee)) else {}
+        self._check_placement_group(defaults | options)
         return (callee.options(**options) if options else callee).remote(*args, **kwargs)
+
+    def _check_placement_group(self, options: dict[str, Any]) -> None:
+        """Raise for a placement group that this cluster has never had. Ray would wait for it for ever."""
+        group = getattr(options.get("scheduling_strategy"), "placement_group", options.get("placement_group"))
+        if not isinstance(group, PlacementGroup) or group.is_empty or group.id in self._known_groups:
+            return
+        if not placement_group_table(group):
+            text = (
+                f"The placement group {group.id.hex()} is not in this Ray cluster, so the call was not made. It has "
+                f"ended with an earlier cluster. Create another one, and give it to the replicated object."
+            )
+            raise ray.exceptions.RayTaskError("", text, ray.exceptions.TaskPlacementGroupRemoved())
+        self._known_groups.add(group.id)
 
     def put(self, value: Any) -> Any:
         return ray.put(value)
@@ -77,6 +95,9 @@ class _RayBackend:
         # A result in the log counts, even if a later execution of its call has had another.
         is_in_log = sent.result is not None and sent.result.kind is not ResultKind.STORED
         ref = None if is_in_log else self._shelf.get(sent.key)
+        is_stored_result = bool(sent.result_id) and sent.result is not None and not is_in_log
+        if ref is None and is_stored_result and RefKey.parse(sent.key).job == self._job:
+            return ray.put(stored_refs.lost_error(sent.key))  # Ray's own error would not have the remedy.
         return stored_refs.rebuild(sent) if ref is None else ref
 
     def fetch(self, ref: Any, then: Callable[[Future[Any]], None]) -> None:
@@ -138,6 +159,10 @@ class _RayLink:
             return None
         return None if run is None or run.is_guest else run.plan.first_run_id
 
+    def find_environment(self, job: str) -> JobEnvironment | None:
+        # This process may have inherited files from the reconciler, which are not those of a job.
+        return environment_of_dispatcher(job, self.ensemble) or own_environment()
+
     def is_gone(self) -> bool:
         """Return whether the ensemble has ended in this cluster."""
         plan = gcs.find_plan(self._name)
@@ -163,6 +188,8 @@ class DispatcherActor:
         self._backend = backend = _RayBackend(job, self._shelf)
         ray_refs.of_ray = ray_refs.RefFunctions(backend.describe, backend.rebuild, stored_refs.deposit)
         self._dispatcher = Dispatcher(job, self._link, self._shelf, backend)
+        #: The calls of ``result_of`` that are running. Their results may come from another job's dispatcher.
+        self._n_readers = 0
         self._own_actor = ray.get_runtime_context().current_actor
         for step in (self._dispatcher.turn, self._await_orders, backend.measure_some, self._check_up):
             threading.Thread(target=_repeat, args=(step,), name="concoord-dispatcher", daemon=True).start()
@@ -181,10 +208,14 @@ class DispatcherActor:
         found: Future[Any] = Future()
         found.set_running_or_notify_cancel()
         self._dispatcher.hand_out(key, found.set_result)
-        ref = await asyncio.wrap_future(found)
-        if ref is None:
-            raise stored_refs.lost_error(key)
-        return await ref
+        self._n_readers += 1
+        try:
+            ref = await asyncio.wrap_future(found)
+            if ref is None:
+                raise stored_refs.lost_error(key)
+            return await ref
+        finally:
+            self._n_readers -= 1
 
     async def leave(self) -> None:
         """Stop making calls, since the ensemble is being shut down."""
@@ -217,7 +248,8 @@ class DispatcherActor:
         try:
             if not self._link.is_gone():
                 is_of_this_cluster = cluster_of(self._job) == cluster_of(own_job())
-                if self._dispatcher.is_needed or (is_of_this_cluster and not ended_among([self._job])):
+                is_needed = self._dispatcher.is_needed or self._n_readers
+                if is_needed or (is_of_this_cluster and not ended_among([without_further(self._job)])):
                     return
                 if self._dispatcher.has_objects():  # The job may have created one just before its end.
                     return

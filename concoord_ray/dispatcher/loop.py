@@ -16,8 +16,9 @@ from concoord_ray.dispatcher.ledger import Ledger
 from concoord_ray.dispatcher.shelf import Shelf
 from concoord_ray.dispatcher.submitter import Backend, Submitter
 from concoord_ray.errors import ConcoordError
+from concoord_ray.protocol.callers import JobEnvironment
 from concoord_ray.protocol.commands import Attach, Command, FindRefs
-from concoord_ray.protocol.outgoing import RefsInUse, key_of_result
+from concoord_ray.protocol.outgoing import RefsInUse, SentRef, key_of_result
 
 logger = logging.getLogger(__name__)
 
@@ -47,6 +48,9 @@ class EnsembleLink(Protocol):
 
     def find_site(self) -> str | None:
         """Return the ``Attach.site``, or None while another cluster has the ensemble."""
+
+    def find_environment(self, job: str) -> JobEnvironment | None:
+        """Return the ``Attach.environment``."""
 
     def call(self, command: Command, *, readonly: bool = False) -> Any:
         """Return a command's result. Raises ConcoordError, also if this process may have been replaced meanwhile."""
@@ -122,7 +126,7 @@ class Dispatcher:
         self._steps.put(add_reader)
 
     def leave(self, done: Callable[[], object]) -> None:
-        """Log the results so far, end the term without using up retries, and begin no other. Then call ``done``."""
+        """Log the results so far, end the term in order, and begin no other. Then call ``done``."""
 
         def end_term() -> None:
             self._has_left = True
@@ -172,7 +176,9 @@ class Dispatcher:
     def _attach(self) -> None:
         site = self._link.find_site()
         config = self._link.config
-        if site is not None and (term := self._link.call(Attach(self._job, site))):
+        if site is None:
+            return
+        if term := self._link.call(Attach(self._job, site, self._link.find_environment(self._job))):
             ledger = Ledger(self._job, term, config)
             most_bytes = config.max_payload_bytes // 2
             self._submitter = Submitter(
@@ -216,6 +222,9 @@ class Dispatcher:
         if collects:
             self._collect_at_s = began_s + min(max(_COLLECT_S, _COLLECT_PAUSE_FACTOR * took_s), _LONGEST_PAUSE_S)
 
+        for key, present_key in in_use.moved.items():
+            for tell in self._readers.pop(key, ()):
+                tell(self._backend.rebuild(SentRef(present_key, None)))
         # Without a term, another cluster makes the calls, and none will come here.
         self._tell_readers([key for key in self._readers if key not in in_use.keys or self._submitter is None])
         for object_id, ref_id, is_gone in in_use.unread:

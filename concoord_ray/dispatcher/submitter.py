@@ -10,6 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, NamedTuple, Protocol
 
+import msgspec
 import ray
 
 from concoord_ray.client import calls
@@ -42,6 +43,8 @@ TASK_RETRIES = 3
 _CACHED = 4096
 #: So many of an object's calls are taken to have begun, when all are cancelled.
 _OLDEST = 1000
+#: A call is given up after so many ``CallSpec.n_fruitless_losses``, since it may be what kills its dispatchers.
+MOST_FRUITLESS_LOSSES = 10
 _LOST = "the process that had submitted this call for a replicated object was lost, or its cluster"
 
 
@@ -123,22 +126,23 @@ class Submitter:
                 ref = self._backend.rebuild(SentRef(result.text, result))
                 self._fetch(_Expected(order.object_id, order.call_id, position, ref, is_awaited=True))
         for object_id in orders.deleted:
-            self._cancel_calls_of(object_id)
+            self._cancel_calls_of(object_id, force=True)  # As when the owner of a task is killed.
 
     def cancel_all(self) -> None:
         """Cancel the running calls, since the term is over."""
         for object_id in self._running:
             self._cancel_calls_of(object_id)
 
-    def _cancel_calls_of(self, object_id: int) -> None:
+    def _cancel_calls_of(self, object_id: int, *, force: bool = False) -> None:
         running = list(self._running.get(object_id, {}).values())
         # The oldest calls go last, or each would make room for the next. The others go in their order, since Ray
         # searches its queue from the front.
         for refs in (*running[_OLDEST:], *reversed(running[:_OLDEST])):
-            self._cancel(refs, {})
+            if not (force and self._cancel(refs, {"force": True})):  # Ray refuses that for the call of an actor.
+                self._cancel(refs, {})
 
-    def _cancel(self, refs: dict[int, Any], keywords: dict[str, bool]) -> None:
-        """Cancel a call by any of its refs."""
+    def _cancel(self, refs: dict[int, Any], keywords: dict[str, bool]) -> bool:
+        """Cancel a call by any of its refs. Return False if Ray refuses."""
         for ref in list(refs.values())[:1]:
             # Ray 2.61 aborts the process if a task with a ref among its arguments is cancelled before it is taken up.
             if not self._is_flushed:
@@ -148,6 +152,8 @@ class Submitter:
                 ray.cancel(ref, **keywords)
             except (TypeError, ValueError) as error:  # The call has failed before it was submitted.
                 logger.info("a call was not cancelled: %s", error)
+                return False
+        return True
 
     # Submitting.
 
@@ -169,15 +175,22 @@ class Submitter:
         """Submit a call, and return its refs. Raises the call's error if it cannot or must not run."""
         if order.cancel is not None:
             raise ray.exceptions.TaskCancelledError(None, f"The call of {call.name} was cancelled.")
+        if call.n_fruitless_losses >= MOST_FRUITLESS_LOSSES:
+            raise _given_up_error(call)
 
         def resolve(ensemble: str | None, which: Any) -> Any:
-            return ref_for_caller(*call.refs[which]) if ensemble is None else calls.make_handle(ensemble, which)
+            if ensemble is None:
+                return ref_for_caller(*call.refs[which])
+            # The arguments name the objects and the ensemble that have made the call, and these may be their copies.
+            if which.object_id in call.copies:
+                which = msgspec.structs.replace(which, **call.copies[which.object_id]._asdict())
+            return calls.make_handle(self._ensemble, which)
 
         # The callee is unpickled first, since it brings the classes that its arguments must have.
         if isinstance(call.target, bytes):
             callee, used_code = self._task_of(code[call.target])
             args, kwargs, options = CalleesTypes(used_code).load(call.arguments, resolve)
-            _limit_task(callee, call, options)
+            _check_repeatable(callee, call, options)
         else:
             actor_id, class_name, cluster, data = call.target
             actor = self._actor_of(cluster, data)
@@ -204,15 +217,14 @@ class Submitter:
     def _find_method(
         self, call: CallSpec, actor: Any, actor_id: bytes, class_name: str, options: dict[str, Any]
     ) -> Any:
-        """Return the method of an actor, and leave it the retries that the call has not used up."""
+        """Return the method of an actor. Raises if the actor is gone, or if the call must not be repeated."""
         if call.is_repeat:
             retries = options.get("max_task_retries")
             if retries is None:
                 retries = 0 if actor is None else retries_of(getattr(actor, call.name))
             # Unlike a task, the first execution has not ended with its dispatcher, even if that has left in order.
-            if 0 <= retries < max(1, call.n_losses):
+            if retries == 0:
                 raise ray.exceptions.ActorUnavailableError(_LOST, actor_id)
-            options["max_task_retries"] = max(-1, retries - call.n_losses)
         if actor is None:
             error = ray.exceptions.ActorDiedError()
             error.error_msg = f"The actor {class_name} has ended with its job, or was in another Ray cluster."
@@ -266,14 +278,22 @@ class Submitter:
             self._shelf.keep({key: ref})
 
 
-def _limit_task(task: Any, call: CallSpec, options: dict[str, Any]) -> None:
-    """Leave a task the retries that its call has not used up. Raises WorkerCrashedError if it has had all."""
+def _given_up_error(call: CallSpec) -> BaseException:
+    text = (
+        f"The call of {call.name} is given up: {call.n_fruitless_losses} dispatchers in a row were lost while it was "
+        f"unfinished, so it may be what kills them. The dispatcher unpickles tasks, arguments and results on the head "
+        f"node. Look for the cause in its log, and in that node's memory."
+    )
+    return ray.exceptions.RayTaskError(call.name, text, ray.exceptions.WorkerCrashedError())
+
+
+def _check_repeatable(task: Any, call: CallSpec, options: dict[str, Any]) -> None:
+    """Raise WorkerCrashedError if a task may have run, and allows no retry. Any other keeps all of its retries."""
     if not call.n_losses:
         return
     _, defaults = parts_of(task)
     retries = (defaults | options).get("max_retries")
     if retries is None:
         retries = int(os.environ.get("RAY_TASK_MAX_RETRIES", TASK_RETRIES))
-    if 0 <= retries < call.n_losses:
+    if retries == 0:
         raise ray.exceptions.WorkerCrashedError
-    options["max_retries"] = max(-1, retries - call.n_losses)

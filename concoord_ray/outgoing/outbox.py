@@ -14,10 +14,11 @@ from typing_extensions import override
 from concoord_ray.errors import FrameTooLarge, Overloaded
 from concoord_ray.outgoing.refs import Ref, cancelled_result
 from concoord_ray.pickling.ray_tasks import RemoteTask
+from concoord_ray.pickling.references import mentions_objects
 from concoord_ray.pickling.values import Objects, ValuePickler, encode
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
-from concoord_ray.protocol.outgoing import CallNews, CallSpec, Order, RefResult, ResultKind
+from concoord_ray.protocol.outgoing import CallNews, CallSpec, CopiedObject, Order, RefKey, RefResult, ResultKind
 from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.context import KeepsTimes, Primitive, current
 
@@ -30,7 +31,7 @@ _MACHINERY = f"{PACKAGE}.", "asyncio."
 _DELETED = "The replicated object that has made the call is deleted."
 
 
-@stored("OutboxCall")
+@stored("OutboxCall", version=2)
 @dataclass(slots=True, eq=False)
 class OutboxCall(KeepsTimes):
     """One unfinished call. Without a ``target`` it only fetches a value from the object store."""
@@ -41,7 +42,7 @@ class OutboxCall(KeepsTimes):
     made_ns: int
     file: str
     line: int
-    #: As in ``CallSpec``. The call has its task's code, so that an upgrade does not change it.
+    #: As in ``CallSpec``. The call has its task's code, so that an upgrade changes it only for a repeat.
     target: Any = None
     code: bytes = b""
     arguments: bytes = b""
@@ -55,6 +56,14 @@ class OutboxCall(KeepsTimes):
     is_received: bool = False
     is_repeat: bool = False
     n_losses: int = 0
+    n_fruitless_losses: int = 0
+    copies: dict[int, CopiedObject] | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        """Return the default of a field that a call from a snapshot of an earlier release lacks."""
+        if name in ("n_fruitless_losses", "copies"):
+            return self.__dataclass_fields__[name].default
+        raise AttributeError(name)
 
     @property
     def label(self) -> str:
@@ -75,6 +84,8 @@ class OutboxCall(KeepsTimes):
                 awaited=[ref.is_awaited for ref in self.results],
                 is_repeat=self.is_repeat,
                 n_losses=self.n_losses,
+                n_fruitless_losses=self.n_fruitless_losses,
+                copies=self.copies or {},
             )
         fetch = {index: ref.outcome for index, ref in self.fetching.items() if ref.outcome is not None}
         return Order(object_id, self.id, self.revision, submission, fetch, self.cancel)
@@ -82,6 +93,18 @@ class OutboxCall(KeepsTimes):
     def note_offer(self) -> None:
         """Record that the order is in an answer, so that the call may run from now on."""
         self.is_offered = True
+
+    def use_task(self, task: RemoteTask) -> None:
+        """Have the call run another version of its task."""
+        self.target = task.digest
+        self.code = task.code
+
+    def rename_objects(self, copies: dict[int, CopiedObject]) -> None:
+        """Let the handles among the arguments name other objects, given by the ids that they name so far."""
+        if self.copies is not None:  # The object is the copy of a copy.
+            self.copies = {first_id: copies.get(last.object_id, last) for first_id, last in self.copies.items()}
+        elif mentions_objects(self.arguments):
+            self.copies = copies
 
     @override
     def _shift_times(self, by: Clocks) -> None:
@@ -100,14 +123,31 @@ class _ArgumentPickler(ValuePickler):
         return None, len(refs) - 1
 
 
-@stored("CallOutbox")
+@stored("LeftCalls")
+@dataclass(slots=True, eq=False)
+class _LeftCalls:
+    """The calls that stay with the dispatcher of a former job, for as long as its term lasts."""
+
+    term: int
+    calls: dict[str, OutboxCall]
+    unconfirmed: dict[str, OutboxCall]
+    #: The ids of the actors that these calls go to. Their later calls join them, since Ray orders only one process's.
+    actors: dict[bytes, None]
+
+
+@stored("CallOutbox", version=2)
 class CallOutbox(Primitive):
     """The unfinished calls of one object, in the order in which they were made."""
+
+    #: Those of the calls that former jobs have, by job. This dict is replaced, and never changed.
+    _left: dict[str, _LeftCalls] = {}  # noqa: RUF012
+    #: The time of the oldest call that has finished since calls were last lost.
+    _finished_ns: int | None = None
 
     def __init__(self, object_id: int) -> None:
         self.object_id = object_id
         self._calls: dict[str, OutboxCall] = {}
-        #: The calls whose present order the dispatcher has not confirmed.
+        #: The calls whose present order the dispatcher of the object's job has not confirmed.
         self._unconfirmed: dict[str, OutboxCall] = {}
         #: The errors that no code has read, by the id of their ref; each with the name of its task.
         self._unread: dict[str, tuple[str, RefResult]] = {}
@@ -145,7 +185,7 @@ class CallOutbox(Primitive):
                 f"The arguments of {target.name} have over {most_bytes} bytes, so it was not called. Pass bulk data "
                 f"by a ref: that of a task which loads them, or one that the caller has made with ray.put."
             )
-        call = self._add(target.name, max(1, n_results))
+        call = self._add(target.name, max(1, n_results), None if is_task else target.actor._actor_id)
         call.target = target.digest if is_task else target.actor._fields
         call.code = target.code if is_task else b""
         call.arguments = arguments
@@ -164,7 +204,7 @@ class CallOutbox(Primitive):
         call.fetching[0] = ref
         return call.results[0]
 
-    def _add(self, name: str, n_results: int) -> OutboxCall:
+    def _add(self, name: str, n_results: int, actor_id: bytes | None = None) -> OutboxCall:
         if len(self._calls) >= MOST_CALLS:
             raise Overloaded(
                 f"This object has {MOST_CALLS} unfinished calls of Ray, and cannot make more until some have ended. "
@@ -178,6 +218,10 @@ class CallOutbox(Primitive):
         call_id = f"{self.object_id:x}_{effects.time_ns:x}_{self._n_made:x}"
         results = [Ref(f"{call_id}.{index}", name, self) for index in range(n_results)]
         call = self._calls[call_id] = OutboxCall(call_id, name, results, effects.time_ns, *_calling_line())
+        for left in self._left.values():
+            if actor_id in left.actors:
+                left.calls[call_id] = call
+                break
         if self._has_ended:
             self.end()
         else:
@@ -187,7 +231,7 @@ class CallOutbox(Primitive):
     def _revise(self, call: OutboxCall) -> None:
         """Have the dispatcher told of a call that is new or has changed."""
         call.revision += 1
-        self._unconfirmed[call.id] = call
+        self._unconfirmed_of(self.former_job_of(call.id))[call.id] = call
         current().effects.note_orders(self.object_id)
 
     def cancel(self, ref: Ref, keywords: dict[str, bool]) -> None:
@@ -202,7 +246,9 @@ class CallOutbox(Primitive):
 
     def key_of(self, ref: Ref) -> str:
         """Return the key under which the dispatcher has a result."""
-        return self._key_format.format(ref.id)
+        key = self._key_format.format(ref.id)
+        job = self.former_job_of(ref.id)
+        return key if job is None else str(RefKey.parse(key)._replace(job=job))
 
     def note_read(self, ref: Ref) -> None:
         """Record that a ref's error need not be reported."""
@@ -211,9 +257,47 @@ class CallOutbox(Primitive):
     # For the state machine.
 
     def move_to(self, object_id: int, key_format: str) -> None:
-        """Record the present id of the object, and the keys that follow from it."""
+        """Record the present id and job of the object, as in its keys. The calls so far stay with their job."""
         self.object_id = object_id
+        last_job = RefKey.parse(self._key_format or key_format).job
         self._key_format = key_format
+        job, ensemble, _ = RefKey.parse(key_format)
+        if job == last_job:
+            return
+        last_ensemble, last_id, last_term = self._served_by
+        is_same_object = (last_ensemble, last_id) == (ensemble, object_id)
+        calls = {call.id: call for call in self._calls.values() if self.former_job_of(call.id) is None}
+        if calls:
+            actors = dict.fromkeys(call.target[0] for call in calls.values() if type(call.target) is tuple)
+            left = _LeftCalls(last_term if is_same_object else 0, calls, self._unconfirmed, actors)
+            self._left = {**self._left, last_job: left}
+        self._unconfirmed = {}
+        self._served_by = "", 0, 0
+
+    def former_job_of(self, ref_id: str) -> str | None:
+        """Return the former job that has a ref's call, or None."""
+        for job, left in self._left.items():
+            if ref_id.partition(".")[0] in left.calls:
+                return job
+        return None
+
+    def _unconfirmed_of(self, former_job: str | None) -> dict[str, OutboxCall]:
+        return self._unconfirmed if former_job is None else self._left[former_job].unconfirmed
+
+    @property
+    def former_terms(self) -> dict[str, int]:
+        """For each former job that has calls: the term of the dispatcher that they were left with, or 0."""
+        return {job: left.term for job, left in self._left.items()}
+
+    def take_back(self, job: str, *, is_orderly: bool) -> None:
+        """Give the calls of a former job to the present one, since their dispatcher has ended."""
+        calls = self._left[job].calls
+        self._forget_former(job)
+        self._lose(calls, is_orderly=is_orderly)
+        self._unconfirmed = {key: call for key, call in self._calls.items() if key in calls or key in self._unconfirmed}
+
+    def _forget_former(self, job: str) -> None:
+        self._left = {other: left for other, left in self._left.items() if other != job}
 
     def end(self) -> None:
         """Fail all calls, since the object is deleted. Other objects of its group may have their refs."""
@@ -234,17 +318,27 @@ class CallOutbox(Primitive):
             return
         self._served_by = ensemble, self.object_id, term
         is_orderly = is_same_object and last_term in orderly_terms
-        self._unconfirmed = dict(self._calls)
-        for call in self._calls.values():
+        self._unconfirmed = {key: call for key, call in self._calls.items() if self.former_job_of(key) is None}
+        self._lose(self._unconfirmed, is_orderly=is_orderly)
+
+    def _lose(self, calls: dict[str, OutboxCall], *, is_orderly: bool) -> None:
+        """Prepare calls for another dispatcher."""
+        for call in calls.values():
             if call.is_offered and call.target is not None:
                 call.is_repeat = True
                 call.n_losses += not is_orderly
+                # A call that only waits for its turn is not to blame. There is an end to the calls that are as old.
+                if self._finished_ns is not None and self._finished_ns <= call.made_ns:
+                    call.n_fruitless_losses = 0
+                call.n_fruitless_losses += not is_orderly
                 call.fetching = {}
             call.is_offered = call.is_received = False
+        self._finished_ns = None
 
-    def next_calls(self, limit: int) -> list[OutboxCall]:
-        """Return the first calls whose orders the dispatcher lacks."""
-        return list(islice(self._unconfirmed.values(), limit))
+    def next_calls(self, limit: int, former_job: str | None = None) -> list[OutboxCall]:
+        """Return the first calls whose orders a dispatcher lacks: that of the object's job, or of a former one."""
+        is_known = former_job is None or former_job in self._left
+        return list(islice(self._unconfirmed_of(former_job).values(), limit)) if is_known else []
 
     def has_call(self, ref_id: str) -> bool:
         """Return whether the call of a ref is unfinished."""
@@ -258,11 +352,13 @@ class CallOutbox(Primitive):
     def take_news(self, term: int, news: CallNews) -> list[Ref]:
         """Apply what the dispatcher has told. Return refs with the errors to report."""
         _, _, present_term = self._served_by  # A replay of kept calls may have brought a later one.
-        for call_id, revision in news.received if term == present_term else ():
-            if (call := self._calls.get(call_id)) is not None:
+        for call_id, revision in news.received:
+            job = self.former_job_of(call_id)
+            is_of_term = term == (present_term if job is None else self._left[job].term)
+            if is_of_term and (call := self._calls.get(call_id)) is not None:
                 call.is_offered = call.is_received = True
                 if revision == call.revision:
-                    self._unconfirmed.pop(call_id, None)
+                    self._unconfirmed_of(job).pop(call_id, None)
         for call_id, index, result in news.results:
             if (call := self._calls.get(call_id)) is not None:
                 self._finish(call, index, result)
@@ -293,8 +389,18 @@ class CallOutbox(Primitive):
         if ref.has_failed and not is_heeded and not self._has_ended:
             self._unread[ref.id] = f"{call.label} at {call.file}:{call.line}", result
         if all(other.outcome is not None for other in reversed(call.results)):
-            del self._calls[call.id]
-            self._unconfirmed.pop(call.id, None)
+            self._remove(call)
+
+    def _remove(self, call: OutboxCall) -> None:
+        job = self.former_job_of(call.id)
+        del self._calls[call.id]
+        self._unconfirmed_of(job).pop(call.id, None)
+        if job is not None:
+            del self._left[job].calls[call.id]
+            if not self._left[job].calls:
+                self._forget_former(job)
+        if self._finished_ns is None or call.made_ns < self._finished_ns:
+            self._finished_ns = call.made_ns
 
 
 def _calling_line() -> tuple[str, int]:

@@ -105,7 +105,7 @@ def ref_for_caller(key: str, result: RefResult | None, result_id: str) -> Any:
     """Return an ``ObjectRef``. Raises TypeError in a process without Ray."""
     if of_ray is None:
         raise TypeError("it has an ObjectRef, which only a process of the Ray cluster can read")
-    ref = of_ray.rebuild(SentRef(key, result))
+    ref = of_ray.rebuild(SentRef(key, result, result_id))
     if result_id:
         _result_ids[ref.binary()] = result_id
         if len(_result_ids) > _MOST_RESULT_IDS:

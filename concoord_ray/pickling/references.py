@@ -56,6 +56,11 @@ def mentions_objects(data: bytes) -> bool:
     return b"handle_of" in data  # The tag of ``values._handle_of``.
 
 
+def mentions_tasks(data: bytes) -> bool:
+    """Return the same for Ray's tasks, also inside of functions."""
+    return b"RemoteTask" in data  # The tag of ``ray_tasks.RemoteTask``.
+
+
 def mentions_refs(data: bytes) -> bool:
     """Return the same for ``ObjectRef``s."""
     return b"arriving_ref" in data  # The tag of ``ray_refs.arriving_ref``.

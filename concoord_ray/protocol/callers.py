@@ -39,6 +39,16 @@ class CallSite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     has_timeout: bool = False
 
 
+class JobEnvironment(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """All that the replicas know of a process's ``runtime_env``. That may have secrets, so it is not stored."""
+
+    #: A hash, which is empty for an empty ``runtime_env``. Ray names files by their contents, so it covers those too.
+    digest: str
+    #: Whether it has a ``working_dir`` or ``py_modules``. Ray keeps those only in the cluster that they were sent to.
+    has_files: bool
+    cluster: str
+
+
 class Creator(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The job and the line that have created an object. Each is empty if it is unknown."""
 
@@ -46,6 +56,8 @@ class Creator(msgspec.Struct, frozen=True, array_like=True, gc=False):
     job: str = ""
     file: str = ""
     line: int = 0
+    #: Only a creator that goes on to start a dispatcher for the object gives this.
+    environment: JobEnvironment | None = None
 
 
 def cluster_of(name: str) -> str:
@@ -56,6 +68,16 @@ def cluster_of(name: str) -> str:
 def job_id_of(job: str) -> str:
     """Return Ray's id of a job that is named as in ``Creator.job``."""
     return job.rpartition("/")[2]
+
+
+def further_job(job: str, environment: JobEnvironment) -> str:
+    """Return the name for a further dispatcher of a Ray job. The applications of Serve, for one, share a job."""
+    return f"{job}:{environment.digest[:6]}"
+
+
+def without_further(job: str) -> str:
+    """Undo ``further_job``."""
+    return job.partition(":")[0]
 
 
 @stored("BlockId", version=2)

@@ -14,10 +14,10 @@ from typing import NamedTuple, Union
 
 import msgspec
 
-from concoord_ray.protocol.callers import BlockId, CallSite, Creator
+from concoord_ray.protocol.callers import BlockId, CallSite, Creator, JobEnvironment
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.family_keys import FamilyKey
-from concoord_ray.protocol.outgoing import CallNews
+from concoord_ray.protocol.outgoing import CallNews, Claim, TaskHistory
 from concoord_ray.protocol.tags import stored
 
 #: A command or batch above this size is sent and decoded without copying it. For smaller ones a copy is faster.
@@ -338,6 +338,8 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     #: Whether the result is a pair instead: the ``ObjectInfo``, and the number of cancelled tasks by their await.
     lists_cancelled: bool = False
     uses_asyncio: bool = False
+    #: It is made for this object in the same step, so that no new task runs with the old modules.
+    claim: ClaimCalls | None = None
 
 
 class Delete(_Command, frozen=True, array_like=True, tag=5):
@@ -633,6 +635,8 @@ class Reinstate(_Command, frozen=True, array_like=True, tag=40):
     modes: dict[int, int] = {}
     #: The objects that may call Ray, by their ids in that state.
     enlisted: tuple[int, ...] = ()
+    #: The job and the history of the object, if it is enlisted.
+    served_as: tuple[str, TaskHistory] | None = None
 
 
 # Outgoing calls. Jobs are named as in ``Creator``, and ``protocol.outgoing`` has the answers.
@@ -644,12 +648,29 @@ class Enlist(_Command, frozen=True, array_like=True, tag=80):
     object_id: int
 
 
+class ClaimCalls(_Command, frozen=True, array_like=True, tag=86):
+    """Ask that an object's calls go to the caller's job from now on.
+
+    The result is the job that has them then, or "" if the claim is not granted or the object is not enlisted.
+    """
+
+    object_id: int
+    claim: Claim
+    job: str
+    environment: JobEnvironment
+    #: Whether the caller is in another cluster than the members, and so than the dispatchers.
+    is_guest: bool = False
+    #: Whether only to find out the result.
+    is_trial: bool = False
+
+
 class Attach(_Command, frozen=True, array_like=True, tag=81):
     """Become a job's dispatcher, in the place of any other. The result is the new term, or 0 for a refusal."""
 
     job: str
     #: The ``Plan.first_run_id`` of the dispatcher's cluster.
     site: str
+    environment: JobEnvironment | None = None
 
 
 class Exchange(_Command, frozen=True, array_like=True, tag=82):
@@ -660,7 +681,7 @@ class Exchange(_Command, frozen=True, array_like=True, tag=82):
     news: dict[int, CallNews]
     #: The digests of the tasks that the dispatcher has.
     known_code: tuple[bytes, ...] = ()
-    #: Whether the term ends here, without using up retries.
+    #: Whether the term ends here in order, so that even tasks without retries run again.
     is_last: bool = False
 
 
@@ -717,6 +738,7 @@ Command = Union[
     DiscardCalls,
     Reinstate,
     Enlist,
+    ClaimCalls,
     Attach,
     Exchange,
     AwaitOrders,

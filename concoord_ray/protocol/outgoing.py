@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from concoord_ray.protocol.callers import JobEnvironment
 from concoord_ray.protocol.tags import stored
 
 #: A result of this size or more stays in the object store, unless a method awaits it. It is Ray's own limit.
@@ -91,6 +92,36 @@ class SentRef(NamedTuple):
     result_id: str = ""
 
 
+class Claim(IntEnum):
+    """The grounds on which a job asks for the calls of an object. ``tables.dispatchers`` has the rules."""
+
+    GET_IF_EXISTS = 0
+    RESUME = 1
+    UPGRADE = 2
+    FORCED_UPGRADE = 3
+
+
+class TaskHistory(msgspec.Struct, frozen=True, array_like=True):
+    """The environments and the tasks that an object, or a family with its keys, has had."""
+
+    #: Those of its creator and of its upgrades, the present one last. Empty if the last release has created it.
+    environments: tuple[JobEnvironment, ...] = ()
+    #: Whether its calls wait for a dispatcher that has files.
+    needs_files: bool = False
+    #: By the digest of each task of its classes, the variable that had it, as in "ingest:embed".
+    variables: dict[bytes, str] = {}
+
+
+@stored("CopiedObject")
+class CopiedObject(NamedTuple):
+    """The fields of its ``ObjectInfo`` in which a copy differs from its original."""
+
+    object_id: int
+    name: str | None
+    family: int
+    key_text: str
+
+
 class CallSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A call, as a dispatcher needs it."""
 
@@ -103,9 +134,13 @@ class CallSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
     refs: list[SentRef]
     #: For each result, whether a method awaits it already.
     awaited: list[bool]
-    #: Whether an earlier dispatcher may have submitted the call, and how many of its retries that has used up.
+    #: Whether an earlier dispatcher may have submitted the call, and how many were lost while they had it.
     is_repeat: bool
     n_losses: int
+    #: How many of those losses have come in a row, while no call finished that is as old as this one.
+    n_fruitless_losses: int = 0
+    #: The objects that take the place of those in ``arguments``, by the ids that these have there.
+    copies: dict[int, CopiedObject] = {}
 
 
 class Order(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -157,6 +192,8 @@ class RefsInUse(msgspec.Struct, frozen=True, array_like=True):
     unread: list[tuple[int, str, bool]]
     #: Whether the job has objects that may call Ray.
     has_objects: bool
+    #: For those of ``FindRefs.awaited`` whose calls have moved to another job: their keys there.
+    moved: dict[str, str] = {}
 
 
 class OutgoingSummary(msgspec.Struct, frozen=True, array_like=True):
@@ -168,3 +205,5 @@ class OutgoingSummary(msgspec.Struct, frozen=True, array_like=True):
     #: Texts that name the objects whose calls are held, and those that have refs. Each is empty if there are none.
     held: str = ""
     with_refs: str = ""
+    #: The same for the objects whose calls wait for a job with files.
+    without_files: str = ""

@@ -168,7 +168,8 @@ class OutgoingCall:
     age_s: float
     #: 1 at first, and one more each time that the call was lost with its dispatcher or its cluster.
     attempt: int
-    #: "queued" until a dispatcher has taken the call, and then "submitted"; "held" while it waits for ``resume``.
+    #: "queued" until a dispatcher has taken the call, and then "submitted"; "held" while it waits for ``resume``;
+    #: "waits for files" until a job with a ``working_dir`` or ``py_modules`` takes the object over.
     state: str
     #: The line that has called ``.remote()``.
     file: str

@@ -80,6 +80,7 @@ class Creation:
         self._notes.note_run(object_id, "__init__")
         state.keepers.forget((unused_id,))
         self._effects.outgoing.forget((unused_id,))
+        self._effects.outgoing.rename_objects((object_id,), {unused_id: state.objects[object_id].info})
         self._effects.outgoing.look_at((object_id,))
         gone = NoSuchObject("The object was constructed again while this call waited in it.")
         self._cancellation.fail(waiters, refuse(gone))

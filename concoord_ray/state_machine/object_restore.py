@@ -70,6 +70,7 @@ class ObjectRestore:
             clocks=clocks,
             modes=modes,
             enlisted=self._effects.outgoing.enlisted_among(member_ids),
+            served_as=self._effects.outgoing.served_as(info),
         )
 
     def reinstate(self, command: Reinstate) -> Answer:
@@ -92,8 +93,10 @@ class ObjectRestore:
         copy = by_name[command.name]
         self._join_family(copy, command.name)
         enlisted = set(command.enlisted)
-        for frozen in filter(None, (group.frozen for group in groups)):
-            self._effects.outgoing.hold(new_id for former_id, new_id in frozen.new_ids.items() if former_id in enlisted)
+        new_ids = (pair for group in groups if group.frozen is not None for pair in group.frozen.new_ids.items())
+        enlisted_ids = [new_id for former_id, new_id in new_ids if former_id in enlisted]
+        self._effects.outgoing.enlist_copy(copy, command.served_as, enlisted_ids)
+        self._effects.outgoing.hold(dict.fromkeys(record.info.object_id for record in records))
         for record in records:
             if record.info.name is None:  # No process has a handle of it, so only the copy keeps it alive.
                 state.keepers.begin_unkept(record.info.object_id)

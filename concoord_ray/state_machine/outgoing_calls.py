@@ -5,30 +5,46 @@ An ``AwaitOrders`` is not parked, since it waits in no object. It gets no answer
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import sys
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from itertools import islice
+from types import FrameType
 from typing import Any
 
 from concoord_ray.config import Config
 from concoord_ray.errors import FrameTooLarge
 from concoord_ray.outgoing.outbox import CallOutbox, OutboxCall
 from concoord_ray.outgoing.refs import FatalResult
-from concoord_ray.pickling.values import encode
+from concoord_ray.pickling.values import Objects, encode
 from concoord_ray.protocol.applied import DispatchersMissing
-from concoord_ray.protocol.commands import NO_SESSION, Attach, AwaitOrders, Enlist, Exchange, encode_message
+from concoord_ray.protocol.callers import Creator
+from concoord_ray.protocol.commands import (
+    NO_SESSION,
+    Attach,
+    AwaitOrders,
+    ClaimCalls,
+    Enlist,
+    Exchange,
+    ObjectInfo,
+    encode_message,
+)
 from concoord_ray.protocol.execution_marker import MARKER, Marker, mark
 from concoord_ray.protocol.outgoing import (
     EXCHANGE_BYTES,
     EXCHANGE_CALLS,
     CallNews,
+    Claim,
+    CopiedObject,
     Orders,
     RefResult,
     ResultKind,
+    TaskHistory,
     key_of_result,
 )
 from concoord_ray.protocol.user_code_faults import FaultKind, costs_only_result
 from concoord_ray.runtime.context import CallContext, Effects, current, entered
+from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.state import ReplicatedState
@@ -44,6 +60,24 @@ _RECEIVING = "the result of a Ray call"
 def find_outbox(record: Record | None) -> CallOutbox | None:
     """Return an object's outbox, if it has one and is loaded."""
     return None if record is None or record.tasks is None else record.tasks.outbox
+
+
+def family_or_own_id(info: ObjectInfo) -> int:
+    """Return the id under which an object has its ``TaskHistory``."""
+    return info.family or info.object_id
+
+
+def _find_unfinished(cls: type) -> Any:
+    """Return the instance of ``cls`` whose constructor is running, or None. Only that one's frame has it so far."""
+    instance = None
+    frame: FrameType | None = sys._getframe(1)
+    # The outermost counts, since a constructor may make plain instances of its own class.
+    while frame is not None and frame.f_code is not CallContext.run.__code__:
+        code = frame.f_code
+        if code.co_argcount and type(first := frame.f_locals.get(code.co_varnames[0])) is cls:
+            instance = first
+        frame = frame.f_back
+    return instance
 
 
 class OutgoingCalls:
@@ -72,9 +106,22 @@ class OutgoingCalls:
     def call_ray(self, target: Any, args: tuple[Any, ...], kwargs: dict[str, Any], options: dict[str, Any]) -> Any:
         """Make an outgoing call for the object whose code is running."""
         object_id = current().object_id
-        group = self._state.objects.group(object_id)
-        objects = partial(self._state.methods.objects_in_groups, () if group is None else (group.first_id,))
+        objects = partial(self._objects_for, object_id)
         return self.outbox_of(object_id).call(target, (args, kwargs, options), objects, self._order_bytes)
+
+    def _objects_for(self, object_id: int) -> Objects:
+        """Return the replicated objects that may be among the arguments of an object's call."""
+        state = self._state
+        group = state.objects.group(object_id)
+        objects = state.methods.objects_in_groups(() if group is None else (group.first_id,))
+        record = state.objects.record(object_id)
+        if (
+            record is not None
+            and record.instance is None
+            and (instance := _find_unfinished(record.code.cls)) is not None
+        ):
+            return {**objects, identity(instance): (state.ensemble, record.info)}
+        return objects
 
     def outbox_of(self, object_id: int) -> CallOutbox:
         """Return an object's outbox. That of a deleted object has ended."""
@@ -92,6 +139,10 @@ class OutgoingCalls:
         table = self._state.dispatchers
         if object_id in table.job_of:
             self._make_due(table.jobs[table.job_of[object_id]], object_id)
+        for name in table.former_jobs.get(object_id, ()):
+            outbox = find_outbox(self._state.objects.find_usable(object_id))
+            if outbox is None or outbox.next_calls(1, name) or object_id in table.jobs[name].waiting:
+                self._make_due(table.jobs[name], object_id)
 
     def load_result(self, object_id: int, ref_id: str, data: bytes) -> Any:
         """Unpickle a ref's result. Raises FatalResult if a fault record says that this would crash or hang."""
@@ -115,24 +166,107 @@ class OutgoingCalls:
         record = self._state.objects.record(command.object_id)
         return no_such_id(command.object_id) if record is None else value(self._enlist(record))
 
-    def _enlist(self, record: Record, *, is_held: bool = False) -> str:
+    def _enlist(self, record: Record, job: str | None = None) -> str:
+        """Enlist an object unless it is, by default with the job of its family or its creator. Return its job."""
         table = self._state.dispatchers
         info = record.info
+        family = self._state.objects.record(info.family) if info.key_text else None
         if info.object_id not in table.job_of:
-            creator = (self._state.objects.record(info.family) or record).creator
-            job = "" if creator is None else creator.job
-            table.enlist(info.object_id, job, is_held=is_held or info.family in table.held)
+            if job is None:
+                job = self._job_of_creator(record) if family is None else self._enlist(family)
+            table.enlist(info.object_id, job, is_held=info.family in table.held)
             if len(table.jobs[job].objects) == 1:
                 self.report_unserved()
+        if family is None and record.group.is_running:  # Otherwise only some replicas may have its class.
+            table.note_tasks(info.object_id, {task.digest: name for name, task in record.code.find_tasks().items()})
         return table.job_of[info.object_id]
 
+    def _job_of_creator(self, record: Record) -> str:
+        """Return the job for an object that is about to be enlisted, and record its creator's environment."""
+        table = self._state.dispatchers
+        creator = record.creator or Creator()
+        job = table.job_for(creator.job, creator.environment)
+        if creator.environment is not None:
+            table.expect(job, creator.environment)
+            table.note_environment(record.info.object_id, creator.environment, is_named=record.info.name is not None)
+        return job
+
+    def claim(self, command: ClaimCalls) -> Answer:
+        """Give the later calls of an object, or of a family and its keys, to the caller's job if that has grounds."""
+        table = self._state.dispatchers
+        objects = self._state.objects
+        info = objects.info(command.object_id)
+        if info is None:
+            return no_such_id(command.object_id)
+        object_id = family_or_own_id(info)
+        if object_id not in table.job_of:
+            return value("")
+        job = table.job_of[object_id]
+        environment = command.environment
+        is_upgrade = table.is_upgrade_of_environment(object_id, command)
+        ends_wait = table.lacks_files(object_id, command) and (environment.has_files or command.claim is Claim.RESUME)
+        if not (is_upgrade or ends_wait):
+            return value("")
+
+        records = self._state.keyed_objects.with_members(object_id)
+        member_ids = self.enlisted_among(record.info.object_id for record in records)
+        # Without files the modules come from the nodes' disks, and only a new job's workers import them anew.
+        has_same_files = environment.has_files and table.jobs[job].environment == environment
+        if (is_upgrade or environment.has_files) and not has_same_files:
+            job = table.job_for(command.job, environment, member_ids)
+        if command.is_trial:
+            return value(job)
+        if is_upgrade:
+            table.note_environment(object_id, environment, is_named=info.name is not None)
+        elif not environment.has_files:
+            table.go_without_files(object_id)
+        for member_id in member_ids:
+            if table.job_of[member_id] != job:
+                table.expect(job, environment)
+                table.change_job(member_id, job)
+        self.look_at(member_ids)
+        self.report_unserved()
+        return value(job)
+
     def look_at(self, object_ids: Iterable[int]) -> None:
-        """Take up the calls of objects whose data are new here, or whose quarantine has ended."""
+        """Take up the calls of objects whose data are new here, whose quarantine has ended, or that have a new job."""
         for record in filter(None, map(self._state.objects.record, object_ids)):
+            if not record.group.is_running:  # Only some replicas may have its data. The thaw brings it here again.
+                continue
+            object_id = record.info.object_id
             if (outbox := find_outbox(record)) is not None:
                 self._enlist(record)
-                self._name_keys(record.info.object_id, outbox)
-                self.note_orders(record.info.object_id)
+                self._name_keys(object_id, outbox)
+            self._review_former_jobs(object_id, outbox)
+            if outbox is not None:
+                self.note_orders(object_id)
+
+    def _review_former_jobs(self, object_id: int, outbox: CallOutbox | None) -> None:
+        """Take back the calls whose dispatcher has ended, and leave the former jobs that have none."""
+        table = self._state.dispatchers
+        former = table.former_jobs.get(object_id, [])
+        for name, term in () if outbox is None else outbox.former_terms.items():
+            job = table.jobs[name] if name in former else JobRecord()  # A copy has left nothing with any job.
+            has_ended = term == NO_TERM or term != job.term
+            if outbox is not None and has_ended and object_id not in job.waiting:  # The news may have results.
+                outbox.take_back(name, is_orderly=term in job.orderly_terms)
+                self.note_orders(object_id)
+        for name in list(former):
+            if outbox is None or name not in outbox.former_terms:
+                table.leave_former(object_id, name)
+                if not table.jobs[name].objects:
+                    table.forget_unused()
+                    self.report_unserved()
+
+    def rename_objects(self, object_ids: Iterable[int], infos: dict[int, ObjectInfo]) -> None:
+        """Let the unfinished calls of these objects name other objects than before, given by the ids of the former."""
+        copies = {
+            former_id: CopiedObject(info.object_id, info.name, info.family, info.key_text)
+            for former_id, info in infos.items()
+        }
+        for object_id in object_ids:
+            for call in find_outbox(self._state.objects.record(object_id)) or ():
+                call.rename_objects(copies)
 
     def take_copy(self, object_ids: Iterable[int], copied: CopiedOrders) -> None:
         """Take up the orders that the leader's copy of these objects has, in place of this replica's own."""
@@ -153,25 +287,44 @@ class OutgoingCalls:
         """Return those of these objects that may call Ray."""
         return tuple(sorted(self._state.dispatchers.job_of.keys() & object_ids))
 
-    def hold(self, object_ids: Iterable[int]) -> None:
-        """Enlist new objects that are copies of an earlier state. Their calls wait for ``release``."""
-        for record in filter(None, map(self._state.objects.record, object_ids)):
-            self._enlist(record, is_held=True)
+    def served_as(self, info: ObjectInfo) -> tuple[str, TaskHistory] | None:
+        """Return the ``Reinstate.served_as`` for a copy of an object."""
+        table = self._state.dispatchers
+        object_id = family_or_own_id(info)
+        return (table.job_of[object_id], table.history_of(object_id)) if object_id in table.job_of else None
+
+    def enlist_copy(self, copy: Record, served_as: tuple[str, TaskHistory] | None, others: Iterable[int]) -> None:
+        """Enlist a restored object as its original was, and with it the ``others`` whose originals were enlisted."""
+        if served_as is not None and not copy.info.key_text:
+            job, history = served_as
+            self._state.dispatchers.set_history(copy.info.object_id, history)
+            self._enlist(copy, job)
+        for record in filter(None, map(self._state.objects.record, others)):
+            self._enlist(record)
+
+    def hold(self, object_ids: Collection[int]) -> None:
+        """Have the calls of copies wait for ``release``. Any object may make some, by a function that it was given."""
+        table = self._state.dispatchers
+        for info in filter(None, map(self._state.objects.info, object_ids)):
+            # A key gets its family's hold when it is enlisted, which spares an entry for each of a million.
+            if info.object_id in table.job_of or not (info.key_text and info.family in object_ids):
+                table.hold(info.object_id)
 
     def release(self, object_id: int) -> None:
         """Let the calls of an object leave, with those of its keys and of their groups."""
         groups = dict.fromkeys(record.group for record in self._state.keyed_objects.with_members(object_id))
         self.look_at(self._state.dispatchers.release(member_id for group in groups for member_id in group.objects))
 
-    def forget(self, object_ids: Iterable[int]) -> None:
+    def forget(self, object_ids: Collection[int]) -> None:
         """Have the calls of deleted objects cancelled."""
         table = self._state.dispatchers
+        table.release(object_ids)
         for object_id in self.enlisted_among(object_ids):
-            job = table.discharge(object_id)
-            self._make_due(job, object_id)
-            if not job.objects:
-                table.forget_unused()
-                self.report_unserved()
+            for job in table.discharge(object_id):
+                self._make_due(job, object_id)
+                if not job.objects:
+                    table.forget_unused()
+                    self.report_unserved()
 
     def end_session(self, session: Session) -> None:
         """Note that a dispatcher is dead or silent. Its term goes on until another attaches, so it may come back."""
@@ -212,10 +365,10 @@ class OutgoingCalls:
         table = self._state.dispatchers
         if command.site in table.former_sites:
             return value(NO_TERM)
-        job = table.begin_term(command.job, command.site)
+        job = table.begin_term(command.job, command.site, command.environment)
         self._wake(job)
         self._find_job(session, command.job, job.term)
-        self.look_at(object_id for object_id in job.objects if find_outbox(self._state.objects.record(object_id)))
+        self.look_at(list(job.objects))
         return value(job.term)
 
     def _find_job(self, session: Session, name: str, term: int) -> JobRecord | None:
@@ -251,7 +404,7 @@ class OutgoingCalls:
             self._wake(job)
             job.end_term(is_orderly=True)
             return value(None)
-        orders = self._collect_orders(job, command.known_code)
+        orders = self._collect_orders(command.job, job, command.known_code)
         job.end_exchange()
         return value(encode_message(orders))
 
@@ -262,8 +415,35 @@ class OutgoingCalls:
         if outbox is not None:
             mark(object_id, _RECEIVING)
             self._notes.note_run(object_id, _RECEIVING)
-            outbox.serve_by(state.ensemble, term, job.orderly_terms)
+            if job is state.dispatchers.jobs[state.dispatchers.job_of[object_id]]:
+                outbox.serve_by(state.ensemble, term, job.orderly_terms)
         return outbox
+
+    def _next_calls(self, name: str, job: JobRecord, object_id: int) -> tuple[CallOutbox, list[OutboxCall]] | None:
+        """Return an object's outbox, and the calls whose orders the dispatcher of a job is to get; or None."""
+        table = self._state.dispatchers
+        record = self._state.objects.find_usable(object_id)
+        if record is None:
+            return None
+        self._review_former_jobs(object_id, find_outbox(record))
+        is_former = name != table.job_of[object_id]
+        if object_id in table.held or (not is_former and table.waits_for_files(family_or_own_id(record.info))):
+            return None
+        outbox = self._open(job, object_id, job.term)
+        if outbox is None:
+            return None
+        calls = outbox.next_calls(EXCHANGE_CALLS, name if is_former else None)
+        for call in calls:
+            if call.is_repeat and call.code and not call.is_offered:
+                self._use_present_task(record, call)
+        return outbox, calls
+
+    def _use_present_task(self, record: Record, call: OutboxCall) -> None:
+        """Give a call the task that the object's class has now in the same variable. An argument has no variable."""
+        variable = self._state.dispatchers.history_of(family_or_own_id(record.info)).variables.get(call.target, "")
+        task = record.code.find_tasks().get(variable)
+        if task is not None and task.name == call.name:
+            call.use_task(task)
 
     def _deliver(self, job: JobRecord, object_id: int, term: int, news: CallNews) -> None:
         outbox = self._open(job, object_id, term)
@@ -273,7 +453,7 @@ class OutgoingCalls:
             for ref in outbox.take_news(term, news):
                 self._notes.report_background_error(object_id, f"the call of {ref.name}", raised(ref.error()))
 
-    def _collect_orders(self, job: JobRecord, known_code: tuple[bytes, ...]) -> Orders:
+    def _collect_orders(self, name: str, job: JobRecord, known_code: tuple[bytes, ...]) -> Orders:
         """Return the next orders. The objects take turns, and one stays due until it has no unconfirmed order."""
         answer = Orders(has_more=len(job.due) > EXCHANGE_CALLS)
         size_bytes = 0
@@ -282,10 +462,10 @@ class OutgoingCalls:
                 answer.deleted.append(object_id)
                 continue
             job.end_turn(object_id)
-            outbox = None if object_id in self._state.dispatchers.held else self._open(job, object_id, job.term)
-            if outbox is None:
+            if (found := self._next_calls(name, job, object_id)) is None:
                 continue
-            for call in outbox.next_calls(EXCHANGE_CALLS):
+            outbox, calls = found
+            for call in calls:
                 job.make_due(object_id)
                 order = call.order(object_id)
                 is_code_new = call.code and call.target not in known_code and call.target not in answer.code

@@ -10,13 +10,13 @@ import gc
 from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 
-from concoord_ray.outgoing.refs import watched
+from concoord_ray.outgoing.refs import Ref, watched
 from concoord_ray.pickling.state import named
 from concoord_ray.protocol.commands import PLAIN, DescribeOutgoing, FindRefs, encode_message
 from concoord_ray.protocol.outgoing import OutgoingSummary, RefKey, RefsInUse, keys_in
 from concoord_ray.protocol.reports import OutgoingCall
 from concoord_ray.runtime.context import current
-from concoord_ray.state_machine.outgoing_calls import find_outbox
+from concoord_ray.state_machine.outgoing_calls import family_or_own_id, find_outbox
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.dispatchers import JobRecord
 
@@ -34,19 +34,23 @@ def find_refs(state: ReplicatedState, command: FindRefs) -> bytes:
     for data in _encoded_parts(state):
         keys.update(keys_in(data))
     keys = {key for key in keys if f"|{command.job}|" in key}
+    moved = {}
     for key in command.awaited:
         object_id, _, ref_id = RefKey.parse(key).name.partition(".")
         record = state.objects.record(int(object_id))
         outbox = find_outbox(record)
         is_unloaded = record is not None and record.group.data is not None
-        if is_unloaded or (outbox is not None and outbox.has_call(ref_id)):
+        present_key = key if outbox is None or is_unloaded else outbox.key_of(Ref(ref_id))
+        if RefKey.parse(present_key).job != command.job:
+            moved[key] = present_key
+        elif is_unloaded or (outbox is not None and outbox.has_call(ref_id)):
             keys.add(key)
     live_ids = {ref.id for ref in refs}
     unread = []
     for member_id in job.objects:
         if (outbox := find_outbox(state.objects.find_usable(member_id))) is not None:
             unread += [(member_id, ref_id, ref_id not in live_ids) for ref_id in outbox.unread_ids]
-    return encode_message(RefsInUse(keys, unread, has_objects=bool(job.objects)))
+    return encode_message(RefsInUse(keys, unread, has_objects=bool(job.objects), moved=moved))
 
 
 def _encoded_parts(state: ReplicatedState) -> Iterator[bytes]:
@@ -68,7 +72,8 @@ def describe_outgoing(state: ReplicatedState, _: DescribeOutgoing) -> bytes:
     summary = OutgoingSummary(
         jobs=[name for name, job in table.jobs.items() if job.objects],
         stalled_jobs=[name for name in table.unserved if count_calls(state, table.jobs[name].objects)],
-        held=_name_objects(state, table.held),
+        held=_name_objects(state, table.held.keys() & table.job_of.keys()),
+        without_files=_name_objects(state, list(filter(table.waits_for_files, table.histories))),
         with_refs=_name_objects(state, {ref.holder_id for ref in list(watched.values()) if ref.kept_keys()}),
     )
     return encode_message(summary)
@@ -92,8 +97,13 @@ def list_calls(state: ReplicatedState, object_ids: Iterable[int], limit: int) ->
     for record in islice(filter(find_outbox, records), limit):
         info = record.info
         is_held = info.object_id in state.dispatchers.held
-        for call in islice(find_outbox(record) or (), limit):
+        waits_for_files = state.dispatchers.waits_for_files(family_or_own_id(info))
+        outbox = find_outbox(record)
+        assert outbox is not None
+        for call in islice(outbox, limit):
             progress = "submitted" if call.is_offered else "queued"
+            if waits_for_files and outbox.former_job_of(call.id) is None:
+                progress = "waits for files"
             listed.append(
                 OutgoingCall(
                     object_id=info.object_id,

@@ -110,6 +110,10 @@ class QuarantineModes:
         if group is not None and group.frozen is not None:
             mark(object_id, "__setstate__")
             Reader(objects.library, objects.effects).load_in_place(group)
+            if new_ids := group.frozen.new_ids:
+                members = group.deleted | group.objects
+                infos = {former_id: members[new_id].info for former_id, new_id in new_ids.items() if new_id in members}
+                self._effects.outgoing.rename_objects(group.objects, infos)
             self._thaw_loaded(group, group.frozen)
             self._effects.outgoing.look_at(group.objects)
         elif (record := objects.record(object_id)) is not None:

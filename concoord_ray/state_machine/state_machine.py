@@ -57,6 +57,7 @@ from concoord_ray.protocol.commands import (
     AwaitOrders,
     Call,
     Cancel,
+    ClaimCalls,
     CloseSession,
     Command,
     Construct,
@@ -219,6 +220,7 @@ class StateMachine:
             Resize: self._resize,
             Flush: self._flush,
             Enlist: lambda _session, _seq, command: outgoing.enlist(command),
+            ClaimCalls: lambda _session, _seq, command: outgoing.claim(command),
             Attach: outgoing.attach,
             AwaitOrders: outgoing.await_orders,
             Exchange: partial(outgoing.exchange, partial(self._run_ready, None)),
@@ -691,7 +693,9 @@ class StateMachine:
 
         ``site`` is as in ``Attach``. With ``is_copy``, the objects' outgoing calls are held.
         """
-        self.state.dispatchers.move_to(site, is_orderly=ensemble == self.state.ensemble, is_copy=is_copy)
+        self.state.dispatchers.move_to(site, is_orderly=ensemble == self.state.ensemble)
+        if is_copy:
+            self.effects.outgoing.hold(self.state.objects.by_id)
         self.state.move_to(ensemble, generation)
         return bytes(self.snapshot())
 

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 from collections import Counter
 
+from msgspec.structs import replace
+
 from concoord_ray.protocol.commands import Upgrade
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.user_code_faults import THE_UPGRADE
-from concoord_ray.runtime.context import Effects
 from concoord_ray.state_machine.async_calls import carry_over_tasks
+from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.object_deletion import Deletion
 from concoord_ray.state_machine.quarantine_resume import Resumption
@@ -29,7 +31,7 @@ class Upgrades:
     def __init__(
         self,
         state: ReplicatedState,
-        effects: Effects,
+        effects: LogEffects,
         notes: ExecutionNotes,
         resumption: Resumption,
         deletion: Deletion,
@@ -68,6 +70,9 @@ class Upgrades:
         cancelled = carry_over_tasks(self._effects, groups, is_other_python=is_other_python)
 
         info = objects.info(command.object_id)
+        has_this_class = info is not None and info.about.class_id == command.about.class_id
+        if command.claim is not None and has_this_class:
+            self._effects.outgoing.claim(replace(command.claim, object_id=command.object_id))
         answer = value((info, dict(Counter(cancelled))) if command.lists_cancelled else info)
         self._deletion.drop_as_new(record.info.object_id for record in records)
         return answer

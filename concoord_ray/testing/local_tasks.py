@@ -100,6 +100,9 @@ class _LocalLink:
     def find_site(self) -> str:
         return "local"
 
+    def find_environment(self, job: str) -> None:
+        return None
+
     def call(self, command: Command, *, readonly: bool = False) -> Any:
         if not self._session:
             opening = encode_message(OpenSession(_FOR_EVER_NS, "the dispatcher"))

@@ -23,6 +23,7 @@ from typing_extensions import override
 from concoord_ray.pickling.class_names import name_of
 from concoord_ray.pickling.class_resolution import ClassTable, is_of_library, package_of
 from concoord_ray.pickling.code_versions import PYTHON, OtherPython, sent_version, version_of
+from concoord_ray.pickling.ray_tasks import RemoteTask
 from concoord_ray.pickling.set_layouts import load_layouts
 from concoord_ray.pickling.state import StatePickler
 from concoord_ray.pickling.unpickling import Unpickler
@@ -101,6 +102,7 @@ class Code:
         "names",
         "shared",
         "stored",
+        "tasks",
         "unnamed",
         "users",
     )
@@ -121,6 +123,8 @@ class Code:
         #: While a snapshot is loaded: those of its ``Exports.unnamed`` to which data refer.
         self.unnamed: dict[str, Any] = {}
         self._variables: CodeVariables | None = None
+        #: The result of ``find_tasks``, once that was asked for.
+        self.tasks: dict[str, RemoteTask] | None = None
         self.shared = SharedValues({})
         #: The reference count, which ``Library.retain`` and ``Library.release`` maintain.
         self.users = 0
@@ -193,6 +197,13 @@ class Code:
             self._variables = CodeVariables(self.classes.values())
         return self._variables
 
+    def find_tasks(self) -> dict[str, RemoteTask]:
+        """Return the Ray tasks of the loaded code, by the variables that have them."""
+        if self.tasks is None:
+            values = Parts(self.classes.values()).values
+            self.tasks = {name: values[name] for name in sorted(values) if type(values[name]) is RemoteTask}
+        return self.tasks
+
     def find_in_variables(self, is_wanted: Callable[[Any], bool], limit: int = sys.maxsize) -> tuple[str, Any] | None:
         """Return the name of a variable with a wanted value in it, and that value. None if there is no such variable.
 
@@ -207,7 +218,7 @@ class Code:
     def set(self, cls: type, classes: Iterable[Any]) -> None:
         """Store the unpickled main class ``cls``, and all ``classes`` that were sent by value with it."""
         self.cls = cls
-        self.exports = self._variables = None
+        self.exports = self._variables = self.tasks = None
         self.classes = {version_of(sent).id: sent for sent in classes}
         self.names = {version_of(sent).full_name: sent for sent in reversed(self.classes.values())}
         self.names.pop("", None)
