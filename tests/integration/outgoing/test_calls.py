@@ -17,6 +17,7 @@ import concoord_ray as concoord
 from concoord_ray.dispatcher.shelf import GRACE_S
 from concoord_ray.ray_private.object_places import place_of
 from tests.integration.drivers import Drivers
+from tests.integration.failures.test_all_killed import has_ended
 from tests.integration.outgoing.workers import Runner, Worker, dispatchers_pid, executions, get, replicated, work
 from tests.integration.waiting import until
 from tests.outgoing import programs
@@ -125,20 +126,13 @@ def test_rays_options_decide_what_runs_again_after_the_dispatchers_death(tmp_pat
 
 
 def test_a_copy_waits_for_resume_and_a_deletion_cancels(tmp_path: Path) -> None:
-    @remote(num_cpus=0)
-    def interruptible() -> Any:
-        try:
-            return work.remote.__wrapped__(tmp_path / "runs")
-        except KeyboardInterrupt:
-            (tmp_path / "cancelled").touch()
-
     runner = Runner.options(name="original").remote()
-    runner.start(interruptible)
+    runner.start(work, tmp_path / "runs")
     until(lambda: executions(tmp_path / "runs"))
     concoord.backup(tmp_path / "backup")
     copy = concoord.restore("original", to="copy", source=tmp_path / "backup")
     concoord.delete(runner)
-    until((tmp_path / "cancelled").exists)
+    until(lambda: has_ended(str(executions(tmp_path / "runs")[0])))
     until(lambda: any("held until" in note and "'copy'" in note for note in concoord.status().notes))
     assert [call.state for call in concoord.inspect("copy").outgoing] == ["held"]
     assert len(executions(tmp_path / "runs")) == 1
