@@ -44,8 +44,8 @@ JOB = """
         def look(self, gate):
             return look.remote(gate)
 
-        async def both(self, gate):
-            return await look.remote(gate, self.first)
+        def both(self, gate):
+            return look.remote(gate, self.first)
 
     if does_upgrade:
         concoord.upgrade("following", Looking)
@@ -84,7 +84,7 @@ def test_an_upgrade_moves_later_calls_to_its_job(cluster: str, drivers: Drivers,
     until((tmp_path / "gate.begun").exists)
     assert "keep the modules" not in jobs.run("new", does_upgrade=True)
     is_open = str(tmp_path / "old")
-    both = following.both.remote(is_open)
+    both = following.both(is_open)
     assert get(following.look(is_open)) == ("new", "NEW")
     (tmp_path / "gate").touch()
     assert get(both) == (("old", "OLD"), "new", "NEW")
