@@ -147,7 +147,7 @@ class CallsLeaveOnce:
         n_runs = Counter[str]()
         for each in by_term:
             if each.n_losses < n_runs[each.argument]:
-                raise Broken(self, f"a call has run again without using up a retry: {each}")
+                raise Broken(self, f"a call has run again although no loss was counted: {each}")
             n_runs[each.argument] += 1
         last = {each.argument: each for each in by_term}
         for made, outcomes in journals.values():
