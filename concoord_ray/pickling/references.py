@@ -57,8 +57,8 @@ def mentions_objects(data: bytes) -> bool:
 
 
 def mentions_tasks(data: bytes) -> bool:
-    """Return the same for Ray's tasks, also inside of functions."""
-    return b"RemoteTask" in data  # The tag of ``ray_tasks.RemoteTask``.
+    """Return the same for Ray's tasks and the classes of its actors, also inside of functions."""
+    return b"RemoteTask" in data or b"RemoteClass" in data  # The tags in ``ray_tasks``.
 
 
 def mentions_refs(data: bytes) -> bool:

@@ -17,6 +17,13 @@ LARGE_RESULT_BYTES = 100 << 10
 EXCHANGE_CALLS = 256
 EXCHANGE_BYTES = 1 << 20
 
+#: In place of a cluster, in a call's target: a method has created the actor, and the call's last ref is its handle.
+CREATED = "created by a method"
+#: In place of an ensemble, in a persistent id of a call's arguments: that ref of the call is such an actor's handle.
+ACTOR_ARGUMENT = 0
+#: In place of a method's name: the call is a ``ray.kill``, and has the keywords of that.
+KILL = "__ray_kill__"
+
 _KEY_PREFIX = "concoord-ref|"
 _KEY = re.compile(rb"concoord-ref\|[\w/.:-]*\|\w*\|[\w.]+;")
 
@@ -137,6 +144,8 @@ class CallSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: Whether an earlier dispatcher may have submitted the call, and how many were lost while they had it.
     is_repeat: bool
     n_losses: int
+    #: Whether the task is the class of an actor, which the call creates (``outgoing.actors``).
+    creates_actor: bool = False
     #: How many of those losses have come in a row, while no call finished that is as old as this one.
     n_fruitless_losses: int = 0
     #: The objects that take the place of those in ``arguments``, by the ids that these have there.
@@ -156,6 +165,11 @@ class Order(msgspec.Struct, frozen=True, array_like=True, gc=False):
     fetch: dict[int, RefResult]
     #: The keywords of ``ray.cancel``, if that was called.
     cancel: dict[str, bool] | None
+
+    def as_creation(self) -> Order:
+        """Return this order, which has a submission, as one that creates an actor."""
+        assert self.submission is not None
+        return msgspec.structs.replace(self, submission=msgspec.structs.replace(self.submission, creates_actor=True))
 
 
 class Orders(msgspec.Struct, array_like=True):

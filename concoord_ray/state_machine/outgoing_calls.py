@@ -14,8 +14,11 @@ from typing import Any
 
 from concoord_ray.config import Config
 from concoord_ray.errors import FrameTooLarge
+from concoord_ray.outgoing.actors import ActorLife, create_actor
 from concoord_ray.outgoing.outbox import CallOutbox, OutboxCall
 from concoord_ray.outgoing.refs import FatalResult
+from concoord_ray.pickling.actor_handles import ActorMethod, OwnedHandle
+from concoord_ray.pickling.ray_tasks import RemoteClass
 from concoord_ray.pickling.values import Objects, encode
 from concoord_ray.protocol.applied import DispatchersMissing
 from concoord_ray.protocol.callers import Creator
@@ -107,7 +110,13 @@ class OutgoingCalls:
         """Make an outgoing call for the object whose code is running."""
         object_id = current().object_id
         objects = partial(self._objects_for, object_id)
-        return self.outbox_of(object_id).call(target, (args, kwargs, options), objects, self._order_bytes)
+        parts = args, kwargs, options
+        if type(target) is RemoteClass:
+            return create_actor(self.outbox_of(object_id), target, parts, objects, self._order_bytes)
+        # Other objects of the group may have an actor's handle. Their calls too must not overtake its creation.
+        is_owned = type(target) is ActorMethod and isinstance(target.actor, OwnedHandle)
+        outbox = target.actor.concoord_outbox() if is_owned else self.outbox_of(object_id)
+        return outbox.call(target, parts, objects, self._order_bytes)
 
     def _objects_for(self, object_id: int) -> Objects:
         """Return the replicated objects that may be among the arguments of an object's call."""
@@ -442,7 +451,7 @@ class OutgoingCalls:
         """Give a call the task that the object's class has now in the same variable. An argument has no variable."""
         variable = self._state.dispatchers.history_of(family_or_own_id(record.info)).variables.get(call.target, "")
         task = record.code.find_tasks().get(variable)
-        if task is not None and task.name == call.name:
+        if task is not None and task.name == call.name and (type(task) is RemoteClass) == (type(call) is ActorLife):
             call.use_task(task)
 
     def _deliver(self, job: JobRecord, object_id: int, term: int, news: CallNews) -> None:

@@ -198,10 +198,10 @@ class Code:
         return self._variables
 
     def find_tasks(self) -> dict[str, RemoteTask]:
-        """Return the Ray tasks of the loaded code, by the variables that have them."""
+        """Return the Ray tasks and actor classes of the loaded code, by the variables that have them."""
         if self.tasks is None:
             values = Parts(self.classes.values()).values
-            self.tasks = {name: values[name] for name in sorted(values) if type(values[name]) is RemoteTask}
+            self.tasks = {name: values[name] for name in sorted(values) if issubclass(type(values[name]), RemoteTask)}
         return self.tasks
 
     def find_in_variables(self, is_wanted: Callable[[Any], bool], limit: int = sys.maxsize) -> tuple[str, Any] | None:
