@@ -15,7 +15,7 @@ from concoord_ray.config import Config
 from concoord_ray.dispatcher.ledger import Ledger
 from concoord_ray.pickling.actor_handles import ActorHandle
 from concoord_ray.pickling.caller_classes import decode
-from concoord_ray.pickling.ray_tasks import RemoteTask
+from concoord_ray.pickling.ray_tasks import RemoteClass, RemoteTask
 from concoord_ray.protocol.callers import Creator, JobEnvironment
 from concoord_ray.protocol.commands import (
     Attach,
@@ -56,6 +56,7 @@ def in_next_cluster(environment: JobEnvironment) -> JobEnvironment:
 
 def ingest(version: bytes) -> type:
     embed = RemoteTask("embed", version, 1)
+    model = RemoteClass("Model", b"class " + version, {})
 
     class Ingest:
         def __init__(self, *, calls_at_once: bool = False) -> None:
@@ -66,6 +67,12 @@ def ingest(version: bytes) -> type:
 
         def ask(self, label: Any, actor: bytes = b"id") -> None:
             self.refs.append(ActorHandle(actor, "Server", "cluster", b"").serve.remote(label))
+
+        def load_model(self) -> None:
+            self.model = model.remote("created")
+
+        def ask_model(self) -> None:
+            self.model.run.remote("asked")
 
         def send_self(self) -> None:
             embed.remote(self)
@@ -267,6 +274,17 @@ def test_a_lost_call_has_the_present_task_and_job_unless_its_task_was_an_argumen
     assert second.exchange() == []
     assert jobs.attach("a", FIRST).exchange() == []
     assert second.versions() == [b"v3", b"namesake"]
+
+
+def test_a_created_actor_stays_in_its_job_and_restarts_in_the_present_one_with_the_present_class(jobs: Jobs) -> None:
+    jobs.call("load_model")
+    jobs.first.exchange()
+    jobs.upgrade("b", SECOND, b"v2")
+    jobs.call("ask_model")
+    second = jobs.attach("b", SECOND)
+    assert (second.exchange(), labels(jobs.first.exchange())) == ([], ["asked"])
+    jobs.attach("a", FIRST)
+    assert (labels(second.exchange()), list(second.code.values())) == (["created", "asked"], [b"class v2"])
 
 
 def test_a_reader_of_a_moved_call_is_sent_to_its_new_dispatcher(jobs: Jobs) -> None:
