@@ -92,9 +92,13 @@ def moving_calls(shards: list[Handle[Any]], *, may_call_ray: bool, force: bool) 
     for shard in shards if may_claim else ():
         connection = shard.concoord_connection()
         object_id = shard.concoord_info().object_id
-        if may_call_ray:  # The old class may not have, and ``migrate`` may start a task that does so at once.
-            connection.client.call(Enlist(object_id))
-        claim = _prepare_claim(connection, object_id, Claim.FORCED_UPGRADE if force else Claim.UPGRADE) or claim
+        try:
+            if may_call_ray:  # The old class may not have, and ``migrate`` may start a task that does so at once.
+                connection.client.call(Enlist(object_id))
+            claim = _prepare_claim(connection, object_id, Claim.FORCED_UPGRADE if force else Claim.UPGRADE) or claim
+        except ConcoordError:
+            if len(shards) == 1:  # Otherwise the upgrade reports this, and goes on with the shards that it can reach.
+                raise
     yield claim
     for shard in shards if may_call_ray else ():
         connection = shard.concoord_connection()
