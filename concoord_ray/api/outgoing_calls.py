@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
@@ -81,7 +81,7 @@ def _prepare_claim(connection: EnsembleConnection, object_id: int, claim: Claim)
 
 
 @contextmanager
-def moving_calls(shards: list[Handle[Any]], *, may_call_ray: bool, force: bool) -> Iterator[ClaimCalls | None]:
+def moving_calls(shards: Sequence[Handle[Any]], *, may_call_ray: bool, force: bool) -> Iterator[ClaimCalls | None]:
     """Yield the ``Upgrade.claim`` for an upgrade within the block. Afterwards, warn if the calls have not moved.
 
     ``shards`` has the handle of an object, or those of a family's shards. ``may_call_ray`` is about the new class.

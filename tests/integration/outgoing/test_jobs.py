@@ -125,7 +125,6 @@ def kill_dispatcher() -> None:
 
 @pytest.mark.weekly
 def test_losses_use_up_no_retry_but_lose_a_large_result(tmp_path: Path) -> None:
-    @replicated
     class Chain:
         def load(self) -> None:
             self.data = zeros.remote(200_000)
@@ -133,7 +132,7 @@ def test_losses_use_up_no_retry_but_lose_a_large_result(tmp_path: Path) -> None:
         async def total(self) -> Any:
             return await echo.remote(self.data)
 
-    chain = Chain.remote()
+    chain = replicated(Chain).remote()
     chain.load()
     until(lambda: not concoord.inspect(chain).outgoing)
     ref = (runner := Runner.remote()).call.remote(work.options(max_retries=1), tmp_path / "runs")
@@ -198,7 +197,6 @@ def test_self_is_a_handle_in_a_constructor_and_names_the_copy_in_a_copy(tmp_path
         work.remote.__wrapped__(path)
         handle.note()
 
-    @replicated
     class Reported:
         def __init__(self, path: Path) -> None:
             self.count = 0
@@ -208,7 +206,7 @@ def test_self_is_a_handle_in_a_constructor_and_names_the_copy_in_a_copy(tmp_path
             self.count += by
             return self.count
 
-    original = Reported.options(name="reported").remote(tmp_path / "runs")
+    original = replicated(Reported).options(name="reported").remote(tmp_path / "runs")
     concoord.backup(tmp_path / "backup")
     copy = concoord.restore("reported", to="reported again", source=tmp_path / "backup")
     (tmp_path / "open").touch()
