@@ -17,7 +17,7 @@ from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import ConcoordError, NoSuchObject, OtherVersion
 from concoord_ray.protocol.callers import JobEnvironment, job_id_of
 from concoord_ray.protocol.commands import ClaimCalls, DescribeOutgoing, Enlist
-from concoord_ray.protocol.outgoing import Claim, OutgoingSummary
+from concoord_ray.protocol.outgoing import Grounds, OutgoingSummary
 from concoord_ray.ray_private.worker import own_job, worker_id
 
 if TYPE_CHECKING:
@@ -50,17 +50,17 @@ def enlist(connection: EnsembleConnection, object_id: int, *, may_exist: bool) -
         job = connection.client.call(Enlist(object_id))
         environment = own_environment()
         if may_exist and environment is not None and environment.has_files:
-            job = claim_calls(connection, object_id, Claim.GET_IF_EXISTS) or job
+            job = claim_calls(connection, object_id, Grounds.GET_IF_EXISTS) or job
         _start(connection, [job])
 
 
-def claim_calls(connection: EnsembleConnection, object_id: int, claim: Claim) -> str:
+def claim_calls(connection: EnsembleConnection, object_id: int, grounds: Grounds) -> str:
     """Ask for an object's later calls. Return the job that has them then, or "" if the claim is not granted."""
-    command = _prepare_claim(connection, object_id, claim)
+    command = _prepare_claim(connection, object_id, grounds)
     return "" if command is None else str(connection.client.call(command))
 
 
-def _prepare_claim(connection: EnsembleConnection, object_id: int, claim: Claim) -> ClaimCalls | None:
+def _prepare_claim(connection: EnsembleConnection, object_id: int, grounds: Grounds) -> ClaimCalls | None:
     """If the ensemble would grant a claim, start the dispatcher for it, and return its command.
 
     The dispatcher comes first, since readers of refs look for it, and it keeps the files if this process dies.
@@ -69,7 +69,7 @@ def _prepare_claim(connection: EnsembleConnection, object_id: int, claim: Claim)
     if environment is None:
         return None
     run = in_cluster(gcs.find_current, connection.plan)
-    command = ClaimCalls(object_id, claim, own_job(), environment, is_guest=run is not None and run.is_guest)
+    command = ClaimCalls(object_id, grounds, own_job(), environment, is_guest=run is not None and run.is_guest)
     try:
         job = connection.client.call(msgspec.structs.replace(command, is_trial=True))
     except OtherVersion:  # In an ensemble of the last release, calls neither wait nor move.
@@ -95,7 +95,7 @@ def moving_calls(shards: Sequence[Handle[Any]], *, may_call_ray: bool, force: bo
         try:
             if may_call_ray:  # The old class may not have, and ``migrate`` may start a task that does so at once.
                 connection.client.call(Enlist(object_id))
-            claim = _prepare_claim(connection, object_id, Claim.FORCED_UPGRADE if force else Claim.UPGRADE) or claim
+            claim = _prepare_claim(connection, object_id, Grounds.FORCED_UPGRADE if force else Grounds.UPGRADE) or claim
         except ConcoordError:
             if len(shards) == 1:  # Otherwise the upgrade reports this, and goes on with the shards that it can reach.
                 raise

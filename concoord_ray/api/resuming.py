@@ -11,7 +11,7 @@ from concoord_ray.api.lookup import handle_of, present_id
 from concoord_ray.api.outgoing_calls import claim_calls, start_missing_dispatchers
 from concoord_ray.client.call_sites import own_site
 from concoord_ray.protocol.commands import DiscardCalls, Resume
-from concoord_ray.protocol.outgoing import Claim
+from concoord_ray.protocol.outgoing import Grounds
 from concoord_ray.runtime.typed import Family, Typed
 
 logger = logging.getLogger(__name__)
@@ -45,6 +45,6 @@ def resume(
     if n_discarded:
         logger.warning("%r has lost the changes of up to %d calls, as discard_calls=True asked", handle, n_discarded)
     client.call(Resume(object_id, own_site(), releases_calls=True))
-    claim_calls(handle.concoord_connection(), object_id, Claim.RESUME)
+    claim_calls(handle.concoord_connection(), object_id, Grounds.RESUME)
     start_missing_dispatchers(handle.concoord_connection())
     return handle

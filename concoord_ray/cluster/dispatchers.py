@@ -130,8 +130,26 @@ def jobs_with_dispatchers(plan: Plan) -> list[str]:
     return [job for job, _, ensemble in named if ensemble == plan.ensemble]
 
 
+def _crashes_key(job: str, ensemble: str) -> str:
+    return f"crashes:{job}|{ensemble}"
+
+
+def read_crashes(job: str, ensemble: str) -> bytes | None:
+    """Return what the last process of a dispatcher has given to ``save_crashes``."""
+    return records().get(_crashes_key(job, ensemble))
+
+
+def save_crashes(job: str, ensemble: str, counts: bytes) -> None:
+    """Keep a dispatcher's ``CrashCounts`` for its next process."""
+    try:
+        records().put(_crashes_key(job, ensemble), counts, overwrite=True)
+    except ray.exceptions.RayError as error:  # The GCS is away, which must not fail the call.
+        logger.info("the dispatcher of job %s cannot note which call it unpickles: %r", job, error)
+
+
 def forget_dispatcher(job: str, ensemble: str) -> None:
-    """Delete the record of a dispatcher that is about to end for good."""
+    """Delete the records of a dispatcher that is about to end for good."""
+    records().delete(_crashes_key(job, ensemble))
     records().delete(_note_key(job, ensemble))
 
 

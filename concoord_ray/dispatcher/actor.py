@@ -25,10 +25,17 @@ from concoord_ray.client.pending_call import PARKS
 from concoord_ray.client_on_ray import stored_refs
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, connection_to
 from concoord_ray.cluster import gcs
-from concoord_ray.cluster.dispatchers import environment_of_dispatcher, forget_dispatcher, own_environment
+from concoord_ray.cluster.dispatchers import (
+    environment_of_dispatcher,
+    forget_dispatcher,
+    own_environment,
+    read_crashes,
+    save_crashes,
+)
 from concoord_ray.config import Config
 from concoord_ray.dispatcher.loop import RETRY_S, Dispatcher
 from concoord_ray.dispatcher.shelf import Shelf
+from concoord_ray.dispatcher.suspects import CrashCounts
 from concoord_ray.errors import ConcoordError, NoSuchObject, SessionExpired
 from concoord_ray.pickling import ray_refs
 from concoord_ray.pickling.ray_tasks import is_task_of_ray
@@ -60,7 +67,8 @@ class _RayBackend:
     load_actor = staticmethod(handle_of)
     is_dead = staticmethod(is_actor_dead)
 
-    def __init__(self, job: str, shelf: Shelf) -> None:
+    def __init__(self, job: str, ensemble: str, shelf: Shelf) -> None:
+        self.crashes = CrashCounts(read_crashes(job, ensemble), functools.partial(save_crashes, job, ensemble))
         self._job = job
         self._shelf = shelf
         self._to_measure: queue.SimpleQueue[tuple[Any, Callable[[int], None]]] = queue.SimpleQueue()
@@ -191,7 +199,7 @@ class DispatcherActor:
         self._job = job
         self._link = _RayLink(name, ensemble)
         self._shelf = Shelf()
-        self._backend = backend = _RayBackend(job, self._shelf)
+        self._backend = backend = _RayBackend(job, ensemble, self._shelf)
         ray_refs.of_ray = ray_refs.RefFunctions(backend.describe, backend.rebuild, stored_refs.deposit)
         self._dispatcher = Dispatcher(job, self._link, self._shelf, backend)
         #: The calls of ``result_of`` that are running. Their results may come from another job's dispatcher.

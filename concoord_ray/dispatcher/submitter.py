@@ -6,6 +6,7 @@ import functools
 import inspect
 import logging
 import os
+import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, NamedTuple, Protocol
@@ -19,6 +20,7 @@ from concoord_ray.dispatcher.created_actors import ActorBackend, CreatedActors, 
 from concoord_ray.dispatcher.ledger import Ledger
 from concoord_ray.dispatcher.results import encode_outcome
 from concoord_ray.dispatcher.shelf import Shelf
+from concoord_ray.dispatcher.suspects import CrashCounts, is_suspect
 from concoord_ray.pickling.actor_handles import dead_actor
 from concoord_ray.pickling.caller_classes import CalleesTypes
 from concoord_ray.pickling.code_versions import code_used_by
@@ -47,13 +49,15 @@ TASK_RETRIES = 3
 _CACHED = 4096
 #: So many of an object's calls are taken to have begun, when all are cancelled.
 _OLDEST = 1000
-#: A call is given up after so many ``CallSpec.n_fruitless_losses``.
-MOST_FRUITLESS_LOSSES = 10
+#: How long the dispatcher waits for a suspect's result alone. If unpickling it hangs, the process ends before that.
+_ALONE_S = 90.0
 _LOST = "the process that had submitted this call for a replicated object was lost, or its cluster"
 
 
 class Backend(ActorBackend, Protocol):
     """The part of Ray that a local ensemble replaces."""
+
+    crashes: CrashCounts
 
     def load_task(self, code: bytes) -> Any:
         """Return the remote function that a ``RemoteTask`` stands for."""
@@ -85,6 +89,7 @@ class _Expected(NamedTuple):
     position: int
     ref: Any
     is_awaited: bool
+    is_suspect: bool = False
 
 
 class Submitter:
@@ -165,26 +170,33 @@ class Submitter:
 
     def _start(self, order: Order, call: CallSpec, code: dict[bytes, bytes]) -> None:
         if call.creates_actor:
-            self.actors.create(order, call, functools.partial(self._create_actor, call, code))
+            self.actors.create(order, call, lambda: self._checked(order, call, lambda: self._create_actor(call, code)))
             return
         try:
-            refs = self._submit(order, call, code)
+            refs = self._checked(order, call, lambda: self._submit(order, call, code))
         except BaseException as error:  # Unpickling runs user code, which may raise anything.
             refs = [self._backend.put(as_error_of_ray(error))] * len(call.awaited)
         self._running.setdefault(order.object_id, {})[order.call_id] = dict(enumerate(refs))
         for position, (ref, is_awaited) in enumerate(zip(refs, call.awaited, strict=True)):
-            expected = _Expected(order.object_id, order.call_id, position, ref, is_awaited)
+            expected = _Expected(order.object_id, order.call_id, position, ref, is_awaited, is_suspect(call))
             self._shelf.pin(self._key_of(expected), ref)
-            if is_awaited:
+            if is_awaited and not expected.is_suspect:  # A suspect's result is fetched only once it is there.
                 self._fetch(expected)
             else:
                 self._backend.measure(ref, functools.partial(self._measured, expected))
+
+    def _checked(self, order: Order, call: CallSpec, submit: Callable[[], Any]) -> Any:
+        """Return the result of ``submit``, unless the call is a suspect that is to be given up."""
+        if not is_suspect(call):
+            return submit()
+        self._backend.crashes.check(order.call_id, call)
+        with self._backend.crashes.blaming(order.call_id):
+            return submit()
 
     def _submit(self, order: Order, call: CallSpec, code: dict[bytes, bytes]) -> list[Any]:
         """Submit a call, and return its refs. Raises the call's error if it cannot or must not run."""
         if order.cancel is not None:
             raise ray.exceptions.TaskCancelledError(None, f"The call of {call.name} was cancelled.")
-        _check_not_given_up(call)
         resolve = functools.partial(self._resolve, call)
         # The callee is unpickled first, since it brings the classes that its arguments must have.
         if isinstance(call.target, bytes):
@@ -215,7 +227,6 @@ class Submitter:
     def _create_actor(self, call: CallSpec, code: dict[bytes, bytes]) -> Any:
         """Create an actor, and return its handle. Raises the error for its calls if it cannot or must not start."""
         assert isinstance(call.target, bytes)
-        _check_not_given_up(call)
         cls, used_code = self._task_of(code[call.target])
         args, kwargs, options = CalleesTypes(used_code).load(call.arguments, functools.partial(self._resolve, call))
         limit_restarts(call, parts_of(cls)[1], options)
@@ -264,7 +275,21 @@ class Submitter:
         return key_of_result(self.ledger.job, self._ensemble, expected.object_id, ref_id)
 
     def _measured(self, expected: _Expected, size_bytes: int) -> None:
-        self._post(functools.partial(self._fetch if size_bytes < LARGE_RESULT_BYTES else self._leave_stored, expected))
+        fetch = self._fetch_alone if expected.is_suspect else self._fetch
+        is_wanted = size_bytes < LARGE_RESULT_BYTES or expected.is_awaited
+        self._post(functools.partial(fetch if is_wanted else self._leave_stored, expected))
+
+    def _fetch_alone(self, expected: _Expected) -> None:
+        """Fetch a result that is ready, and do nothing else until it is unpickled."""
+        is_fetched = threading.Event()
+
+        def then(outcome: Future[Any]) -> None:
+            self._post(lambda: self._fetched(expected, outcome))
+            is_fetched.set()
+
+        with self._backend.crashes.blaming(expected.call_id):
+            self._backend.fetch(expected.ref, then)
+            is_fetched.wait(_ALONE_S)
 
     def _fetch(self, expected: _Expected) -> None:
         self._backend.fetch(expected.ref, lambda outcome: self._post(lambda: self._fetched(expected, outcome)))
@@ -290,7 +315,7 @@ class Submitter:
         self._finish(expected, result)
 
     def _finish(self, expected: _Expected, result: RefResult) -> None:
-        object_id, call_id, position, ref, _ = expected
+        object_id, call_id, position, ref, *_ = expected
         self.ledger.add_result(object_id, call_id, position, result)
         of_object = self._running.get(object_id, {})
         if of_object.get(call_id, {}).pop(position, None) is None:  # Only a value was fetched.
@@ -302,18 +327,6 @@ class Submitter:
         key = self._key_of(expected)
         if self._shelf.get(key) is ref:  # Otherwise a later term has submitted the call again.
             self._shelf.keep({key: ref})
-
-
-def _check_not_given_up(call: CallSpec) -> None:
-    """Raise WorkerCrashedError for a call that may be what kills its dispatchers."""
-    if call.n_fruitless_losses < MOST_FRUITLESS_LOSSES:
-        return
-    text = (
-        f"The call of {call.name} is given up: {call.n_fruitless_losses} dispatchers in a row were lost while it was "
-        f"unfinished, so it may be what kills them. The dispatcher unpickles tasks, arguments and results on the head "
-        f"node. Look for the cause in its log, and in that node's memory."
-    )
-    raise ray.exceptions.RayTaskError(call.name, text, ray.exceptions.WorkerCrashedError())
 
 
 def _check_repeatable(task: Any, call: CallSpec, options: dict[str, Any]) -> None:

@@ -17,7 +17,7 @@ import msgspec
 from concoord_ray.protocol.callers import BlockId, CallSite, Creator, JobEnvironment
 from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.family_keys import FamilyKey
-from concoord_ray.protocol.outgoing import CallNews, Claim, TaskHistory
+from concoord_ray.protocol.outgoing import CallNews, Grounds, TaskHistory
 from concoord_ray.protocol.tags import stored
 
 #: A command or batch above this size is sent and decoded without copying it. For smaller ones a copy is faster.
@@ -655,7 +655,7 @@ class ClaimCalls(_Command, frozen=True, array_like=True, tag=86):
     """
 
     object_id: int
-    claim: Claim
+    grounds: Grounds
     job: str
     environment: JobEnvironment
     #: Whether the caller is in another cluster than the members, and so than the dispatchers.

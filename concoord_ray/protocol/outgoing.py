@@ -99,7 +99,7 @@ class SentRef(NamedTuple):
     result_id: str = ""
 
 
-class Claim(IntEnum):
+class Grounds(IntEnum):
     """The grounds on which a job asks for the calls of an object. ``tables.dispatchers`` has the rules."""
 
     GET_IF_EXISTS = 0

@@ -37,8 +37,8 @@ from concoord_ray.protocol.outgoing import (
     EXCHANGE_BYTES,
     EXCHANGE_CALLS,
     CallNews,
-    Claim,
     CopiedObject,
+    Grounds,
     Orders,
     RefResult,
     ResultKind,
@@ -213,7 +213,9 @@ class OutgoingCalls:
         job = table.job_of[object_id]
         environment = command.environment
         is_upgrade = table.is_upgrade_of_environment(object_id, command)
-        ends_wait = table.lacks_files(object_id, command) and (environment.has_files or command.claim is Claim.RESUME)
+        ends_wait = table.lacks_files(object_id, command) and (
+            environment.has_files or command.grounds is Grounds.RESUME
+        )
         if not (is_upgrade or ends_wait):
             return value("")
 

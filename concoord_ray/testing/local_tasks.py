@@ -29,6 +29,7 @@ from concoord_ray.client_on_ray.stored_refs import lost_error, value_of
 from concoord_ray.dispatcher.loop import Dispatcher
 from concoord_ray.dispatcher.shelf import Shelf
 from concoord_ray.dispatcher.submitter import TASK_RETRIES
+from concoord_ray.dispatcher.suspects import CrashCounts
 from concoord_ray.pickling import actor_handles, ray_refs, ray_tasks
 from concoord_ray.protocol.commands import Command, Entry, OpenSession, encode_message
 from concoord_ray.protocol.outgoing import RefKey, RefResult, ResultKind, SentRef
@@ -124,6 +125,7 @@ class LocalTasks:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
+        self.crashes = CrashCounts()
         #: By ensemble and job.
         self._dispatchers: dict[tuple[str, str], Dispatcher] = {}
         self._shelf_of: dict[tuple[str, str], Shelf] = {}

@@ -16,6 +16,7 @@ import ray
 
 from concoord_ray.dispatcher.shelf import Shelf
 from concoord_ray.dispatcher.submitter import Submitter
+from concoord_ray.dispatcher.suspects import MOST_CRASHES, MOST_FRUITLESS_LOSSES, CrashCounts
 from concoord_ray.pickling.values import encode
 from concoord_ray.protocol.outgoing import CallSpec, Order, Orders, RefResult, ResultKind, SentRef
 from concoord_ray.ray_private import remote_functions
@@ -76,6 +77,36 @@ def test_a_result_that_the_dispatcher_cannot_unpickle_stays_in_the_object_store(
     rig.backend.describe.return_value = SentRef("key", stored)
     rig.run(*pickled_call(echo, 1))
     rig.ledger.add_result.assert_called_once_with(1, "call", 0, stored)
+
+
+def submit_lost(crashes: CrashCounts, max_retries: int = 1, **losses: int) -> Rig:
+    rig = Rig()
+    rig.backend.crashes = crashes
+    code, arguments = pickled_call(echo.options(max_retries=max_retries), 1)
+    call = CallSpec("task", b"task", arguments, [], [True], is_repeat=True, **losses)  # type: ignore[arg-type]
+    rig.submitter.carry_out(Orders([Order(1, "call", 1, call, {}, None)], {b"task": code}))
+    return rig
+
+
+def test_a_lost_task_keeps_its_retries_and_fails_if_it_has_none_or_was_lost_too_often() -> None:
+    rig = submit_lost(CrashCounts(), n_losses=50, n_fruitless_losses=MOST_FRUITLESS_LOSSES - 1)
+    assert rig.backend.submit.call_args.args[3] == {}
+    (error,) = submit_lost(CrashCounts(), max_retries=0, n_losses=1).backend.put.call_args.args
+    assert type(error) is ray.exceptions.WorkerCrashedError
+    (error,) = submit_lost(
+        CrashCounts(), n_losses=50, n_fruitless_losses=MOST_FRUITLESS_LOSSES
+    ).backend.put.call_args.args
+    assert "in a row" in str(error)
+
+
+def test_a_suspect_is_given_up_only_if_dispatchers_have_died_while_they_unpickled_it() -> None:
+    saved: list[bytes | None] = [None]
+    survived = None
+    for _ in range(MOST_CRASHES):
+        assert submit_lost(CrashCounts(saved[-1], saved.append), n_losses=2).backend.submit.called
+        survived = saved.pop()  # The process dies before it takes its note back.
+    assert submit_lost(CrashCounts(survived), n_losses=2).backend.submit.called
+    assert "have crashed" in str(submit_lost(CrashCounts(saved[-1]), n_losses=2).backend.put.call_args.args[0])
 
 
 def test_ray_has_taken_up_a_call_before_it_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:

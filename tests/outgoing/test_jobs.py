@@ -29,7 +29,7 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.outgoing import (
     CallSpec,
-    Claim,
+    Grounds,
     Order,
     OutgoingSummary,
     RefResult,
@@ -141,12 +141,12 @@ class Jobs:
     def call(self, method: str, *args: Any) -> None:
         self.caller.call(self.id, method, *args)
 
-    def claim(self, claim: Claim, job: str, environment: JobEnvironment, **fields: bool) -> str:
+    def claim(self, claim: Grounds, job: str, environment: JobEnvironment, **fields: bool) -> str:
         return str(result(self.caller.ask(ClaimCalls(self.id, claim, job, environment, **fields))))
 
     def upgrade(self, job: str, environment: JobEnvironment, version: bytes = b"v1") -> str:
         """Return the object's job afterwards."""
-        claim = ClaimCalls(0, Claim.UPGRADE, job, environment)
+        claim = ClaimCalls(0, Grounds.UPGRADE, job, environment)
         result(self.caller.ask(replace(upgrading(self.id, ingest(version)), claim=claim)))
         return str(result(self.caller.ask(Enlist(self.id))))
 
@@ -170,8 +170,8 @@ def test_calls_wait_in_a_cluster_without_files_until_a_job_with_files_comes(jobs
     if has_attached:
         assert jobs.attach("a", in_next_cluster(SHELL)).exchange() == []
         assert "'ingest'" in jobs.summary.without_files
-    assert jobs.claim(Claim.GET_IF_EXISTS, "b", in_next_cluster(VARIABLES)) == ""
-    assert jobs.claim(Claim.GET_IF_EXISTS, "b", in_next_cluster(FIRST)) == "b"
+    assert jobs.claim(Grounds.GET_IF_EXISTS, "b", in_next_cluster(VARIABLES)) == ""
+    assert jobs.claim(Grounds.GET_IF_EXISTS, "b", in_next_cluster(FIRST)) == "b"
     second = jobs.attach("b", in_next_cluster(FIRST))
     if not has_attached:  # Only now is it known that the first dispatcher is gone.
         assert jobs.attach("a", in_next_cluster(SHELL)).exchange() == []
@@ -181,10 +181,10 @@ def test_calls_wait_in_a_cluster_without_files_until_a_job_with_files_comes(jobs
 
 def test_resume_lets_calls_go_without_files_but_waives_nothing_while_they_have_some(jobs: Jobs) -> None:
     jobs.call("start", "waiting")
-    assert jobs.claim(Claim.RESUME, "b", SHELL) == ""
+    assert jobs.claim(Grounds.RESUME, "b", SHELL) == ""
     bare = jobs.attach("a", in_next_cluster(SHELL))
     assert bare.exchange() == []
-    assert jobs.claim(Claim.RESUME, "b", in_next_cluster(SHELL)) == "a"
+    assert jobs.claim(Grounds.RESUME, "b", in_next_cluster(SHELL)) == "a"
     assert (labels(bare.exchange()), jobs.summary.without_files) == (["waiting"], "")
 
 
@@ -195,18 +195,18 @@ def test_other_calls_go_with_the_starter(creator: JobEnvironment, name: str | No
     jobs = Jobs(creator, name=name)
     jobs.call("start", "goes")
     assert labels(jobs.attach("a", in_next_cluster(starter)).exchange()) == ["goes"]
-    assert jobs.claim(Claim.GET_IF_EXISTS, "b", in_next_cluster(THIRD)) == ""
+    assert jobs.claim(Grounds.GET_IF_EXISTS, "b", in_next_cluster(THIRD)) == ""
 
 
 def test_a_guest_takes_no_calls_from_a_dispatcher_that_has_files(jobs: Jobs) -> None:
-    assert [jobs.claim(claim, "b", in_next_cluster(SECOND), is_guest=True) for claim in Claim] == [""] * len(Claim)
+    assert [jobs.claim(claim, "b", in_next_cluster(SECOND), is_guest=True) for claim in Grounds] == [""] * len(Grounds)
 
 
 def test_the_keys_of_a_family_wait_and_move_with_it() -> None:
     jobs = Jobs(is_family=True)
     jobs.caller.ask(of_key(jobs.id, 1, "start", "early key"))
     assert jobs.attach("a", in_next_cluster(SHELL)).exchange() == []
-    jobs.claim(Claim.GET_IF_EXISTS, "b", in_next_cluster(FIRST))
+    jobs.claim(Grounds.GET_IF_EXISTS, "b", in_next_cluster(FIRST))
     jobs.caller.ask(of_key(jobs.id, 2, "start", "late key"))
     assert labels(jobs.attach("b", in_next_cluster(FIRST)).exchange()) == ["early key", "late key"]
 
@@ -235,9 +235,9 @@ def test_an_earlier_environment_or_a_job_without_files_moves_calls_only_by_force
     assert jobs.upgrade("b", FIRST) == "a"
     assert jobs.upgrade("b", SECOND) == "b"
     assert [jobs.upgrade("c", environment) for environment in (FIRST, SHELL, VARIABLES)] == ["b"] * 3
-    assert jobs.claim(Claim.FORCED_UPGRADE, "c", FIRST, is_trial=True) == "c"
+    assert jobs.claim(Grounds.FORCED_UPGRADE, "c", FIRST, is_trial=True) == "c"
     assert jobs.upgrade("d", SECOND) == "b"
-    assert jobs.claim(Claim.FORCED_UPGRADE, "c", FIRST) == "c"
+    assert jobs.claim(Grounds.FORCED_UPGRADE, "c", FIRST) == "c"
     assert jobs.upgrade("d", SECOND) == "c"
 
 
@@ -248,7 +248,7 @@ def test_an_upgrade_to_an_earlier_class_moves_nothing(jobs: Jobs) -> None:
 
 def test_an_old_job_that_has_taken_over_gives_way_to_the_present_environment(jobs: Jobs) -> None:
     jobs.upgrade("b", SECOND)
-    assert jobs.claim(Claim.GET_IF_EXISTS, "c", in_next_cluster(FIRST)) == "c"
+    assert jobs.claim(Grounds.GET_IF_EXISTS, "c", in_next_cluster(FIRST)) == "c"
     assert jobs.upgrade("d", in_next_cluster(SECOND)) == "d"
 
 
@@ -345,7 +345,7 @@ def test_through_any_claims_and_losses_a_call_has_one_dispatcher_and_an_actor_it
             jobs.call(action, step)
         elif action == "claim":
             name = rng.choice("abc")
-            if (job := jobs.claim(Claim.FORCED_UPGRADE, name, environments[name])) not in terms:
+            if (job := jobs.claim(Grounds.FORCED_UPGRADE, name, environments[name])) not in terms:
                 attach(job)
         elif action == "lose":
             attach(rng.choice(list(terms)))

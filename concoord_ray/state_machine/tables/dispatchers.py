@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from concoord_ray.protocol.callers import JobEnvironment, further_job
 from concoord_ray.protocol.commands import ClaimCalls
-from concoord_ray.protocol.outgoing import CallNews, Claim, TaskHistory
+from concoord_ray.protocol.outgoing import CallNews, Grounds, TaskHistory
 
 #: The term of a job that has no dispatcher.
 NO_TERM = 0
@@ -211,9 +211,9 @@ class DispatcherTable(msgspec.Struct, array_like=True):
 
     def is_upgrade_of_environment(self, object_id: int, command: ClaimCalls) -> bool:
         """Return whether a claim makes its environment the object's present one."""
-        if command.claim < Claim.UPGRADE or command.is_guest:  # The files of a guest are in the wrong cluster.
+        if command.grounds < Grounds.UPGRADE or command.is_guest:  # The files of a guest are in the wrong cluster.
             return False
-        if command.claim is Claim.FORCED_UPGRADE:
+        if command.grounds is Grounds.FORCED_UPGRADE:
             return True
         new = command.environment
         environments = self.history_of(object_id).environments

@@ -15,7 +15,6 @@ from ray.util.placement_group import PlacementGroup
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 import concoord_ray as concoord
-from concoord_ray.dispatcher.submitter import MOST_FRUITLESS_LOSSES
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.drivers import Drivers
 from tests.integration.outgoing.workers import Runner, dispatchers_pid, executions, get, replicated, work
@@ -147,22 +146,21 @@ def test_losses_use_up_no_retry_but_lose_a_large_result(tmp_path: Path) -> None:
 
 
 @pytest.mark.weekly
-def test_a_call_that_keeps_killing_the_dispatcher_is_given_up(tmp_path: Path) -> None:
+def test_a_call_that_keeps_killing_the_dispatcher_is_given_up_and_no_other(tmp_path: Path) -> None:
     class Fatal:
         def __reduce__(self) -> Any:
             return os._exit, (1,)
 
     @remote(num_cpus=0, max_retries=-1)
     def poison() -> Fatal:
-        with (tmp_path / "runs").open("a") as file:
-            file.write("0\n")
         return Fatal()
 
     runner = Runner.remote()
-    with pytest.raises(ray.exceptions.WorkerCrashedError, match="poison is given up"):
+    bystander = runner.call.remote(work, tmp_path / "runs")
+    with pytest.raises(ray.exceptions.WorkerCrashedError, match="poison is given up: 3 dispatchers have crashed"):
         ray.get(runner.call.remote(poison), timeout=400)
-    assert len(executions(tmp_path / "runs")) == MOST_FRUITLESS_LOSSES
-    assert get(runner.call.remote(echo, 1)) == 1
+    (tmp_path / "open").touch()
+    assert get(bystander) == "runs"
 
 
 def test_a_placement_group_of_another_cluster_raises() -> None:
