@@ -6,10 +6,12 @@ import functools
 import inspect
 import logging
 import os
+import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, NamedTuple, Protocol
 
+import msgspec
 import ray
 
 from concoord_ray.client import calls
@@ -18,6 +20,7 @@ from concoord_ray.dispatcher.created_actors import ActorBackend, CreatedActors, 
 from concoord_ray.dispatcher.ledger import Ledger
 from concoord_ray.dispatcher.results import encode_outcome
 from concoord_ray.dispatcher.shelf import Shelf
+from concoord_ray.dispatcher.suspects import CrashCounts, is_suspect
 from concoord_ray.pickling.actor_handles import dead_actor
 from concoord_ray.pickling.caller_classes import CalleesTypes
 from concoord_ray.pickling.code_versions import code_used_by
@@ -46,11 +49,15 @@ TASK_RETRIES = 3
 _CACHED = 4096
 #: So many of an object's calls are taken to have begun, when all are cancelled.
 _OLDEST = 1000
+#: How long the dispatcher waits for a suspect's result alone. If unpickling it hangs, the process ends before that.
+_ALONE_S = 90.0
 _LOST = "the process that had submitted this call for a replicated object was lost, or its cluster"
 
 
 class Backend(ActorBackend, Protocol):
     """The part of Ray that a local ensemble replaces."""
+
+    crashes: CrashCounts
 
     def load_task(self, code: bytes) -> Any:
         """Return the remote function that a ``RemoteTask`` stands for."""
@@ -82,6 +89,7 @@ class _Expected(NamedTuple):
     position: int
     ref: Any
     is_awaited: bool
+    is_suspect: bool = False
 
 
 class Submitter:
@@ -126,7 +134,7 @@ class Submitter:
                 ref = self._backend.rebuild(SentRef(result.text, result))
                 self._fetch(_Expected(order.object_id, order.call_id, position, ref, is_awaited=True))
         for object_id in orders.deleted:
-            self._cancel_calls_of(object_id)
+            self._cancel_calls_of(object_id, force=True)  # As when the owner of a task is killed.
         if orders.deleted:
             self.actors.end_all(set(orders.deleted))
 
@@ -136,15 +144,16 @@ class Submitter:
             self._cancel_calls_of(object_id)
         self.actors.end_all()
 
-    def _cancel_calls_of(self, object_id: int) -> None:
+    def _cancel_calls_of(self, object_id: int, *, force: bool = False) -> None:
         running = list(self._running.get(object_id, {}).values())
         # The oldest calls go last, or each would make room for the next. The others go in their order, since Ray
         # searches its queue from the front.
         for refs in (*running[_OLDEST:], *reversed(running[:_OLDEST])):
-            self._cancel(refs, {})
+            if not (force and self._cancel(refs, {"force": True})):  # Ray refuses that for the call of an actor.
+                self._cancel(refs, {})
 
-    def _cancel(self, refs: dict[int, Any], keywords: dict[str, bool]) -> None:
-        """Cancel a call by any of its refs."""
+    def _cancel(self, refs: dict[int, Any], keywords: dict[str, bool]) -> bool:
+        """Cancel a call by any of its refs. Return False if Ray refuses."""
         for ref in list(refs.values())[:1]:
             # Ray 2.61 aborts the process if a task with a ref among its arguments is cancelled before it is taken up.
             if not self._is_flushed:
@@ -154,25 +163,35 @@ class Submitter:
                 ray.cancel(ref, **keywords)
             except (TypeError, ValueError) as error:  # The call has failed before it was submitted.
                 logger.info("a call was not cancelled: %s", error)
+                return False
+        return True
 
     # Submitting.
 
     def _start(self, order: Order, call: CallSpec, code: dict[bytes, bytes]) -> None:
         if call.creates_actor:
-            self.actors.create(order, call, functools.partial(self._create_actor, call, code))
+            self.actors.create(order, call, lambda: self._checked(order, call, lambda: self._create_actor(call, code)))
             return
         try:
-            refs = self._submit(order, call, code)
+            refs = self._checked(order, call, lambda: self._submit(order, call, code))
         except BaseException as error:  # Unpickling runs user code, which may raise anything.
             refs = [self._backend.put(as_error_of_ray(error))] * len(call.awaited)
         self._running.setdefault(order.object_id, {})[order.call_id] = dict(enumerate(refs))
         for position, (ref, is_awaited) in enumerate(zip(refs, call.awaited, strict=True)):
-            expected = _Expected(order.object_id, order.call_id, position, ref, is_awaited)
+            expected = _Expected(order.object_id, order.call_id, position, ref, is_awaited, is_suspect(call))
             self._shelf.pin(self._key_of(expected), ref)
-            if is_awaited:
+            if is_awaited and not expected.is_suspect:  # A suspect's result is fetched only once it is there.
                 self._fetch(expected)
             else:
                 self._backend.measure(ref, functools.partial(self._measured, expected))
+
+    def _checked(self, order: Order, call: CallSpec, submit: Callable[[], Any]) -> Any:
+        """Return the result of ``submit``, unless the call is a suspect that is to be given up."""
+        if not is_suspect(call):
+            return submit()
+        self._backend.crashes.check(order.call_id, call)
+        with self._backend.crashes.blaming(order.call_id):
+            return submit()
 
     def _submit(self, order: Order, call: CallSpec, code: dict[bytes, bytes]) -> list[Any]:
         """Submit a call, and return its refs. Raises the call's error if it cannot or must not run."""
@@ -183,7 +202,7 @@ class Submitter:
         if isinstance(call.target, bytes):
             callee, used_code = self._task_of(code[call.target])
             args, kwargs, options = CalleesTypes(used_code).load(call.arguments, resolve)
-            _limit_task(callee, call, options)
+            _check_repeatable(callee, call, options)
         else:
             actor_id, class_name, cluster, data = call.target
             actor = self.actors.find(call.refs[-1]) if cluster == CREATED else self._actor_of(cluster, data)
@@ -218,7 +237,10 @@ class Submitter:
         if ensemble is None:
             return ref_for_caller(*call.refs[which])
         if ensemble != ACTOR_ARGUMENT:
-            return calls.make_handle(ensemble, which)
+            # The arguments name the objects and the ensemble that have made the call, and these may be their copies.
+            if which.object_id in call.copies:
+                which = msgspec.structs.replace(which, **call.copies[which.object_id]._asdict())
+            return calls.make_handle(self._ensemble, which)
         try:
             return self.actors.find(call.refs[which])
         except ray.exceptions.RayError:  # As in Ray, only the calls of a dead actor fail.
@@ -234,15 +256,14 @@ class Submitter:
     def _find_method(
         self, call: CallSpec, actor: Any, actor_id: bytes, class_name: str, options: dict[str, Any]
     ) -> Any:
-        """Return the method of an actor, and leave it the retries that the call has not used up."""
+        """Return the method of an actor. Raises if the actor is gone, or if the call must not be repeated."""
         if call.is_repeat:
             retries = options.get("max_task_retries")
             if retries is None:
                 retries = 0 if actor is None else retries_of(getattr(actor, call.name))
             # Unlike a task, the first execution has not ended with its dispatcher, even if that has left in order.
-            if 0 <= retries < max(1, call.n_losses):
+            if retries == 0:
                 raise ray.exceptions.ActorUnavailableError(_LOST, actor_id)
-            options["max_task_retries"] = max(-1, retries - call.n_losses)
         if actor is None:
             raise died(f"The actor {class_name} has ended with its job, or was in another Ray cluster.")
         return getattr(actor, call.name)
@@ -254,7 +275,21 @@ class Submitter:
         return key_of_result(self.ledger.job, self._ensemble, expected.object_id, ref_id)
 
     def _measured(self, expected: _Expected, size_bytes: int) -> None:
-        self._post(functools.partial(self._fetch if size_bytes < LARGE_RESULT_BYTES else self._leave_stored, expected))
+        fetch = self._fetch_alone if expected.is_suspect else self._fetch
+        is_wanted = size_bytes < LARGE_RESULT_BYTES or expected.is_awaited
+        self._post(functools.partial(fetch if is_wanted else self._leave_stored, expected))
+
+    def _fetch_alone(self, expected: _Expected) -> None:
+        """Fetch a result that is ready, and do nothing else until it is unpickled."""
+        is_fetched = threading.Event()
+
+        def then(outcome: Future[Any]) -> None:
+            self._post(lambda: self._fetched(expected, outcome))
+            is_fetched.set()
+
+        with self._backend.crashes.blaming(expected.call_id):
+            self._backend.fetch(expected.ref, then)
+            is_fetched.wait(_ALONE_S)
 
     def _fetch(self, expected: _Expected) -> None:
         self._backend.fetch(expected.ref, lambda outcome: self._post(lambda: self._fetched(expected, outcome)))
@@ -280,7 +315,7 @@ class Submitter:
         self._finish(expected, result)
 
     def _finish(self, expected: _Expected, result: RefResult) -> None:
-        object_id, call_id, position, ref, _ = expected
+        object_id, call_id, position, ref, *_ = expected
         self.ledger.add_result(object_id, call_id, position, result)
         of_object = self._running.get(object_id, {})
         if of_object.get(call_id, {}).pop(position, None) is None:  # Only a value was fetched.
@@ -294,14 +329,13 @@ class Submitter:
             self._shelf.keep({key: ref})
 
 
-def _limit_task(task: Any, call: CallSpec, options: dict[str, Any]) -> None:
-    """Leave a task the retries that its call has not used up. Raises WorkerCrashedError if it has had all."""
+def _check_repeatable(task: Any, call: CallSpec, options: dict[str, Any]) -> None:
+    """Raise WorkerCrashedError if a task may have run, and allows no retry. Any other keeps all of its retries."""
     if not call.n_losses:
         return
     _, defaults = parts_of(task)
     retries = (defaults | options).get("max_retries")
     if retries is None:
         retries = int(os.environ.get("RAY_TASK_MAX_RETRIES", TASK_RETRIES))
-    if 0 <= retries < call.n_losses:
+    if retries == 0:
         raise ray.exceptions.WorkerCrashedError
-    options["max_retries"] = max(-1, retries - call.n_losses)

@@ -60,6 +60,11 @@ class ActorLife(OutboxCall):
     def label(self) -> str:
         return f"the actor {self.name}"
 
+    @property
+    @override
+    def actor_id(self) -> bytes:
+        return hashlib.blake2b(self.id.encode(), digest_size=_ID_BYTES).digest()
+
     @override
     def order(self, object_id: int) -> Order:
         order = OutboxCall.order(self, object_id)
@@ -76,6 +81,7 @@ class ActorLife(OutboxCall):
             self.arguments = self.code = b""
             self.refs = []
         elif result.kind is ResultKind.VALUE:
+            self.n_fruitless_losses = 0  # Its creation has not killed the dispatcher.
             outbox = self.outbox
             if outbox.actors is None:
                 outbox.actors = {}
@@ -151,7 +157,7 @@ def _unpickled_by_user(_actor_id: bytes) -> None:
 
 
 def _handle_for(life: ActorLife) -> CreatedActor:
-    handle = CreatedActor(hashlib.blake2b(life.id.encode(), digest_size=_ID_BYTES).digest(), life.name)
+    handle = CreatedActor(life.actor_id, life.name)
     handle.__setstate__(life)
     return handle
 
