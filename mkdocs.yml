@@ -36,6 +36,7 @@ nav:
   - How to build with it:
       - docs/objects.md
       - docs/from-ray.md
+      - docs/durable-map.md
       - docs/calling-ray.md
       - docs/locks.md
       - docs/keys.md

@@ -22,7 +22,7 @@ REFERENCE = {
         "Objects and handles",
         """Every class, yours or shipped, creates objects by `remote`, `aio` or `keyed`, and takes a name by `options`.
         You get a `Handle`, whose methods you can call directly, by `remote` or by `aio`.""",
-        "ReplicatedClass runtime.typed.Options Handle Method Family get list_objects delete",
+        "ReplicatedClass runtime.typed.Options Handle Method Family get list_objects delete durable_map",
     ),
     "classes": (
         "Your own classes",

@@ -1,6 +1,5 @@
 """Run a long job that outlives its cluster: the first is killed half-way, and the next does only what is left."""
 
-import asyncio
 import contextlib
 import subprocess
 import sys
@@ -17,25 +16,10 @@ import concoord_ray as concoord
 N_SHARDS = 24
 
 
-@ray.remote
 def embed(shard: Path) -> int:
     time.sleep(1)
-    with shard.open("a") as output:  # A task may do what a method must not.
+    with shard.open("a") as output:
         return output.write("x")
-
-
-@concoord.replicated
-class Ingest:
-    def __init__(self, shards: list[Path]) -> None:
-        self.limit = asyncio.Semaphore(2)
-        self.work = asyncio.gather(*map(self._one, shards))
-
-    async def _one(self, shard: Path) -> int:
-        async with self.limit:
-            return await embed.remote(shard)
-
-    async def result(self) -> list[int]:
-        return await asyncio.shield(self.work)
 
 
 def run_job(folder: Path) -> None:
@@ -43,8 +27,8 @@ def run_job(folder: Path) -> None:
     ray.init(address="local", num_cpus=2, include_dashboard=False)
     concoord.init(storage=str(folder / "state"))
     shards = [folder / f"shard-{number}" for number in range(N_SHARDS)]
-    ingest = Ingest.options(name="ingest", get_if_exists=True).remote(shards)
-    print(f"{sum(ray.get(ingest.result.remote()))} of {N_SHARDS} shards are done")
+    results = concoord.durable_map(embed, shards, name="ingest", max_in_flight=2)
+    print(f"{sum(results.values())} of {N_SHARDS} shards are done")
 
 
 def run_on_two_clusters(folder: Path) -> None:

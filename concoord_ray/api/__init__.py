@@ -8,5 +8,8 @@ An ensemble's life: ``ensemble`` has ``init`` (its steps are in ``starting``), `
 ``shutdown``. ``resizing``, ``draining`` and ``restart_members`` change its members. ``backups`` saves its state,
 ``recovery`` starts it again from a saved state, and ``restoring`` brings back one object.
 
+``durable_maps`` is written on top of these, as a user could: ``map_object`` is its replicated class, ``map_workers``
+runs its items, and ``map_progress`` shows how far it is.
+
 A process that only calls objects imports ``handle``, and none of the modules that start or create anything.
 """

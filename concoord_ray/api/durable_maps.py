@@ -201,7 +201,7 @@ def _settings_for(function: Any, item_classes: dict[str, type], timeout: float |
         "task": ray.remote(**chosen)(wrapped) if chosen else ray.remote(wrapped),
         "is_pool": is_pool,
         "resources": repr([chosen.get(key) for key in _RESOURCES]),
-        "crash_retries": chosen.get("max_task_retries" if is_pool else "max_retries", _CRASH_RETRIES),
+        "is_retried_by_ray": chosen.get("max_task_retries" if is_pool else "max_retries") != 0,
         "timeout_s": timeout_s,
     }
 

@@ -96,8 +96,8 @@ class MapOfChunks:
     is_pool = False
     #: The resources that it asks Ray for, as text.
     resources = ""
-    #: How often Ray runs a single item again if its process dies.
-    crash_retries = 0
+    #: Whether Ray runs a call again if its process dies.
+    is_retried_by_ray = False
     max_in_flight = 1
     retries = 0
     timeout_s: float | None = None
@@ -205,11 +205,9 @@ class MapOfChunks:
     def _start(self, chunk: Chunk, actor: Any) -> None:
         keys, items, positions, _ = chunk
         n_items = len(_positions_of(chunk))
-        # A chunk that has crashed twice is split, which finds the item at fault.
-        retries = self.crash_retries if n_items == 1 else min(1, abs(self.crash_retries))
-        callee = (
-            self.task.options(max_retries=retries) if actor is None else actor.run.options(max_task_retries=retries)
-        )
+        callee = self.task if actor is None else actor.run
+        if n_items > 1 and self.is_retried_by_ray:  # After two crashes it is split, to find the item at fault.
+            callee = callee.options(**{"max_retries" if actor is None else "max_task_retries": 1})
         ref = callee.remote(items, positions, len(keys) // KEY_BYTES)
         self._n_attempts += 1
         self._running[self._n_attempts] = _Attempt(chunk, ref, actor, self._run, self.resources, self.timeout_s)

@@ -13,6 +13,8 @@ This is a transactional outbox. Say that a method runs ``await embed.remote(shar
 The outbox is a part of its object's data. So snapshots, copies, upgrades and the replay of kept calls carry it along.
 ``state_machine.outgoing_calls`` executes the dispatchers' commands, and ``tables.dispatchers`` knows who serves whom.
 
+An actor that a method creates is one long call of this kind (``actors``).
+
 Invariants:
 
 - An order is offered until the dispatcher says that it has it. So a lost answer neither loses nor repeats a call.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from concoord_ray.outgoing.actors import ActorLife
 from concoord_ray.outgoing.outbox import OutboxCall
 from concoord_ray.protocol.commands import Exchange
 from concoord_ray.state_machine.outgoing_calls import OutgoingCalls
@@ -21,6 +22,11 @@ def _takes_any_term(original: Any, calls: Any, session: Any, name: str, term: in
 @mutant(OutboxCall, "note_offer", Kind.OUTBOX, "CallsLeaveOnce", seeds=10)
 def _forgets_offer(call: Any) -> None:
     """An outgoing call counts as lost only if its dispatcher had confirmed it."""
+
+
+@mutant(ActorLife, "note_repeat", Kind.OUTBOX, "CallsLeaveOnce", seeds=20)
+def _keeps_old_handle(life: Any) -> None:
+    """The state keeps the handle that an actor had before its dispatcher was lost."""
 
 
 @mutant(OutgoingCalls, "_wake", Kind.OUTBOX, "Liveness", seeds=10)

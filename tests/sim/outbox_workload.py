@@ -1,12 +1,14 @@
 """Clients of objects that call Ray. The same clients take turns as the dispatcher, with the real ``Ledger``.
 
 So dispatchers die, pause, lose answers and sessions, and go on after they were replaced. One object is replicated by
-state, and chance decides its calls. Both are quarantined now and then.
+state, and chance decides its calls. Both are quarantined now and then. Some chains of calls go to an actor,
+which they create and kill.
 """
 
 from __future__ import annotations
 
 import asyncio
+import functools
 import pickle
 from collections import Counter
 from collections.abc import Callable
@@ -15,9 +17,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from concoord_ray.dispatcher.ledger import Ledger
-from concoord_ray.pickling.ray_tasks import RemoteTask
+from concoord_ray.pickling.actor_handles import ActorHandle
+from concoord_ray.pickling.ray_tasks import RemoteClass, RemoteTask, kill_actor
+from concoord_ray.pickling.values import encode
 from concoord_ray.protocol.commands import About, Attach, AwaitOrders, Command, Resume
-from concoord_ray.protocol.outgoing import RefResult, ResultKind
+from concoord_ray.protocol.outgoing import CallSpec, Order, RefResult, ResultKind
 from concoord_ray.runtime.methods import readonly
 from tests.sim.call_history import Operation, Raised
 from tests.sim.fickle_workload import chance
@@ -25,6 +29,8 @@ from tests.sim.invariants import Broken
 from tests.sim.workload import Ask, Execution, Script, Scripts, Sleep, creation
 
 SENDERS = ("sender", "gambler")
+#: The end of the argument of an actor's constructor.
+_ACTOR = "/actor"
 
 
 class Sender:
@@ -42,10 +48,18 @@ class Sender:
 
     async def _run_chain(self, entry: str, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
+        callee: Any = RemoteTask("work", b"code", 1)
+        actor = None
+        if entry.endswith(("1", "4", "7")):
+            self._made.append(entry + _ACTOR)
+            actor = RemoteClass("Worker", b"class", {}).remote(entry + _ACTOR)
+            callee = actor.work
         for step in range(2 - chance(self._odds)):
             argument = f"{entry}/{step}~{chance(self._odds)}"
             self._made.append(argument)
-            self._outcomes.append((argument, await RemoteTask("work", b"code", 1).remote(argument)))
+            self._outcomes.append((argument, await callee.remote(argument)))
+        if actor is not None:
+            kill_actor(actor)
 
     def crash(self) -> None:
         from tests.sim.executors import strike  # As a global it would be in snapshots, with the whole simulator.
@@ -56,6 +70,14 @@ class Sender:
     @readonly
     def journal(self) -> tuple[list[str], list[tuple[str, int]]] | None:
         return (self._made, self._outcomes) if all(chain.done() for chain in self._chains) else None
+
+
+class _LedgerWithActors(Ledger):
+    """Also has the living actors of its term: the argument of each, by the id of its first result."""
+
+    @functools.cached_property
+    def actors(self) -> dict[str, str]:
+        return {}
 
 
 class OutboxScripts(Scripts):
@@ -90,33 +112,52 @@ class OutboxScripts(Scripts):
         term = yield _asking(name, Attach("", "here"))
         if not isinstance(term, int):
             return
-        ledger = Ledger("", term, self._client.config)
+        ledger = _LedgerWithActors("", term, self._client.config)
         for _ in range(self._rng.randrange(1, 12)):
             if not ledger.is_due:
                 yield _asking(name, AwaitOrders("", term), timeout_s=0.1)
             yield from self._exchange(name, ledger)
             yield Sleep(self._rng.choice((0.0, 0.0, 0.05)))
 
-    def _exchange(self, name: str, ledger: Ledger) -> Script:
+    def _exchange(self, name: str, ledger: _LedgerWithActors) -> Script:
         """Make one exchange, and execute its orders. A result is the number of its execution."""
         answer = yield _asking(name, ledger.next_exchange())
         if not isinstance(answer, bytes) or self._rng.random() < 0.1:  # A dispatcher that has paused drops the answer.
             return
         executions = self._record.executions
         for order in ledger.take_answer(answer).orders:
-            assert order.submission is not None
+            if order.submission is None or order.submission.creates_actor:
+                self._create_or_kill(order, ledger)
+                continue
             (argument,), _, _ = pickle.loads(order.submission.arguments)
             if self._environment.is_winding_down or self._rng.random() < 0.8:  # Otherwise it outlasts the term.
                 result = RefResult(ResultKind.VALUE, pickle.dumps(len(executions)))
                 ledger.add_result(order.object_id, order.call_id, 0, result)
-            executions.append(Execution(argument, ledger.term, order.submission.n_losses))
+            executions.append(
+                Execution(argument, ledger.term, order.submission.n_losses, _actor_of(order.submission, ledger))
+            )
+
+    def _create_or_kill(self, order: Order, ledger: _LedgerWithActors) -> None:
+        """Carry out an order for an actor. The term stands for the cluster in its handle."""
+        if order.submission is not None:
+            (argument,), _, _ = pickle.loads(order.submission.arguments)
+            ledger.actors[f"{order.call_id}.0"] = argument
+            handle = ActorHandle(f"{argument} {ledger.term}".encode(), "Worker", str(ledger.term), b"")
+            ledger.add_result(order.object_id, order.call_id, 0, RefResult(ResultKind.VALUE, encode(handle)))
+            self._record.executions.append(Execution(argument, ledger.term, order.submission.n_losses))
+        if order.cancel is not None:
+            del ledger.actors[f"{order.call_id}.0"]
+            ledger.add_result(order.object_id, order.call_id, 1, RefResult(ResultKind.VALUE, encode(None)))
 
     def _final_state(self, name: str) -> Script:
-        """Finish all calls. This dispatcher waits without a timeout, so it hangs if it is not woken."""
+        """Finish all calls. This dispatcher waits without a timeout, so it hangs if it is not woken.
+
+        It also hangs if an actor is left over.
+        """
         yield from super()._final_state(name)
         while not isinstance(term := (yield _asking(name, Attach("", "here"))), int):
             yield Sleep(0.1)
-        ledger = Ledger("", term, self._client.config)
+        ledger = _LedgerWithActors("", term, self._client.config)
         for what in SENDERS:
             yield from self._open(name, what)
             yield _asking(name, Resume(self._ids[what]))
@@ -126,6 +167,17 @@ class OutboxScripts(Scripts):
                 if not ledger.is_due:  # A gambler's last chain may end without a call.
                     yield _asking(name, AwaitOrders("", term), timeout_s=None if what == "sender" else 0.1)
                 yield from self._exchange(name, ledger)
+        while ledger.actors:
+            yield from self._exchange(name, ledger)
+            yield Sleep(0.1)
+
+
+def _actor_of(call: CallSpec, ledger: _LedgerWithActors) -> tuple[str, int] | None:
+    """Return the ``Execution.actor`` of a call."""
+    if isinstance(call.target, bytes):
+        return None
+    _, birth, ref_id = call.refs[-1]
+    return ledger.actors.get(ref_id, ""), 0 if birth is None else int(pickle.loads(birth.payload)._fields[2])
 
 
 def _asking(name: str, command: Command, timeout_s: float | None = None) -> Ask:
@@ -135,7 +187,8 @@ def _asking(name: str, command: Command, timeout_s: float | None = None) -> Ask:
 class CallsLeaveOnce:
     """Only calls that the final state has made were executed: once in a term, in order, and again only as a retry.
 
-    Each has one outcome, which is that of its last execution.
+    Each has one outcome, which is that of its last execution. The creation of an actor counts as a call. In each term
+    it comes before the actor's own calls, and the state has no handle of an earlier term then.
     """
 
     def check(self, operations: list[Operation], executions: list[Execution]) -> None:
@@ -149,12 +202,17 @@ class CallsLeaveOnce:
             if each.n_losses < n_runs[each.argument]:
                 raise Broken(self, f"a call has run again although no loss was counted: {each}")
             n_runs[each.argument] += 1
+            own_actor = each.argument.partition("/")[0] + _ACTOR
+            if each.actor not in (None, (own_actor, 0), (own_actor, each.term)):
+                raise Broken(self, f"a call has gone to an actor that its term has not created: {each}")
         last = {each.argument: each for each in by_term}
         for made, outcomes in journals.values():
             places = [(each.term, made.index(each.argument)) for each in by_term if each.argument in made]
             if places != sorted(set(places)):
                 raise Broken(self, f"calls have left twice in a term, or out of order: {places}")
-            if sorted(argument for argument, _ in outcomes) != sorted(made):
+            if sorted(argument for argument, _ in outcomes) != sorted(
+                each for each in made if not each.endswith(_ACTOR)
+            ):
                 raise Broken(self, f"the calls {made} have the outcomes {outcomes}")
             if stale := [argument for argument, number in outcomes if executions[number] != last[argument]]:
                 raise Broken(self, f"a dispatcher that was replaced has given these their outcomes: {stale}")

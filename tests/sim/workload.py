@@ -139,6 +139,9 @@ class Execution(NamedTuple):
     argument: str
     term: int
     n_losses: int
+    #: For a call of a created actor: the argument of the creation in this term, or "" if there was none; and the term
+    #: of the handle that the state had for the actor, or 0.
+    actor: tuple[str, int] | None = None
 
 
 @dataclass(slots=True)
