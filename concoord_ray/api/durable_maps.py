@@ -20,8 +20,10 @@ import ray
 
 from concoord_ray.api import map_workers
 from concoord_ray.api.decorator import replicated
+from concoord_ray.api.ensemble import attach_or_init
 from concoord_ray.api.lookup import get
 from concoord_ray.api.map_progress import ProgressDisplay
+from concoord_ray.api.names import ensembles_in
 from concoord_ray.api.upgrading import upgrade
 from concoord_ray.client_on_ray.ensemble_connection import stand_in
 from concoord_ray.errors import ItemsFailed, NoSuchObject, ObjectExists, UnreadableValue
@@ -108,8 +110,7 @@ def _check_numbers(max_in_flight: Any, retries: Any, timeout: Any, chunksize: An
 def _count_cpus() -> int:
     if stand_in() is not None:
         return os.cpu_count() or 1
-    if not ray.is_initialized():
-        ray.init()
+    attach_or_init(*ensembles_in(None))  # That starts Ray too.
     resources: Any = ray.cluster_resources
     return max(2, int(resources().get("CPU", 0)))
 

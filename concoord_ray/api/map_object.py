@@ -114,8 +114,8 @@ class MapOfChunks:
         self._n_delayed = 0
         self._running: dict[int, _Attempt] = {}
         self._n_attempts = 0
-        #: The actors of this run that have no chunk.
-        self._starting: list[Any] = []
+        #: The actors of this run that have no chunk. One that is starting has a call that tells when it runs.
+        self._starting: dict[Any, tuple[Any, Any]] = {}
         self._idle: list[Any] = []
         self._is_over = asyncio.Event()
 
@@ -157,6 +157,8 @@ class MapOfChunks:
         """Return the run, the next page of each list, whether that is all, and how many older chunks are in flight."""
         if run != self._run:
             n_claimed = n_failures = 0
+        if n_results > len(self._results) or n_claimed > len(self._claimed) or n_failures > len(self._failures):
+            raise concoord.ConcoordError("The map has gone back to an earlier state. Call durable_map again.")
         pages = []
         is_all = True
         for entries, start in ((self._results, n_results), (self._claimed, n_claimed), (self._failures, n_failures)):
@@ -183,22 +185,31 @@ class MapOfChunks:
             n_wanted = min(len(self._waiting), self.max_in_flight - len(self._running)) if self.is_pool else 0
             while len(self._starting) + len(self._idle) < n_wanted:
                 # An actor gets a chunk only when it runs. The cluster may have no room for all of them.
-                self._starting.append(actor := self.task.remote())
-                actor.ready.remote().future().add_done_callback(partial(self._take_actor, actor))
+                actor = self.task.remote()
+                ref = actor.ready.remote()
+                readiness = ref.future()
+                readiness.add_done_callback(partial(self._take_actor, actor))
+                self._starting[actor] = ref, readiness
         else:
-            for actor in (*self._starting, *self._idle):
-                kill(actor)
-            self._starting = []
-            self._idle = []
+            self._kill_spare_actors()
         if self._waiting or self._n_delayed or self._running:
             self._is_over.clear()
         else:
             self._is_over.set()
 
+    def _kill_spare_actors(self) -> None:
+        for ref, readiness in self._starting.values():
+            # To read the call's error, the replicas would import Ray, which holds up other objects for a moment.
+            readiness.cancel()
+            cancel(ref)
+        for actor in (*self._starting, *self._idle):
+            kill(actor)
+        self._starting = {}
+        self._idle = []
+
     def _take_actor(self, actor: Any, readiness: Any) -> None:
-        readiness.exception()  # If the actor could not start, its first chunk fails with the reason.
-        if actor in self._starting:
-            self._starting.remove(actor)
+        if self._starting.pop(actor, None) is not None:
+            readiness.exception()  # If the actor could not start, its first chunk fails with the reason.
             self._idle.append(actor)
             self._go_on()
 

@@ -11,8 +11,7 @@ from typing import Any, NoReturn
 
 from concoord_ray.executor.sandbox_scope import sandboxed_call
 from concoord_ray.executor.stdlib_patches import Patch
-from concoord_ray.outgoing.refs import Ref
-from concoord_ray.pickling.ray_tasks import kill_actor
+from concoord_ray.pickling.ray_tasks import cancel_call, kill_actor
 
 _REFUSALS = {
     "get": "cannot block in ray.get. Make the method async, and write 'await ref' or 'await asyncio.gather(*refs)'",
@@ -52,16 +51,10 @@ class _InMethods:
 
 def ray_patches(ray: Any) -> Iterator[Patch]:
     """Yield the patches for the module ``ray``."""
-    yield _InMethods(ray, "cancel", _cancel)
+    yield _InMethods(ray, "cancel", cancel_call)
     yield _InMethods(ray, "kill", kill_actor)
     for name, text in _REFUSALS.items():
         yield _InMethods(ray, name, partial(_refuse, text))
-
-
-def _cancel(ray_waitable: Any, **keywords: bool) -> None:
-    if type(ray_waitable) is not Ref:
-        raise TypeError(f"ray.cancel takes the ref of a call, and not a {type(ray_waitable).__name__}.")
-    ray_waitable.cancel_call(**keywords)
 
 
 def _refuse(text: str, /, *_: Any, **__: Any) -> NoReturn:

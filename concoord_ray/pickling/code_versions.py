@@ -38,7 +38,7 @@ from concoord_ray.former_modules import find_moved
 from concoord_ray.pickling.bytecode import changed_by, imported_by, variables_of
 from concoord_ray.pickling.class_names import full_name_of, name_of
 from concoord_ray.pickling.code_digests import digest
-from concoord_ray.pickling.ray_tasks import is_task_of_ray, task_behind, task_parts
+from concoord_ray.pickling.ray_tasks import is_actor_class, is_task_of_ray, task_behind, task_parts
 from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.tracebacks import own_constants
 from concoord_ray.pickling.value_parts import PLAIN
@@ -229,6 +229,8 @@ class _Graph:
         kind = type(value)
         if kind is FunctionType and (task := task_behind(value)) is not None:
             return [task]
+        if issubclass(kind, type) and is_actor_class(value):  # Ray derives this type from the user's class.
+            return [value.__name__]
         if kind is FunctionType or issubclass(kind, (type, TypeVar)):
             if not goes_by_value(value):
                 self.installed.add(value.__module__ or "")

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import hashlib
 import inspect
-import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
 
@@ -153,9 +152,14 @@ def stand_in_for(function: Any) -> Any:
 
 
 @stored("cancel_call")
-def cancel_call(*args: Any, **kwargs: Any) -> None:
-    """Stand for the ``cancel`` of ``from ray import cancel``. In a method, the sandbox has replaced Ray's own."""
-    (sys.modules.get("ray") or __import__("ray")).cancel(*args, **kwargs)
+def cancel_call(ray_waitable: Any, **keywords: bool) -> None:
+    """Stand for ``ray.cancel`` in a method, and for the ``cancel`` of ``from ray import cancel`` anywhere."""
+    if executing() is None:
+        __import__("ray").cancel(ray_waitable, **keywords)
+    elif hasattr(type(ray_waitable), "cancel_call"):
+        ray_waitable.cancel_call(**keywords)
+    else:
+        raise TypeError(f"ray.cancel takes the ref of a call, and not a {type(ray_waitable).__name__}.")
 
 
 @stored("kill_actor")

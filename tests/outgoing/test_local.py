@@ -258,14 +258,6 @@ def test_an_objects_calls_are_bounded(ensemble: LocalEnsemble, monkeypatch: pyte
     assert (runner.finish(), runner.call(echo, 2)) == ("opened", 2)
 
 
-@remote
-class Helper:
-    pass
-
-
-HELPER: Any = Helper
-
-
 @pytest.mark.parametrize(
     ("method", "advice"),
     [
@@ -273,8 +265,6 @@ HELPER: Any = Helper
         (lambda _: ray.wait([echo.remote(1)]), "asyncio.wait"),
         (lambda _: asyncio.to_thread(print), "await task.remote"),
         (lambda _: ray.get_actor("name"), "await task.remote"),
-        (lambda _: HELPER.remote(), "named, detached"),
-        (lambda _: HELPER.options(name="x").remote(), "named, detached"),
         (lambda self: self.method.remote(), "Call it directly"),
     ],
 )

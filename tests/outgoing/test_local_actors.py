@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import decimal
 from collections.abc import Iterator
 from typing import Any
 
@@ -11,6 +13,9 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.cli.inspect import report_as_text
 from concoord_ray.dispatcher import loop
+from concoord_ray.dispatcher.created_actors import limit_restarts
+from concoord_ray.pickling.code_versions import required_packages, version_of
+from concoord_ray.protocol.outgoing import CallSpec
 from concoord_ray.testing import LocalEnsemble, local
 from tests.integration.waiting import until
 from tests.outgoing import actor_programs
@@ -98,3 +103,44 @@ def test_an_upgrade_keeps_the_actors(ensemble: LocalEnsemble) -> None:
     keeper.drop(dropped)
     until(lambda: is_dead(dropped))
     assert keeper.call(0, "add", 2) == [1, 2]
+
+
+def test_an_actors_class_is_a_part_of_the_version_and_its_libraries_are_not_needed() -> None:
+    def creator(answer: int) -> Any:
+        worker = remote(type("Worker", (), {"ask": lambda _: decimal.Decimal(answer)}))
+        return type("Creator", (), {"create": lambda _: worker.remote()})
+
+    first, same, other = (version_of(creator(answer)).id for answer in (1, 1, 2))
+    assert first == same != other
+    assert "decimal" not in required_packages(creator(1))
+
+
+def test_a_read_can_neither_create_nor_kill(ensemble: LocalEnsemble) -> None:
+    @replicated
+    class Reading(actor_programs.Keeper):
+        @concoord.readonly
+        def act(self, kills: bool) -> None:
+            ray.kill(self.actors[0]) if kills else Tally.remote()
+
+        def kill_self(self) -> None:
+            ray.kill(self)  # type: ignore[arg-type]
+
+    keeper = Reading.remote()  # type: ignore[attr-defined]
+    keeper.create(Tally)
+    for kills in (False, True):
+        with pytest.raises(TypeError, match="readonly"):
+            keeper.act(kills)
+    with pytest.raises(TypeError, match="takes an actor's handle"):
+        keeper.kill_self()
+    assert keeper.call(0, "add", 1) == [1]
+
+
+@pytest.mark.parametrize(
+    ("max_restarts", "n_losses", "left"), [(0, 0, None), (0, 1, None), (1, 0, 1), (1, 1, 0), (1, 2, None), (-1, 9, -1)]
+)
+def test_a_loss_uses_up_a_restart_and_an_orderly_end_needs_one(max_restarts: int, n_losses: int, left: Any) -> None:
+    call = CallSpec("Worker", b"", b"", [], [], is_repeat=True, n_losses=n_losses)
+    options: dict[str, Any] = {}
+    with pytest.raises(ray.exceptions.ActorDiedError) if left is None else contextlib.nullcontext():
+        limit_restarts(call, {"max_restarts": max_restarts}, options)
+    assert options.get("max_restarts") == left

@@ -96,3 +96,18 @@ def test_a_large_value_is_neither_copied_nor_sorted(kind: Any) -> None:
     assert "... 99,990 more" in entries[0].text
     assert entries[1].text == "<Talkative>"
     assert peak_bytes < 100_000
+
+
+@pytest.mark.parametrize(
+    ("method", "is_used"),
+    [
+        (lambda self: f"own {self.count}", True),
+        (lambda self: f"own {self.count} {self.items}", False),
+        (lambda self: f"own {self.count} {vars(self)}", False),
+        (lambda self: f"own {self.count} {self.everything}", False),
+    ],
+)
+def test_the_repr_of_a_large_object_is_used_if_it_reads_only_small_attributes(method: Any, is_used: bool) -> None:
+    large = type("Large", (), {"__repr__": method, "everything": property(lambda self: self.items)})()
+    vars(large).update(count=3, items=list(range(100_000)))
+    assert short_repr(large, is_large=True).startswith("own 3") is is_used
