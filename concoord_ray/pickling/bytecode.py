@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dis
+import functools
 from collections.abc import Iterator
 from types import CodeType, FunctionType
 from typing import Any, NamedTuple
@@ -19,6 +20,8 @@ _CHANGING = frozenset(
     }
 )  # fmt: skip
 _SWAPS = frozenset({"SWAP", "ROT_TWO", "ROT_THREE"})
+#: The answers for so many functions are kept. To encode one class, each of its functions is read some twenty times.
+_CACHED = 4096
 
 
 class Variables(NamedTuple):
@@ -57,22 +60,23 @@ def bind(function: FunctionType, name: str, value: Any) -> None:
         function.__defaults__ = (*defaults[:index], value, *defaults[index + 1 :])
 
 
-def imported_by(code: CodeType) -> Iterator[str]:
-    """Yield the name of each module that an ``import`` statement inside a function imports."""
-    for inner in nested_code(code):
-        yield from (step.argval for step in dis.get_instructions(inner) if step.opname == "IMPORT_NAME")
+@functools.lru_cache(_CACHED)
+def imported_by(code: CodeType) -> tuple[str, ...]:
+    """Return the name of each module that an ``import`` statement inside a function imports."""
+    steps = (step for inner in nested_code(code) for step in dis.get_instructions(inner))
+    return tuple(step.argval for step in steps if step.opname == "IMPORT_NAME")
 
 
-def changed_by(code: CodeType) -> Iterator[str]:
-    """Yield the names of the shared variables that a function assigns to, or whose contents it changes.
+@functools.lru_cache(_CACHED)
+def changed_by(code: CodeType) -> tuple[str, ...]:
+    """Return the names of the shared variables that a function assigns to, or whose contents it changes.
 
     For ``Stock.sold += 1`` that is "sold", and for ``CACHE[key] = value`` it is "CACHE". Such variables look like
     constants, but are counters, registries or caches, so their values must not be part of a class's version. Attributes
     that are set on ``self`` or on another local variable are left out. The search looks only at names in the bytecode,
     and does not know which objects they refer to.
     """
-    for inner in nested_code(code):
-        yield from _changed_in(list(dis.get_instructions(inner)))
+    return tuple(name for inner in nested_code(code) for name in _changed_in(list(dis.get_instructions(inner))))
 
 
 def _changed_in(steps: list[dis.Instruction]) -> Iterator[str]:
