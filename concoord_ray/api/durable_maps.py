@@ -138,7 +138,8 @@ def _by_key(items: Iterable[Item], script_classes: dict[str, type]) -> dict[byte
         return qualified_name(cls)
 
     by_key: dict[bytes, Item] = {}
-    for index, item in enumerate(_different(items)):
+    hasher = ExactHasher(name_class, normalize=_as_compared)
+    for index, item in enumerate(_different(items), 1):
         if not index % _ITEMS_PER_HASHER:
             hasher = ExactHasher(name_class, normalize=_as_compared)
         try:
@@ -315,7 +316,7 @@ class _MapCaller:
         for chunks in self._pages_to_add():
             if not self.handle.add(self._run, self._n_claimed, chunks):
                 return False
-            self._n_claimed += len(chunks)
+            self._n_claimed += 1
             for keys, _ in chunks:
                 for key in _split(keys):
                     del self._unclaimed[key]

@@ -145,8 +145,8 @@ class MapOfChunks:
         """Claim and queue chunks. Return False, and do nothing, if there is a run or a claim that the caller lacks."""
         if (run, n_claimed) != (self._run, len(self._claimed)):
             return False
+        self._claimed.append((b"".join([keys for keys, _ in chunks]),))
         for keys, items in chunks:
-            self._claimed.append((keys,))
             self._waiting.append((keys, items, None, 0))
             self.progress.n_waiting += len(keys) // KEY_BYTES
         self._go_on()

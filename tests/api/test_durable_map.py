@@ -142,7 +142,12 @@ def test_retries_back_off_and_each_item_has_its_own_timeout(ensemble: LocalEnsem
         return item != "slow" or gate.wait(60)
 
     outcome = in_background(work, times, retries=2, timeout=0.2, chunksize=3)
-    until(lambda: ensemble.advance(0.5) or outcome.done())
+
+    def has_ended() -> bool:
+        ensemble.advance(0.5)
+        return outcome.done()
+
+    until(has_ended)
     gate.set()
     error: Any = outcome.exception()
     assert error.results == {"flaky": True, "good": True}
@@ -208,7 +213,12 @@ def test_it_goes_on_from_a_snapshot_at_every_step() -> None:
 def test_delete_stops_it() -> None:
     gate = threading.Event()
     runs: list[int] = []
-    outcome = in_background(lambda item: (runs.append(item), gate.wait(60)), range(9), max_in_flight=1)
+
+    def work(item: int) -> None:
+        runs.append(item)
+        gate.wait(60)
+
+    outcome = in_background(work, range(9), max_in_flight=1)
     until(lambda: runs)
     concoord.delete("map")
     gate.set()

@@ -71,6 +71,7 @@ def is_random(node: ast.AST) -> bool:
 def test_the_core_uses_no_unseeded_random_numbers_id_or_hash(nodes: Nodes) -> None:
     users = {where.partition(":")[0] for where, node in nodes if is_random(node) and where.split("/")[1] in CORE}
     assert users == {
+        "concoord_ray/pickling/actor_handles.py",  # In callers, it hashes a handle as Ray does.
         "concoord_ray/pickling/corrections.py",  # It writes the fields of iterators.
         "concoord_ray/pickling/set_layouts.py",  # It fills the hash tables of sets.
         "concoord_ray/runtime/hash_numbers.py",  # It gives objects hashes that do not depend on their addresses.
