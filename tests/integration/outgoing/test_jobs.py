@@ -3,6 +3,7 @@
 # mypy: disable-error-code="untyped-decorator"
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import time
@@ -131,18 +132,21 @@ def test_losses_use_up_no_retry_but_lose_a_large_result(tmp_path: Path) -> None:
         async def total(self) -> Any:
             return await echo.remote(self.data)
 
-    chain = replicated(Chain).remote()
+        async def run(self, task: Any, path: Path) -> Any:
+            return await asyncio.gather(*(task.remote(path) for _ in range(300)))
+
+    chain = replicated(Chain).options(name="chain").remote()
     chain.load()
-    until(lambda: not concoord.inspect(chain).outgoing)
-    ref = (runner := Runner.remote()).call.remote(work.options(max_retries=1), tmp_path / "runs")
+    until(lambda: not concoord.inspect("chain").outgoing)
+    ref = chain.run.remote(work.options(max_retries=1, num_cpus=ray.cluster_resources()["CPU"]), tmp_path / "runs")
     for count in range(1, 5):
         until(lambda: len(executions(tmp_path / "runs")) == count)  # noqa: B023
         kill_dispatcher()
     (tmp_path / "open").touch()
-    assert get(ref) == "runs"
+    assert get(ref) == ["runs"] * 300
     with pytest.raises(ray.exceptions.ObjectLostError, match="do both in one task"):
         get(chain.total.remote())
-    concoord.delete(runner)
+    concoord.delete(chain)
 
 
 @pytest.mark.weekly
