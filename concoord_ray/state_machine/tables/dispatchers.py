@@ -262,7 +262,7 @@ class DispatcherTable(msgspec.Struct, array_like=True):
         self.last_term += 1
         record.term = self.last_term
         record.site = site
-        record.environment = environment
+        record.environment = environment or record.environment  # A dispatcher of the last release names none.
         record.due = {}
         return record
 
