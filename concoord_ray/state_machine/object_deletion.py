@@ -194,7 +194,6 @@ class Deletion:
                 self.collect_garbage((object_id,), n_lost=0)
             elif self._is_as_new(object_id):  # It has no waiters, holders or idempotency keys to clean up.
                 self._state.delete_object(object_id)
-                self._state.modes.forget((object_id,))
 
     def delete_idle(self, object_ids: Collection[int]) -> None:
         """Delete idle objects of keys, and the nameless objects that only they referred to."""
@@ -206,8 +205,7 @@ class Deletion:
         """Return whether an object is that of a key, and the key's next call may as well get a new one."""
         state = self._state
         new = state.keyed_objects.unused_instance(object_id)
-        # A call that waits for a guard in the same group may have the key among its arguments.
-        if new is None or object_id in state.sessions.n_parked_in or state.guards.may_be_ready(object_id):
+        if new is None or object_id in state.sessions.n_parked_in:
             return False
         if state.keys.has_any(object_id):
             state.keys.expire(state.clock.time_ns, self._idempotency_ttl_s)
@@ -238,7 +236,6 @@ class Deletion:
             self._quarantines.forget_ended()
             state.keepers.forget(deleted_ids)
             state.keys.forget(deleted_ids)
-            state.modes.forget(deleted_ids)
             self._effects.outgoing.forget(deleted_ids)
             self._cancellation.fail(
                 waiters, refuse(NoSuchObject("The object was deleted while this call waited in it."))

@@ -36,7 +36,6 @@ class ParkedCalls:
                 f"{self._max_parked_calls}. This one cannot wait too; try again when some have ended."
             )
         state.sessions.add_parked(session, waiter.seq, waiter)
-        state.objects.note_target(waiter.object_id)
         state.timers.set(waiter)
 
     def is_parked(self, waiter: Waiter) -> bool:
@@ -56,6 +55,4 @@ class ParkedCalls:
             self._outbox.applied.waited_s.append((state.clock.time_ns - waiter.parked_at_ns) / 1e9)
         if state.rounds:  # For ``idle_ttl``, the object has been in use until now.
             state.touched.note(waiter.object_id)
-        if state.modes:
-            state.copies.note_unparked(session.id, seq, waiter.object_id)
         return state.waiting_keys.pop(session.id, seq)

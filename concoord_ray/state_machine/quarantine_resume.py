@@ -14,10 +14,9 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from concoord_ray.protocol.applied import Applied, CallRaised
-from concoord_ray.protocol.batches import Batch, has_raised, is_repaired
+from concoord_ray.protocol.batches import Batch, has_raised, is_reported
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Command, Create, Resume, Upgrade, encode_message
-from concoord_ray.protocol.copy_chain import CopyChain, CopyPlan
 from concoord_ray.protocol.decoding import command_of
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
@@ -33,7 +32,7 @@ from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, refuse, value
 from concoord_ray.state_machine.tables.group_picklers import saving
 from concoord_ray.state_machine.tables.groups import Record
-from concoord_ray.state_machine.tables.object_table import ObjectTable
+from concoord_ray.state_machine.tables.object_table import ObjectTable, refuse_unusable
 from concoord_ray.state_machine.tables.quarantine_cases import QuarantineCase
 from concoord_ray.state_machine.tables.upgrade import upgrade_objects
 
@@ -48,7 +47,7 @@ class TemporaryMachine(Protocol):
     effects: LogEffects
     quarantine_modes: QuarantineModes
 
-    def apply_batch(self, slot: int, batch: Batch, fault_records: Sequence[FaultRecord], plan: CopyPlan | None) -> None:
+    def apply_batch(self, slot: int, batch: Batch, fault_records: Sequence[FaultRecord]) -> None:
         """Execute one slot."""
 
     def take_applied(self) -> Applied:
@@ -85,6 +84,8 @@ class Resumption:
         self._thaw(component, blamed_id=object_id)
         for member_id in component:  # Each replica has replayed the kept calls by itself, and may differ now.
             self._notes.note_run(member_id, "resume")
+        if self._state.is_suspended(object_id):  # It has a guard, so only an upgrade helps.
+            return refuse_unusable(object_id, self._state.objects[object_id])
         if command.releases_calls:
             self._effects.outgoing.release(object_id)
         return value(None)
@@ -141,7 +142,7 @@ class Resumption:
                 self._quarantines.suspend(at_fault, case.fault, None)
                 self._quarantines.report()
 
-    def _thaw(self, object_ids: Iterable[int], blamed_id: int) -> None:
+    def _thaw(self, object_ids: Collection[int], blamed_id: int) -> None:
         """Thaw objects. A fault is blamed on the command's own object, so that it only refuses the command."""
         for object_id in object_ids:
             try:
@@ -150,6 +151,8 @@ class Resumption:
             except Exception as error:  # Whatever unpickling raises.
                 cause = f"failed: {summary_of(error)}"
                 raise cannot_execute(blamed_id, FaultKind.UNPICKLING, "unpickling", cause) from error
+        groups = dict.fromkeys(filter(None, map(self._state.objects.group, object_ids)))
+        self._quarantines.suspend_guarded(record for group in groups for record in group.objects.values())
         self._quarantines.forget_ended()
 
     def _replay_kept_calls(self, object_id: int, upgrade: Upgrade | None) -> Answer | None:
@@ -274,11 +277,6 @@ class _IncidentReplay:
         self._checks_replies = True
         self._logged_digests = {digests.slot: digests for batch in self._remaining for digests in batch.digests}
         state.keyed_objects.pin(component)
-        chain = CopyChain()
-        for slot, batch in enumerate(self._remaining, state.next_slot):
-            chain.add(slot, batch)
-        end_slot = state.next_slot + len(self._remaining)
-        self._plan = CopyPlan(list(chain.after(state.copies.last_copy, end_slot)), end_slot)
         for object_id in state.unreadable.keys() - component.keys():  # No entry executes while these are not frozen.
             temporary.quarantine_modes.freeze(object_id, refuse(CALL_IS_KEPT))
 
@@ -354,19 +352,17 @@ class _IncidentReplay:
 
     def _replay_slot(self) -> None:
         """Execute the next slot. Raises CannotExecute if a kept call raises that had returned."""
-        plan = self._plan if self._checks_replies else None  # The copies have the state of the old class.
         slot = self._state.next_slot
-        self._temporary.apply_batch(slot, self._remaining[0], self._fault_records, plan)
+        self._temporary.apply_batch(slot, self._remaining[0], self._fault_records)
         applied = self._temporary.take_applied()
         if (logged := self._logged_digests.get(slot)) is not None:
             with saving(self._temporary.effects):
                 sample_as_logged(self._state, logged, filter(self._is_replayed, logged.states), applied)
-        later_copies = () if plan is None else plan.copies
         for raised in applied.events_of(CallRaised):
             fault = raised.fault
             # ``has_raised`` is None if the log does not say.
             had_returned = self._is_replayed(fault.objects[0]) and has_raised(fault, self._remaining) is False
-            if had_returned and not is_repaired(fault, later_copies):
+            if had_returned and not is_reported(fault, self._remaining):
                 raise CannotExecute(fault)
         self._remaining.popleft()
 

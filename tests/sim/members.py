@@ -38,7 +38,7 @@ from concoord_ray.paxos.messages import Member, Outputs, Record, Role, Send, Tak
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.applied import RestDiffered, SessionEnded
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import Call, CloseSession, Command, Entry, encode_message
+from concoord_ray.protocol.commands import AwaitOrders, Call, CloseSession, Command, Entry, encode_message
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header
@@ -355,9 +355,9 @@ class WatchedMachine(StateMachine):
         """The sessions that have not ended."""
         return tuple(self.state.sessions)
 
-    def apply_batch(self, slot: int, batch: Any, fault_records: Any = (), plan: Any = None) -> None:
+    def apply_batch(self, slot: int, batch: Any, fault_records: Any = ()) -> None:
         before = len(self.outbox.applied.replies)
-        super().apply_batch(slot, batch, fault_records, plan)
+        super().apply_batch(slot, batch, fault_records)
         if not self.is_watched:
             return
         now = self.state
@@ -367,12 +367,11 @@ class WatchedMachine(StateMachine):
         self._watch.fault_records.update(dict.fromkeys(batch.fault_records))
         for logged in batch.digests:
             self._watch.compared.checked(self._me, logged, self._scheduler.now_s)
-        self._watch.counts["copies made"] += self.outbox.has_copy
-        self._watch.counts["repairs"] += len(batch.repairs)
+        self._watch.counts["reports"] += len(batch.differences)
         differences = now.checks.other_states
         if (differences or self.outbox.applied.events_of(RestDiffered)) and not self._watch.is_flaky:
             raise Broken(CheckpointsAgree(), f"{self._me} differs in slot {slot}: {differences or 'the rest'}")
-        self._watch.modes.check(slot, batch, now)
+        self._watch.reports.check(slot, batch, now)
         NoLostWakeups().check(self._me, self)
         self._watch.executed(self._me, slot, encode_message(batch), self.outbox.applied.replies[before:], state)
 
@@ -393,7 +392,8 @@ class WatchedMachine(StateMachine):
         super()._execute(session, entry, command)
         is_recorded = entry.seq in session.answers or entry.seq in session.parked
         is_deferred = entry.may_defer and session.id in self.state.sessions and not is_recorded
-        if self.is_watched and not is_deferred:
+        is_repeatable = type(command) is AwaitOrders and not is_recorded  # It only notes whom to wake.
+        if self.is_watched and not (is_deferred or is_repeatable):
             self._watch.once.check_executed(self._me, (session.id, entry.seq), self.next_slot, self._executed)
         self._watch.counts["deferred"] += is_deferred and self._me.index == 0
 

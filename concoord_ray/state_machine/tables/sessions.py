@@ -23,7 +23,6 @@ from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import OpenSession, Outcome
 from concoord_ray.protocol.intervals import Intervals, Ranges
 from concoord_ray.runtime.context import Primitive, Waiter
-from concoord_ray.runtime.guards import has_run
 from concoord_ray.state_machine.tables.answers import Answer
 from concoord_ray.state_machine.tables.groups import Frozen, TargetKey
 
@@ -76,9 +75,8 @@ class EndedSessions:
         waited = Intervals()
         for seq in session.answers:
             executed.add(seq, seq)
-        for waiter in session.parked.values():
-            if has_run(waiter):
-                waited.add(waiter.seq, waiter.seq)
+        for seq in session.parked:
+            waited.add(seq, seq)
         self._calls[session.id] = _EndedCalls(executed, waited)
         if was_idle:
             self.idle[session.id] = None
@@ -93,15 +91,11 @@ class EndedSessions:
 
         These are the seqs of each session's executed calls and parked calls, and whether any session was forgotten.
         """
-        return self.calls_of(self._calls), self._has_forgotten
+        ranges = {session: (calls.executed.ranges(), calls.waited.ranges()) for session, calls in self._calls.items()}
+        return ranges, self._has_forgotten
 
-    def calls_of(self, sessions: Iterable[int]) -> dict[int, tuple[Ranges, Ranges]]:
-        """Return the seqs of the executed and of the parked calls, for those of these sessions that have ended."""
-        ended = {session: self._calls[session] for session in sessions if session in self._calls}
-        return {session: (calls.executed.ranges(), calls.waited.ranges()) for session, calls in ended.items()}
-
-    def restore(self, calls: dict[int, tuple[Ranges, Ranges]], *, has_forgotten: bool = False) -> None:
-        """Add what ``stored`` or ``calls_of`` has returned."""
+    def restore(self, calls: dict[int, tuple[Ranges, Ranges]], *, has_forgotten: bool) -> None:
+        """Add what ``stored`` has returned."""
         for session, (executed, waited) in calls.items():
             self._calls[session] = _EndedCalls(Intervals(executed), Intervals(waited))
         self._has_forgotten |= has_forgotten
@@ -225,8 +219,6 @@ class Session:
             return
         # A thaw releases what ended tasks held in the group, so those tasks must be remembered until then.
         needed = set(frozen_holders)
-        # A call that waits for a ``@when`` guard has yet to run, and may acquire something for its task then.
-        needed.update(waiter.owner.scope for waiter in self.parked.values() if not has_run(waiter))
         for oldest in self.ended_tasks:
             if Scope(self.id, oldest) not in needed:
                 del self.ended_tasks[oldest]
