@@ -38,8 +38,12 @@ _OBJECT_MODULE = "concoord_durable_map"
 _CLASS_NAME = "DurableMap"
 #: How often a caller fetches the outcomes so far.
 _POLL_S = 0.5
+#: One call adds at most this many chunks, since it may start them all.
+_CHUNKS_PER_PAGE = 2000
 #: A hasher remembers all that it has read, so it serves only so many items.
 _ITEMS_PER_HASHER = 1000
+#: An object may have only so many unfinished calls, and a pool needs two for each chunk in flight.
+_MOST_IN_FLIGHT = 50_000
 #: The options by which a call may wait for ever in Ray's queue.
 _RESOURCES = ("num_cpus", "num_gpus", "memory", "resources", "accelerator_type", "label_selector")
 #: The options that ``map_workers`` obeys itself, or that are about the user's function and not about its chunks.
@@ -79,7 +83,7 @@ def durable_map(
     item_classes: dict[str, type] = {}
     by_key = _by_key(items, item_classes)
     settings = _settings_for(function, item_classes, timeout)
-    settings |= {"retries": int(retries), "max_in_flight": int(max_in_flight or _count_cpus())}
+    settings |= {"retries": int(retries), "max_in_flight": min(int(max_in_flight or _count_cpus()), _MOST_IN_FLIGHT)}
     caller = _MapCaller(_open(name, settings), by_key, int(chunksize), item_classes)
     caller.read()  # That may take long, and the chunks of an earlier run go on meanwhile.
     caller.handle.begin()
@@ -267,8 +271,9 @@ class _MapCaller:
         self.tracebacks: dict[bytes, str] = {}
         self.n_older_chunks = 0
         self._run = 0
-        #: How many entries it has read of each of the object's lists.
-        self._n_results = self._n_claimed = self._n_failures = 0
+        #: For the object's results, claims and failures: how many bytes it has read, and those of an unfinished record.
+        self._starts = [0, 0, 0]
+        self._unparsed = [bytearray(), bytearray(), bytearray()]
         #: The keys of the items that have neither a result nor a claim.
         self._unclaimed = dict.fromkeys(by_key)
 
@@ -276,30 +281,36 @@ class _MapCaller:
         """Read all that is new."""
         is_all = False
         while not is_all:
-            page = self.handle.read(self._run, self._n_results, self._n_claimed, self._n_failures)
-            run, results, claimed, failures, is_all, self.n_older_chunks = page
+            run, pages, self.n_older_chunks = self.handle.read(self._run, self._starts)
+            is_all = max(map(len, pages)) < _object_module().PAGE_BYTES
             if run != self._run:
                 self._run = run
-                self._n_claimed = self._n_failures = 0
+                self._starts[1:] = 0, 0
+                self._unparsed[1:] = bytearray(), bytearray()
                 self.tracebacks = {}
                 self._unclaimed = {key: None for key in self._by_key if key not in self.results}
-            self._n_results += len(results)
-            self._n_claimed += len(claimed)
-            self._n_failures += len(failures)
+            results, claims, failures = map(self._parse, range(len(pages)), pages)
             for keys, data in results:
                 self.results |= self._own(keys, functools.partial(self._load_results, data))
-            for keys, *_ in (*results, *claimed) if self._unclaimed else ():
-                for key in _split(keys):
-                    self._unclaimed.pop(key, None)
             for keys, data in failures:
-                self.tracebacks |= self._own(keys, functools.partial(_load_tracebacks, data, len(_split(keys))))
+                self.tracebacks |= self._own(keys, functools.partial(_load_tracebacks, data, len(keys)))
+            for keys, _ in (*results, *claims) if self._unclaimed else ():
+                for key in keys:
+                    self._unclaimed.pop(key, None)
 
-    def _own(self, keys: bytes, load: Callable[[], list[Any]]) -> dict[bytes, Any]:
+    def _parse(self, which: int, page: bytes) -> list[tuple[list[bytes], bytes]]:
+        """Return the records that a page completes."""
+        self._starts[which] += len(page)
+        self._unparsed[which] += page
+        size = _object_module().KEY_BYTES
+        records = iter(functools.partial(_object_module().take_record, self._unparsed[which]), None)
+        return [([keys[start : start + size] for start in range(0, len(keys), size)], data) for keys, data in records]
+
+    def _own(self, keys: list[bytes], load: Callable[[], list[Any]]) -> dict[bytes, Any]:
         """Return the values for those of these keys that are this caller's. Others' values are not even loaded."""
-        listed = _split(keys)
-        if self._by_key.keys().isdisjoint(listed):
+        if self._by_key.keys().isdisjoint(keys):
             return {}
-        return {key: value for key, value in zip(listed, load(), strict=True) if key in self._by_key}
+        return {key: value for key, value in zip(keys, load(), strict=True) if key in self._by_key}
 
     def _load_results(self, data: bytes) -> Any:
         try:
@@ -313,43 +324,34 @@ class _MapCaller:
 
     def add_unclaimed(self) -> bool:
         """Add the items that nobody has claimed. Return False if another caller has got ahead, and must be read."""
-        for chunks in self._pages_to_add():
-            if not self.handle.add(self._run, self._n_claimed, chunks):
+        for keys, chunks in self._pages_to_add():
+            joined = b"".join(keys)
+            if not self.handle.add(self._run, self._starts[1], joined, b"".join(chunks), len(chunks)):
                 return False
-            self._n_claimed += 1
-            for keys, _ in chunks:
-                for key in _split(keys):
-                    del self._unclaimed[key]
+            self._starts[1] += len(_object_module().make_record(joined, b""))  # It need not read its own claim.
+            for key in keys:
+                del self._unclaimed[key]
         return True
 
-    def _pages_to_add(self) -> Iterator[list[tuple[bytes, bytes]]]:
-        limits = _object_module()
+    def _pages_to_add(self) -> Iterator[tuple[list[bytes], list[bytes]]]:
+        """Yield unclaimed keys, with the records of their chunks."""
         unclaimed = list(self._unclaimed)
-        page: list[tuple[bytes, bytes]] = []
-        size_bytes = 0
+        chunks: list[bytes] = []
+        first = size_bytes = 0
         for start in range(0, len(unclaimed), self._chunksize):
-            keys = unclaimed[start : start + self._chunksize]
+            end = start + self._chunksize
+            keys = unclaimed[start:end]
             items = map_workers.dump_values([self._by_key[key] for key in keys], self._class_names)
-            if len(items) > limits.PAGE_BYTES * 8:
-                raise ValueError(
-                    f"A chunk of {len(keys):,} items has {len(items):,} bytes, and at most {limits.PAGE_BYTES * 8:,} "
-                    f"are allowed. Give a smaller chunksize, or keep the data in storage and pass their paths."
-                )
-            page.append((b"".join(keys), items))
-            size_bytes += sum(map(len, page[-1]))
-            if size_bytes >= limits.PAGE_BYTES or len(page) >= limits.PAGE_ENTRIES:
-                yield page
-                page = []
+            chunks.append(_object_module().make_record(b"".join(keys), items))
+            size_bytes += len(chunks[-1])
+            if size_bytes >= _object_module().PAGE_BYTES or len(chunks) >= _CHUNKS_PER_PAGE or end >= len(unclaimed):
+                yield unclaimed[first:end], chunks
+                chunks = []
+                first = end
                 size_bytes = 0
-        if page:
-            yield page
 
 
-def _split(keys: bytes) -> list[bytes]:
-    size = _object_module().KEY_BYTES
-    return [keys[start : start + size] for start in range(0, len(keys), size)]
-
-
-def _load_tracebacks(data: bytes | str, count: int) -> list[str]:
+def _load_tracebacks(data: bytes, count: int) -> list[str]:
     """Return the tracebacks that a worker has made, or so many times the text of an error of Ray's."""
-    return [data] * count if isinstance(data, str) else map_workers.load_tracebacks(data)
+    text = data.removeprefix(_object_module().OF_RAY)
+    return [text.decode()] * count if len(text) < len(data) else map_workers.load_tracebacks(data)

@@ -1,7 +1,8 @@
 """The replicated object behind ``durable_map``: an ordinary class, which uses only what any user's class can.
 
-It knows an item only by a **key** of 16 bytes, and never unpickles an item or a result. It keeps them by the chunk, so
-that a million items are a few thousand values. The callers (``durable_maps``) work out which items are left.
+It knows an item only by a **key** of 16 bytes, and never unpickles an item or a result. It keeps them as **records** in
+a few byte arrays, since an upgrade copies the state and replicas compare it, and a million values would make both slow.
+A record has the keys of some items, and a pickle for them. The callers (``durable_maps``) work out what is left to do.
 
 Each call of ``durable_map`` begins a **run**. That upgrades the object to a subclass with the run's settings, and
 forgets the failures and the chunks that wait. Every caller that is still there then adds those of its items that have
@@ -13,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import struct
 import time
 from collections import deque
 from collections.abc import Sequence
@@ -24,17 +26,39 @@ from ray import cancel, kill
 import concoord_ray as concoord
 
 KEY_BYTES = 16
-#: A page has about this many bytes at most, and this many entries of each list.
+#: One call brings or fetches about this many bytes of records.
 PAGE_BYTES = 1 << 20
-PAGE_ENTRIES = 2000
+#: The start of a record: the sizes of its keys and of its data.
+_HEADER = "<QQ"
+_HEADER_BYTES = struct.calcsize(_HEADER)
+#: The start of the data of a failure that Ray has reported. One text follows, and not a worker's tracebacks.
+OF_RAY = b"Ray: "
 _SHOWN_FAILURES = 3
 #: The pause before an item's first retry. It doubles with each further one.
 _BACKOFF_S = 1.0
 _MOST_BACKOFF_S = 60.0
 
 #: The keys of some items, the pickled list of those, the positions of the ones to run, and how often these have failed.
-#: It is a plain tuple, since an upgrade copies many of them. Without positions, all items are to run.
+#: Without positions, all items are to run.
 Chunk = tuple[bytes, bytes, "list[int] | None", int]
+
+
+def make_record(keys: bytes, data: bytes) -> bytes:
+    """Return the bytes of a record."""
+    return b"".join((struct.pack(_HEADER, len(keys), len(data)), keys, data))
+
+
+def take_record(records: bytearray) -> tuple[bytes, bytes] | None:
+    """Remove the first record, and return its keys and its data. Return None if it is not complete."""
+    if len(records) < _HEADER_BYTES:
+        return None
+    keys_bytes, data_bytes = struct.unpack_from(_HEADER, records)
+    middle = _HEADER_BYTES + keys_bytes
+    if len(records) < middle + data_bytes:
+        return None
+    record = bytes(records[_HEADER_BYTES:middle]), bytes(records[middle : middle + data_bytes])
+    del records[: middle + data_bytes]
+    return record
 
 
 def _positions_of(chunk: Chunk) -> Sequence[int]:
@@ -105,11 +129,14 @@ class MapOfChunks:
     def __init__(self) -> None:
         self.progress = _MapProgress(0, 0)
         self._run = 0
-        #: The lists that callers read: keys with pickled results; claimed keys; and keys with their tracebacks.
-        self._results: list[tuple[bytes, bytes]] = []
-        self._claimed: list[tuple[bytes]] = []
-        self._failures: list[tuple[bytes, bytes | str]] = []
-        self._waiting: deque[Chunk] = deque()
+        #: The records that callers read: of results, of claims, which have no data, and of failures.
+        self._results = bytearray()
+        self._claims = bytearray()
+        self._failures = bytearray()
+        #: The chunks that wait: those that are to run again, and after them the records of those that were added.
+        self._repeats: deque[Chunk] = deque()
+        self._added = bytearray()
+        self._n_added = 0
         #: The number of chunks that wait for a retry.
         self._n_delayed = 0
         self._running: dict[int, _Attempt] = {}
@@ -128,47 +155,43 @@ class MapOfChunks:
         """Begin a run. Chunks in flight go on, unless the new settings suggest that they will never end."""
         self._run += 1
         self.progress = _MapProgress(self.progress.n_done, self.progress.n_running)
-        self._claimed = []
-        self._failures = []
-        self._waiting.clear()
-        self._n_delayed = 0
+        for of_last_run in (self._claims, self._failures, self._repeats, self._added):
+            of_last_run.clear()
+        self._n_added = self._n_delayed = 0
         for number, attempt in self._running.items():
             positions = _positions_of(attempt.chunk)
-            self._claimed.append((_keys_at(attempt.chunk[0], positions),))
+            self._claims += make_record(_keys_at(attempt.chunk[0], positions), b"")
             if attempt.resources != self.resources:  # The cluster may never have had those.
                 self._abort(number)
             elif self.timeout_s is not None and (attempt.timeout_s is None or attempt.timeout_s > self.timeout_s):
                 concoord.call_later(min(self.timeout_s * len(positions), 1e9), self._abort, number)
         self._go_on()
 
-    def add(self, run: int, n_claimed: int, chunks: list[tuple[bytes, bytes]]) -> bool:
-        """Claim and queue chunks. Return False, and do nothing, if there is a run or a claim that the caller lacks."""
-        if (run, n_claimed) != (self._run, len(self._claimed)):
+    def add(self, run: int, claims_bytes: int, keys: bytes, chunks: bytes, n_chunks: int) -> bool:
+        """Claim keys, and queue the records of their chunks.
+
+        Returns False, and does nothing, if there is a run or a claim that the caller has not read.
+        """
+        if (run, claims_bytes) != (self._run, len(self._claims)):
             return False
-        self._claimed.append((b"".join([keys for keys, _ in chunks]),))
-        for keys, items in chunks:
-            self._waiting.append((keys, items, None, 0))
-            self.progress.n_waiting += len(keys) // KEY_BYTES
+        self._claims += make_record(keys, b"")
+        self._added += chunks
+        self._n_added += n_chunks
+        self.progress.n_waiting += len(keys) // KEY_BYTES
         self._go_on()
         return True
 
     @concoord.readonly
-    def read(self, run: int, n_results: int, n_claimed: int, n_failures: int) -> tuple[Any, ...]:
-        """Return the run, the next page of each list, whether that is all, and how many older chunks are in flight."""
+    def read(self, run: int, starts: list[int]) -> tuple[int, list[bytes], int]:
+        """Return the run, a page each of results, claims and failures, and how many older chunks are in flight."""
         if run != self._run:
-            n_claimed = n_failures = 0
-        if n_results > len(self._results) or n_claimed > len(self._claimed) or n_failures > len(self._failures):
-            raise concoord.ConcoordError("The map has gone back to an earlier state. Call durable_map again.")
+            starts = [starts[0], 0, 0]
         pages = []
-        is_all = True
-        for entries, start in ((self._results, n_results), (self._claimed, n_claimed), (self._failures, n_failures)):
-            page = _page_of(entries[start : start + PAGE_ENTRIES])
-            is_all &= start + len(page) == len(entries)
-            pages.append(page)
-            if not is_all:  # One large entry in each list would be too much for one answer.
-                break
-        pages += [[]] * (3 - len(pages))
-        return self._run, *pages, is_all, sum(attempt.run != self._run for attempt in self._running.values())
+        for records, start in zip((self._results, self._claims, self._failures), starts, strict=True):
+            if start > len(records):
+                raise concoord.ConcoordError("The map has gone back to an earlier state. Call durable_map again.")
+            pages.append(bytes(records[start : start + PAGE_BYTES]))
+        return self._run, pages, sum(attempt.run != self._run for attempt in self._running.values())
 
     async def wait(self, timeout_s: float) -> None:
         """Return when no chunk is left, or after this time."""
@@ -177,12 +200,24 @@ class MapOfChunks:
 
     # Running chunks.
 
+    @property
+    def _n_waiting(self) -> int:
+        return len(self._repeats) + self._n_added
+
+    def _take_chunk(self) -> Chunk:
+        if self._repeats:
+            return self._repeats.popleft()
+        record = take_record(self._added)
+        assert record is not None
+        self._n_added -= 1
+        return *record, None, 0
+
     def _go_on(self) -> None:
         """Start as many chunks and actors as are allowed, and kill the actors that are needed no more."""
-        while self._waiting and len(self._running) < self.max_in_flight and (self._idle or not self.is_pool):
-            self._start(self._waiting.popleft(), self._idle.pop() if self.is_pool else None)
-        if self._waiting or self._n_delayed:
-            n_wanted = min(len(self._waiting), self.max_in_flight - len(self._running)) if self.is_pool else 0
+        while self._n_waiting and len(self._running) < self.max_in_flight and (self._idle or not self.is_pool):
+            self._start(self._take_chunk(), self._idle.pop() if self.is_pool else None)
+        if self._n_waiting or self._n_delayed:
+            n_wanted = min(self._n_waiting, self.max_in_flight - len(self._running)) if self.is_pool else 0
             while len(self._starting) + len(self._idle) < n_wanted:
                 # An actor gets a chunk only when it runs. The cluster may have no room for all of them.
                 actor = self.task.remote()
@@ -192,7 +227,7 @@ class MapOfChunks:
                 self._starting[actor] = ref, readiness
         else:
             self._kill_spare_actors()
-        if self._waiting or self._n_delayed or self._running:
+        if self._n_waiting or self._n_delayed or self._running:
             self._is_over.clear()
         else:
             self._is_over.set()
@@ -219,10 +254,16 @@ class MapOfChunks:
         callee = self.task if actor is None else actor.run
         if n_items > 1 and self.is_retried_by_ray:  # After two crashes it is split, to find the item at fault.
             callee = callee.options(**{"max_retries" if actor is None else "max_task_retries": 1})
-        ref = callee.remote(items, positions, len(keys) // KEY_BYTES)
+        self.progress.n_waiting -= n_items
+        try:
+            ref = callee.remote(items, positions, len(keys) // KEY_BYTES)
+        except concoord.FrameTooLarge:
+            text = f"FrameTooLarge: The chunk has {len(items):,} bytes. Give a smaller chunksize, or pass paths."
+            self._fail(chunk, self._run, text, [text])
+            self._idle += [] if actor is None else [actor]
+            return
         self._n_attempts += 1
         self._running[self._n_attempts] = _Attempt(chunk, ref, actor, self._run, self.resources, self.timeout_s)
-        self.progress.n_waiting -= n_items
         self.progress.n_running += n_items
         ref.future().add_done_callback(partial(self._finish, self._n_attempts))
 
@@ -248,12 +289,12 @@ class MapOfChunks:
             results, failed, tracebacks, summaries = outcome.result()
             if len(failed) < len(positions):
                 done = sorted(set(positions).difference(failed)) if failed else positions
-                self._results.append((_keys_at(keys, done), results))
+                self._results += make_record(_keys_at(keys, done), results)
                 self.progress.note_end(len(done), 0, [])
             if failed:
                 self._fail((keys, items, failed, n_failures), attempt.run, tracebacks, summaries)
         elif len(positions) > 1 and attempt.run == self._run:
-            self._waiting.extendleft([(keys, items, [position], n_failures) for position in reversed(positions)])
+            self._repeats.extendleft([(keys, items, [position], n_failures) for position in reversed(positions)])
             self.progress.n_waiting += len(positions)
         else:
             text = f"{type(error).__name__}: {error}"
@@ -267,13 +308,14 @@ class MapOfChunks:
         keys, items, positions, n_failures = chunk
         n_items = len(_positions_of(chunk))
         if run != self._run:  # The present code may have the fix.
-            self._waiting.appendleft((keys, items, positions, 0))
+            self._repeats.appendleft((keys, items, positions, 0))
         elif n_failures < self.retries:
             self._n_delayed += 1
             backoff_s = min(_BACKOFF_S * 2 ** min(n_failures, 16), _MOST_BACKOFF_S)
             concoord.call_later(backoff_s, self._retry, run, (keys, items, positions, n_failures + 1))
         else:
-            self._failures.append((_keys_at(keys, _positions_of(chunk)), tracebacks))
+            data = OF_RAY + tracebacks.encode(errors="replace") if isinstance(tracebacks, str) else tracebacks
+            self._failures += make_record(_keys_at(keys, _positions_of(chunk)), data)
             self.progress.note_end(0, n_items, summaries)
             return
         self.progress.n_waiting += n_items
@@ -281,15 +323,5 @@ class MapOfChunks:
     def _retry(self, run: int, chunk: Chunk) -> None:
         if run == self._run:
             self._n_delayed -= 1
-            self._waiting.appendleft(chunk)
+            self._repeats.appendleft(chunk)
             self._go_on()
-
-
-def _page_of(entries: Sequence[Any]) -> Sequence[Any]:
-    """Return the first entries that fit into a page, and at least one if there is any."""
-    size_bytes = 0
-    for count, entry in enumerate(entries):
-        size_bytes += sum(map(len, entry))
-        if count and size_bytes > PAGE_BYTES:
-            return entries[:count]
-    return entries

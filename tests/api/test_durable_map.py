@@ -203,6 +203,8 @@ def test_results_come_in_pages_and_are_not_unpickled_on_the_replica(ensemble: Lo
     assert text().startswith("<DurableMap: 30 done, 0 failed")
     with pytest.raises(concoord.ItemsFailed, match="ResultTooLarge"):
         concoord.durable_map(bytes, [5 << 20], name="map")
+    with pytest.raises(concoord.ItemsFailed, match=r"(?s)1 of the 2 items.*smaller chunksize"):
+        concoord.durable_map(len, ["small", "large" * 450_000], name="map", max_in_flight=1)
 
 
 def test_it_goes_on_from_a_snapshot_at_every_step() -> None:

@@ -94,15 +94,18 @@ def test_wrong_options_raise_at_the_await_and_shared_actors_are_refused(ensemble
         actor.pid.remote()
 
 
-def test_an_upgrade_keeps_the_actors(ensemble: LocalEnsemble) -> None:
+def test_an_upgrade_and_a_merger_of_groups_keep_the_actors(ensemble: LocalEnsemble) -> None:
     keeper = Keeper.options(name="keeper").remote()
     keeper.create(Tally, 1)
     concoord.upgrade(keeper, Keeper, force=True)
+    other = Keeper.remote()
+    other.create(Tally, keeper)  # It gets a handle of the keeper, whose group it joins.
     dropped = keeper.create(Tally)
     assert not is_dead(dropped)
     keeper.drop(dropped)
     until(lambda: is_dead(dropped))
     assert keeper.call(0, "add", 2) == [1, 2]
+    assert other.call(0, "pid")
 
 
 def test_an_actors_class_is_a_part_of_the_version_and_its_libraries_are_not_needed() -> None:

@@ -1,7 +1,7 @@
 """Clients of objects that call Ray. The same clients take turns as the dispatcher, with the real ``Ledger``.
 
-So dispatchers die, pause, lose answers and sessions, and go on after they were replaced. One object's calls differ between
-replicas. Some of the other's go to actors, which it creates and kills. Both are quarantined now and then.
+So dispatchers die, pause, lose answers and sessions, and go on after they were replaced. One object's calls differ
+between replicas. Some of the other's go to actors, which it creates and kills. Both are quarantined now and then.
 """
 
 from __future__ import annotations
