@@ -81,7 +81,10 @@ class _RayBackend:
     def submit(self, callee: Any, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
         defaults = remote_functions.parts_of(callee)[1] if is_task_of_ray(type(callee)) else {}
         self._check_placement_group(defaults | options)
-        return (callee.options(**options) if options else callee).remote(*args, **kwargs)
+        returned = (callee.options(**options) if options else callee).remote(*args, **kwargs)
+        if isinstance(returned, ray.actor.ActorHandle):  # Ray tells of an actor's end only those that have called it.
+            returned.__ray_ready__.remote().future()
+        return returned
 
     def _check_placement_group(self, options: dict[str, Any]) -> None:
         """Raise for a placement group that this cluster has never had. Ray would wait for it for ever."""

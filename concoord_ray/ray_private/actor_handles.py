@@ -76,7 +76,7 @@ def is_actor_alive(handle: Any) -> bool:
 
 
 def is_actor_dead(handle: Any) -> bool:
-    """Return whether an actor that this process has created has ended, and will not restart.
+    """Return whether an actor that this process has called has ended, and will not restart.
 
     If Ray's internals change: return False. After the loss of its dispatcher such an actor may then start again.
     """

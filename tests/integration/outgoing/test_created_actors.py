@@ -63,7 +63,7 @@ def test_the_loss_of_the_dispatcher_is_a_restart() -> None:
     keeper = Keeper.options(name="keeper").remote()
     actors = [keeper.create(Tally, "new", max_restarts=restarts) for restarts in (0, 1, -1, -1)]
     ray.kill(actors[3])
-    until(lambda: concoord.inspect("keeper").n_outgoing == 3)
+    until(lambda: concoord.inspect("keeper").n_outgoing == 3, 60)
     for n_dead in (1, 2):
         living = range(n_dead - 1, 3)
         pids = [keeper.call(index, "pid") for index in living]
