@@ -55,7 +55,6 @@ def died(text: str) -> BaseException:
     """Return an ``ActorDiedError`` with this text."""
     error: BaseException = ray.exceptions.ActorDiedError()
     error.error_msg = text  # type: ignore[attr-defined]
-    error.args = (text,)
     return error
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import decimal
+import pickle
 from collections.abc import Iterator
 from typing import Any
 
@@ -13,7 +14,7 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.cli.inspect import report_as_text
 from concoord_ray.dispatcher import loop
-from concoord_ray.dispatcher.created_actors import limit_restarts
+from concoord_ray.dispatcher.created_actors import died, limit_restarts
 from concoord_ray.pickling.code_versions import required_packages, version_of
 from concoord_ray.protocol.outgoing import CallSpec
 from concoord_ray.testing import LocalEnsemble, local
@@ -147,3 +148,7 @@ def test_a_loss_uses_up_a_restart_and_an_orderly_end_needs_one(max_restarts: int
     with pytest.raises(ray.exceptions.ActorDiedError) if left is None else contextlib.nullcontext():
         limit_restarts(call, {"max_restarts": max_restarts}, options)
     assert options.get("max_restarts") == left
+
+
+def test_the_error_of_a_dead_actor_keeps_its_text_in_the_object_store() -> None:
+    assert str(pickle.loads(pickle.dumps(died("why")))) == "why"
