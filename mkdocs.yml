@@ -20,7 +20,6 @@ plugins:
             group_by_category: false
             inherited_members: true
             members_order: source
-            merge_init_into_class: true
             separate_signature: true
             show_bases: false
             show_if_no_docstring: true
@@ -35,6 +34,7 @@ nav:
   - docs/tutorial.md
   - How to build with it:
       - docs/objects.md
+      - docs/async-methods.md
       - docs/from-ray.md
       - docs/durable-map.md
       - docs/calling-ray.md
@@ -48,10 +48,8 @@ nav:
       - docs/tools.md
   - How to run it:
       - docs/running.md
-      - docs/shared-cluster.md
       - docs/keeping-state.md
       - docs/two-clusters.md
-      - docs/undo.md
       - docs/upgrading.md
       - docs/placement.md
       - deploy/README.md
@@ -61,6 +59,7 @@ nav:
   - Explanation:
       - docs/how-it-works.md
       - docs/speed.md
+      - docs/million-calls.md
       - docs/internals.md
       - SECURITY.md
   - API reference:
@@ -77,8 +76,10 @@ nav:
       - reference/errors.md
   - Reference:
       - docs/limits.md
+      - docs/details.md
       - docs/glossary.md
       - CHANGELOG.md
+      - docs/earlier-releases.md
   - Contributing:
       - CONTRIBUTING.md
       - ARCHITECTURE.md
