@@ -199,8 +199,8 @@ def _settings_for(function: Any, item_classes: dict[str, type], timeout: float |
     if stand_in() is None:  # A local ensemble runs the test's own function, with its mocks.
         runner.pack()
     chosen = {key: value for key, value in options.items() if key not in _NOT_FOR_CHUNKS and value is not None}
-    if is_pool:
-        chosen = {"max_restarts": -1, "max_task_retries": _CRASH_RETRIES} | chosen
+    if is_pool:  # With fewer restarts, the loss of a cluster would fail the items that were in flight.
+        chosen = {"max_task_retries": _CRASH_RETRIES, **chosen, "max_restarts": -1}
     wrap = map_workers.class_for if is_pool else map_workers.task_for
     wrapped = wrap(runner, getattr(inner, "__name__", type(inner).__name__))
     return {
