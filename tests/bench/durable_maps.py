@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import io
 import os
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -32,6 +34,30 @@ def _in_own_loop(task: Any, count: int) -> None:
         if item is not None:
             running[task.remote(item)] = item
     assert len(results) == count
+
+
+class BareLoops:
+    """The least that a replicated class can do for a map. It shows what ``durable_map`` adds to outgoing calls."""
+
+    def __init__(self, task: Any, count: int) -> None:
+        self._items = deque(range(count))
+        self._results: dict[int, Any] = {}
+        self._work = asyncio.gather(*[self._loop(task) for _ in range(_IN_FLIGHT)])
+
+    async def _loop(self, task: Any) -> None:
+        while self._items:
+            item = self._items.popleft()
+            self._results[item] = await task.remote(item)
+
+    async def result(self) -> dict[int, Any]:
+        """Return all results."""
+        await asyncio.shield(self._work)
+        return self._results
+
+
+def _in_bare_loops(task: Any, count: int) -> None:
+    replicated: Any = concoord.replicated(type("Replicated", (BareLoops,), {}))
+    assert len(replicated.remote(task, count).result()) == count
 
 
 def _map(function: Any, count: int, chunksize: int = 1) -> None:
@@ -79,8 +105,9 @@ def durable_maps(ensemble: str, rounds: int) -> list[Row]:
         ):
             task = ray.remote(function)
             bursts = {f"a driver's loop, {text}": partial(_in_own_loop, task)}
+            bursts[f"a method's bare loops, {text}"] = partial(_in_bare_loops, task)
             bursts[f"durable_map, {text}"] = partial(_map_and_forget, task)
-            theirs, ours = bursts
+            theirs, _, ours = bursts
             found += rows(throughputs(bursts, rounds=min(rounds, 3), calls=count), theirs, {ours: target})
         for text in ("a map of a million items", "its second run"):
             waited_ms = _longest_wait_ms(partial(_map, abs, 1_000_000, 1000))
