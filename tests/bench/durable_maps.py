@@ -101,7 +101,7 @@ def durable_maps(ensemble: str, rounds: int) -> list[Row]:
     with mock.patch.dict(os.environ, CONCOORD_ENSEMBLE=ensemble):
         for text, function, count, target in (
             ("tasks of 50 ms", lambda _: time.sleep(0.05), 1000, 1.04),
-            ("empty tasks", lambda _: None, 2000, 2.1),
+            ("empty tasks", lambda _: None, 5000, 2.1),
         ):
             task = ray.remote(function)
             bursts = {f"a driver's loop, {text}": partial(_in_own_loop, task)}
