@@ -1,19 +1,17 @@
-"""Execute an ``Upgrade``: choose the objects, and see to their quarantines, checks and tasks.
+"""Execute an ``Upgrade``: choose the objects, and see to their quarantines and comparisons.
 
 ``tables.upgrade`` moves the data to the new class.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-
 from msgspec.structs import replace
 
-from concoord_ray.protocol.commands import Upgrade
+from concoord_ray.protocol.commands import Upgrade, encode_message
 from concoord_ray.protocol.execution_marker import MARKER
+from concoord_ray.protocol.reports import UpgradeReport
 from concoord_ray.protocol.user_code_faults import THE_UPGRADE
 from concoord_ray.runtime.former_guards import guard_error
-from concoord_ray.state_machine.async_calls import carry_over_tasks
 from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.object_deletion import Deletion
@@ -21,7 +19,8 @@ from concoord_ray.state_machine.quarantine import find_guarded
 from concoord_ray.state_machine.quarantine_resume import Resumption
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, refuse, value
-from concoord_ray.state_machine.tables.upgrade import is_needed
+from concoord_ray.state_machine.tables.groups import Record
+from concoord_ray.state_machine.tables.upgrade import Findings, is_needed, next_version, skips_migration
 
 #: After the upgrade of a family, the replicas compare this many of its objects. The same code has migrated them all.
 _COMPARED_KEYS = 256
@@ -55,14 +54,36 @@ class Upgrades:
         outdated = [record for record in records if is_needed(record, command) or record.info.object_id in guarded_ids]
         if outdated and (has_guard := guard_error(command.class_name, command.methods)) is not None:
             return refuse(has_guard)
-        is_other_python = not all(code.is_runnable for record in outdated for code in record.group.codes)
+        old_version = records[0].info.version
+        new_version = next_version(records[0], command) if records[0] in outdated else old_version
+        skips_migrate = skips_migration(records[0], command)
+        findings = Findings()
         # A fault that is blamed on the command's own object refuses the command, and quarantines nothing.
         with MARKER.blaming(records[0].info.family):
-            error = self._resumption.upgrade(outdated, command)
+            error = self._resumption.upgrade(outdated, command, findings)
         if error is not None:
             self._notes.note_if_raised(command.object_id, THE_UPGRADE, error)
+            # A read may have changed a global on the leader alone. The others, which have not refused, must notice.
+            self._notes.note_run(command.object_id, "migrate")
             return error
 
+        info = objects.info(command.object_id)
+        report = UpgradeReport(
+            old_version=old_version,
+            new_version=new_version,
+            n_migrated=findings.n_migrated,
+            skips_migrate=skips_migrate,
+            older=findings.older.report(objects),
+            n_cancelled=findings.cancelled.total(),
+        )
+        if not command.is_trial:
+            self._finish(command, records, outdated)
+        if command.wants_report:
+            return value((info, dict(findings.cancelled), encode_message(report)))
+        return value((info, dict(findings.cancelled)) if command.lists_cancelled else info)
+
+    def _finish(self, command: Upgrade, records: list[Record], outdated: list[Record]) -> None:
+        """Have the upgraded objects compared, move their calls, and delete the keys that are now as new."""
         # A replay of kept calls replaces records and groups, so they are looked up again by id.
         upgraded_ids = [record.info.object_id for record in outdated]
         self._state.given_up_checks.forget(upgraded_ids, self._state.next_slot)
@@ -70,13 +91,8 @@ class Upgrades:
             self._state.checks.note_upgrade(command.object_id, self._state.next_slot, self._effects.outbox.applied)
         for record in records[:_COMPARED_KEYS]:
             self._notes.note_run(record.info.object_id, "migrate")
-        groups = dict.fromkeys(filter(None, map(objects.group, upgraded_ids)))
-        cancelled = carry_over_tasks(self._effects, groups, is_other_python=is_other_python)
-
-        info = objects.info(command.object_id)
+        info = self._state.objects.info(command.object_id)
         has_this_class = info is not None and info.about.class_id == command.about.class_id
         if command.claim is not None and has_this_class:
             self._effects.outgoing.claim(replace(command.claim, object_id=command.object_id))
-        answer = value((info, dict(Counter(cancelled))) if command.lists_cancelled else info)
         self._deletion.drop_as_new(record.info.object_id for record in records)
-        return answer

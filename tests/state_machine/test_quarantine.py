@@ -146,7 +146,6 @@ def test_a_crash_costs_only_the_object_that_was_called(log: JudgedLog, client: C
         ({"kind": FaultKind.PICKLING, "method": "pickling"}, True, "None in place of a generator"),
         ({"keeps_calls": True}, True, "put back what is missing"),
         ({"entry": AFTER_ENTRIES}, False, "no longer waiting"),
-        ({"entry": AFTER_ENTRIES, "method": "__setstate__"}, True, "no longer waiting"),
     ],
 )
 def test_a_fault_has_the_mildest_effect_that_avoids_it_and_callers_learn_what_to_do(
@@ -348,6 +347,16 @@ def test_a_fault_record_on_an_entry_that_cannot_be_decoded_still_quarantines(
 
 def in_cents(worker: Any) -> None:
     worker.total *= 100
+
+
+def test_a_trial_replays_the_kept_calls_on_a_copy(log: JudgedLog, client: Client) -> None:
+    bad, slot = client.create(Worker), len(log.batches)
+    client.call(bad, "add", 1)
+    log.replay_with_fault(bad, slot)
+    assert result(client.ask(replace(upgrading(bad, Fixed, force=True), is_trial=True))).version == 1
+    assert log.quarantined() == {bad}
+    client.ask(Resume(bad))
+    assert client.call(bad, "add", 1) == 2
 
 
 def test_the_fixed_class_gets_the_kept_calls(log: JudgedLog, client: Client) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import io
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 import msgspec
@@ -72,18 +72,18 @@ class StoredCode(msgspec.Struct, frozen=True):
     copies: dict[str, bytes] = {}
     #: The installed packages whose classes the code uses.
     installed: tuple[str, ...] = ()
-    #: The ``whole_digest`` of each of ``Parts.setters`` when the code arrived. None if release 0.2.0 has received it.
+    #: The ``whole_digest`` of all ``Parts.changeable`` when the code arrived. None if release 0.2.0 has received it.
     initial_whole: dict[str, bytes] | None = None
 
     def find_changed(self, parts: DeepParts) -> tuple[str, ...]:
         """Return the names of the variables that have changed since the code arrived. ``parts`` are those of now."""
         if (initial := self.initial_whole) is not None:
-            changed = [name for name in parts.setters if whole_digest(parts.values[name]) != initial.get(name)]
+            changed = [name for name in parts.changeable if whole_digest(parts.values[name]) != initial.get(name)]
         else:
             changed = [name for name in parts.variables if parts.digest(name) != self.initial.get(name)]
             # ``initial`` does not show where an iterator was.
-            changed += (name for name in parts.setters if is_iterator(type(parts.values[name])))
-        # Release 0.5.0 kept no digests of these. If they counted as changed, an upgrade could edit no constant.
+            changed += (name for name in parts.changeable if is_iterator(type(parts.values[name])))
+        # Release 0.5.0 kept no digests of these. If they counted as changed, every upgrade would be refused.
         unknown = parts.deep_variables.difference(initial or ())
         return tuple(name for name in dict.fromkeys(changed) if name not in unknown)
 
@@ -118,8 +118,6 @@ class Code:
         self.names: dict[str, Any] = {}
         #: The last argument of ``interface_of``, and its result.
         self.interface: tuple[_Interface, _Interface] | None = None
-        #: The exports that the last copy of a state has found. The next can use them if no variable has changed.
-        self.exports: Exports | None = None
         #: While a snapshot is loaded: those of its ``Exports.unnamed`` to which data refer.
         self.unnamed: dict[str, Any] = {}
         self._variables: CodeVariables | None = None
@@ -144,7 +142,7 @@ class Code:
             python=PYTHON if collector.classes else None,
             initial={name: parts.digest(name) for name in parts.variables},
             installed=tuple(collector.installed),
-            initial_whole={name: whole_digest(parts.values[name]) for name in parts.setters},
+            initial_whole={name: whole_digest(parts.values[name]) for name in parts.changeable},
         )
         code = cls(stored)
         code.set(received, collector.classes)
@@ -180,6 +178,12 @@ class Code:
         for name, value in Parts(self.classes.values()).values.items():
             if value is instance or issubclass(type(value), Primitive):
                 raise state_in_code(describe_variable(name), value)
+
+    def count_as_changed(self, names: Collection[str]) -> None:
+        """Record that these variables had been changed by methods already when the code arrived."""
+        if self.stored.initial_whole is not None:
+            initial = self.stored.initial_whole | dict.fromkeys(names, b"")  # No value has an empty digest.
+            self.stored = msgspec.structs.replace(self.stored, initial_whole=initial)
 
     def all_names(self) -> dict[str, Any]:
         """Return ``names``, plus the classes that were defined inside functions and whose names are unique."""
@@ -218,13 +222,13 @@ class Code:
     def set(self, cls: type, classes: Iterable[Any]) -> None:
         """Store the unpickled main class ``cls``, and all ``classes`` that were sent by value with it."""
         self.cls = cls
-        self.exports = self._variables = self.tasks = None
+        self._variables = self.tasks = None
         self.classes = {version_of(sent).id: sent for sent in classes}
         self.names = {version_of(sent).full_name: sent for sent in reversed(self.classes.values())}
         self.names.pop("", None)
         parts = Parts(self.classes.values(), has_items=False)
-        # A name with a slash is a cache's. A variable that had changed before a snapshot has had its warning.
-        watched = (name for name in parts.setters if "/" not in name and name not in self.stored.changed)
+        # A variable that had changed before a snapshot has had its warning.
+        watched = (name for name in parts.own_variables() if name not in self.stored.changed)
         self.shared = SharedValues({name: parts.values[name] for name in watched})
 
 
