@@ -284,7 +284,7 @@ def behaviour_of(root: Any) -> frozenset[bytes]:
 
     def instead(value: Any) -> list[Any] | None:
         kind = type(value)
-        if kind is RemoteTask:
+        if issubclass(kind, RemoteTask):
             return [value.name]
         if kind in (FunctionType, ModuleType) and goes_by_value(value):
             if identity(value) not in seen:
