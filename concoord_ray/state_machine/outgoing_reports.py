@@ -42,7 +42,7 @@ def find_refs(state: ReplicatedState, command: FindRefs) -> bytes:
         object_id, _, ref_id = RefKey.parse(key).name.partition(".")
         record = state.objects.record(int(object_id))
         outbox = find_outbox(record)
-        is_unloaded = record is not None and record.group.data is not None
+        is_unloaded = record is not None and record.group.unloaded is not None
         call = None if outbox is None else outbox.find_call(ref_id)
         is_dropped_actor = type(call) is ActorLife and identity(call) not in held_lives
         present_key = key if outbox is None or is_unloaded else outbox.key_of(Ref(ref_id))
@@ -65,8 +65,8 @@ def _encoded_parts(state: ReplicatedState) -> Iterator[bytes]:
     for job in state.dispatchers.jobs.values():
         yield encode_message(job.waiting)
     for group in dict.fromkeys(map(state.objects.group, state.quarantines.cases)):
-        if group is not None and group.data is not None:
-            yield bytes(group.data)
+        if group is not None and group.unloaded is not None:
+            yield bytes(group.unloaded.data)
     for incident in state.quarantines.incidents.values():
         yield from (entry.command for batch in incident.batches for entry in batch.entries)
 

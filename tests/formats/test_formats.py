@@ -117,7 +117,8 @@ def test_snapshots_are_read(path: Path) -> None:
     holder, ids = resumed(path)
     if path not in OF_THIS_RELEASE:  # There ``Jobs`` has a guard, for which a call waits.
         assert [refused(each) for each in holder.send(calling(ids["jobs"], "check"))] == ["Quarantined"] * 2
-        holder.upgrade(ids["jobs"], app.Jobs)
+        # The new code would count from 0 again.
+        holder.upgrade(ids["jobs"], app.Jobs, lambda jobs: setattr(type(jobs), "added", 1))
     holder.call(ids["jobs"], "add", app.Key(2), app.State.DONE)
     holder.call(ids["keys"], "set", app.Key(2), app.State.RUN)
     assert holder.call(ids["jobs"], "check") == [[1, 2], 2, True, True, 9]
@@ -257,9 +258,14 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
         jobs, boss, keys = (here._handle(here.executor.objects.find(name)) for name in ("jobs", "boss", "keys"))
         with pytest.raises(concoord.StorageError):
             jobs.check()
-        assert concoord.upgrade(jobs, app.Jobs).check() == [[1], 1, True, True, 9]
+        with pytest.raises(concoord.UpgradeRefused, match=r"Jobs\.added.* It is now 1\."):
+            concoord.upgrade(jobs, app.Jobs)
+        concoord.upgrade(jobs, app.Jobs, check=False)
+        assert jobs.check() == [[1], 0, True, True, 9]
         assert concoord.upgrade(boss, app.Boss).has(0) is True
-        concoord.upgrade(here._handle(here.executor.objects.find("staff")), app.Jobs)  # It may still have a guard.
+        concoord.upgrade(
+            here._handle(here.executor.objects.find("staff")), app.Jobs, check=False
+        )  # It may still have a guard.
         assert concoord.upgrade(keys, concoord.Map).get(app.Key(1)) is app.State.DONE
         # The source is the same, so its migration has been done.
         visits: Any = here._handle(here.executor.objects.find("visits"))
@@ -280,7 +286,7 @@ def test_another_python_cancels_suspended_calls_and_tasks(path: Path, monkeypatc
         moving.restore(read_file(path)[1], load=False)
         restore(here.executor, moving.moved_to(here.client.boot.ensemble))
         kitchen, codes = (here._handle(here.executor.objects.find(name)) for name in ("kitchen", "codes"))
-        with pytest.warns(UserWarning, match="has cancelled the calls and tasks"):
+        with pytest.warns(UserWarning, match="has cancelled calls and tasks"):
             kitchen = concoord.upgrade(kitchen, app.Kitchen)
         assert kitchen.check() == [0, False, True, ["Ann", "Bob", "Cy"]]
         kitchen.cook("fish")

@@ -1,22 +1,29 @@
 """Give the instances in a group other classes: pickle the group, load a copy with the new classes, and swap it in.
 
 An ``upgrade`` does that, and so does the merge of two groups that have different versions of a class.
+
+Data may refer to the old code. A class becomes the new class of its name, and so does a function that the data hold. A
+variable becomes the new one if that is equal, and else a copy. The function of a suspended frame, or a stored lambda,
+keeps its old code, and gets globals of its own, with the old helpers and constants.
 """
 
 from __future__ import annotations
 
 import io
+from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
-from functools import partial
-from types import CellType, CodeType, FunctionType, ModuleType, NoneType
+from functools import cached_property, partial
+from types import CellType, CodeType, NoneType
 from typing import Any
 
 from typing_extensions import override
 
 from concoord_ray import coroutines
+from concoord_ray.coroutines.source import OLDER
+from concoord_ray.pickling.bytecode import assigns_to_global, changed_by
 from concoord_ray.pickling.class_resolution import ClassTable, Resolve, package_of
-from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler, pickled_name
-from concoord_ray.pickling.code_versions import OtherPython, fields_of, sent_version
+from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler, make_function, pickled_name
+from concoord_ray.pickling.code_versions import OtherPython, behaviour_of, behaviour_of_globals, fields_of, sent_version
 from concoord_ray.pickling.opaque_values import GroupTable, OpaqueValue
 from concoord_ray.pickling.schema_evolution import defaults_of, has_fixed_layout, with_defaults
 from concoord_ray.pickling.state import StatePickler
@@ -25,18 +32,17 @@ from concoord_ray.pickling.unpickling import IMPORTED, Finder, Makers
 from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
 from concoord_ray.runtime.class_members import written_hash
+from concoord_ray.runtime.hash_numbers import numbering
 from concoord_ray.runtime.safe_repr import identity
-from concoord_ray.state_machine.tables.code_parts import NO_PART, whole_digest
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
+from concoord_ray.state_machine.tables.code_parts import NO_PART, is_code, is_of_cache, last_name, whole_digest
 from concoord_ray.state_machine.tables.family_records import Blueprint
 from concoord_ray.state_machine.tables.group_data import Loaded, Reader, Writer
-from concoord_ray.state_machine.tables.group_picklers import Reference
+from concoord_ray.state_machine.tables.group_picklers import Reference, loading
 from concoord_ray.state_machine.tables.groups import Group, Record, Stub
 from concoord_ray.state_machine.tables.inner_values import values_in
 from concoord_ray.state_machine.tables.object_table import TableEffects
 from concoord_ray.state_machine.tables.user_code import LOCAL, Code, Library
-
-#: No snapshot has this slot, so the names of its ``Exports.unnamed`` are new.
-_NO_SLOT = -1
 
 
 def align_classes(group: Group, names: dict[str, Any], library: Library, effects: TableEffects) -> None:
@@ -103,10 +109,16 @@ class Rebuild(Reader):
         self._upgraded: frozenset[str] = frozenset()
         #: Whether a ``migrate`` function will run on the copy.
         self._migrates = False
-        #: The identities of all that the objects have in their attributes. None unless a task is suspended.
-        self._in_attributes: set[int] | None = None
-        #: ``Writer.write_together`` of the variables that the new code takes over, until that has been read.
-        self._carried = b""
+        #: Whether the group was loaded, and has a suspended task.
+        self._is_suspended = False
+        #: The globals of the old functions that the copy has, also from before earlier upgrades, by their identities.
+        #: Each comes with the id of the code whose helpers it has.
+        self._old_globals: dict[int, tuple[dict[str, Any], bytes]] = {}
+        #: For the identity of a new function or module: the names of the old ones in whose place it was loaded, by the
+        #: ids of their codes. The objects of a group may have several versions of one class.
+        self._superseded: defaultdict[int, dict[bytes, str]] = defaultdict(dict)
+        #: The old helpers that do something else than the new ones, by the identities of their globals and of the new.
+        self._old_helpers: dict[tuple[int, int], Any] = {}
         #: Whether the slower unpickler is needed; see ``_NeedsDefaults``.
         self._fills_defaults = False
         self._resolved: dict[tuple[bytes, Reference], Any] = {}
@@ -130,42 +142,101 @@ class Rebuild(Reader):
         If the group is frozen, the copy has None in place of values that cannot be pickled, as in a snapshot.
         """
         group = self.group
-        data = self._write() if group.data is None else group.data
+        data = self._write() if group.unloaded is None else group.unloaded.data
         try:
-            loaded = self.load(group, data)
+            loaded = self._load_with_old_helpers(data)
         except _NeedsDefaults:
             self._fills_defaults = True
-            loaded = self.load(group, data)
+            loaded = self._load_with_old_helpers(data)
         for object_id, code in self._code_of.items():
             instance = loaded.instances[object_id]
             has_new_code = code.id != group.objects[object_id].code.id
             if has_new_code and type(instance) not in (code.cls, Blueprint, NoneType):
                 object.__setattr__(instance, "__class__", code.cls)  # Its own ``__reduce__`` has named the old class.
+        self._move_frames(loaded)
         return loaded
 
+    def _load_with_old_helpers(self, data: ChunkedBytes) -> Loaded:
+        """Load the copy, and let its old functions call the helpers that they were written for."""
+        loaded = self.load(self.group, data)
+        places = [
+            (namespace, code_id, name, value)
+            for namespace, code_id in self._old_globals.values()
+            for name, value in namespace.items()
+            if identity(value) in self._superseded
+        ]
+        with loading(self._effects, self._object_id), numbering(f"{self._object_id}/helpers"):
+            # A helper is compared together with those that it calls, so all must be the old ones first.
+            for namespace, code_id, name, new in places:
+                old_names = self._superseded[identity(new)]
+                origin = code_id if code_id in old_names else next(iter(old_names))
+                namespace[name] = self._copy(origin, old_names[origin])
+            for namespace, _, name, new in places:
+                if behaviour_of(namespace[name]) != behaviour_of(new):
+                    self._old_helpers[identity(namespace), identity(new)] = namespace[name]
+        # An unchanged helper is the new one, so that old and new code share its cache.
+        for namespace, _, name, new in places:
+            namespace[name] = self._old_helper(namespace, new)
+        for namespace, _ in self._old_globals.values():
+            if OLDER in namespace:
+                namespace[OLDER] = self._codes[0].id
+        # The groups would share what old functions store only until their next snapshot.
+        if len(self._groups) > 1 and self._old_globals and self._may_old_code_store():
+            raise WouldShare
+        return loaded
+
+    def _old_helper(self, namespace: dict[str, Any], value: Any) -> Any:
+        return self._old_helpers.get((identity(namespace), identity(value)), value)
+
+    def _may_old_code_store(self) -> bool:
+        """Return whether old functions may assign to a global, or fill a cache that the new code does not have."""
+        new_caches = self.parts(self._codes[0]).caches.keys()
+        for parts in map(self.parts, self.group.codes):
+            if self._old_helpers and parts.caches.keys() - new_caches:
+                return True
+            if any(assigns_to_global(function.__code__) for function in parts.functions):
+                return True
+        return False
+
+    def _move_frames(self, loaded: Loaded) -> None:
+        """Let the suspended frames whose code is unchanged run the functions that the copy has."""
+        new_codes: dict[Code, coroutines.NewCode] = {}
+        for object_id, tasks in loaded.tasks.items():
+            own = self._code_of[object_id]
+            if own not in new_codes:
+                # Another object of the group may have another version of this one's class.
+                full_names = own.stored.full_name, self.group.objects[object_id].code.stored.full_name
+                codes = [own, *(code for code in self._codes if code.stored.full_name not in full_names)]
+                functions = [function for code in codes for function in self.parts(code).functions]
+                new_codes[own] = coroutines.NewCode(functions, behaviour_of_globals, self._old_helper)
+            with loading(self._effects, object_id):
+                new_codes[own].adopt(tasks)
+
     def _write(self) -> ChunkedBytes:
-        """Pickle the loaded group, and the variables that its copy needs."""
+        """Pickle the loaded group, and the functions and variables that its copy needs."""
         group = self.group
         records = group.objects.values()
-        is_suspended = any(record.tasks is not None and record.tasks.pending for record in records)
-        # A frame may hold any value inside a variable. To find them all is too slow for each key of a family.
-        writer = Writer(self._library, self._effects, _NO_SLOT if is_suspended else None)
+        self._is_suspended = any(record.tasks is not None and record.tasks.pending for record in records)
+        writer = Writer(self._library, self._effects)
         drops = group.frozen is not None
         self._old_targets = self._inbound.of(group)
         data = writer.write(group, self._old_targets, drops=drops)
         self._stored = {code.id: writer.with_copies(code, group, drops=drops) for code in group.codes}
-        if names := self._carried_names():
-            code = self._library.codes[self._replaced]
-            stored = self._stored[code.id]
-            self._carried, self._stored[code.id] = writer.write_together(code, stored, names, group, drops=drops)
-        if is_suspended and self._migrates:
-            self._in_attributes = set(map(identity, values_in([record.instance for record in records])))
         return data
 
-    @property
-    def functions(self) -> list[FunctionType]:
-        """The functions of all the code that the copy has."""
-        return [function for code in self._codes for function in self.parts(code).functions]
+    def changed_variables(self) -> list[str]:
+        """Return the names of the variables that methods have changed in the replaced code, except for caches."""
+        return [name for name in self._stored[self._replaced].changed if not is_of_cache(name)]
+
+    def old_value(self, name: str) -> Any:
+        """Return a copy of one of those variables, or ``NO_PART`` if that cannot be loaded with the new code."""
+        with loading(self._effects, self._object_id), numbering(f"{self._object_id}/{name}"):
+            try:
+                return self._copy(self._replaced, name)
+            except Exception as error:  # Whatever unpickling raises. The upgrade does not need the value.
+                if is_out_of_memory(error):
+                    raise
+                return NO_PART
 
     def receive(self, pickled: bytes) -> Callable[[Any], Any]:
         """Unpickle the ``migrate`` function.
@@ -208,7 +279,7 @@ class Rebuild(Reader):
             group.set_codes(self._codes, self._library)
             group.add_installed(package for code in group.codes for package in code.stored.installed)
         for object_id, record in self.group.objects.items():
-            record.code = self._library.codes[self._code_of[object_id].id]
+            record.set_code(self._library.codes[self._code_of[object_id].id])
         self._redirect_references(loaded.targets)
         for group in self._groups:
             group.install(*loaded)
@@ -220,50 +291,38 @@ class Rebuild(Reader):
         def in_place_of_stub(target: Any) -> Any:
             return new_targets[target.index] if type(target) is Stub and group.has(target) else target
 
-        if group.data is not None:  # The group was not loaded. If it is frozen, ``Group.install`` replaces its stubs.
+        if group.unloaded is not None:  # If it is frozen, ``Group.install`` replaces its stubs.
             if group.frozen is None:
                 self._inbound.replace(in_place_of_stub)
             return
         by_old = {identity(old): new for old, new in zip(self._old_targets, new_targets, strict=True)}
         if group.frozen is not None:
-            group.frozen = group.frozen.replaced(lambda target: by_old[identity(target)])
+            group.replace_frozen_targets(lambda target: by_old[identity(target)])
         elif by_old:
             self._inbound.replace(lambda target: by_old.get(identity(target), target))
 
     @override
     def _prepare(self, group: Group) -> None:
-        """Choose the code of the objects that are not upgraded. Copy changed variables into the new code."""
+        """Choose the code of the objects that are not upgraded. Give the new code the results in caches."""
         kept: dict[Code, Code] = {}
         for object_id, record in group.objects.items():
             if object_id not in self._code_of:
                 if record.code not in kept:
                     kept[record.code] = self._keep(record.code)
                 self._code_of[object_id] = kept[record.code]
-        if names := self._carried_names():
-            self._carry_over_variables(names)
+        # If other objects use the new code already, copies would overwrite what they rely on.
+        if self._replaced and self._codes[0].users == 1:
+            self._keep_cached_results(self._codes[0])
 
-    def _carried_names(self) -> list[str]:
-        """Return the variables of the new code that methods have changed in the replaced code.
-
-        There are none if other objects use the new code already, since copies would overwrite what they rely on.
-        """
-        if not self._replaced or self._codes[0].users != 1:
-            return []
-        return [name for name in self._stored[self._replaced].changed if name in self.parts(self._codes[0]).setters]
-
-    def _carry_over_variables(self, names: list[str]) -> None:
-        """Give these variables of the new code the values that they have in the replaced code."""
-        if self._carried:
-            together = self._unpickle_value(self._carried)
-            self._carried = b""
-            # All groups may share a copy by way of a variable, but not in their data.
-            self._resolved = {key: value for key, value in self._resolved.items() if key[1][0] != "part"}
-            self._resolved |= {(self._replaced, ("copy", name)): value for name, value in together.items()}
-        parts = self.parts(self._codes[0])
+    def _keep_cached_results(self, new: Code) -> None:
+        """Copy the results of each function with a cache to the new code, unless that function is edited."""
+        caches = self.parts(new).caches
+        names = [name for name in self._stored[self._replaced].changed if name in caches]
         for name in names:
-            if not self._is_as_before(self._replaced, name, parts.values[name]):
-                parts.assign(name, self._copy(self._replaced, name))
-        del self._parts[self._codes[0]]  # The data may refer to items of the variables, so these must be found again.
+            cache, attribute = caches[name]
+            setattr(cache, attribute, self._copy(self._replaced, name))
+        if names:
+            del self._parts[new]  # The data may refer to the results, so these must be found again.
 
     def _is_as_before(self, code_id: bytes, name: str, value: Any) -> bool:
         """Return whether a variable of the old code is equal to ``value``."""
@@ -276,9 +335,16 @@ class Rebuild(Reader):
     @override
     def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:
         makers = {**makers, pickled_name(OpaqueValue): self._opaque, IMPORTED: partial(_imported, makers[IMPORTED])}
+        makers[pickled_name(make_function)] = partial(self._noting_globals, makers[pickled_name(make_function)])
         if self._fills_defaults:
             return ConvertingUnpickler(file, Finder(makers, self._resolve), with_defaults)
         return super()._unpickler(file, makers)
+
+    def _noting_globals(self, make: Callable[..., Any], code: CodeType, namespace: dict[str, Any], *more: Any) -> Any:
+        """Make a function, and note its globals if an earlier upgrade has replaced it. It may share present helpers."""
+        if OLDER in namespace:
+            self._old_globals.setdefault(identity(namespace), (namespace, namespace[OLDER]))
+        return make(code, namespace, *more)
 
     def _keep(self, code: Code) -> Code:
         """Return the ``Code`` for an object that is not upgraded: its old code, changed to use the new classes."""
@@ -357,11 +423,14 @@ class Rebuild(Reader):
             value = self.parts(code).find(name)
             if value is NO_PART or (isinstance(value, Collection) and self._is_open_to_migrate(code_id, name)):
                 continue
-            is_code = type(value) in (FunctionType, ModuleType) and not name.endswith("]")  # Not an item of a variable.
-            if is_code or self._is_as_before(code_id, name, value):
+            if is_code(value) and not name.endswith("]"):  # Not an item of a variable.
+                if self._library.codes[code_id].is_runnable:
+                    self._superseded[identity(value)][code_id] = name
+                return value
+            if self._is_as_before(code_id, name, value):
                 return value
         copy = self._copy(code_id, name)
-        if len(self._groups) > 1 and not self._carried and type(copy) not in (FunctionType, ModuleType):
+        if len(self._groups) > 1 and not is_code(copy) and not self._is_constant(code_id, name):
             raise WouldShare
         return copy
 
@@ -371,9 +440,31 @@ class Rebuild(Reader):
         It then gets a copy of a collection, so that it cannot change one that other objects share. But one that only a
         frame holds stays shared, or a suspended ``LOG.append(await f())`` would lose its write.
         """
-        if self._in_attributes is None:
-            return self._migrates
+        return self._migrates and (not self._is_suspended or self._is_in_attributes(code_id, name))
+
+    def _is_constant(self, code_id: bytes, name: str) -> bool:
+        """Return whether only old functions have a variable, and none of them writes to it.
+
+        Several groups may then share its copy. To copy a family's keys one by one takes ten times as long.
+        """
+        variable = name.partition("[")[0]
+        if variable in self._stored[code_id].changed or last_name(variable) in self._written_names:
+            return False
+        return not self._is_in_attributes(code_id, name)
+
+    def _is_in_attributes(self, code_id: bytes, name: str) -> bool:
         return identity(self.parts(self._library.codes[code_id]).find(name)) in self._in_attributes
+
+    @cached_property
+    def _in_attributes(self) -> set[int]:
+        """The identities of all that the objects of the loaded group have in their attributes."""
+        return set(map(identity, values_in([record.instance for record in self.group.objects.values()])))
+
+    @cached_property
+    def _written_names(self) -> set[str]:
+        """The names of the shared variables that the functions of the old code seem to change."""
+        functions = (function for code in self.group.codes for function in self.parts(code).functions)
+        return {name for function in functions for name in changed_by(function.__code__)}
 
     def _resolve_cell(self, code_id: bytes, name: str) -> CellType:
         """Return the new code's variable of a closure if it has the value that the data need; or else a new one."""
@@ -400,7 +491,11 @@ class Rebuild(Reader):
 
         Unpickling writes to this dict, so the globals of the new code cannot be used.
         """
-        return {"__name__": name.partition(":")[0]}
+        namespace: dict[str, Any] = {"__name__": name.partition(":")[0]}
+        if code_id == self._replaced:
+            namespace[OLDER] = code_id
+        self._old_globals[identity(namespace)] = namespace, code_id
+        return namespace
 
     @override
     def _recompiled(self, name: str, python: tuple[int, int]) -> CodeType:

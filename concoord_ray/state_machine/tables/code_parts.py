@@ -11,15 +11,16 @@ import enum
 import gc
 import operator
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from functools import cached_property, partial
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import cached_property
 from itertools import chain, islice
 from types import CellType, CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple, TypeVar
 
 from concoord_ray import coroutines
 from concoord_ray.coroutines.source import is_imported
-from concoord_ray.pickling.bytecode import bind, variables_of
+from concoord_ray.pickling.bytecode import variables_of
+from concoord_ray.pickling.class_resolution import package_of
 from concoord_ray.pickling.code_digests import digest
 from concoord_ray.pickling.code_versions import fields_of, is_dispatcher
 from concoord_ray.pickling.corrections import dict_getter
@@ -46,8 +47,6 @@ _WHOLE_BUDGET = 200_000
 _LEVELS = 3
 #: The items of a shared container get a name for each path to them, until this many have been read again.
 _MOST_REPEATED_ITEMS = 100_000
-#: A container with more items than this is a *large table*, which a copy of a state does not search again.
-_TABLE_ITEMS = 100
 #: Beyond those items, about this many values inside each variable get names.
 _INNER_VALUES = 2000
 #: After the name of a value, this names its ``__dict__``.
@@ -65,22 +64,22 @@ class Parts:
         self.values: dict[str, Any] = {}
         #: The names of the class attributes and globals.
         self.variables: list[str] = []
-        #: A function that assigns to each of those, and to all else in which code can keep values: the variables of
-        #: closures, the defaults and attributes of functions, and caches.
-        self.setters: dict[str, Callable[[Any], object]] = {}
+        #: The names of those, and of all else in which code can keep values: the variables of closures, the defaults
+        #: and attributes of functions, and caches.
+        self.changeable: dict[str, None] = {}
+        #: Those of them in which a library's decorator keeps its own records, as tenacity does its statistics.
+        self.of_libraries: set[str] = set()
+        #: For the variables of caches: the cache, and the name of its attribute.
+        self.caches: dict[str, tuple[CommandCache, str]] = {}
         #: The dicts of globals.
         self.namespaces: dict[str, dict[str, Any]] = {}
         #: The variables of closures, by the names of their values.
         self.cells: dict[str, CellType] = {}
         #: The bytecode of functions, also of nested ones.
         self.bytecode: dict[str, CodeType] = {}
-        #: For each cached result, and each item in one: the name of the cache's entries, and its key.
-        self.results: dict[str, tuple[str, Any]] = {}
         self._has_items = has_items
-        #: Views of all that was searched.
+        #: Views of the classes, modules and functions that were searched.
         self._containers: list[Collection[Any]] = []
-        #: The views of large tables, and of the containers in them, are moved here.
-        self._in_tables: list[Collection[Any]] = []
         self._n_repeated_items = 0
         self._seen: set[Any] = set()
         self._functions: list[tuple[str, FunctionType]] = []
@@ -99,10 +98,9 @@ class Parts:
         """Return the digest of a variable's value."""
         return digest(self.values[name], budget=_BUDGET, seed=0)
 
-    def assign(self, name: str, value: Any) -> None:
-        """Set a variable."""
-        self.values[name] = value
-        self.setters[name](value)
+    def own_variables(self) -> list[str]:
+        """Return the names of all that is changeable, except for caches and for the records of libraries."""
+        return [name for name in self.changeable if not is_of_cache(name) and name not in self.of_libraries]
 
     def shareable(self) -> Iterator[tuple[str, Any]]:
         """Yield (name, value) for each function or variable that pickled data must refer to by name.
@@ -121,7 +119,7 @@ class Parts:
                 yield name, value
 
     def _searched(self) -> list[Collection[Any]]:
-        """Return views of all that was searched outside of large tables, and of all that the functions refer to."""
+        """Return views of all that was searched, and of all that the functions refer to."""
         functions = self.functions
         cells = (cell for function in functions for cell in function.__closure__ or ())
         return [*self._containers, gc.get_referents(*functions, *cells, *self.cells.values())]
@@ -143,15 +141,14 @@ class Parts:
         """Add an attribute of a class, or an item of a dict of globals."""
         if self._see_first_time((identity(container), key)):
             name = self._add(prefix + key, value)
-            store = operator.setitem if type(container) is dict else setattr
-            if self._add_setter(name, partial(store, container, key)):
+            if self._note_if_changeable(name):
                 self.variables.append(name)
 
-    def _add_setter(self, name: str, setter: Callable[[Any], object]) -> bool:
-        """Record how to assign to a part, unless it is code. Return whether it is a variable."""
+    def _note_if_changeable(self, name: str) -> bool:
+        """List a part as changeable, unless it is code. Return whether it is a variable."""
         is_variable = not issubclass(type(self.values[name]), _NO_VARIABLES)
         if is_variable:
-            self.setters[name] = setter
+            self.changeable[name] = None
         return is_variable
 
     def _add(self, name: str, value: Any, levels: int = _LEVELS) -> str:
@@ -190,33 +187,25 @@ class Parts:
             if self._n_repeated_items > _MOST_REPEATED_ITEMS:
                 return
         is_dict = type(container) is dict
-        first = len(self._containers)
-        self._containers += (container.keys(), container.values()) if is_dict else (container,)
         for index, (key, item) in enumerate(container.items() if is_dict else enumerate(container)):
             if identity(type(item)) not in PLAIN:
                 subscript = key if identity(type(key)) in PLAIN else index
                 self._add(f"{name}[{subscript!r}]", item, levels)
-        if len(container) > _TABLE_ITEMS:
-            self._in_tables += self._containers[first:]
-            del self._containers[first:]
 
     def _add_cache(self, name: str, cache: Any) -> None:
         """Add the results of a cache. Their names have its version, so that an edited function starts without them."""
         if type(cache) is not CommandCache or not cache.version or not self._see_first_time(identity(cache)):
             return
         name = self._add(f"{name}/{cache.version.hex()}", cache.entries)
-        self._add_setter(name, partial(setattr, cache, "entries"))
-        self._add_setter(self._add(f"{name}.clears", cache.clears), partial(setattr, cache, "clears"))
+        clears_name = self._add(f"{name}.clears", cache.clears)
+        self.changeable |= dict.fromkeys((name, clears_name))
+        self.caches |= {name: (cache, "entries"), clears_name: (cache, "clears")}
         self._containers.append(vars(cache).values())
         if not self._has_items:
             return
-        self._containers += dict.keys(cache.entries), dict.values(cache.entries)
         for key, result in cache.entries.items():
             if identity(type(result)) not in PLAIN:
-                n_before = len(self.values)
                 self._add(f"{name}[{key!r}]", result)
-                new_names = islice(reversed(self.values), len(self.values) - n_before)
-                self.results |= dict.fromkeys(new_names, (name, key))
 
     def _add_namespace(self, namespace: dict[str, Any]) -> str:
         """Add a dict of globals, and return the prefix for their names."""
@@ -231,6 +220,7 @@ class Parts:
         namespace = function.__globals__
         variables = variables_of(function)
         prefix = self._add_namespace(namespace)
+        n_changeable = len(self.changeable)
         self._containers.append(vars(function).values())
         if function.__kwdefaults__:
             self._containers.append(function.__kwdefaults__.values())
@@ -239,14 +229,17 @@ class Parts:
         cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
         for key, value in variables.bound.items():
             bound_name = self._add(f"{name}({key})", value)
-            self._add_setter(bound_name, partial(bind, function, key))
+            self._note_if_changeable(bound_name)
             if key in cells:
                 self.cells[bound_name] = cells[key]
         for key, value in sorted(vars(function).items()):
             if key == "__wrapped__":
                 self._add_cache(name, value)
             elif not key.startswith("__") and not issubclass(type(value), _NO_VARIABLES):
-                self._add_setter(self._add(f"{name}.{key}", value), partial(setattr, function, key))
+                self._note_if_changeable(self._add(f"{name}.{key}", value))
+        # ``functools.wraps`` gives a wrapper the module of the user's function, but not its globals.
+        if package_of(prefix) != package_of(str(function.__module__)):
+            self.of_libraries.update(islice(self.changeable, n_changeable, None))
         nested = list(nested_code(function.__code__))
         totals = Counter(bytecode.co_name for bytecode in nested)
         # The name includes how many nested functions have the same ``co_name``. So if an edit adds a lambda, the names
@@ -263,7 +256,7 @@ class CodeVariables(Parts):
         super().__init__(classes, has_items=False)
         names = [name for name in self.values if "'" not in name]  # A name that occurs again has a prime.
         self.n_names = len(names)
-        self.by_name = {name: self.values[name] for name in names if name in self.setters}
+        self.by_name = {name: self.values[name] for name in names if name in self.changeable}
         self._items = _SeenItems.of(self._searched())
 
     def is_current(self) -> bool:
@@ -279,7 +272,7 @@ class DeepParts(Parts):
 
     def __init__(self, classes: Iterable[Any]) -> None:
         super().__init__(classes)
-        n_outer_variables, n_searched = len(self.setters), 0
+        n_outer_variables, n_searched = len(self.changeable), 0
         while new_names := list(islice(self.values, n_searched, None)):
             n_searched += len(new_names)
             n_known_functions = len(self._functions)
@@ -288,11 +281,11 @@ class DeepParts(Parts):
             for name, function in islice(self._functions, n_known_functions, None):  # The loop appends to it.
                 self._add_function(name, function)
         #: The variables that only those functions use.
-        self.deep_variables = set(islice(self.setters, n_outer_variables, None))
+        self.deep_variables = set(islice(self.changeable, n_outer_variables, None))
 
     def _note_deep_functions(self, name: str) -> None:
         root = self.values[name]
-        is_variable = name in self.setters and "/" not in name  # A name with a slash is a cache's.
+        is_variable = name in self.changeable and not is_of_cache(name)
         if is_variable and not is_plain_table(root, _INNER_VALUES):
             places: Iterable[Place] = places_in(root, _INNER_VALUES)
         else:
@@ -323,10 +316,6 @@ class Exports(DeepParts):
         #: functions, and all beyond the limits above. Their names hold for one snapshot, whose code has their table.
         self.unnamed = {} if slot is None else self._find_unnamed(slot)
         self.values |= self.unnamed
-        self._outside_tables = _SeenItems.of(self._searched())
-        self._inside_tables = _SeenItems.of(self._in_tables)
-        #: A cache of the picklers, which would take a quarter of the time of a small copy to fill again.
-        self.by_name: dict[int, tuple[Any, Any]] = {}
 
     def _find_inner_values(self) -> dict[str, Any]:
         """Return all in the variables whose identity matters, such as the list ``METRICS.times``, by new names.
@@ -334,8 +323,8 @@ class Exports(DeepParts):
         They count as items, so their names end in a bracket.
         """
         found = {}
-        for variable in self.setters:
-            if identity(type(self.values[variable])) in PLAIN or "/" in variable:  # That is a cache's.
+        for variable in self.changeable:
+            if identity(type(self.values[variable])) in PLAIN or is_of_cache(variable):
                 continue
             for value, _, steps in places_in(self.values[variable], _INNER_VALUES):
                 if UNORDERED in steps or _is_constant(value):
@@ -358,7 +347,7 @@ class Exports(DeepParts):
 
     def _find_unnamed(self, slot: int) -> dict[str, Any]:
         named = set(map(identity, chain(self.values.values(), self.cells.values(), self.namespaces.values())))
-        roots = [self.values[variable] for variable in self.setters]
+        roots = [self.values[variable] for variable in self.changeable]
         for namespace in self.namespaces.values():
             if not is_imported(namespace):
                 roots += (value for key, value in namespace.items() if not key.startswith("__"))
@@ -380,19 +369,6 @@ class Exports(DeepParts):
                 self.values[name] = value
                 if type(value) is FunctionType and goes_by_value(value):  # Its frames must find its globals again.
                     self._add_namespace(value.__globals__)
-
-    def is_current(self, *, in_tables: bool = True) -> bool:
-        """Return whether a new search would find the same.
-
-        Without ``in_tables``, large tables and inner values are not looked at.
-        """
-        if not self._outside_tables.are_still_in(self._searched()):
-            return False
-        if not in_tables:
-            return True
-        inner = self._find_inner_values()
-        is_same = inner.keys() == self._inner.keys() and all(inner[name] is self._inner[name] for name in inner)
-        return is_same and self._inside_tables.are_still_in(self._in_tables)
 
     @cached_property
     def references(self) -> dict[int, tuple[bytes, tuple[Any, ...]]]:
@@ -454,6 +430,21 @@ def _position(value: Any) -> list[Any] | None:
 def is_state(value: Any) -> bool:
     """Return whether a value belongs to one replicated object, so that no variable of the code may hold it."""
     return issubclass(type(value), Primitive) or coroutines.is_task_or_pending_future(value)
+
+
+def is_of_cache(name: str) -> bool:
+    """Return whether a part is the results of a cache of ``functools``, or one of them."""
+    return "/" in name
+
+
+def is_code(value: Any) -> bool:
+    """Return whether a part is a function, perhaps with a cache, or a module."""
+    return type(value) in (FunctionType, CommandCache, ModuleType)
+
+
+def last_name(name: str) -> str:
+    """Return a variable's name without its module and class, such as "last" for "shop:Tickets.last"."""
+    return name.rstrip("'").partition(":")[2].rpartition(".")[2]
 
 
 def describe_variable(name: str) -> str:

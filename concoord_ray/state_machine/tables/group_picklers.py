@@ -9,7 +9,7 @@ from __future__ import annotations
 import copyreg
 import marshal
 import pickle
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
@@ -34,7 +34,7 @@ from concoord_ray.runtime.context import CallContext, Effects, Primitive, entere
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import deep_stack
-from concoord_ray.state_machine.tables.code_parts import Exports, describe_variable, is_state
+from concoord_ray.state_machine.tables.code_parts import Exports, describe_variable, is_code, is_of_cache, is_state
 from concoord_ray.state_machine.tables.groups import Group, Record
 from concoord_ray.state_machine.tables.user_code import Code, state_in_code
 
@@ -68,8 +68,23 @@ class CodeReferences:
                 self.bytecode_names.update((identity(bytecode), name) for name, bytecode in exports.bytecode.items())
                 # Most groups have one code, whose dict may be large, and need not be copied.
                 references = references | exports.references if references else exports.references
-            self._by_codes[codes] = references
+            self._by_codes[codes] = references | self._own_globals(codes) if len(codes) > 1 else references
         return self._by_codes[codes]
+
+    def _own_globals(self, codes: tuple[Code, ...]) -> _Exports:
+        """Return a reference to each dict of globals by way of the code that has most of its functions.
+
+        Release 2 reaches the globals of release 1 through a dataclass that both have. An upgrade must still know that a
+        frame with those globals belongs to release 1.
+        """
+        references: _Exports = {}
+        most: Counter[int] = Counter()
+        for exports in map(self._exports_of, codes):
+            for address, count in Counter(identity(function.__globals__) for function in exports.functions).items():
+                if count > most[address]:
+                    most[address] = count
+                    references[address] = exports.references[address]
+        return references
 
     def without_parts(self, codes: tuple[Code, ...]) -> _Exports:
         """Return only the references to classes and globals, for a pickle that has to contain the parts themselves."""
@@ -77,6 +92,19 @@ class CodeReferences:
         for address, (code_id, reference) in self.of(codes).items():
             kind, *_ = reference
             if kind not in _COPIED:
+                references[address] = code_id, reference
+        return references
+
+    def without_functions(self, code: Code) -> _Exports:
+        """Return ``without_parts``, and the references to variables, for the copy of a function or of cached results.
+
+        Such a copy must go on sharing a sentinel or a list with the data.
+        """
+        values = self._exports_of(code).values
+        references = self.without_parts((code,))
+        for address, (code_id, reference) in self.of((code,)).items():
+            kind, name, *_ = reference
+            if kind == "part" and not is_code(values[name]) and not is_of_cache(name):
                 references[address] = code_id, reference
         return references
 
