@@ -78,6 +78,11 @@ def durable_map(
 
     Raises ItemsFailed when all items have ended and some have failed; ObjectExists if another kind of object has the
     name; and NoSuchObject if the object is deleted meanwhile. It is safe to repeat after any error.
+
+    ```python
+    lengths = concoord.durable_map(len, ["tea", "coffee"], name="lengths")
+    print(lengths)  # {'tea': 3, 'coffee': 6}
+    ```
     """
     _check_numbers(max_in_flight, retries, timeout, chunksize)
     item_classes: dict[str, type] = {}
