@@ -30,8 +30,8 @@ _UNKNOWN = "VALUE  # Write the value here."
 def constructed_attributes(cls: type) -> dict[str, str]:
     """Return the attributes that each new instance has, in the order of assignment, each with the text of its value.
 
-    Assignments in a base's ``__init__``, and in methods that the constructor always calls, count too. An attribute that
-    any method deletes does not, since an instance may lack that.
+    Assignments in a base's ``__init__``, and in methods and setters that the constructor always calls, count too. An
+    attribute that any method deletes does not, since an instance may lack that.
     """
     functions = [function for base in cls.__mro__ for member in vars(base).values() for function in _plain(member)]
     steps = (step for each in functions for code in nested_code(each.__code__) for step in dis.get_instructions(code))
@@ -48,8 +48,12 @@ def _plain(member: Any) -> list[FunctionType]:
 def _assigned_by(cls: type, bases: tuple[type, ...], method: str, seen: set[Any]) -> Iterator[tuple[str, str]]:
     """Yield the attributes that a method always assigns, with their values. It is looked up in ``bases``."""
     owner, member = find_definition(bases, method)
+    if isinstance(member, property):
+        member = member.fset
     if owner is None or not _plain(member) or member in seen:
         return
+    # The other methods get their arguments from this one, so their defaults say nothing.
+    uses_defaults = not seen
     seen.add(member)
     function = _plain(member)[0]
     code = function.__code__
@@ -60,13 +64,14 @@ def _assigned_by(cls: type, bases: tuple[type, ...], method: str, seen: set[Any]
         if not flow.always_runs_one_of(offsets):
             continue
         kind, attribute = name
-        if kind == "assigns":
-            yield attribute, _text_of_value(owner, function, attribute)
-        elif kind == "calls":
+        is_property = isinstance(find_definition(cls.__mro__, attribute)[1], property)
+        if kind == "assigns" and not is_property:
+            yield attribute, _text_of_value(owner, function, attribute, uses_defaults=uses_defaults)
+        elif kind == ("assigns" if is_property else "calls"):
             yield from _assigned_by(cls, cls.__mro__, attribute, seen)
         elif kind == "super":
             yield from _assigned_by(cls, cls.__mro__[cls.__mro__.index(owner) + 1 :], "__init__", seen)
-        else:
+        elif kind == "base":
             named = tuple(base for base in cls.__mro__ if base.__name__ == attribute)
             yield from _assigned_by(cls, named[0].__mro__ if named else (), "__init__", seen)
 
@@ -123,7 +128,7 @@ def _meaning_of(before: dis.Instruction, step: dis.Instruction, function: Functi
     return ("calls", step.argval) if is_called else None
 
 
-def _text_of_value(owner: type, function: FunctionType, attribute: str) -> str:
+def _text_of_value(owner: type, function: FunctionType, attribute: str, *, uses_defaults: bool) -> str:
     """Return the expression that a method assigns to an attribute, as ``def migrate(self)`` would write it."""
     try:
         definition: Any = ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
@@ -134,30 +139,48 @@ def _text_of_value(owner: type, function: FunctionType, attribute: str) -> str:
         name = "" if factory is dataclasses.MISSING else getattr(factory, "__name__", "")
         return f"{name}()" if name.isidentifier() else _UNKNOWN
     values = [
-        node.value
+        value
         for node in ast.walk(definition)
         if isinstance(node, (ast.Assign, ast.AnnAssign)) and node.value is not None
-        for target in (node.targets if isinstance(node, ast.Assign) else [node.target])
+        for targets in (node.targets if isinstance(node, ast.Assign) else [node.target])
+        for target, value in _unpacked(targets, node.value)
         if isinstance(target, ast.Attribute) and mangled(target.attr, owner.__name__) == attribute
     ]
     if len(values) != 1:
         return _UNKNOWN
-    rewriter = _ForMigrate(definition, function, owner)
+    rewriter = _ForMigrate(definition, function, owner, uses_defaults=uses_defaults)
     text = ast.unparse(rewriter.visit(values[0]))
     return f"{text}  # Write a value in place of {', '.join(rewriter.unknown)}." if rewriter.unknown else text
 
 
-class _ForMigrate(ast.NodeTransformer):
-    """Rewrites an expression of a method for a function outside of the class. Parameters become their defaults."""
+def _unpacked(target: ast.expr, value: ast.expr) -> list[tuple[ast.expr, ast.expr]]:
+    """Return the targets of an assignment with their values, of which ``a, b = 1, 2`` has two."""
+    if isinstance(target, ast.Tuple) and isinstance(value, ast.Tuple) and len(target.elts) == len(value.elts):
+        return list(zip(target.elts, value.elts, strict=True))
+    return [(target, value)]
 
-    def __init__(self, definition: ast.FunctionDef, function: FunctionType, owner: type) -> None:
+
+class _ForMigrate(ast.NodeTransformer):
+    """Rewrites an expression of a method for a function outside of the class."""
+
+    def __init__(
+        self, definition: ast.FunctionDef, function: FunctionType, owner: type, *, uses_defaults: bool
+    ) -> None:
+        """With ``uses_defaults``, a parameter becomes its default, unless the method binds that name again."""
         parameters = definition.args
         positional = [*parameters.posonlyargs, *parameters.args]
         pairs = [
             *zip(reversed(positional), reversed(parameters.defaults), strict=False),
             *zip(parameters.kwonlyargs, parameters.kw_defaults, strict=True),
         ]
-        self._instead = {parameter.arg: default for parameter, default in pairs if default is not None}
+        nodes = [node for statement in definition.body for node in ast.walk(statement)]
+        bound = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+        bound |= {node.arg for node in nodes if isinstance(node, ast.arg)}
+        self._instead = {
+            parameter.arg: default
+            for parameter, default in pairs
+            if uses_defaults and default is not None and parameter.arg not in bound
+        }
         self._instead[function.__code__.co_varnames[0]] = ast.Name("self")
         self._locals = {*function.__code__.co_varnames, *function.__code__.co_cellvars}
         for loop in ast.walk(definition):

@@ -74,3 +74,38 @@ def test_the_fields_of_a_dataclass_count_though_its_constructor_has_no_source() 
             self.total = 0
 
     assert constructed_attributes(Till) == {"notes": "list()", "total": "0"}
+
+
+def test_a_default_is_not_offered_in_place_of_another_value() -> None:
+    class Audited:
+        def __init__(self, keep: int = 10) -> None:
+            self.keep = keep
+
+    class Till(Audited):
+        def __init__(self, rates: Any = None) -> None:
+            super().__init__(keep=1000)
+            if rates is None:
+                rates = {}
+            self.rates, self.total = rates, 0
+
+    assert constructed_attributes(Till) == {
+        "keep": "keep  # Write a value in place of keep.",
+        "rates": "rates  # Write a value in place of rates.",
+        "total": "0",
+    }
+
+
+def test_what_the_setter_of_a_property_assigns_counts() -> None:
+    class Till:
+        def __init__(self) -> None:
+            self.limit = 5
+
+        @property
+        def limit(self) -> int:
+            return self._limit
+
+        @limit.setter
+        def limit(self, euros: int) -> None:
+            self._limit = euros
+
+    assert constructed_attributes(Till) == {"_limit": "euros  # Write a value in place of euros."}
