@@ -157,13 +157,15 @@ def _compute_versions(root: Any) -> None:
 def fields_of(cls: Any) -> tuple[str, ...]:
     """Return the names of the attributes that make up a value of a class.
 
-    These are the fields of a named tuple, the names in ``__slots__``, or the attributes that the class's own ``__eq__``
-    is likely to compare. A class without ``__slots__`` that compares by identity has no fields.
+    These are the fields of a named tuple or a model, the names in ``__slots__``, or the attributes that the class's own
+    ``__eq__`` is likely to compare. A class without ``__slots__`` that compares by identity has no fields.
     """
     if not issubclass(type(cls), type) or issubclass(cls, enum.Enum):
         return ()
     if issubclass(cls, tuple):
         return tuple(getattr(cls, "_fields", ()))
+    if is_model(cls):
+        return tuple(cls.model_fields)
     members: dict[str, Any] = {}
     for base in reversed(cls.__mro__):
         members.update(without_additions(vars(base)))
@@ -176,6 +178,11 @@ def fields_of(cls: Any) -> tuple[str, ...]:
     if compares_by_value and not slots:
         return _attributes_assigned_by(members["__init__"])
     return slots
+
+
+def is_model(cls: type) -> bool:
+    """Return whether a class is a model of pydantic 2. Its fields are in its ``__dict__``, though it has slots."""
+    return any("__pydantic_fields_set__" in vars(base) for base in cls.__mro__)
 
 
 def _slots_among(members: dict[str, Any]) -> tuple[str, ...]:

@@ -10,14 +10,14 @@ import dataclasses
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from concoord_ray.pickling.code_versions import fields_of, sent_version
+from concoord_ray.pickling.code_versions import fields_of, is_model, sent_version
 
 _known: WeakKeyDictionary[type, tuple[str, ...]] = WeakKeyDictionary()
 
 
 def has_fixed_layout(cls: type) -> bool:
     """Return whether instances of a class store their fields in a tuple or ``__slots__``, not in a ``__dict__``."""
-    return issubclass(cls, tuple) or any(vars(base).get("__slots__") for base in cls.__mro__)
+    return issubclass(cls, tuple) or (any(vars(base).get("__slots__") for base in cls.__mro__) and not is_model(cls))
 
 
 def known_fields(cls: type) -> tuple[str, ...]:
@@ -86,19 +86,38 @@ def defaults_of(cls: Any) -> dict[str, Any]:
         return dict(getattr(cls, "_field_defaults", {}))
     defaults = {}
     for name in known_fields(cls):
-        field = getattr(cls, "__dataclass_fields__", {}).get(name)
-        default = getattr(cls, name, dataclasses.MISSING) if field is None else field.default
-        if field is not None and field.default_factory in (list, dict, set, tuple, frozenset):
-            defaults[name] = field.default_factory()
+        default, factory = _declared_default(cls, name)
+        if factory in (list, dict, set, tuple, frozenset):
+            defaults[name] = factory()
         # The class attribute for a slot is its descriptor, and no default.
         elif type(default) is not type(dataclasses.MISSING) and not hasattr(type(default), "__set__"):
             defaults[name] = default
     return defaults
 
 
+def _declared_default(cls: Any, name: str) -> tuple[Any, Any]:
+    """Return the default of a field, or ``MISSING``; and its factory, if it has one."""
+    if is_model(cls):
+        field = cls.model_fields[name]
+        has_constant = not field.is_required() and field.default_factory is None
+        return field.get_default() if has_constant else dataclasses.MISSING, field.default_factory
+    if field := getattr(cls, "__dataclass_fields__", {}).get(name):
+        return field.default, field.default_factory
+    if field := getattr(getattr(cls, "__attrs_attrs__", None), name, None):
+        # These are the classes of ``attrs.NOTHING`` and ``attrs.Factory``.
+        has_constant = type(field.default).__module__ != "attr._make"
+        return field.default if has_constant else dataclasses.MISSING, getattr(field.default, "factory", None)
+    return getattr(cls, name, dataclasses.MISSING), None
+
+
+def declares_fields(cls: type) -> bool:
+    """Return whether a class is a dataclass, a class of attrs, or a model of pydantic."""
+    return hasattr(cls, "__dataclass_fields__") or hasattr(cls, "__attrs_attrs__") or is_model(cls)
+
+
 def with_defaults(value: Any) -> Any:
-    """Give an instance of a dataclass the default of each field that the instance lacks, and return the instance."""
-    if hasattr(type(value), "__dataclass_fields__"):
+    """Give an instance the default of each declared field that it lacks, and return the instance."""
+    if declares_fields(type(value)):
         for name, default in defaults_of(type(value)).items():
             if not hasattr(value, name):
                 object.__setattr__(value, name, default)

@@ -365,3 +365,34 @@ def test_what_libraries_change_by_themselves_refuses_nothing(release: Release, c
     concoord_local.restart()
     shop.work()
     assert concoord.upgrade(shop, release(source, "* 1", "* 10").Shop).work() == 20
+
+
+@pytest.mark.parametrize(
+    ("head", "factory"),
+    [
+        ("class Item(pydantic.BaseModel)", "pydantic.Field(default_factory=list)"),
+        ("class Item(pydantic.BaseModel)", "[]"),
+        ("@attrs.define\nclass Item", "attrs.Factory(list)"),
+        ("@attrs.define(slots=False)\nclass Item", "attrs.Factory(list)"),
+    ],
+)
+def test_stored_models_and_those_of_old_workers_get_new_fields(release: Release, head: str, factory: str) -> None:
+    source = textwrap.dedent("""
+        import attrs, pydantic, concoord_ray as concoord
+        HEAD:
+            sku: str
+        @concoord.replicated
+        class Cart:
+            def __init__(self): self.items = [Item(sku="tea")]
+            def add(self, item): self.items.append(item)
+            def show(self): return self.items
+            def tag(self): return [(item.tags.append(item.sku), item.count, item.tags)[1:] for item in self.items]
+    """).replace("HEAD", head)
+    cart = release(source).Cart.remote()
+    new = release(source, "sku: str", f"sku: str\n    count: int = 1\n    tags: list = {factory}")
+    assert cart.show() == [new.Item(sku="tea")]
+    concoord.upgrade(cart, new.Cart)
+    old = release(source)
+    cart.add(old.Item(sku="jam"))
+    assert cart.show() == [old.Item(sku="tea"), old.Item(sku="jam")]
+    assert cart.tag() == [(1, ["tea"]), (1, ["jam"])]
