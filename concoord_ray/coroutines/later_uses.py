@@ -65,7 +65,9 @@ def _uses_in(nodes: list[ast.AST], class_name: str) -> Iterator[LaterUse]:
             if call.func.id == "hasattr":
                 optional.update(str(name.value) for name in call.args if isinstance(name, ast.Constant))
     for node in attributes:
-        if isinstance(node.value, ast.Name) and node.attr not in optional:
+        if isinstance(node.value, ast.Call) and ast.unparse(node.value) == "super()":
+            yield LaterUse("super", mangled(node.attr, class_name), None)
+        elif isinstance(node.value, ast.Name) and node.attr not in optional:
             arguments = _arguments_of(calls[node]) if node in calls else None
             yield LaterUse(node.value.id, mangled(node.attr, class_name), arguments)
 

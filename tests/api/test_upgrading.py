@@ -170,6 +170,7 @@ def test_an_older_call_keeps_the_helpers_of_another_module(release: Release, con
         (("_ship", "_send"), "self._ship is gone"),
         (("parcel, state)", "parcel, state, day)"), "self._ship does not take its arguments"),
         (("def _ship", "async def _ship", "self._ship", "await self._ship"), "self._ship has become async"),
+        (("def _ship(self, parcel, state)", "@property\n    def _ship(self)"), "self._ship has become a property"),
         (("SHIPPED", "SENT"), "State.SHIPPED is gone"),
         (
             ("item: str", "item: str\n    grams: int", "Parcel(item)", "Parcel(item, 1)"),
@@ -396,3 +397,54 @@ def test_stored_models_and_those_of_old_workers_get_new_fields(release: Release,
     cart.add(old.Item(sku="jam"))
     assert cart.show() == [old.Item(sku="tea"), old.Item(sku="jam")]
     assert cart.tag() == [(1, ["tea"]), (1, ["jam"])]
+
+
+def test_a_changed_class_attribute_may_stay_as_the_default_of_the_one_in_self(release: Release) -> None:
+    tickets = release(TICKETS).Tickets.remote()
+    tickets.next()
+    new = release(TICKETS, "Tickets.last", "self.last").Tickets
+    with pytest.raises(concoord.UpgradeRefused):
+        concoord.upgrade(tickets, new)
+    assert concoord.upgrade(tickets, new, lambda self: setattr(self, "last", 1)).next() == 2
+
+
+def test_the_flags_of_a_decimal_context_refuse_nothing(release: Release) -> None:
+    source = SHOP + "        def third(self): return str(MONEY.divide(1, 3))\n    import decimal\n"
+    source += "    MONEY = decimal.Context(prec=2)"
+    shop = release(source).Shop.remote()
+    assert shop.third() == "0.33"
+    assert concoord.upgrade(shop, release(source, "prec=2", "prec=3").Shop).third() == "0.333"
+
+
+DOOR = """
+    import asyncio, concoord_ray as concoord
+    class Logged:
+        def note(self): pass
+    @concoord.replicated
+    class Door(Logged):
+        @property
+        def is_open(self): return False
+        def _close(self): pass
+        async def enter(self):
+            asyncio.get_running_loop().call_later(5, self._close)
+            while not self.is_open:
+                await asyncio.sleep(1)
+            super().note()
+"""
+
+
+@pytest.mark.parametrize(
+    ("edits", "reason"),
+    [
+        (("@property", "", "self.is_open", "self.is_open()"), "self.is_open has become a method.*its caller cancel"),
+        (("note", "record"), r"super\(\)\.note is gone"),
+        (("_close", "_shut"), "A pending timer .* '_close' is gone"),
+    ],
+)
+def test_properties_bases_and_the_timers_of_asyncio_are_checked_too(
+    release: Release, edits: tuple[str, ...], reason: str
+) -> None:
+    door = release(DOOR).Door.remote()
+    door.enter.remote()
+    with pytest.raises(concoord.UpgradeRefused, match=reason):
+        concoord.upgrade(door, release(DOOR, *edits).Door)

@@ -225,12 +225,13 @@ def _migrate(copy: _Migrating, command: Upgrade, library: Library, checks: Check
         return
     for record in copy.records:
         if not record.info.is_family:
-            checks.check_attributes(loaded.instances[record.info.object_id])
+            instance = loaded.instances[record.info.object_id]
+            checks.check_attributes(instance, upgraded[identity(instance)])
     for task in going_on:
         mark(task.owner.object_id, "migrate")
         checks.check_task(task, upgraded)
     deleted = [loaded.instances.get(object_id) for object_id in group.deleted]
-    checks.check_timers((*loaded.targets, *copy.alarms), deleted)
+    checks.check_timers((*loaded.targets, *copy.alarms), deleted, upgraded)
 
 
 def _class_of(code: Code, library: Library) -> type | None:

@@ -6,6 +6,7 @@ the same reasons, so each text is listed once.
 
 from __future__ import annotations
 
+import decimal
 import inspect
 from abc import ABCMeta
 from collections.abc import Iterable, Iterator, Mapping
@@ -52,6 +53,8 @@ class Checks:
         self._constructed = constructed
         #: The attributes among those that some object lacks.
         self._missing: set[str] = set()
+        #: The attributes that ``migrate`` has added to some object.
+        self._added: set[str] = set()
         self._reasons: dict[str, None] = {}
 
     def reasons(self, *, has_migrate: bool) -> list[str]:
@@ -60,33 +63,40 @@ class Checks:
         first = [_explain_missing(missing, has_migrate=has_migrate)] if missing else []
         return [*first, *self._reasons]
 
-    def check_attributes(self, instance: Any) -> None:
+    def check_attributes(self, instance: Any, before: Before) -> None:
         """Note the attributes that the new constructor would have given to an object, and that it lacks."""
         self._missing.update(name for name in self._constructed if not _has(instance, name))
+        self._added |= own_attributes(instance) - before.attributes
 
     def check_task(self, task: Any, upgraded: Mapping[int, Before]) -> None:
         """Note what a suspended task will miss. ``upgraded`` has the upgraded objects by their identities."""
         for frame in coroutines.all_frames(task):
             for obstacle in _obstacles_of_frame(frame, upgraded):
                 kind = "call" if isinstance(task, coroutines.CallTask) else "task"
+                # ``migrate`` finds a task in an attribute, but has no way to find the calls.
+                who = "its caller" if kind == "call" else "migrate"
                 self._add(
                     f"A {kind} of {task.method} is suspended in {task.place}, and will finish with the code that it "
-                    f"began with. But {obstacle}. Keep what it needs until it has ended, or let migrate cancel it."
+                    f"began with. But {obstacle}. Keep what it needs until it has ended, or let {who} cancel it."
                 )
 
-    def check_timers(self, targets: Iterable[Any], deleted: Iterable[Any]) -> None:
+    def check_timers(self, targets: Iterable[Any], deleted: Iterable[Any], upgraded: Mapping[int, Before]) -> None:
         """Note the pending timers among ``targets`` whose callbacks could not be called.
 
         A callback that is a method of one of the ``deleted`` instances is not checked, because it is never called.
         """
         never_called = {identity(instance) for instance in deleted if instance is not None}
-        timers = (target.primitive for target in targets if isinstance(target, Alarm))
+        timers = (
+            target.primitive for target in targets if isinstance(target, Alarm) and target.deadline_ns is not None
+        )
         for timer in timers:
-            if type(timer) is not Timer or not timer.is_pending:
-                continue
-            if identity(getattr(timer._callback, "__self__", None)) in never_called:
-                continue
-            if obstacle := _obstacle_of_timer(timer):
+            if type(timer) is Timer:
+                callback, args = timer._callback, timer._args
+                is_due = identity(getattr(callback, "__self__", None)) not in never_called
+            else:  # Most others are of ``loop.call_later``, and asyncio's own.
+                callback, args = getattr(timer, "function", None), getattr(timer, "args", ())
+                is_due = identity(getattr(callback, "__self__", None)) in upgraded
+            if is_due and (obstacle := _obstacle_of_timer(callback, args)):
                 self._add(
                     f"A pending timer could not be called after this upgrade: {obstacle}. Keep the method until its "
                     f"timers have run, or let migrate cancel the timer and start another."
@@ -109,7 +119,11 @@ class Checks:
             namesakes = _namesakes(name, own_names)
             if not namesakes:  # The variable was removed on purpose.
                 continue
+            if last_name(name) in self._added and all(_is_default(new.cls, other) for other in namesakes):
+                continue
             value = old.old_value(name)
+            if type(value) is decimal.Context:  # Each rounding sets one of its flags.
+                continue
             now = ""
             if value is not NO_PART:
                 if all(whole_digest(new_parts.values[other]) == whole_digest(value) for other in namesakes):
@@ -118,7 +132,8 @@ class Checks:
                 now = f" It is now {StateRepr().line(value)}."
             self._add(
                 f"A method has changed {describe_variable(name)}, which would start anew as the new source has it."
-                f"{now} Keep that value in an attribute of self instead, and let migrate set it."
+                f"{now} Keep that value in an attribute of self instead, let migrate set it, and remove or rename the "
+                f"variable."
             )
         return preserved
 
@@ -130,6 +145,11 @@ def _namesakes(variable: str, names: list[str]) -> list[str]:
     """Return the names that a variable has in the new code, where its class or its module may have another."""
     exact = [name for name in names if name.rstrip("'") == variable.rstrip("'")]
     return exact or [name for name in names if last_name(name) == last_name(variable)]
+
+
+def _is_default(cls: type, variable: str) -> bool:
+    """Return whether a variable is an attribute of a class or of its bases, which an instance's own one hides."""
+    return any(variable == f"{base.__module__}:{base.__qualname__}.{last_name(variable)}" for base in cls.__mro__)
 
 
 def _explain_missing(missing: Mapping[str, str], *, has_migrate: bool) -> str:
@@ -168,11 +188,10 @@ def _obstacles_of_frame(frame: coroutines.Frame, upgraded: Mapping[int, Before])
         yield f"self.{name} is gone"
     if definition.is_installed or definition.source is None:
         return
-    is_renamed = "self" in variables and not isinstance(variables["self"], variables.get("__class__", object))
     is_older = OLDER in definition.namespace
     for use in coroutines.uses_after(definition.source, frame.site.line if frame.position else None):
-        if use.variable == "super" and is_renamed:
-            yield "super() needs the class under its old name"
+        if use.variable == "super" and "self" in variables and "__class__" in variables:
+            yield from _obstacles_of_super(variables["__class__"], variables["self"], use.attribute)
         value = variables.get(use.variable) if use.variable in frame.cells else definition.namespace.get(use.variable)
         if identity(value) in upgraded and use.attribute:
             obstacle = _obstacle_in_object(value, upgraded[identity(value)], use)
@@ -184,6 +203,14 @@ def _obstacles_of_frame(frame: coroutines.Frame, upgraded: Mapping[int, Before])
             yield f"{'.'.join(filter(None, (use.variable, use.attribute)))} {obstacle}"
 
 
+def _obstacles_of_super(cls: type, instance: Any, attribute: str) -> Iterator[str]:
+    bases = type(instance).__mro__
+    if cls not in bases:
+        yield "super() needs the class under its old name"
+    elif attribute and find_definition(bases[bases.index(cls) + 1 :], attribute)[0] is None:
+        yield f"super().{attribute} is gone"
+
+
 def _obstacle_in_object(instance: Any, before: Before, use: coroutines.LaterUse) -> str:
     old_class, old = find_definition(getattr(before.cls, "__mro__", ()), use.attribute)
     if not _has(instance, use.attribute):
@@ -191,6 +218,10 @@ def _obstacle_in_object(instance: Any, before: Before, use: coroutines.LaterUse)
         has_had_it = use.attribute in before.attributes or (old_class and type(old) is not MemberDescriptorType)
         return "is gone" if has_had_it else ""
     new = inspect.getattr_static(instance, use.attribute, None)
+    if type(old) is property and type(new) is FunctionType:  # ``if self.is_ready`` would always hold.
+        return "has become a method"
+    if type(old) is FunctionType and type(new) is property:
+        return "has become a property"
     if use.arguments is None or type(new) not in _METHODS or type(old) not in _METHODS:
         return ""
     if _is_async(old) != _is_async(new):
@@ -220,12 +251,10 @@ def _obstacle_in_call(function: Any, arguments: coroutines.Arguments) -> str:
 # Timers.
 
 
-def _obstacle_of_timer(timer: Timer) -> str:
+def _obstacle_of_timer(callback: Any, args: tuple[Any, ...]) -> str:
     """Return why a timer's callback cannot be called with its arguments, or "" if it can."""
-    if name := removed_method(timer._callback):
+    if name := removed_method(callback):
         return f"the method {name!r} is gone"
-    callback: Any = timer._callback
-    args = timer._args
     keywords = {}
     if type(callback) is partial:
         args = (*callback.args, *args)
