@@ -448,3 +448,13 @@ def test_properties_bases_and_the_timers_of_asyncio_are_checked_too(
     door.enter.remote()
     with pytest.raises(concoord.UpgradeRefused, match=reason):
         concoord.upgrade(door, release(DOOR, *edits).Door)
+
+
+def test_the_workers_of_a_release_may_pass_its_migrate_function_after_a_rollback(release: Release) -> None:
+    shop = release(SHOP).Shop.remote()
+    second, third = (release(SHOP, "shipped", word).Shop for word in ("sent", "posted"))
+    concoord.upgrade(shop, second, add_event)
+    concoord.upgrade(shop, third)
+    assert concoord.upgrade(shop, third, add_event, dry_run=True).skips_migrate
+    concoord.upgrade(shop, second, force=True)
+    assert concoord.upgrade(shop, second, add_event).show() == ["migrated"]

@@ -84,9 +84,14 @@ def is_needed(record: Record, command: Upgrade) -> bool:
 
 def skips_migration(record: Record, command: Upgrade) -> bool:
     """Return whether an object was upgraded to this class without the command's ``migrate``, which will not run."""
-    if not command.migration_id or record.migrations is None or command.migration_id in record.migrations:
+    if not command.migration_id or record.migrations is None or _migration_of(command) in record.migrations:
         return False
     return command.about.class_id == record.info.about.class_id and not _migrates(record, command)
+
+
+def _migration_of(command: Upgrade) -> bytes:
+    """Return the item of ``Record.migrations`` that says that the command's ``migrate`` has run for its class."""
+    return command.about.class_id + command.migration_id
 
 
 def next_version(record: Record, command: Upgrade) -> int:
@@ -289,13 +294,12 @@ def _migrations_after(record: Record, command: Upgrade) -> tuple[bytes, ...] | N
     # Another Python gives a function another version, and a caller of release 0.6.0 sends none.
     if not _migrates(record, command) or (command.migrate and not command.migration_id):
         return None
-    ran = (command.migration_id,) if command.migrate else ()
-    if command.about.class_id != record.info.about.class_id:
-        return ran
-    if record.migrations is None:
-        # Other versions of stored classes are an upgrade too. A forced repeat says nothing of earlier functions.
-        return None if command.force else ran
-    return tuple(dict.fromkeys((*record.migrations, *ran)))
+    # Other versions of stored classes are an upgrade too. A forced repeat says nothing of earlier functions.
+    if record.migrations is None and command.force and command.about.class_id == record.info.about.class_id:
+        return None
+    # Those of earlier classes stay, since the workers of such a release pass theirs again after a rollback.
+    ran = (_migration_of(command),) if command.migrate else ()
+    return tuple(dict.fromkeys((*(record.migrations or ()), *ran)))
 
 
 class _Migrating(ReadOnlyEffects):
