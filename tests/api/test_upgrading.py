@@ -458,3 +458,17 @@ def test_the_workers_of_a_release_may_pass_its_migrate_function_after_a_rollback
     assert concoord.upgrade(shop, third, add_event, dry_run=True).skips_migrate
     concoord.upgrade(shop, second, force=True)
     assert concoord.upgrade(shop, second, add_event).show() == ["migrated"]
+
+
+@goes_on_with_older_code
+def test_stored_values_follow_their_class_to_another_module(release: Release, concoord_local: LocalEnsemble) -> None:
+    source = SHOP.replace('append("shipped")', "append((parcel, state))").replace(
+        'append("charged")', "append(State.PAID)"
+    )
+    source += "        def is_done(self): return self.events == [State.PAID, (Parcel('tea'), State.SHIPPED)]"
+    shop = release(source).Shop.remote()
+    shop.order.remote("tea")
+    concoord.upgrade(shop, release(source, name="store").Shop)
+    concoord_local.restart()
+    concoord_local.advance(60)
+    assert shop.is_done()

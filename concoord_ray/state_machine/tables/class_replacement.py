@@ -403,6 +403,8 @@ class Rebuild(Reader):
         code = self._library.codes[code_id]
         # The name of a class that was defined in a function is unique only within one code.
         may_be_namesake = name.startswith(LOCAL) and code_id != self._replaced and code.is_runnable
+        if name not in self._names and code_id == self._replaced:
+            self._follow_move(code, name, fields)
         if name in self._names and not may_be_namesake:
             cls = self._names[name]
             _check_fields(name, fields, cls)
@@ -412,6 +414,23 @@ class Rebuild(Reader):
         if not code.is_runnable:
             raise OtherPython(name or code.origin, code.stored.python or (), name)
         return self._use(self._rebound(self._library.load(code).classes[class_id]))
+
+    def _follow_move(self, old: Code, name: str, fields: tuple[str, ...]) -> None:
+        """Give the name of an old class to the new one, if the new code has that in another module.
+
+        The ``__main__.State`` of a script is ``shop.State`` once that file is imported, as ``concoord upgrade`` does. A
+        stored member of the old enum would equal none of the new one.
+        """
+        if not old.is_runnable or name.startswith(LOCAL):
+            return
+        old_names = self._library.load(old).names
+        namesakes = [
+            cls
+            for other, cls in self._codes[0].names.items()
+            if other not in old_names and other.partition(":")[2] == name.partition(":")[2]
+        ]
+        if len(namesakes) == 1 and fields_of(namesakes[0])[: len(fields)] == fields:
+            self._names[name] = namesakes[0]
 
     def _resolve_part(self, code_id: bytes, name: str) -> Any:
         """Return the replacement for a function or variable of the old code that the data refer to.

@@ -414,8 +414,8 @@ class Record:
     #: (version id, "module:Class") of the classes that the object had before, or that upgrades have sent for it.
     past_classes: tuple[tuple[bytes, str], ...] = ()
     timer_failure: TimerFailure | None = None
-    #: For each ``migrate`` function that has run: the id of the class, followed by ``Upgrade.migration_id``. None if the
-    #: object was created with its present class, or if they are unknown.
+    #: For each ``migrate`` function that has run: the id of the class, followed by ``Upgrade.migration_id``. None if
+    #: the object was created with its present class, or if they are unknown.
     migrations: tuple[bytes, ...] | None = None
     suspension: Suspension | None = None
     #: The values that the object's calls have put into caches of ``functools``, by ``CommandCache.version``; and

@@ -5,9 +5,9 @@ The group does not change before the swap, and the swap runs no user code. So an
 before all are migrated and checked.
 
 The upgraded object gets the new class, whatever that class is called. The other replicated objects of the group keep
-their classes. Every other instance in the group gets the new class with the same full name, if there is one. Old code
-that remains in use is changed to refer to the new classes. An opaque value is opened only if it has one of the new
-classes, or if ``migrate`` reads it.
+their classes. Every other instance in the group gets the new class with the same full name, if there is one, or the one
+that has moved to another module. Old code that remains in use is changed to refer to the new classes. An opaque value
+is opened only if it has one of the new classes, or if ``migrate`` reads it.
 """
 
 from __future__ import annotations
