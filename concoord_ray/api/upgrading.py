@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterable, Iterator
 from types import FunctionType
 from typing import Any, Literal, NamedTuple, overload
@@ -23,6 +24,7 @@ from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import (
     ConcoordError,
     ConfigurationError,
+    NotDeterministic,
     OutcomeUnknown,
     Overloaded,
     Quarantined,
@@ -178,10 +180,16 @@ def _check_arguments(cls: Any, classes: tuple[Any, ...], migrate: Any) -> None:
     are_classes = all(isinstance(given, type) for given in (cls, *classes))
     if not are_classes or (migrate is not None and not callable(migrate)):
         raise ConfigurationError("upgrade takes an object, its new class, and perhaps a function of the object.")
+    if inspect.iscoroutinefunction(migrate):  # Its call would only make a coroutine.
+        raise ConfigurationError("migrate cannot be async. For work that waits, let it call asyncio.create_task.")
     if isinstance(migrate, FunctionType):
         pin(migrate.__module__ or "")
         # The check takes only classes, so the function becomes the one method of a class.
-        check_class(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
+        try:
+            check_class(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
+        except NotDeterministic as error:
+            advice = "move it to a method that migrate calls, and decorate the class"
+            raise NotDeterministic(str(error).replace("decorate the class", advice)) from None
 
 
 def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:

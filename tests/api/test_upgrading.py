@@ -472,3 +472,35 @@ def test_stored_values_follow_their_class_to_another_module(release: Release, co
     concoord_local.restart()
     concoord_local.advance(60)
     assert shop.is_done()
+
+
+def test_an_async_migrate_function_is_refused_since_it_would_never_run(release: Release) -> None:
+    async def migrate(self: Any) -> None:
+        self.events.clear()
+
+    with pytest.raises(concoord.ConfigurationError, match="cannot be async"):
+        concoord.upgrade(release(SHOP).Shop.remote(), release(SHOP, "shipped", "sent").Shop, migrate)
+
+
+def test_the_advice_for_a_migrate_function_that_seems_not_deterministic_works(release: Release) -> None:
+    source = SHOP + "        def _prepare(self): pass\n    def migrate(self): self._prepare()\n    import socket"
+    shop = release(source).Shop.remote()
+    line = "self.events or socket.gethostname()"
+    edits = "@concoord.replicated", '@concoord.replicated(determinism="ignore")', "= []", "= [1]"
+    new = release(source, *edits, "self._prepare()", line)
+    with pytest.raises(concoord.NotDeterministic, match="move it to a method that migrate calls"):
+        concoord.upgrade(shop, new.Shop, new.migrate)
+    new = release(source, *edits, "pass", line)
+    assert concoord.upgrade(shop, new.Shop, new.migrate).concoord_info().version == 2
+
+
+def test_a_slot_is_renamed_as_the_error_advises(release: Release) -> None:
+    source = SHOP.replace("class Shop:", "class Shop:\n        __slots__ = ('events',)")
+    source += "    def migrate(self): self.notes = self.events; del self.events"
+    shop = release(source).Shop.remote()
+    renamed = release(source, "events", "notes").Shop
+    with pytest.raises(AttributeError, match="keep an old slot"):
+        concoord.upgrade(shop, renamed)
+    between = release(source, "events", "notes", "'notes',", "'notes', 'events'").Shop
+    concoord.upgrade(shop, between, release(source).migrate)
+    assert concoord.upgrade(shop, renamed).show() == []

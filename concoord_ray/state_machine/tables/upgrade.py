@@ -24,6 +24,7 @@ from typing_extensions import override
 
 from concoord_ray import coroutines
 from concoord_ray.errors import UpgradeRefused
+from concoord_ray.pickling.schema_evolution import has_fixed_layout
 from concoord_ray.pickling.state import named
 from concoord_ray.pickling.trial_pickling import by_identity, check_picklable
 from concoord_ray.protocol.commands import Upgrade
@@ -172,6 +173,14 @@ def _load_copies(
             loaded = rebuild.load_upgraded(batch, codes, migrates=migrates)
         except WouldShare:
             batches += _batches(batch, attrgetter("group"))
+        except AttributeError as error:
+            if not any(map(has_fixed_layout, codes[0].names.values())):
+                raise
+            raise AttributeError(
+                f"{error}. The stored values of a class with slots must fit into these before migrate runs. So keep an "
+                f"old slot until migrate has deleted its value. To add slots to a class, give it another name, and "
+                f"convert its values in migrate."
+            ) from error
         else:
             yield _Migrating(objects.effects, rebuild, loaded, batch, codes[0])
 
