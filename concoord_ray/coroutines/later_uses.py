@@ -64,10 +64,10 @@ def _uses_in(nodes: list[ast.AST], class_name: str) -> Iterator[LaterUse]:
             yield LaterUse(call.func.id, "", _arguments_of(call))
             if call.func.id == "hasattr":
                 optional.update(str(name.value) for name in call.args if isinstance(name, ast.Constant))
-    for node in attributes:
+    for node in (node for node in attributes if node.attr not in optional):
         if isinstance(node.value, ast.Call) and ast.unparse(node.value) == "super()":
             yield LaterUse("super", mangled(node.attr, class_name), None)
-        elif isinstance(node.value, ast.Name) and node.attr not in optional:
+        elif isinstance(node.value, ast.Name):
             arguments = _arguments_of(calls[node]) if node in calls else None
             yield LaterUse(node.value.id, mangled(node.attr, class_name), arguments)
 

@@ -97,9 +97,6 @@ def test_a_default_is_not_offered_in_place_of_another_value() -> None:
 
 def test_what_the_setter_of_a_property_assigns_counts() -> None:
     class Till:
-        def __init__(self) -> None:
-            self.limit = 5
-
         @property
         def limit(self) -> int:
             return self._limit
@@ -107,5 +104,8 @@ def test_what_the_setter_of_a_property_assigns_counts() -> None:
         @limit.setter
         def limit(self, euros: int) -> None:
             self._limit = euros
+
+        def __init__(self) -> None:
+            self.limit = 5
 
     assert constructed_attributes(Till) == {"_limit": "euros  # Write a value in place of euros."}

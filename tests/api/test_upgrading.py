@@ -430,6 +430,7 @@ DOOR = """
             while not self.is_open:
                 await asyncio.sleep(1)
             super().note()
+            if hasattr(super(), "close"): super().close()
 """
 
 
@@ -504,3 +505,9 @@ def test_a_slot_is_renamed_as_the_error_advises(release: Release) -> None:
     between = release(source, "events", "notes", "'notes',", "'notes', 'events'").Shop
     concoord.upgrade(shop, between, release(source).migrate)
     assert concoord.upgrade(shop, renamed).show() == []
+
+
+def test_a_mixin_may_ask_super_for_a_method_that_no_base_has(release: Release) -> None:
+    door = release(DOOR).Door.remote()
+    door.enter.remote()
+    assert concoord.upgrade(door, release(DOOR, "return False", "return True").Door).concoord_info().version == 2

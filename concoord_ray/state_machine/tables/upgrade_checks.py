@@ -89,6 +89,7 @@ class Checks:
         timers = (
             target.primitive for target in targets if isinstance(target, Alarm) and target.deadline_ns is not None
         )
+        callback: Any
         for timer in timers:
             if type(timer) is Timer:
                 callback, args = timer._callback, timer._args
