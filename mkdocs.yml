@@ -36,6 +36,7 @@ nav:
       - docs/objects.md
       - docs/async-methods.md
       - docs/from-ray.md
+      - docs/durable-map.md
       - docs/calling-ray.md
       - docs/locks.md
       - docs/keys.md

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterable, Iterator
 from types import FunctionType
 from typing import Any, Literal, NamedTuple, overload
@@ -17,12 +18,13 @@ from concoord_ray.api.decorator import check_class
 from concoord_ray.api.ensemble import advising_take_over
 from concoord_ray.api.handle import Handle, SpreadHandle
 from concoord_ray.api.lookup import handle_of
-from concoord_ray.api.outgoing_calls import enlist
+from concoord_ray.api.outgoing_calls import moving_calls
 from concoord_ray.client.call_sites import own_site
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import (
     ConcoordError,
     ConfigurationError,
+    NotDeterministic,
     OutcomeUnknown,
     Overloaded,
     Quarantined,
@@ -100,6 +102,9 @@ def upgrade(
     Values in the object's state are upgraded too, if their class is used by ``cls``, is listed in ``classes``, or is in
     the same package as ``cls`` and has been imported by this process.
 
+    The Ray tasks that the object calls from now on run in this job, with its modules and variables, even if the class
+    is unchanged. That needs ``force=True`` if this job has an earlier ``runtime_env`` of the object's, or lacks files.
+
     Safe to repeat: if the object has this version already, ``migrate`` does not run again; EditedClassWarning says so
     if the object got this version without that function. If the object had this version earlier and has been upgraded
     since, it keeps the later version, with the same warning. That happens when a worker with old code restarts.
@@ -114,13 +119,12 @@ def upgrade(
     command = replace(command, force=force, skips_checks=not check, is_trial=dry_run)
     if dry_run:
         return _try_shards(handle, command)
-    if isinstance(handle, SpreadHandle):
-        _upgrade_shards(handle, command)
-    else:
-        _upgrade_one(handle, command)
-    if may_call_ray:
-        for shard in _shards_of(handle):
-            enlist(shard.concoord_connection(), shard.concoord_info().object_id)
+    with moving_calls(list(_shards_of(handle)), may_call_ray=may_call_ray, force=force) as claim:
+        command = replace(command, claim=claim)
+        if isinstance(handle, SpreadHandle):
+            _upgrade_shards(handle, command)
+        else:
+            _upgrade_one(handle, command)
     return handle
 
 
@@ -178,10 +182,16 @@ def _check_arguments(cls: Any, classes: tuple[Any, ...], migrate: Any) -> None:
     are_classes = all(isinstance(given, type) for given in (cls, *classes))
     if not are_classes or (migrate is not None and not callable(migrate)):
         raise ConfigurationError("upgrade takes an object, its new class, and perhaps a function of the object.")
+    if inspect.iscoroutinefunction(migrate):  # Its call would only make a coroutine.
+        raise ConfigurationError("migrate cannot be async. For work that waits, let it call asyncio.create_task.")
     if isinstance(migrate, FunctionType):
         pin(migrate.__module__ or "")
         # The check takes only classes, so the function becomes the one method of a class.
-        check_class(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
+        try:
+            check_class(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
+        except NotDeterministic as error:
+            advice = "move it to a method that migrate calls, and decorate the class"
+            raise NotDeterministic(str(error).replace("decorate the class", advice)) from None
 
 
 def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:

@@ -6,22 +6,30 @@ import functools
 import inspect
 import logging
 import os
+import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, NamedTuple, Protocol
 
+import msgspec
 import ray
 
 from concoord_ray.client import calls
 from concoord_ray.client_on_ray.stored_refs import as_error_of_ray
+from concoord_ray.dispatcher.created_actors import ActorBackend, CreatedActors, died, limit_restarts
 from concoord_ray.dispatcher.ledger import Ledger
 from concoord_ray.dispatcher.results import encode_outcome
 from concoord_ray.dispatcher.shelf import Shelf
+from concoord_ray.dispatcher.suspects import CrashCounts, is_suspect
+from concoord_ray.pickling.actor_handles import dead_actor
 from concoord_ray.pickling.caller_classes import CalleesTypes
 from concoord_ray.pickling.code_versions import code_used_by
 from concoord_ray.pickling.ray_refs import ref_for_caller, refs_among
 from concoord_ray.pickling.references import Reference
 from concoord_ray.protocol.outgoing import (
+    ACTOR_ARGUMENT,
+    CREATED,
+    KILL,
     LARGE_RESULT_BYTES,
     CallSpec,
     Order,
@@ -31,7 +39,6 @@ from concoord_ray.protocol.outgoing import (
     SentRef,
     key_of_result,
 )
-from concoord_ray.ray_private.actor_handles import handle_of
 from concoord_ray.ray_private.remote_functions import parts_of, retries_of
 
 logger = logging.getLogger(__name__)
@@ -42,20 +49,24 @@ TASK_RETRIES = 3
 _CACHED = 4096
 #: So many of an object's calls are taken to have begun, when all are cancelled.
 _OLDEST = 1000
+#: How long the dispatcher waits for a suspect's result alone. If unpickling it hangs, the process ends before that.
+_ALONE_S = 90.0
 _LOST = "the process that had submitted this call for a replicated object was lost, or its cluster"
 
 
-class Backend(Protocol):
+class Backend(ActorBackend, Protocol):
     """The part of Ray that a local ensemble replaces."""
+
+    crashes: CrashCounts
 
     def load_task(self, code: bytes) -> Any:
         """Return the remote function that a ``RemoteTask`` stands for."""
 
-    def submit(self, callee: Any, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
-        """Call a remote function or the method of an actor, and return what its ``.remote()`` returns."""
+    def load_actor(self, cluster: str, data: bytes) -> Any:
+        """Return the handle that an ``ActorHandle`` stands for, or None if its actor cannot be called."""
 
-    def put(self, value: Any) -> Any:
-        """Return a ref with this value. One of Ray's errors is raised where the ref is read."""
+    def submit(self, callee: Any, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
+        """Call a remote function, or the class or a method of an actor, and return what its ``.remote()`` returns."""
 
     def measure(self, ref: Any, then: Callable[[int], None]) -> None:
         """Call ``then`` on any thread, with the size of a call's result, when that is there. Do not fetch it."""
@@ -69,9 +80,6 @@ class Backend(Protocol):
     def describe(self, ref: Any) -> SentRef:
         """Return a ref as the replicas store it."""
 
-    def rebuild(self, sent: SentRef) -> Any:
-        """Return the ref for one of the replicated state."""
-
 
 class _Expected(NamedTuple):
     """One result that the ensemble waits for. It has the ref, since Ray aborts if that is freed before its callback."""
@@ -81,6 +89,7 @@ class _Expected(NamedTuple):
     position: int
     ref: Any
     is_awaited: bool
+    is_suspect: bool = False
 
 
 class Submitter:
@@ -105,7 +114,8 @@ class Submitter:
         self._running: dict[int, dict[str, dict[int, Any]]] = {}
         self._is_flushed = True
         self._task_of = functools.lru_cache(_CACHED)(self._load_task)
-        self._actor_of = functools.lru_cache(_CACHED)(handle_of)
+        self._actor_of = functools.lru_cache(_CACHED)(backend.load_actor)
+        self.actors = CreatedActors(ensemble, ledger, shelf, backend)
 
     @property
     def is_idle(self) -> bool:
@@ -118,27 +128,32 @@ class Submitter:
             if order.submission is not None:
                 self._start(order, order.submission, orders.code)
             elif order.cancel is not None:
+                self.actors.cancel(order)
                 self._cancel(self._running.get(order.object_id, {}).get(order.call_id, {}), order.cancel)
             for position, result in order.fetch.items():
                 ref = self._backend.rebuild(SentRef(result.text, result))
                 self._fetch(_Expected(order.object_id, order.call_id, position, ref, is_awaited=True))
         for object_id in orders.deleted:
-            self._cancel_calls_of(object_id)
+            self._cancel_calls_of(object_id, force=True)  # As when the owner of a task is killed.
+        if orders.deleted:
+            self.actors.end_all(set(orders.deleted))
 
     def cancel_all(self) -> None:
         """Cancel the running calls, since the term is over."""
         for object_id in self._running:
             self._cancel_calls_of(object_id)
+        self.actors.end_all()
 
-    def _cancel_calls_of(self, object_id: int) -> None:
+    def _cancel_calls_of(self, object_id: int, *, force: bool = False) -> None:
         running = list(self._running.get(object_id, {}).values())
         # The oldest calls go last, or each would make room for the next. The others go in their order, since Ray
         # searches its queue from the front.
         for refs in (*running[_OLDEST:], *reversed(running[:_OLDEST])):
-            self._cancel(refs, {})
+            if not (force and self._cancel(refs, {"force": True})):  # Ray refuses that for the call of an actor.
+                self._cancel(refs, {})
 
-    def _cancel(self, refs: dict[int, Any], keywords: dict[str, bool]) -> None:
-        """Cancel a call by any of its refs."""
+    def _cancel(self, refs: dict[int, Any], keywords: dict[str, bool]) -> bool:
+        """Cancel a call by any of its refs. Return False if Ray refuses."""
         for ref in list(refs.values())[:1]:
             # Ray 2.61 aborts the process if a task with a ref among its arguments is cancelled before it is taken up.
             if not self._is_flushed:
@@ -148,40 +163,54 @@ class Submitter:
                 ray.cancel(ref, **keywords)
             except (TypeError, ValueError) as error:  # The call has failed before it was submitted.
                 logger.info("a call was not cancelled: %s", error)
+                return False
+        return True
 
     # Submitting.
 
     def _start(self, order: Order, call: CallSpec, code: dict[bytes, bytes]) -> None:
+        if call.creates_actor:
+            self.actors.create(order, call, lambda: self._checked(order, call, lambda: self._create_actor(call, code)))
+            return
         try:
-            refs = self._submit(order, call, code)
+            refs = self._checked(order, call, lambda: self._submit(order, call, code))
         except BaseException as error:  # Unpickling runs user code, which may raise anything.
             refs = [self._backend.put(as_error_of_ray(error))] * len(call.awaited)
         self._running.setdefault(order.object_id, {})[order.call_id] = dict(enumerate(refs))
         for position, (ref, is_awaited) in enumerate(zip(refs, call.awaited, strict=True)):
-            expected = _Expected(order.object_id, order.call_id, position, ref, is_awaited)
+            expected = _Expected(order.object_id, order.call_id, position, ref, is_awaited, is_suspect(call))
             self._shelf.pin(self._key_of(expected), ref)
-            if is_awaited:
+            if is_awaited and not expected.is_suspect:  # A suspect's result is fetched only once it is there.
                 self._fetch(expected)
             else:
                 self._backend.measure(ref, functools.partial(self._measured, expected))
+
+    def _checked(self, order: Order, call: CallSpec, submit: Callable[[], Any]) -> Any:
+        """Return the result of ``submit``, unless the call is a suspect that is to be given up."""
+        if not is_suspect(call):
+            return submit()
+        self._backend.crashes.check(order.call_id, call)
+        with self._backend.crashes.blaming(order.call_id):
+            return submit()
 
     def _submit(self, order: Order, call: CallSpec, code: dict[bytes, bytes]) -> list[Any]:
         """Submit a call, and return its refs. Raises the call's error if it cannot or must not run."""
         if order.cancel is not None:
             raise ray.exceptions.TaskCancelledError(None, f"The call of {call.name} was cancelled.")
-
-        def resolve(ensemble: str | None, which: Any) -> Any:
-            return ref_for_caller(*call.refs[which]) if ensemble is None else calls.make_handle(ensemble, which)
-
+        resolve = functools.partial(self._resolve, call)
         # The callee is unpickled first, since it brings the classes that its arguments must have.
         if isinstance(call.target, bytes):
             callee, used_code = self._task_of(code[call.target])
             args, kwargs, options = CalleesTypes(used_code).load(call.arguments, resolve)
-            _limit_task(callee, call, options)
+            _check_repeatable(callee, call, options)
         else:
             actor_id, class_name, cluster, data = call.target
-            actor = self._actor_of(cluster, data)
+            actor = self.actors.find(call.refs[-1]) if cluster == CREATED else self._actor_of(cluster, data)
             args, kwargs, options = CalleesTypes().load(call.arguments, resolve)
+            if call.name == KILL:
+                if actor is not None:
+                    self._backend.kill(actor, **kwargs)
+                return [self._backend.put(None)]
             callee = self._find_method(call, actor, actor_id, class_name, options)
         if options.get("num_returns") == 0:  # Only a ref tells when the call has ended.
             options["num_returns"] = 1
@@ -195,28 +224,48 @@ class Submitter:
             )
         return refs
 
+    def _create_actor(self, call: CallSpec, code: dict[bytes, bytes]) -> Any:
+        """Create an actor, and return its handle. Raises the error for its calls if it cannot or must not start."""
+        assert isinstance(call.target, bytes)
+        cls, used_code = self._task_of(code[call.target])
+        args, kwargs, options = CalleesTypes(used_code).load(call.arguments, functools.partial(self._resolve, call))
+        limit_restarts(call, parts_of(cls)[1], options)
+        return self._backend.submit(cls, args, kwargs, options)
+
+    def _resolve(self, call: CallSpec, ensemble: Any, which: Any) -> Any:
+        """Return the value for a persistent id in a call's arguments: a ref, or the handle of an actor or an object."""
+        if ensemble is None:
+            return ref_for_caller(*call.refs[which])
+        if ensemble != ACTOR_ARGUMENT:
+            # The arguments name the objects and the ensemble that have made the call, and these may be their copies.
+            if which.object_id in call.copies:
+                which = msgspec.structs.replace(which, **call.copies[which.object_id]._asdict())
+            return calls.make_handle(self._ensemble, which)
+        try:
+            return self.actors.find(call.refs[which])
+        except ray.exceptions.RayError:  # As in Ray, only the calls of a dead actor fail.
+            return dead_actor("Actor")
+
     def _load_task(self, code: bytes) -> tuple[Any, Callable[[], list[Any]]]:
         """Return a task, and a function that lists the classes and functions that have come with it."""
         task = self._backend.load_task(code)
         function, _ = parts_of(task)
-        return task, functools.cache(lambda: code_used_by(function) if inspect.isfunction(function) else [])
+        is_code = inspect.isfunction(function) or inspect.isclass(function)
+        return task, functools.cache(lambda: code_used_by(function) if is_code else [])
 
     def _find_method(
         self, call: CallSpec, actor: Any, actor_id: bytes, class_name: str, options: dict[str, Any]
     ) -> Any:
-        """Return the method of an actor, and leave it the retries that the call has not used up."""
+        """Return the method of an actor. Raises if the actor is gone, or if the call must not be repeated."""
         if call.is_repeat:
             retries = options.get("max_task_retries")
             if retries is None:
                 retries = 0 if actor is None else retries_of(getattr(actor, call.name))
             # Unlike a task, the first execution has not ended with its dispatcher, even if that has left in order.
-            if 0 <= retries < max(1, call.n_losses):
+            if retries == 0:
                 raise ray.exceptions.ActorUnavailableError(_LOST, actor_id)
-            options["max_task_retries"] = max(-1, retries - call.n_losses)
         if actor is None:
-            error = ray.exceptions.ActorDiedError()
-            error.error_msg = f"The actor {class_name} has ended with its job, or was in another Ray cluster."
-            raise error
+            raise died(f"The actor {class_name} has ended with its job, or was in another Ray cluster.")
         return getattr(actor, call.name)
 
     # Results.
@@ -226,7 +275,21 @@ class Submitter:
         return key_of_result(self.ledger.job, self._ensemble, expected.object_id, ref_id)
 
     def _measured(self, expected: _Expected, size_bytes: int) -> None:
-        self._post(functools.partial(self._fetch if size_bytes < LARGE_RESULT_BYTES else self._leave_stored, expected))
+        fetch = self._fetch_alone if expected.is_suspect else self._fetch
+        is_wanted = size_bytes < LARGE_RESULT_BYTES or expected.is_awaited
+        self._post(functools.partial(fetch if is_wanted else self._leave_stored, expected))
+
+    def _fetch_alone(self, expected: _Expected) -> None:
+        """Fetch a result that is ready, and do nothing else until it is unpickled."""
+        is_fetched = threading.Event()
+
+        def then(outcome: Future[Any]) -> None:
+            self._post(lambda: self._fetched(expected, outcome))
+            is_fetched.set()
+
+        with self._backend.crashes.blaming(expected.call_id):
+            self._backend.fetch(expected.ref, then)
+            is_fetched.wait(_ALONE_S)
 
     def _fetch(self, expected: _Expected) -> None:
         self._backend.fetch(expected.ref, lambda outcome: self._post(lambda: self._fetched(expected, outcome)))
@@ -252,7 +315,7 @@ class Submitter:
         self._finish(expected, result)
 
     def _finish(self, expected: _Expected, result: RefResult) -> None:
-        object_id, call_id, position, ref, _ = expected
+        object_id, call_id, position, ref, *_ = expected
         self.ledger.add_result(object_id, call_id, position, result)
         of_object = self._running.get(object_id, {})
         if of_object.get(call_id, {}).pop(position, None) is None:  # Only a value was fetched.
@@ -266,14 +329,13 @@ class Submitter:
             self._shelf.keep({key: ref})
 
 
-def _limit_task(task: Any, call: CallSpec, options: dict[str, Any]) -> None:
-    """Leave a task the retries that its call has not used up. Raises WorkerCrashedError if it has had all."""
+def _check_repeatable(task: Any, call: CallSpec, options: dict[str, Any]) -> None:
+    """Raise WorkerCrashedError if a task may have run, and allows no retry. Any other keeps all of its retries."""
     if not call.n_losses:
         return
     _, defaults = parts_of(task)
     retries = (defaults | options).get("max_retries")
     if retries is None:
         retries = int(os.environ.get("RAY_TASK_MAX_RETRIES", TASK_RETRIES))
-    if 0 <= retries < call.n_losses:
+    if retries == 0:
         raise ray.exceptions.WorkerCrashedError
-    options["max_retries"] = max(-1, retries - call.n_losses)

@@ -39,7 +39,7 @@ from concoord_ray.pickling.bytecode import changed_by, imported_by, variables_of
 from concoord_ray.pickling.class_names import full_name_of, name_of
 from concoord_ray.pickling.cloudpickle_private import global_names
 from concoord_ray.pickling.code_digests import digest
-from concoord_ray.pickling.ray_tasks import RemoteTask, is_task_of_ray, task_behind, task_parts
+from concoord_ray.pickling.ray_tasks import RemoteTask, is_actor_class, is_task_of_ray, task_behind, task_parts
 from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.tracebacks import own_constants
 from concoord_ray.pickling.value_parts import PLAIN
@@ -157,13 +157,15 @@ def _compute_versions(root: Any) -> None:
 def fields_of(cls: Any) -> tuple[str, ...]:
     """Return the names of the attributes that make up a value of a class.
 
-    These are the fields of a named tuple, the names in ``__slots__``, or the attributes that the class's own ``__eq__``
-    is likely to compare. A class without ``__slots__`` that compares by identity has no fields.
+    These are the fields of a named tuple or a model, the names in ``__slots__``, or the attributes that the class's own
+    ``__eq__`` is likely to compare. A class without ``__slots__`` that compares by identity has no fields.
     """
     if not issubclass(type(cls), type) or issubclass(cls, enum.Enum):
         return ()
     if issubclass(cls, tuple):
         return tuple(getattr(cls, "_fields", ()))
+    if is_model(cls):
+        return tuple(cls.model_fields)
     members: dict[str, Any] = {}
     for base in reversed(cls.__mro__):
         members.update(without_additions(vars(base)))
@@ -176,6 +178,11 @@ def fields_of(cls: Any) -> tuple[str, ...]:
     if compares_by_value and not slots:
         return _attributes_assigned_by(members["__init__"])
     return slots
+
+
+def is_model(cls: type) -> bool:
+    """Return whether a class is a model of pydantic 2. Its fields are in its ``__dict__``, though it has slots."""
+    return any("__pydantic_fields_set__" in vars(base) for base in cls.__mro__)
 
 
 def _slots_among(members: dict[str, Any]) -> tuple[str, ...]:
@@ -230,6 +237,8 @@ class _Graph:
         kind = type(value)
         if kind is FunctionType and (task := task_behind(value)) is not None:
             return [task]
+        if issubclass(kind, type) and is_actor_class(value):  # Ray derives this type from the user's class.
+            return [value.__name__]
         if kind is FunctionType or issubclass(kind, (type, TypeVar)):
             if not goes_by_value(value):
                 self.installed.add(value.__module__ or "")
@@ -238,7 +247,8 @@ class _Graph:
             return [name_of(value)]
         if is_task_of_ray(kind):
             function, options = task_parts(value)
-            is_whole = self._is_task or type(function) is not FunctionType
+            is_code = type(function) is FunctionType or (isinstance(function, type) and goes_by_value(function))
+            is_whole = self._is_task or not is_code
             return [function if is_whole else sorted(_Graph(function, is_task=True).reached_by(0)), options]
         if kind is ModuleType and not goes_by_value(value):
             self.installed.add(value.__name__)
@@ -281,7 +291,7 @@ def behaviour_of(root: Any) -> frozenset[bytes]:
 
     def instead(value: Any) -> list[Any] | None:
         kind = type(value)
-        if kind is RemoteTask:
+        if issubclass(kind, RemoteTask):
             return [value.name]
         if kind in (FunctionType, ModuleType) and goes_by_value(value):
             if identity(value) not in seen:

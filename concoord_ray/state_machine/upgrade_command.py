@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from concoord_ray.protocol.commands import Upgrade, encode_message
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.reports import UpgradeReport
@@ -81,7 +83,7 @@ class Upgrades:
         return value((info, dict(findings.cancelled)) if command.lists_cancelled else info)
 
     def _finish(self, command: Upgrade, records: list[Record], outdated: list[Record]) -> None:
-        """Have the upgraded objects compared, and delete the keys that are now as new."""
+        """Have the upgraded objects compared, move their calls, and delete the keys that are now as new."""
         # A replay of kept calls replaces records and groups, so they are looked up again by id.
         upgraded_ids = [record.info.object_id for record in outdated]
         self._state.given_up_checks.forget(upgraded_ids, self._state.next_slot)
@@ -92,4 +94,8 @@ class Upgrades:
             self._state.checks.note_upgrade(command.object_id, self._state.next_slot, self._effects.outbox.applied)
         for record in records[:_COMPARED_KEYS]:
             self._notes.note_run(record.info.object_id, "migrate")
+        info = self._state.objects.info(command.object_id)
+        has_this_class = info is not None and info.about.class_id == command.about.class_id
+        if command.claim is not None and has_this_class:
+            self._effects.outgoing.claim(replace(command.claim, object_id=command.object_id))
         self._deletion.drop_as_new(record.info.object_id for record in records)

@@ -170,6 +170,7 @@ def test_an_older_call_keeps_the_helpers_of_another_module(release: Release, con
         (("_ship", "_send"), "self._ship is gone"),
         (("parcel, state)", "parcel, state, day)"), "self._ship does not take its arguments"),
         (("def _ship", "async def _ship", "self._ship", "await self._ship"), "self._ship has become async"),
+        (("def _ship(self, parcel, state)", "@property\n    def _ship(self)"), "self._ship has become a property"),
         (("SHIPPED", "SENT"), "State.SHIPPED is gone"),
         (
             ("item: str", "item: str\n    grams: int", "Parcel(item)", "Parcel(item, 1)"),
@@ -365,3 +366,148 @@ def test_what_libraries_change_by_themselves_refuses_nothing(release: Release, c
     concoord_local.restart()
     shop.work()
     assert concoord.upgrade(shop, release(source, "* 1", "* 10").Shop).work() == 20
+
+
+@pytest.mark.parametrize(
+    ("head", "factory"),
+    [
+        ("class Item(pydantic.BaseModel)", "pydantic.Field(default_factory=list)"),
+        ("class Item(pydantic.BaseModel)", "[]"),
+        ("@attrs.define\nclass Item", "attrs.Factory(list)"),
+        ("@attrs.define(slots=False)\nclass Item", "attrs.Factory(list)"),
+    ],
+)
+def test_stored_models_and_those_of_old_workers_get_new_fields(release: Release, head: str, factory: str) -> None:
+    source = textwrap.dedent("""
+        import attrs, pydantic, concoord_ray as concoord
+        HEAD:
+            sku: str
+        @concoord.replicated
+        class Cart:
+            def __init__(self): self.items = [Item(sku="tea")]
+            def add(self, item): self.items.append(item)
+            def show(self): return self.items
+            def tag(self): return [(item.tags.append(item.sku), item.count, item.tags)[1:] for item in self.items]
+    """).replace("HEAD", head)
+    cart = release(source).Cart.remote()
+    new = release(source, "sku: str", f"sku: str\n    count: int = 1\n    tags: list = {factory}")
+    assert cart.show() == [new.Item(sku="tea")]
+    concoord.upgrade(cart, new.Cart)
+    old = release(source)
+    cart.add(old.Item(sku="jam"))
+    assert cart.show() == [old.Item(sku="tea"), old.Item(sku="jam")]
+    assert cart.tag() == [(1, ["tea"]), (1, ["jam"])]
+
+
+def test_a_changed_class_attribute_may_stay_as_the_default_of_the_one_in_self(release: Release) -> None:
+    tickets = release(TICKETS).Tickets.remote()
+    tickets.next()
+    new = release(TICKETS, "Tickets.last", "self.last").Tickets
+    with pytest.raises(concoord.UpgradeRefused):
+        concoord.upgrade(tickets, new)
+    assert concoord.upgrade(tickets, new, lambda self: setattr(self, "last", 1)).next() == 2
+
+
+def test_the_flags_of_a_decimal_context_refuse_nothing(release: Release) -> None:
+    source = SHOP + "        def third(self): return str(MONEY.divide(1, 3))\n    import decimal\n"
+    source += "    MONEY = decimal.Context(prec=2)"
+    shop = release(source).Shop.remote()
+    assert shop.third() == "0.33"
+    assert concoord.upgrade(shop, release(source, "prec=2", "prec=3").Shop).third() == "0.333"
+
+
+DOOR = """
+    import asyncio, concoord_ray as concoord
+    class Logged:
+        def note(self): pass
+    @concoord.replicated
+    class Door(Logged):
+        @property
+        def is_open(self): return False
+        def _close(self): pass
+        async def enter(self):
+            asyncio.get_running_loop().call_later(5, self._close)
+            while not self.is_open:
+                await asyncio.sleep(1)
+            super().note()
+            if hasattr(super(), "close"): super().close()
+"""
+
+
+@pytest.mark.parametrize(
+    ("edits", "reason"),
+    [
+        (("@property", "", "self.is_open", "self.is_open()"), "self.is_open has become a method.*its caller cancel"),
+        (("note", "record"), r"super\(\)\.note is gone"),
+        (("_close", "_shut"), "A pending timer .* '_close' is gone"),
+    ],
+)
+def test_properties_bases_and_the_timers_of_asyncio_are_checked_too(
+    release: Release, edits: tuple[str, ...], reason: str
+) -> None:
+    door = release(DOOR).Door.remote()
+    door.enter.remote()
+    with pytest.raises(concoord.UpgradeRefused, match=reason):
+        concoord.upgrade(door, release(DOOR, *edits).Door)
+
+
+def test_the_workers_of_a_release_may_pass_its_migrate_function_after_a_rollback(release: Release) -> None:
+    shop = release(SHOP).Shop.remote()
+    second, third = (release(SHOP, "shipped", word).Shop for word in ("sent", "posted"))
+    concoord.upgrade(shop, second, add_event)
+    concoord.upgrade(shop, third)
+    assert concoord.upgrade(shop, third, add_event, dry_run=True).skips_migrate
+    concoord.upgrade(shop, second, force=True)
+    assert concoord.upgrade(shop, second, add_event).show() == ["migrated"]
+
+
+@goes_on_with_older_code
+def test_stored_values_follow_their_class_to_another_module(release: Release, concoord_local: LocalEnsemble) -> None:
+    source = SHOP.replace('append("shipped")', "append((parcel, state))").replace(
+        'append("charged")', "append(State.PAID)"
+    )
+    source += "        def is_done(self): return self.events == [State.PAID, (Parcel('tea'), State.SHIPPED)]"
+    shop = release(source).Shop.remote()
+    shop.order.remote("tea")
+    concoord.upgrade(shop, release(source, name="store").Shop)
+    concoord_local.restart()
+    concoord_local.advance(60)
+    assert shop.is_done()
+
+
+def test_an_async_migrate_function_is_refused_since_it_would_never_run(release: Release) -> None:
+    async def migrate(self: Any) -> None:
+        self.events.clear()
+
+    with pytest.raises(concoord.ConfigurationError, match="cannot be async"):
+        concoord.upgrade(release(SHOP).Shop.remote(), release(SHOP, "shipped", "sent").Shop, migrate)
+
+
+def test_the_advice_for_a_migrate_function_that_seems_not_deterministic_works(release: Release) -> None:
+    source = SHOP + "        def _prepare(self): pass\n    def migrate(self): self._prepare()\n    import socket"
+    shop = release(source).Shop.remote()
+    line = "self.events or socket.gethostname()"
+    edits = "@concoord.replicated", '@concoord.replicated(determinism="ignore")', "= []", "= [1]"
+    new = release(source, *edits, "self._prepare()", line)
+    with pytest.raises(concoord.NotDeterministic, match="move it to a method that migrate calls"):
+        concoord.upgrade(shop, new.Shop, new.migrate)
+    new = release(source, *edits, "pass", line)
+    assert concoord.upgrade(shop, new.Shop, new.migrate).concoord_info().version == 2
+
+
+def test_a_slot_is_renamed_as_the_error_advises(release: Release) -> None:
+    source = SHOP.replace("class Shop:", "class Shop:\n        __slots__ = ('events',)")
+    source += "    def migrate(self): self.notes = self.events; del self.events"
+    shop = release(source).Shop.remote()
+    renamed = release(source, "events", "notes").Shop
+    with pytest.raises(AttributeError, match="keep an old slot"):
+        concoord.upgrade(shop, renamed)
+    between = release(source, "events", "notes", "'notes',", "'notes', 'events'").Shop
+    concoord.upgrade(shop, between, release(source).migrate)
+    assert concoord.upgrade(shop, renamed).show() == []
+
+
+def test_a_mixin_may_ask_super_for_a_method_that_no_base_has(release: Release) -> None:
+    door = release(DOOR).Door.remote()
+    door.enter.remote()
+    assert concoord.upgrade(door, release(DOOR, "return False", "return True").Door).concoord_info().version == 2

@@ -5,9 +5,9 @@ The group does not change before the swap, and the swap runs no user code. So an
 before all are migrated and checked.
 
 The upgraded object gets the new class, whatever that class is called. The other replicated objects of the group keep
-their classes. Every other instance in the group gets the new class with the same full name, if there is one. Old code
-that remains in use is changed to refer to the new classes. An opaque value is opened only if it has one of the new
-classes, or if ``migrate`` reads it.
+their classes. Every other instance in the group gets the new class with the same full name, if there is one, or the one
+that has moved to another module. Old code that remains in use is changed to refer to the new classes. An opaque value
+is opened only if it has one of the new classes, or if ``migrate`` reads it.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from typing_extensions import override
 
 from concoord_ray import coroutines
 from concoord_ray.errors import UpgradeRefused
+from concoord_ray.pickling.schema_evolution import has_fixed_layout
 from concoord_ray.pickling.state import named
 from concoord_ray.pickling.trial_pickling import by_identity, check_picklable
 from concoord_ray.protocol.commands import Upgrade
@@ -84,9 +85,14 @@ def is_needed(record: Record, command: Upgrade) -> bool:
 
 def skips_migration(record: Record, command: Upgrade) -> bool:
     """Return whether an object was upgraded to this class without the command's ``migrate``, which will not run."""
-    if not command.migration_id or record.migrations is None or command.migration_id in record.migrations:
+    if not command.migration_id or record.migrations is None or _migration_of(command) in record.migrations:
         return False
     return command.about.class_id == record.info.about.class_id and not _migrates(record, command)
+
+
+def _migration_of(command: Upgrade) -> bytes:
+    """Return the item of ``Record.migrations`` that says that the command's ``migrate`` has run for its class."""
+    return command.about.class_id + command.migration_id
 
 
 def next_version(record: Record, command: Upgrade) -> int:
@@ -167,6 +173,14 @@ def _load_copies(
             loaded = rebuild.load_upgraded(batch, codes, migrates=migrates)
         except WouldShare:
             batches += _batches(batch, attrgetter("group"))
+        except AttributeError as error:
+            if not any(map(has_fixed_layout, codes[0].names.values())):
+                raise
+            raise AttributeError(
+                f"{error}. The stored values of a class with slots must fit into these before migrate runs. So keep an "
+                f"old slot until migrate has deleted its value. To add slots to a class, give it another name, and "
+                f"convert its values in migrate."
+            ) from error
         else:
             yield _Migrating(objects.effects, rebuild, loaded, batch, codes[0])
 
@@ -225,12 +239,13 @@ def _migrate(copy: _Migrating, command: Upgrade, library: Library, checks: Check
         return
     for record in copy.records:
         if not record.info.is_family:
-            checks.check_attributes(loaded.instances[record.info.object_id])
+            instance = loaded.instances[record.info.object_id]
+            checks.check_attributes(instance, upgraded[identity(instance)])
     for task in going_on:
         mark(task.owner.object_id, "migrate")
         checks.check_task(task, upgraded)
     deleted = [loaded.instances.get(object_id) for object_id in group.deleted]
-    checks.check_timers((*loaded.targets, *copy.alarms), deleted)
+    checks.check_timers((*loaded.targets, *copy.alarms), deleted, upgraded)
 
 
 def _class_of(code: Code, library: Library) -> type | None:
@@ -288,13 +303,12 @@ def _migrations_after(record: Record, command: Upgrade) -> tuple[bytes, ...] | N
     # Another Python gives a function another version, and a caller of release 0.6.0 sends none.
     if not _migrates(record, command) or (command.migrate and not command.migration_id):
         return None
-    ran = (command.migration_id,) if command.migrate else ()
-    if command.about.class_id != record.info.about.class_id:
-        return ran
-    if record.migrations is None:
-        # Other versions of stored classes are an upgrade too. A forced repeat says nothing of earlier functions.
-        return None if command.force else ran
-    return tuple(dict.fromkeys((*record.migrations, *ran)))
+    # Other versions of stored classes are an upgrade too. A forced repeat says nothing of earlier functions.
+    if record.migrations is None and command.force and command.about.class_id == record.info.about.class_id:
+        return None
+    # Those of earlier classes stay, since the workers of such a release pass theirs again after a rollback.
+    ran = (_migration_of(command),) if command.migrate else ()
+    return tuple(dict.fromkeys((*(record.migrations or ()), *ran)))
 
 
 class _Migrating(ReadOnlyEffects):
