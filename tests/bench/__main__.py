@@ -1,4 +1,4 @@
-"""``make bench``: what calls, locks, a start and a failover cost, next to bare Ray actors, etcd and ZooKeeper.
+"""``make bench``: what calls, locks, a start and a failover cost, next to Ray actors, etcd, ZooKeeper and Redis.
 
 Prints one table, and writes its figures to ``bench.json`` and a plot to ``bench.svg``. It takes some five minutes, and
 means little while the machine does anything else. The targets of the rows that ``--floor`` prints are goals. Each of
@@ -34,7 +34,7 @@ from tests.bench.async_methods import async_methods
 from tests.bench.durable_maps import durable_maps
 from tests.bench.floor import DIRECT_CALL_TARGET, next_to_the_floor
 from tests.bench.measure import Row, Samples, latencies, rows, throughput_rows, throughputs
-from tests.bench.others import Etcd, others
+from tests.bench.others import Etcd, Redis, others
 from tests.bench.outgoing_calls import outgoing_calls
 from tests.bench.pollers import beside_pollers
 from tests.bench.refs import awaited_calls, first_calls, remote_calls
@@ -152,7 +152,8 @@ def _next_to_others(rounds: int, directory: Path, *, is_durable: bool) -> list[R
         kind = "with storage" if is_durable else "without storage"
         bare = {_BARE_LOCK: systems[0].bare_lock} if systems and isinstance(systems[0], Etcd) else {}
         samples = latencies(locks | bare, rounds=rounds, calls_per_round=200)
-        best = min(locks.keys() - {"lock"}, key=lambda each: samples[each].quantile(0.5), default="lock")
+        replicating = locks.keys() - {"lock", "lock of Redis"}  # One server of Redis is no fair target.
+        best = min(replicating, key=lambda each: samples[each].quantile(0.5), default="lock")
         found = rows({each: samples[each] for each in locks}, best, {"lock": 0.5 if is_durable else 0.35})
         if bare:
             found += rows({"the same lock": samples["lock"], _BARE_LOCK: samples[_BARE_LOCK]}, _BARE_LOCK, {})
@@ -161,10 +162,35 @@ def _next_to_others(rounds: int, directory: Path, *, is_durable: bool) -> list[R
         found += rows(samples, counterpart, {"direct call": 0.8 if is_durable else 0.0})
         for row in found:
             row.measure += f", {kind}"
+        for redis in (each for each in systems if isinstance(each, Redis) and not is_durable):
+            text = "ms until a dead holder's lock is taken again"
+            found.append(Row.of_count(text, round(_wait_for_dead_holder_s(lock) * 1e3), 150))
+            found.append(Row.of_count(f"{text}, in Redis", round(redis.wait_for_dead_holder_s() * 1e3), 10_500))
         return found
     finally:
         for each in systems:
             each.close()
+
+
+class LockHolder:
+    """An actor that takes a lock, and keeps it."""
+
+    def take(self, lock: Any) -> int:
+        """Take the lock for as long as this actor lives, and return the id of its process."""
+        lock.acquire()
+        return os.getpid()
+
+
+def _wait_for_dead_holder_s(lock: Any) -> float:
+    """Return the median time from the SIGKILL of a lock's holder until the next caller has the lock."""
+    times_s = []
+    for _ in range(5):
+        holder: Any = ray.remote(LockHolder).remote()
+        os.kill(ray.get(holder.take.remote(lock)), signal.SIGKILL)
+        began_s = time.perf_counter()
+        with lock:
+            times_s.append(time.perf_counter() - began_s)
+    return statistics.median(times_s)
 
 
 def _sizes(rounds: int) -> list[Row]:
@@ -320,6 +346,18 @@ def _ensemble(name: str, **settings: Any) -> Iterator[concoord.Ensemble]:
         concoord.shutdown(name)
 
 
+def _comparison(rounds: int) -> list[Row]:
+    """Measure what the README compares: calls next to actors, and next to the other systems with and without a disk."""
+    with tempfile.TemporaryDirectory(prefix="bench-") as directory, _ensemble("bench"):
+        found, _ = _calls(rounds, {})
+        found += _next_to_others(rounds, Path(directory), is_durable=False)
+    with (
+        tempfile.TemporaryDirectory(prefix="bench-") as directory,
+        _ensemble("bench-stored", storage=f"{directory}/data"),
+    ):
+        return found + _next_to_others(rounds, Path(directory), is_durable=True)
+
+
 def main() -> None:
     """Measure, print the table, and write the files."""
     parser = argparse.ArgumentParser(prog="make bench", description=__doc__)
@@ -330,6 +368,7 @@ def main() -> None:
     parser.add_argument("--refs", action="store_true", help="only the cost at rest, and that of .remote()")
     parser.add_argument("--floor", action="store_true", help="only calls by size, awaited calls, and first calls")
     parser.add_argument("--map", action="store_true", help="only durable_map")
+    parser.add_argument("--others", action="store_true", help="only calls next to actors, etcd, ZooKeeper and Redis")
     parser.add_argument("--network", type=float, nargs="?", const=40, metavar="MS", help="only a delayed network")
     options = parser.parse_args()
     if options.network:
@@ -346,6 +385,9 @@ def main() -> None:
     if options.floor or options.map:
         with _ensemble("bench"):
             _print(_goals(rounds) if options.floor else durable_maps("bench", rounds))
+        return
+    if options.others:
+        _print(_comparison(rounds))
         return
     data = Path(tempfile.mkdtemp(prefix="bench-", dir="/dev/shm" if Path("/dev/shm").is_dir() else None))
     disk = Path(tempfile.mkdtemp(prefix="bench-"))

@@ -1,6 +1,6 @@
-"""Three-node clusters of etcd and ZooKeeper for comparison, by default on the loopback interface.
+"""Three-node clusters of etcd and ZooKeeper, and one Redis server, for comparison. By default they listen on loopback.
 
-They need the Debian packages ``etcd-server`` and ``zookeeper``, and this package's extra ``bench``.
+They need the Debian packages ``etcd-server``, ``zookeeper`` and ``redis-server``, and this package's extra ``bench``.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ from tests.deploy.hosts import Host
 
 _NODES = 3
 _START_S = 60.0
+#: A lock in Redis does not notice its holder's death, and so needs a timeout. It has to outlast the holder's pauses.
+_REDIS_LOCK_S = 10
 _ZOOKEEPER = Path("/usr/share/java/zookeeper.jar")
 
 
@@ -157,6 +159,44 @@ class ZooKeeper(Other):
         super().close()
 
 
+class Redis(Other):
+    """One Redis server, which replicates nothing, by redis-py and its own lock."""
+
+    def __init__(self, directory: Path, *, is_durable: bool) -> None:
+        super().__init__("Redis")
+        (port,) = _free_ports(1)
+        command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", str(directory), "--save", ""]
+        if is_durable:
+            command += ["--appendonly", "yes", "--appendfsync", "always"]
+        self._start(command, directory / "redis.log")
+        import redis
+
+        self._client: Any = redis.Redis("127.0.0.1", port)
+        _when_it_works(self._client.ping)
+        self._lock = self._client.lock("lock", timeout=_REDIS_LOCK_S)
+
+    def write(self) -> None:
+        """See ``Other``."""
+        self._client.incr("value")
+
+    def lock(self) -> None:
+        """See ``Other``."""
+        self._lock.acquire()
+        self._lock.release()
+
+    def wait_for_dead_holder_s(self) -> float:
+        """Return how long the next caller waits for a lock whose holder has died right after taking it."""
+        self._client.lock("lock", timeout=_REDIS_LOCK_S).acquire()  # The server cannot tell this from a death.
+        began_s = time.perf_counter()
+        self.lock()
+        return time.perf_counter() - began_s
+
+    def close(self) -> None:
+        """See ``Other``."""
+        self._client.close()
+        super().close()
+
+
 def has_etcd() -> bool:
     """Return whether etcd and its client are installed."""
     return bool(shutil.which("etcd") and importlib.util.find_spec("aetcd"))
@@ -169,6 +209,8 @@ def others(directory: Path, *, is_durable: bool) -> list[Other]:
         started.append(Etcd(directory, is_durable=is_durable))
     if _ZOOKEEPER.exists() and shutil.which("java") and importlib.util.find_spec("kazoo"):
         started.append(ZooKeeper(directory, is_durable=is_durable))
+    if shutil.which("redis-server") and importlib.util.find_spec("redis"):
+        started.append(Redis(directory, is_durable=is_durable))
     return started
 
 

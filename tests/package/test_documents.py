@@ -43,7 +43,7 @@ def as_typed(code: str, directory: Path) -> str:
 @pytest.mark.timeout(600)
 def test_pasted_examples_print_their_expected_output(tmp_path: Path) -> None:
     examples = [(text, code) for text in TEXTS.values() for code in blocks("python", text)]
-    pasted = "\n".join(code if text is README else as_typed(code, tmp_path) for text, code in examples)
+    pasted = "\n".join(as_typed(code, tmp_path) for _, code in examples)
     expected = [line for _, code in examples for line in _EXPECTED.findall(code)]
     assert expected
     environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
@@ -60,6 +60,11 @@ def test_pasted_examples_print_their_expected_output(tmp_path: Path) -> None:
     )
     assert [line for line in done.stdout.splitlines() if line in expected] == expected, done.stdout + done.stderr
     assert "Traceback" not in done.stderr, done.stderr
+
+
+def test_every_block_of_the_readme_is_run() -> None:
+    """The blocks in ``py`` are the ones that no test pastes."""
+    assert blocks("py", README) == []
 
 
 def test_the_first_example_has_ten_lines() -> None:

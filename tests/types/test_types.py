@@ -18,7 +18,7 @@ from tests.package.test_documents import README, ROOT, TEXTS, blocks
     "checker", [("mypy", "--strict"), ("pyright", "--pythonpath", sys.executable)], ids=["mypy", "pyright"]
 )
 def test_the_readme_and_typed_uses_pass(checker: tuple[str, ...], tmp_path: Path) -> None:
-    _, *of_readme = blocks("python", README)  # The first class is not ``Typed``.
+    of_readme = [block for block in blocks("python", README) if "class " not in block]  # Its classes are not ``Typed``.
     (typed,) = (block for block in blocks("python", TEXTS[ROOT / "docs" / "objects.md"]) if "concoord.Typed" in block)
     (tmp_path / "pages.py").write_text("\n".join(["import ray, concoord_ray as concoord", typed, *of_readme]))
     for source in ("tests/types/uses.py", "examples/transfer.py", "examples/work_queue.py"):
