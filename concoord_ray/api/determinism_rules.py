@@ -82,8 +82,11 @@ _RULES = (
         httpx: get post put delete request Client"""),
     Rule("blocks every call of the ensemble", "make the method async, and write 'await ref', "
          "'await asyncio.gather(*refs)' or 'await asyncio.wait(refs)'", "ray: get wait", can_run=False),
+    Rule("makes a task or an actor's class, which a replica cannot do", "write 'Worker = ray.remote(...)' outside of "
+         "the class, or in the caller, and 'Worker.options(...).remote(...)' in the method", "ray: remote",
+         can_run=False),
     Rule("calls Ray or the ensemble, and would do so on every replica", _IN_A_TASK, """
-        ray: put remote get_actor get_runtime_context init shutdown nodes cluster_resources;
+        ray: put get_actor get_runtime_context init shutdown nodes cluster_resources;
         concoord_ray: get delete init inspect list_objects shutdown status"""),
     Rule("asks for an address, which differs between replicas", "number things by a counter of the object",
          "builtins: id", is_sure=False),

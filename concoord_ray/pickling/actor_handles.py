@@ -57,6 +57,12 @@ class ActorHandle(AlwaysPicklable):
     def __reduce__(self) -> tuple[Any, ...]:
         return ActorHandle, self._fields
 
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        """Let ``isinstance(handle, ray.actor.ActorHandle)`` be true in a method. A caller's Ray must not be fooled."""
+        module = None if executing() is None else sys.modules.get("ray.actor")
+        return getattr(module, "ActorHandle", type(self))
+
     def __repr__(self) -> str:
         _, class_name, _, _ = self._fields
         return f"Actor({class_name}, {self._actor_id.hex()})"

@@ -79,6 +79,12 @@ class RemoteClass(RemoteTask):
     def __repr__(self) -> str:
         return f"<Ray actor class {self.name}>"
 
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(
+            f"In a replicated method, the class of an actor has only remote and options, and not {name}. Define its "
+            f"constants and static methods outside of it."
+        )
+
     def __call__(self, *_: Any, **__: Any) -> NoReturn:
         """Raise TypeError, as Ray does."""
         raise TypeError(f"{self.name} is the class of an actor, and cannot be called. Write {self.name}.remote().")

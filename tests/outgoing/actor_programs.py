@@ -75,6 +75,9 @@ class Creating:
         (back,) = await echo.remote([other])
         return by_task, await self.first.ask.remote(other), back == other, back in {other}, back == self.first
 
+    def recognized(self) -> Any:
+        return isinstance(self.first, ray.actor.ActorHandle)
+
     async def asynchronous(self) -> Any:
         gate = Gate.remote()
         return await asyncio.gather(gate.wait.remote(), gate.open.remote())
@@ -104,6 +107,7 @@ class Creating:
 EXPECTED = {
     "in_order": [Point(1), 0, 1, 2],
     "passed_on": ((True, ["from a ref", "by a task"]), ["from a ref", "by a task", "asked"], True, True, False),
+    "recognized": True,
     "asynchronous": ["opened", None],
     "killed": (True, True),
     "restarted": "new",

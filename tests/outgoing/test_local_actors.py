@@ -95,6 +95,21 @@ def test_wrong_options_raise_at_the_await_and_shared_actors_are_refused(ensemble
         actor.pid.remote()
 
 
+def test_what_a_method_cannot_do_with_an_actors_class_has_a_remedy(ensemble: LocalEnsemble) -> None:
+    class Decorating:
+        def create(self) -> Any:
+            return ray.remote(actor_programs._Tally).remote()
+
+    class Reading:
+        def limit(self) -> Any:
+            return Tally.LIMIT
+
+    with pytest.raises(concoord.NotDeterministic, match=r"Worker = ray.remote\(...\)' outside of the class"):
+        replicated(Decorating)
+    with pytest.raises(AttributeError, match=r"not LIMIT\. Define its constants"):
+        replicated(Reading).remote().limit()
+
+
 def test_an_upgrade_and_a_merger_of_groups_keep_the_actors(ensemble: LocalEnsemble) -> None:
     keeper = Keeper.options(name="keeper").remote()
     keeper.create(Tally, 1)
