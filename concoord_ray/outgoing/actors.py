@@ -144,6 +144,10 @@ class CreatedActor(OwnedHandle):
         return self._life.outbox
 
     @override
+    def concoord_is_killed(self) -> bool:
+        return self._life.cancel is not None
+
+    @override
     def concoord_kill(self, *, no_restart: bool) -> None:
         if not no_restart:
             super().concoord_kill(no_restart=False)

@@ -21,6 +21,7 @@ from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
 from concoord_ray.protocol.outgoing import (
     ACTOR_ARGUMENT,
+    CREATED,
     CallNews,
     CallSpec,
     CopiedObject,
@@ -87,6 +88,13 @@ class OutboxCall(KeepsTimes):
     def actor_id(self) -> bytes | None:
         """The id of the actor that is called or created; None for a task."""
         return self.target[0] if type(self.target) is tuple else None
+
+    @property
+    def is_meant_to_fail(self) -> bool:
+        """Whether the object has cancelled the call or ended its actor, so that an error is no news."""
+        is_of_own_actor = type(self.target) is tuple and self.target[2] == CREATED
+        is_killed = is_of_own_actor and self.refs[-1].concoord_is_killed()
+        return is_killed or self.cancel is not None or self.name == "__ray_terminate__"
 
     def order(self, object_id: int) -> Order:
         """Return the call's order."""
@@ -430,7 +438,7 @@ class CallOutbox(Primitive):
                 self._revise(call)
             return
         call.fetching.pop(index, None)
-        is_heeded = ref.is_awaited or ref.is_passed_on or call.cancel is not None or call.target is None
+        is_heeded = ref.is_awaited or ref.is_passed_on or call.is_meant_to_fail or call.target is None
         ref.settle(result)
         call.note_result(index, result)
         if ref.has_failed and not is_heeded and not self._has_ended:

@@ -100,6 +100,10 @@ class OwnedHandle(ActorHandle):
         """Return the outbox of the object that has created the actor."""
         raise NotImplementedError
 
+    def concoord_is_killed(self) -> bool:
+        """Return whether a method has given the actor to ``ray.kill``."""
+        raise NotImplementedError
+
 
 class AwaitedActor:
     """A caller's handle for an actor that a method has only just created. Its first use waits for Ray's handle.

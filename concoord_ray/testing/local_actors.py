@@ -26,6 +26,8 @@ from concoord_ray.pickling.actor_handles import ActorHandle, is_method_name
 LOCAL = "local"
 #: Ray's default for the ``max_concurrency`` of an async actor.
 _ASYNC_CALLS = 1000
+#: Ray gives these to every actor.
+_METHODS_OF_RAY = ("__ray_ready__", "__ray_terminate__")
 
 
 class TaskFunctionsOfTest(NamedTuple):
@@ -99,6 +101,8 @@ class _Process:
 
         def method(*values: Any, **keywords: Any) -> Any:
             instance = self._instance.result()
+            if name == "__ray_terminate__":
+                self.end("has ended by __ray_terminate__.")
             if self.death or name == "__ray_ready__":
                 return True
             return self._invoke(getattr(instance, name), *values, **keywords)
@@ -165,7 +169,7 @@ class LocalActor:
         return ActorHandle, (self._actor_id, self._class.__name__, LOCAL, self._actor_id)
 
     def __getattr__(self, name: str) -> LocalMethod:
-        if not is_method_name(name) or not (name == "__ray_ready__" or callable(getattr(self._class, name, None))):
+        if not is_method_name(name) or not (name in _METHODS_OF_RAY or callable(getattr(self._class, name, None))):
             raise AttributeError(f"The actor {self._class.__name__} has no method {name!r}.")
         return LocalMethod(self, name)
 

@@ -89,6 +89,12 @@ class Creating:
         kill(second)
         return await _is_dead(first), await _is_dead(second)
 
+    async def terminated(self) -> Any:
+        tally = Tally.remote()
+        earlier = tally.add.remote(1)
+        tally.__ray_terminate__.remote()
+        return await earlier, await _is_dead(tally)
+
     async def restarted(self) -> Any:
         tally = RestartingTally.remote("new")
         await tally.add.remote("old")
@@ -110,6 +116,7 @@ EXPECTED = {
     "recognized": True,
     "asynchronous": ["opened", None],
     "killed": (True, True),
+    "terminated": ([1], True),
     "restarted": "new",
     "failed": True,
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import decimal
 import pickle
@@ -13,7 +14,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.cli.inspect import report_as_text
-from concoord_ray.dispatcher import loop
+from concoord_ray.dispatcher import loop, shelf
 from concoord_ray.dispatcher.created_actors import died, limit_restarts
 from concoord_ray.pickling.code_versions import required_packages, version_of
 from concoord_ray.protocol.outgoing import CallSpec
@@ -21,7 +22,7 @@ from concoord_ray.testing import LocalEnsemble, local
 from tests.integration.waiting import until
 from tests.outgoing import actor_programs
 from tests.outgoing.actor_programs import EXPECTED, Tally
-from tests.outgoing.programs import remote
+from tests.outgoing.programs import refuse, remote
 
 replicated: Any = concoord.replicated
 Creating = replicated(type("Creating", (actor_programs.Creating,), {}))
@@ -79,6 +80,25 @@ def test_an_actor_keeps_a_key_from_being_idle_no_longer_than_its_calls_do(ensemb
     assert not is_dead(actor)
     ensemble.advance(30)
     until(lambda: is_dead(actor))
+
+
+def test_scaling_down_reports_no_error(ensemble: LocalEnsemble, monkeypatch: pytest.MonkeyPatch) -> None:
+    @replicated
+    class Scaling:
+        async def run(self) -> None:
+            killed, asked = actor_programs.Gate.remote(), Tally.remote()
+            waiting = killed.wait.remote()
+            await asked.pid.remote()
+            ray.kill(killed)
+            ending = asked.__ray_terminate__.remote()
+            await asyncio.gather(asked.pid.remote(), killed.wait.remote(), return_exceptions=True)
+            del waiting, ending
+            refuse.remote(1)  # This error is reported, and not before the others would be.
+
+    monkeypatch.setattr(shelf, "GRACE_S", 0.0)
+    Scaling.options(name="scaling").remote().run()  # type: ignore[attr-defined]
+    failure = until(lambda: concoord.inspect("scaling").timer_failure)
+    assert (failure.count, "Refused" in failure.traceback) == (1, True)
 
 
 def test_wrong_options_raise_at_the_await_and_shared_actors_are_refused(ensemble: LocalEnsemble) -> None:
