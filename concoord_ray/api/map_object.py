@@ -298,7 +298,9 @@ class MapOfChunks:
             self.progress.n_waiting += len(positions)
         else:
             text = f"{type(error).__name__}: {error}"
-            if attempt.timeout_s is not None:
+            if isinstance(error, concoord.ResultTooLarge):  # Its own advice is for the author of a method.
+                text = "ResultTooLarge: It has over half of max_frame_bytes. Write it to storage, and return its path."
+            elif attempt.timeout_s is not None:
                 text += "\nAn item's process is also ended if the item does not stop at its timeout."
             self._fail(attempt.chunk, attempt.run, text, [text.partition("\n")[0][:200]])
         self._go_on()

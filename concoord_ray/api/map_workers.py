@@ -45,7 +45,10 @@ class _ChunkPickler(_cloudpickle.Pickler):  # type: ignore[misc]
         if isinstance(obj, type) and obj.__module__ == _SCRIPT and obj.__qualname__ in self._names:
             return pkgutil.resolve_name, (f"{_SCRIPT}:{obj.__name__}",)
         if isinstance(obj, ray.ObjectRef):
-            raise TypeError("durable_map cannot keep an ObjectRef, whose value ends with its owner. Use a path.")
+            raise TypeError(
+                "durable_map cannot keep an ObjectRef, whose value ends with its owner. Use the value or a path, and "
+                "give durable_map a task itself, not its .remote."
+            )
         return super().reducer_override(obj)
 
 

@@ -201,7 +201,7 @@ def test_results_come_in_pages_and_are_not_unpickled_on_the_replica(ensemble: Lo
     ensemble.restart()
     assert concoord.inspect("map").size_bytes is None
     assert text().startswith("<DurableMap: 30 done, 0 failed")
-    with pytest.raises(concoord.ItemsFailed, match="ResultTooLarge"):
+    with pytest.raises(concoord.ItemsFailed, match=r"ResultTooLarge.*return its path"):
         concoord.durable_map(bytes, [5 << 20], name="map")
     with pytest.raises(concoord.ItemsFailed, match=r"(?s)1 of the 2 items.*smaller chunksize"):
         concoord.durable_map(len, ["small", "large" * 450_000], name="map", max_in_flight=1)
