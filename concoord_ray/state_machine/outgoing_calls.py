@@ -223,7 +223,9 @@ class OutgoingCalls:
         member_ids = self.enlisted_among(record.info.object_id for record in records)
         # Without files the modules come from the nodes' disks, and only a new job's workers import them anew.
         has_same_files = environment.has_files and table.jobs[job].environment == environment
-        if (is_upgrade or environment.has_files) and not has_same_files:
+        # A job also has its namespace and its log, so force moves the calls even to one with the same files.
+        is_forced = is_upgrade and command.grounds is Grounds.FORCED_UPGRADE
+        if is_forced or ((is_upgrade or environment.has_files) and not has_same_files):
             job = table.job_for(command.job, environment, member_ids)
         if command.is_trial:
             return value(job)

@@ -241,6 +241,10 @@ def test_an_earlier_environment_or_a_job_without_files_moves_calls_only_by_force
     assert jobs.upgrade("d", SECOND) == "c"
 
 
+def test_force_moves_calls_to_a_job_with_the_same_files_for_its_namespace_and_its_log(jobs: Jobs) -> None:
+    assert [jobs.claim(Grounds.FORCED_UPGRADE, job, FIRST) for job in "abb"] == ["a", "b", "b"]
+
+
 def test_an_upgrade_to_an_earlier_class_moves_nothing(jobs: Jobs) -> None:
     jobs.upgrade("b", SECOND, b"v2")
     assert jobs.upgrade("c", THIRD, b"v1") == "b"
