@@ -51,6 +51,8 @@ class _DispatcherNote(msgspec.Struct):
     cluster: str
     handle: bytes
     runtime_env: dict[str, Any]
+    #: The Ray job that has started it. In a later cluster that is not the job which it serves.
+    ray_job: str = ""
 
 
 def _note_key(job: str, ensemble: str) -> str:
@@ -83,6 +85,12 @@ def environment_of_dispatcher(job: str, ensemble: str) -> JobEnvironment | None:
     return None if note is None else _describe(note.runtime_env, note.cluster)
 
 
+def ray_job_of_dispatcher(job: str, ensemble: str) -> str:
+    """Return the Ray job in which a job's dispatcher runs its calls. Empty if it was not started in this cluster."""
+    note = _read_note(_note_key(job, ensemble))
+    return "" if note is None else note.ray_job
+
+
 def start_dispatcher(plan: Plan, job: str, runtime_env: dict[str, Any] | None = None) -> Any:
     """Return the actor of a job's dispatcher. If there is none, start it with this process's environment."""
     actor = named_actors.find_actor(plan.dispatcher_name(job))
@@ -101,7 +109,7 @@ def start_dispatcher(plan: Plan, job: str, runtime_env: dict[str, Any] | None = 
     cls = importlib.import_module(f"{PACKAGE}.dispatcher.actor").DispatcherActor  # It is a caller, and imports ``api``.
     actor = actors.actor_class(cls).options(**options).remote(plan.name, plan.ensemble, job)
     _, _, cluster, handle = fields_of(actor)
-    note = _DispatcherNote(cluster, handle, _own_runtime_env() if runtime_env is None else runtime_env)
+    note = _DispatcherNote(cluster, handle, _own_runtime_env() if runtime_env is None else runtime_env, own_job())
     records().put(key, msgspec.msgpack.encode(note), overwrite=True)
     return actor
 

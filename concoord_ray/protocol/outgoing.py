@@ -221,3 +221,5 @@ class OutgoingSummary(msgspec.Struct, frozen=True, array_like=True):
     with_refs: str = ""
     #: The same for the objects whose calls wait for a job with files.
     without_files: str = ""
+    #: The jobs that have unfinished calls, or actors, of an object which needs no handle to live.
+    working_jobs: list[str] = []

@@ -135,8 +135,8 @@ _SERVICES = ("concoord_ray.", "ray.data.", "ray.train.", "ray.util.collective.")
 def ended_among(names: list[str]) -> list[str]:
     """Return those that have ended for certain, of jobs and processes as ``worker.own_job`` and ``own_process`` give.
 
-    A job has ended when its driver and all of its actors have. A detached actor may have handles that it has never
-    used, or get them from a waiting call, or anew at a restart.
+    A job has ended when its driver and its detached actors have. Those may have handles that they have never used, or
+    get them from a waiting call, or anew at a restart. Other actors end with one of these, or are a dispatcher's.
 
     If Ray's internals change: return none. An unnamed object that a job has passed on then exists until it is deleted.
     """
@@ -154,7 +154,7 @@ def ended_among(names: list[str]) -> list[str]:
         for encoded in tables.get_actor_table(find("ray", "JobID").from_hex(job_id), None):
             actor = messages.ActorTableData.FromString(encoded)
             module = actor.function_descriptor.python_function_descriptor.module_name
-            if actor.state != actor.DEAD and not module.startswith(_SERVICES):
+            if actor.is_detached and actor.state != actor.DEAD and not module.startswith(_SERVICES):
                 return True
         return False
 

@@ -80,8 +80,14 @@ def describe_outgoing(state: ReplicatedState, _: DescribeOutgoing) -> bytes:
         held=_name_objects(state, table.held.keys() & table.job_of.keys()),
         without_files=_name_objects(state, list(filter(table.waits_for_files, table.histories))),
         with_refs=_name_objects(state, {ref.holder_id for ref in list(watched.values()) if ref.kept_keys()}),
+        working_jobs=[name for name, job in table.jobs.items() if _has_lasting_work(state, job)],
     )
     return encode_message(summary)
+
+
+def _has_lasting_work(state: ReplicatedState, job: JobRecord) -> bool:
+    records = filter(find_outbox, filter(None, map(state.objects.record, job.objects)))
+    return any(state.keepers.is_permanent(family_or_own_id(record.info)) for record in records)
 
 
 def _name_objects(state: ReplicatedState, object_ids: Collection[int]) -> str:

@@ -211,6 +211,14 @@ def test_the_keys_of_a_family_wait_and_move_with_it() -> None:
     assert labels(jobs.attach("b", in_next_cluster(FIRST)).exchange()) == ["early key", "late key"]
 
 
+@pytest.mark.parametrize("name", ["ingest", None])
+def test_only_the_work_of_a_named_object_keeps_its_job_from_ending(name: str | None) -> None:
+    jobs = Jobs(name=name)
+    assert jobs.summary.working_jobs == []
+    jobs.call("load_model")
+    assert jobs.summary.working_jobs == (["a"] if name else [])
+
+
 # Upgrades.
 
 

@@ -56,9 +56,13 @@ class Keepers:
         for session, reference, is_giving in references:
             self.add(session, (reference,), is_giving=is_giving)
 
+    def is_permanent(self, object_id: int) -> bool:
+        """Return whether an object lives until somebody deletes it."""
+        return object_id not in self._on_object
+
     def is_kept(self, object_id: int) -> bool:
         """Return whether an object is permanent, or some session has a reference to it."""
-        return object_id not in self._on_object or bool(self._on_object[object_id])
+        return self.is_permanent(object_id) or bool(self._on_object[object_id])
 
     def kept_by(self, session: Keeper) -> tuple[HandleRef, ...]:
         """Return the references of a session."""

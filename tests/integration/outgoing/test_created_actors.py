@@ -82,6 +82,47 @@ def test_the_loss_of_the_dispatcher_is_a_restart() -> None:
     until(lambda: not concoord.inspect("keeper").n_outgoing)
 
 
+@pytest.mark.parametrize("is_named", [False, pytest.param(True, marks=pytest.mark.weekly)])
+def test_a_killed_job_leaves_only_a_named_objects_actors_and_what_they_use(drivers: Drivers, is_named: bool) -> None:
+    source = """
+        import os, signal
+
+        @ray.remote(num_cpus=0)
+        class Worker:
+            def __init__(self, boss):
+                self.boss = boss
+                self.own = concoord.Counter.remote()
+
+            def pid(self):
+                self.boss.ping()
+                self.own.increment()
+                return os.getpid()
+
+        @concoord.replicated
+        class Boss:
+            def __init__(self):
+                self.worker = Worker.remote(self)
+
+            def ping(self):
+                pass
+
+            async def pid(self):
+                return await self.worker.pid.remote()
+
+        boss = Boss.options(name="boss" if is_named else None).remote()
+        print(boss.pid(), flush=True)
+        signal.pause()
+        """
+    job = drivers.start(source, is_named=is_named)
+    pid = int(job.line())
+    job.kill()
+    if is_named:
+        time.sleep(25)  # The end of a job would be in the log by now.
+        assert get(concoord.get("boss").pid.remote()) == pid
+        concoord.delete("boss")
+    until(lambda: has_ended(pid), 120)
+
+
 SCRIPT = """
     import dataclasses, os, pathlib, time
 
