@@ -163,7 +163,7 @@ class MapOfChunks:
             self._claims += make_record(_keys_at(attempt.chunk[0], positions), b"")
             if attempt.resources != self.resources:  # The cluster may never have had those.
                 self._abort(number)
-            elif self.timeout_s is not None and (attempt.timeout_s is None or attempt.timeout_s > self.timeout_s):
+            elif self.timeout_s is not None:  # Its own does not count a constructor that hangs, or the wait for a node.
                 concoord.call_later(min(self.timeout_s * len(positions), 1e9), self._abort, number)
         self._go_on()
 

@@ -132,6 +132,16 @@ def test_a_run_with_a_timeout_or_other_resources_does_not_wait_for_ever(wrap: An
     gate.set()
 
 
+def test_the_same_timeout_frees_the_next_run_from_a_constructor_that_hangs() -> None:
+    gate = threading.Event()
+    hanging = type("Model", (as_class(abs),), {"__init__": lambda _: gate.wait(60) and None})
+    first = in_background(hanging, [1], timeout=0.2)
+    until(lambda: concoord.list_objects() and "1 running" in text())
+    second = in_background(as_class(lambda _: "fixed"), [1], timeout=0.2)
+    assert second.result(20) == first.result(20) == {1: "fixed"}
+    gate.set()
+
+
 def test_retries_back_off_and_each_item_has_its_own_timeout(ensemble: LocalEnsemble) -> None:
     times: dict[str, list[float]] = {"flaky": [], "slow": [], "good": []}
     gate = threading.Event()
