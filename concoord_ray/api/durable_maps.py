@@ -77,7 +77,8 @@ def durable_map(
     ``retries`` more times, after pauses that double from 1 s to 60 s. Progress goes to ``sys.stderr``.
 
     Raises ItemsFailed when all items have ended and some have failed; ObjectExists if another kind of object has the
-    name; and NoSuchObject if the object is deleted meanwhile. It is safe to repeat after any error.
+    name; UnreadableValue if this process cannot unpickle a result; and NoSuchObject if the object is deleted meanwhile.
+    It is safe to repeat after any error.
 
     ```python
     lengths = concoord.durable_map(len, ["tea", "coffee"], name="lengths")
@@ -296,7 +297,7 @@ class _MapCaller:
                 self._unclaimed = {key: None for key in self._by_key if key not in self.results}
             results, claims, failures = map(self._parse, range(len(pages)), pages)
             for keys, data in results:
-                self.results |= self._own(keys, functools.partial(self._load_results, data))
+                self.results |= self._own(keys, functools.partial(self._load_results, keys, data))
             for keys, data in failures:
                 self.tracebacks |= self._own(keys, functools.partial(_load_tracebacks, data, len(keys)))
             for keys, _ in (*results, *claims) if self._unclaimed else ():
@@ -317,14 +318,16 @@ class _MapCaller:
             return {}
         return {key: value for key, value in zip(keys, load(), strict=True) if key in self._by_key}
 
-    def _load_results(self, data: bytes) -> Any:
+    def _load_results(self, keys: list[bytes], data: bytes) -> Any:
         try:
             return pickle.loads(data)
         except Exception as error:  # Unpickling runs user code, which may raise anything.
             name = self.handle.concoord_info().name
+            items = [self._by_key[key] for key in keys if key in self._by_key]
             raise UnreadableValue(
                 f"A result of {name!r} cannot be unpickled in this process: {error!r}. Define or install what it "
-                f"needs, or forget all results with concoord.delete({name!r})."
+                f"needs; or leave out the items of its chunk, which are {items!r:.2000}, to get the other results; or "
+                f"forget all with concoord.delete({name!r})."
             ) from error
 
     def add_unclaimed(self) -> bool:

@@ -217,6 +217,19 @@ def test_results_come_in_pages_and_are_not_unpickled_on_the_replica(ensemble: Lo
         concoord.durable_map(len, ["small", "large" * 450_000], name="map", max_in_flight=1)
 
 
+class ApiError(Exception):
+    """Like the errors of many clients, it can be pickled, and not unpickled."""
+
+    def __init__(self, *, status: int) -> None:
+        super().__init__(status)
+
+
+def test_a_result_that_cannot_be_read_names_its_item_and_costs_no_other() -> None:
+    with pytest.raises(concoord.UnreadableValue, match=r"leave out .* \[2\]"):
+        concoord.durable_map(lambda it: ApiError(status=500) if it == 2 else it, [1, 2], name="map", max_in_flight=1)
+    assert concoord.durable_map(str, [1], name="map") == {1: 1}
+
+
 def test_it_goes_on_from_a_snapshot_at_every_step() -> None:
     with local(restart_every_call=True):
         assert concoord.durable_map(as_class(abs), [-1, -2, -3], name="map") == {-1: 1, -2: 2, -3: 3}
