@@ -106,11 +106,11 @@ def test_a_killed_job_leaves_only_a_named_objects_actors_and_what_they_use(drive
             def ping(self):
                 pass
 
-            async def pid(self):
-                return await self.worker.pid.remote()
+            def pid(self):
+                return self.worker.pid.remote()
 
         boss = Boss.options(name="boss" if is_named else None).remote()
-        print(boss.pid(), flush=True)
+        print(ray.get(boss.pid()))
         signal.pause()
         """
     job = drivers.start(source, is_named=is_named)
@@ -118,7 +118,7 @@ def test_a_killed_job_leaves_only_a_named_objects_actors_and_what_they_use(drive
     job.kill()
     if is_named:
         time.sleep(25)  # The end of a job would be in the log by now.
-        assert get(concoord.get("boss").pid.remote()) == pid
+        assert get(concoord.get("boss").pid()) == pid
         concoord.delete("boss")
     until(lambda: has_ended(pid), 120)
 
