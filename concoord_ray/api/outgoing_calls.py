@@ -33,11 +33,11 @@ _is_shell = ContextVar("is_shell", default=False)
 
 def own_environment() -> JobEnvironment | None:
     """Return the environment that this process gives to a dispatcher. None if it starts none."""
-    return _environment_of(worker_id()) if stand_in() is None and own_job() else None
+    return _environment_of(job, worker_id()) if stand_in() is None and (job := own_job()) else None
 
 
 @functools.lru_cache(maxsize=1)
-def _environment_of(_worker_id: bytes) -> JobEnvironment:
+def _environment_of(_job: str, _worker_id: bytes) -> JobEnvironment:
     return in_cluster(dispatchers.own_environment)
 
 

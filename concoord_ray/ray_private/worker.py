@@ -26,8 +26,9 @@ NO_JOB_HEADER = ":job_id:ffffffff\n"
 
 
 def worker_id() -> bytes:
-    """Return Ray's id of this process, which changes with every ``ray.init``; empty if the process is not connected.
+    """Return Ray's id of this process; empty if the process is not connected.
 
+    It changes with every ``ray.init`` in one cluster, but a driver's may repeat in the next, as its job's id does.
     A process that is connected by Ray Client has the id of that connection.
 
     If Ray's internals change: each call takes two microseconds more, and takes a lock of Ray, which a forked child may
@@ -46,7 +47,16 @@ def own_job() -> str:
 
     Job ids repeat in every cluster, so the name is "session/id", with the name of the cluster's Ray session.
     """
-    return "" if is_forked() else _job_of(worker_id())
+    return "" if is_forked() else _job_of(worker_id(), _session_of_node())
+
+
+def _session_of_node() -> str:
+    """Return the name of the Ray session of this process's node, at less cost than the runtime context; or ""."""
+    try:
+        worker: Any = ray._private.worker.global_worker
+        return "" if (node := worker.node) is None else str(node.session_name)
+    except signs_of_change():
+        return ""
 
 
 def own_process() -> str:
@@ -69,8 +79,8 @@ def _owned_ref() -> ray.ObjectRef[None]:
 
 
 @functools.lru_cache(maxsize=1)
-def _job_of(own_id: bytes) -> str:
-    """Return the job's name. The worker's id is the key of the cache, so each ``ray.init`` asks anew."""
+def _job_of(own_id: bytes, _session: str) -> str:
+    """Return the job's name. The arguments are the key of the cache, so each ``ray.init`` asks anew."""
     if not own_id:
         return ""
     context = ray.get_runtime_context()
