@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import ray
 
-from concoord_ray.ray_private.worker import own_job
+from concoord_ray.ray_private.worker import RAYS_WORKER, own_job
 
 
 def test_a_driver_that_starts_a_second_cluster_is_in_another_job(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -17,7 +17,7 @@ def test_a_driver_that_starts_a_second_cluster_is_in_another_job(monkeypatch: py
         worker = SimpleNamespace(connected=True, worker_id=b"first driver", node=SimpleNamespace(session_name=session))
         context = SimpleNamespace(get_session_name=lambda: session, get_job_id=lambda: "01")
         with monkeypatch.context() as patched:
-            patched.setattr(ray._private.worker, "global_worker", worker)
+            patched.setattr(f"{RAYS_WORKER}.global_worker", worker)
             patched.setattr(ray, "get_runtime_context", lambda: context)
             return own_job()
 
