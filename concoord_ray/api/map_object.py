@@ -163,7 +163,7 @@ class MapOfChunks:
             self._claims += make_record(_keys_at(attempt.chunk[0], positions), b"")
             if attempt.resources != self.resources:  # The cluster may never have had those.
                 self._abort(number)
-            elif self.timeout_s is not None and (attempt.timeout_s is None or attempt.timeout_s > self.timeout_s):
+            elif self.timeout_s is not None:  # Its own does not count a constructor that hangs, or the wait for a node.
                 concoord.call_later(min(self.timeout_s * len(positions), 1e9), self._abort, number)
         self._go_on()
 
@@ -298,7 +298,9 @@ class MapOfChunks:
             self.progress.n_waiting += len(positions)
         else:
             text = f"{type(error).__name__}: {error}"
-            if attempt.timeout_s is not None:
+            if isinstance(error, concoord.ResultTooLarge):  # Its own advice is for the author of a method.
+                text = "ResultTooLarge: It has over half of max_frame_bytes. Write it to storage, and return its path."
+            elif attempt.timeout_s is not None:
                 text += "\nAn item's process is also ended if the item does not stop at its timeout."
             self._fail(attempt.chunk, attempt.run, text, [text.partition("\n")[0][:200]])
         self._go_on()

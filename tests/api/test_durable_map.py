@@ -132,6 +132,16 @@ def test_a_run_with_a_timeout_or_other_resources_does_not_wait_for_ever(wrap: An
     gate.set()
 
 
+def test_the_same_timeout_frees_the_next_run_from_a_constructor_that_hangs() -> None:
+    gate = threading.Event()
+    hanging = type("Model", (as_class(abs),), {"__init__": lambda _: gate.wait(60) and None})
+    first = in_background(hanging, [1], timeout=0.2)
+    until(lambda: concoord.list_objects() and "1 running" in text())
+    second = in_background(as_class(lambda _: "fixed"), [1], timeout=0.2)
+    assert second.result(20) == first.result(20) == {1: "fixed"}
+    gate.set()
+
+
 def test_retries_back_off_and_each_item_has_its_own_timeout(ensemble: LocalEnsemble) -> None:
     times: dict[str, list[float]] = {"flaky": [], "slow": [], "good": []}
     gate = threading.Event()
@@ -201,10 +211,23 @@ def test_results_come_in_pages_and_are_not_unpickled_on_the_replica(ensemble: Lo
     ensemble.restart()
     assert concoord.inspect("map").size_bytes is None
     assert text().startswith("<DurableMap: 30 done, 0 failed")
-    with pytest.raises(concoord.ItemsFailed, match="ResultTooLarge"):
+    with pytest.raises(concoord.ItemsFailed, match=r"ResultTooLarge.*return its path"):
         concoord.durable_map(bytes, [5 << 20], name="map")
     with pytest.raises(concoord.ItemsFailed, match=r"(?s)1 of the 2 items.*smaller chunksize"):
         concoord.durable_map(len, ["small", "large" * 450_000], name="map", max_in_flight=1)
+
+
+class ApiError(Exception):
+    """Like the errors of many clients, it can be pickled, and not unpickled."""
+
+    def __init__(self, *, status: int) -> None:
+        super().__init__(status)
+
+
+def test_a_result_that_cannot_be_read_names_its_item_and_costs_no_other() -> None:
+    with pytest.raises(concoord.UnreadableValue, match=r"leave out .* \[2\]"):
+        concoord.durable_map(lambda it: ApiError(status=500) if it == 2 else it, [1, 2], name="map", max_in_flight=1)
+    assert concoord.durable_map(str, [1], name="map") == {1: 1}
 
 
 def test_it_goes_on_from_a_snapshot_at_every_step() -> None:

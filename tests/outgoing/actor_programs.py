@@ -75,6 +75,9 @@ class Creating:
         (back,) = await echo.remote([other])
         return by_task, await self.first.ask.remote(other), back == other, back in {other}, back == self.first
 
+    def recognized(self) -> Any:
+        return isinstance(self.first, ray.actor.ActorHandle)
+
     async def asynchronous(self) -> Any:
         gate = Gate.remote()
         return await asyncio.gather(gate.wait.remote(), gate.open.remote())
@@ -85,6 +88,12 @@ class Creating:
         ray.kill(first)
         kill(second)
         return await _is_dead(first), await _is_dead(second)
+
+    async def terminated(self) -> Any:
+        tally = Tally.remote()
+        earlier = tally.add.remote(1)
+        tally.__ray_terminate__.remote()
+        return await earlier, await _is_dead(tally)
 
     async def restarted(self) -> Any:
         tally = RestartingTally.remote("new")
@@ -104,8 +113,10 @@ class Creating:
 EXPECTED = {
     "in_order": [Point(1), 0, 1, 2],
     "passed_on": ((True, ["from a ref", "by a task"]), ["from a ref", "by a task", "asked"], True, True, False),
+    "recognized": True,
     "asynchronous": ["opened", None],
     "killed": (True, True),
+    "terminated": ([1], True),
     "restarted": "new",
     "failed": True,
 }

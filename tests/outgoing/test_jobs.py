@@ -211,6 +211,14 @@ def test_the_keys_of_a_family_wait_and_move_with_it() -> None:
     assert labels(jobs.attach("b", in_next_cluster(FIRST)).exchange()) == ["early key", "late key"]
 
 
+@pytest.mark.parametrize("name", ["ingest", None])
+def test_only_the_work_of_a_named_object_keeps_its_job_from_ending(name: str | None) -> None:
+    jobs = Jobs(name=name)
+    assert jobs.summary.working_jobs == []
+    jobs.call("load_model")
+    assert jobs.summary.working_jobs == (["a"] if name else [])
+
+
 # Upgrades.
 
 
@@ -239,6 +247,10 @@ def test_an_earlier_environment_or_a_job_without_files_moves_calls_only_by_force
     assert jobs.upgrade("d", SECOND) == "b"
     assert jobs.claim(Grounds.FORCED_UPGRADE, "c", FIRST) == "c"
     assert jobs.upgrade("d", SECOND) == "c"
+
+
+def test_force_moves_calls_to_a_job_with_the_same_files_for_its_namespace_and_its_log(jobs: Jobs) -> None:
+    assert [jobs.claim(Grounds.FORCED_UPGRADE, job, FIRST) for job in "abb"] == ["a", "b", "b"]
 
 
 def test_an_upgrade_to_an_earlier_class_moves_nothing(jobs: Jobs) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import decimal
 import pickle
@@ -13,7 +14,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.cli.inspect import report_as_text
-from concoord_ray.dispatcher import loop
+from concoord_ray.dispatcher import loop, shelf
 from concoord_ray.dispatcher.created_actors import died, limit_restarts
 from concoord_ray.pickling.code_versions import required_packages, version_of
 from concoord_ray.protocol.outgoing import CallSpec
@@ -21,7 +22,7 @@ from concoord_ray.testing import LocalEnsemble, local
 from tests.integration.waiting import until
 from tests.outgoing import actor_programs
 from tests.outgoing.actor_programs import EXPECTED, Tally
-from tests.outgoing.programs import remote
+from tests.outgoing.programs import refuse, remote
 
 replicated: Any = concoord.replicated
 Creating = replicated(type("Creating", (actor_programs.Creating,), {}))
@@ -81,6 +82,25 @@ def test_an_actor_keeps_a_key_from_being_idle_no_longer_than_its_calls_do(ensemb
     until(lambda: is_dead(actor))
 
 
+def test_scaling_down_reports_no_error(ensemble: LocalEnsemble, monkeypatch: pytest.MonkeyPatch) -> None:
+    @replicated
+    class Scaling:
+        async def run(self) -> None:
+            killed, asked = actor_programs.Gate.remote(), Tally.remote()
+            waiting = killed.wait.remote()
+            await asked.pid.remote()
+            ray.kill(killed)
+            ending = asked.__ray_terminate__.remote()
+            await asyncio.gather(asked.pid.remote(), killed.wait.remote(), return_exceptions=True)
+            del waiting, ending
+            refuse.remote(1)  # This error is reported, and not before the others would be.
+
+    monkeypatch.setattr(shelf, "GRACE_S", 0.0)
+    Scaling.options(name="scaling").remote().run()  # type: ignore[attr-defined]
+    failure = until(lambda: concoord.inspect("scaling").timer_failure)
+    assert (failure.count, "Refused" in failure.traceback) == (1, True)
+
+
 def test_wrong_options_raise_at_the_await_and_shared_actors_are_refused(ensemble: LocalEnsemble) -> None:
     keeper = Keeper.options(name="keeper").remote()
     for options in ({"lifetime": "detached"}, {"name": "one", "get_if_exists": True}):
@@ -93,6 +113,21 @@ def test_wrong_options_raise_at_the_await_and_shared_actors_are_refused(ensemble
         keeper.call(0, "pid")
     with pytest.raises(ray.exceptions.ActorDiedError):
         actor.pid.remote()
+
+
+def test_what_a_method_cannot_do_with_an_actors_class_has_a_remedy(ensemble: LocalEnsemble) -> None:
+    class Decorating:
+        def create(self) -> Any:
+            return ray.remote(actor_programs._Tally).remote()
+
+    class Reading:
+        def limit(self) -> Any:
+            return Tally.LIMIT
+
+    with pytest.raises(concoord.NotDeterministic, match=r"Worker = ray.remote\(...\)' outside of the class"):
+        replicated(Decorating)
+    with pytest.raises(AttributeError, match=r"not LIMIT\. Define its constants"):
+        replicated(Reading).remote().limit()
 
 
 def test_an_upgrade_and_a_merger_of_groups_keep_the_actors(ensemble: LocalEnsemble) -> None:
