@@ -63,6 +63,7 @@ sys.stdout.buffer.write(cloudpickle.dumps((Sums, Sums.options(name="other"))))
 @pytest.mark.slow
 def test_each_release_loads_the_names_that_the_other_has_pickled(tmp_path: Path) -> None:
     functions = [name for name in concoord.__all__ if type(getattr(concoord, name)) is FunctionType]
+    functions.remove("durable_map")  # The last release does not have it.
     names = [*(f"concoord_ray.{name}" for name in SENT), *(f"concoord_ray:{name}" for name in functions)]
     ours = {name: cloudpickle.dumps(pkgutil.resolve_name(name)) for name in names}
     unpack_last_release(tmp_path)

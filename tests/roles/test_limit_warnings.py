@@ -65,7 +65,7 @@ def test_the_status_warns_from_four_fifths_of_a_limit_and_stays_ready() -> None:
         report = here.roles[Role.REPLICA, 0].messenger.own_report()
         assert with_limits(Meter(), report).gauges[LIMIT_USED, "max_objects"] == 0.8
         full = replace(report, limits=dict.fromkeys(report.limits, 1.0))
-        assert len(limit_warnings([full], here.config)) == len(report.limits) == 12, "each has its remedy"
+        assert len(limit_warnings([full], here.config)) == len(report.limits) == 11, "each has its remedy"
         here.client.call(Delete(created[0].object_id))
         until(lambda: not status().warnings)
 

@@ -74,8 +74,8 @@ class Shelf:
 
 
 class ActorShelf(Shelf):
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, *items: Any) -> None:
+        super().__init__(*items)
         self.changed = asyncio.Condition()
         self.n_waiting = 0
 
