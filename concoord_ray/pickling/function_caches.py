@@ -161,7 +161,7 @@ def _make_key(args: tuple[Any, ...], kwargs: dict[str, Any], *, typed: bool) -> 
 
 
 def _evict_oldest(entries: OrderedDict[Any, Any], maxsize: int | None) -> None:
-    while maxsize is not None and len(entries) > maxsize:  # There may be several, if a copy of a state has added some.
+    while maxsize is not None and len(entries) > maxsize:
         entries.popitem(last=False)
 
 

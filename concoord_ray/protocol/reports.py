@@ -239,7 +239,7 @@ class OlderTasks:
 
 @dataclass(frozen=True, slots=True)
 class UpgradeReport:
-    """What an upgrade would do. ``concoord.upgrade(..., dry_run=True)`` returns this, and ``print`` shows it."""
+    """The result of ``concoord.upgrade(..., dry_run=True)``. ``print`` shows what the upgrade would do."""
 
     #: The object's version before and after. They are equal if it has this version of the class, or has had it.
     old_version: int

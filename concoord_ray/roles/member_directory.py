@@ -195,7 +195,7 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     data_fault: str = ""
     #: Replicas with an archive: set by the leader, and by a replica that knows that the run is over; else None.
     archive: ArchiveReport | None = None
-    #: Replicas: notes on the classes that are replicated by state. Reports to the registries leave this field empty.
+    #: Replicas: warnings of the objects that differ between them. Reports to the registries leave this field empty.
     divergences: tuple[Divergence, ...] = ()
     #: Replicas: the last jumps of wall time that they have seen as the leader, within the last day; as texts.
     clock_jumps: tuple[str, ...] = ()

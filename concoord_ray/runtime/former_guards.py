@@ -1,4 +1,4 @@
-"""What is left of ``@when``, which release 0.7.0 has removed: the advice, and the tags that older pickles have.
+"""The remains of ``@when``, which release 0.7.0 has removed: the advice, and the tags that older pickles have.
 
 A class of release 0.6.0 may still come in a snapshot, or from a caller of that release. Nothing evaluates its guards,
 so its methods must not run. The state machine refuses to create such an object, and suspends one that exists until it

@@ -254,7 +254,7 @@ class Group:
 
     @property
     def frozen(self) -> Frozen | None:
-        """What the group keeps while it is frozen. None at other times."""
+        """The answer and the inbound references of a frozen group. None if the group is not frozen."""
         return self.state.frozen if type(self.state) is SetAside else None
 
     @property

@@ -49,7 +49,7 @@ from concoord_ray.state_machine.tables.user_code import Code, Library
 
 @dataclass
 class Findings:
-    """What an upgrade has done to its objects, or a trial to their copies."""
+    """The effects of an upgrade on its objects, or of a trial on their copies."""
 
     n_migrated: int = 0
     #: The number of tasks that were cancelled for another version of Python, by their await.

@@ -38,7 +38,7 @@ _METHODS = FunctionType, staticmethod, classmethod
 
 
 class Before(NamedTuple):
-    """What an object had before its upgrade."""
+    """The class and the attributes that an object had before its upgrade."""
 
     #: None if the old class cannot be loaded.
     cls: type | None
