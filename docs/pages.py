@@ -28,7 +28,7 @@ REFERENCE = {
     "classes": (
         "Your own classes",
         """[Objects](../docs/objects.md) and [Async methods](../docs/async-methods.md) show how to write a replicated
-        class, and [Changing code](../docs/changing-code.md) has examples for `upgrade`.""",
+        class, and [Changing code](../docs/changing-code.md) shows how to upgrade its objects.""",
         """replicated readonly when blocking takes gives_back Typed method now key random call_later Timer upgrade
         resume""",
     ),

@@ -64,8 +64,8 @@ def durable_map(
 ) -> dict[Item, Any]:
     """Return ``{item: function(item)}``, computed on Ray by a replicated object with this ``name``.
 
-    The work goes on if this process dies. Call this again, and only the items that are unfinished, failed or new run,
-    with the function and the environment of that call. Those in flight are awaited. ``concoord.delete(name)`` stops
+    The work goes on if this process dies. A later call with the same name skips the items that are done, and waits for
+    those that are running. It runs all others with its own function and environment. ``concoord.delete(name)`` stops
     the work, and forgets the results. An item may run twice if its process or its cluster is lost.
 
     ``function`` is a function or a Ray task. It may also be a class, with or without ``@ray.remote``, or a

@@ -84,6 +84,35 @@ def upgrade(
 ) -> Handle[Any] | UpgradeReport:
     """Give an object a new class, as one command of the log, and return its handle.
 
+    ```python
+    @concoord.replicated
+    class Till:
+        def __init__(self):
+            self.euros = 3
+
+        def total(self):
+            return self.euros
+
+
+    @concoord.replicated
+    class TillWithCents:
+        def __init__(self):
+            self.cents = 0
+
+        def total(self):
+            return self.cents / 100
+
+
+    def to_cents(till):
+        till.cents = 100 * till.euros
+        del till.euros
+
+
+    till = Till.remote()
+    concoord.upgrade(till, TillWithCents, migrate=to_cents)
+    print(till.total())  # 3.0
+    ```
+
     The object keeps its state, identity, holders and waiters, and all of its handles reach the new code.
     ``migrate(obj)`` adapts the object's attributes, and must be deterministic, like a method. If ``migrate`` raises,
     this call raises too, and nothing has changed. An upgrade to a new version ends a quarantine. If answered calls were
@@ -103,7 +132,8 @@ def upgrade(
     the same package as ``cls`` and has been imported by this process.
 
     The Ray tasks that the object calls from now on run in this job, with its modules and variables, even if the class
-    is unchanged. That needs ``force=True`` if this job has an earlier ``runtime_env`` of the object's, or lacks files.
+    is unchanged. They stay in the old job, with a warning, if this job has a ``runtime_env`` that the object had
+    earlier, or lacks the ``working_dir`` or ``py_modules`` that the old job had. ``force=True`` moves them anyway.
 
     Safe to repeat: if the object has this version already, ``migrate`` does not run again; EditedClassWarning says so
     if the object got this version without that function. If the object had this version earlier and has been upgraded

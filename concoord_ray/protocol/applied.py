@@ -1,7 +1,7 @@
 """The results that an executor reports to its replica after executing slots.
 
-``Applied`` has what the usual slot needs. All that is rare is an **event** in ``Applied.events``, so a slot pays only
-for the events that it has. Most events tell of something that has happened. A **standing** event describes the state
+``Applied`` has fields only for what the usual slot needs. Rare things go into ``Applied.events`` as **events**, so that
+they cost other slots nothing. Most events tell of something that has happened. A **standing** event describes the state
 instead: every ``Applied`` has it for as long as it is true, and its absence says that it is true no more.
 """
 
@@ -238,7 +238,7 @@ class Applied(msgspec.Struct, array_like=True, gc=False):
     #: Every slot below this one is applied.
     next_slot: int = 0
     replies: list[Reply] = []
-    #: All that is rare, in the order in which it has happened. The standing events come last.
+    #: The rare things, in the order in which they have happened. The standing events come last.
     events: list[SlotEvent] = []
     #: The ensemble time of the state, and the wall time that goes with it; 0 before the first stamp.
     time_ns: int = 0

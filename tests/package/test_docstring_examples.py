@@ -37,7 +37,7 @@ DOCSTRINGS = {
 
 def test_each_public_class_and_function_has_an_example() -> None:
     without = {name for name, text in DOCSTRINGS.items() if not blocks("python", text) + blocks("py", text)}
-    assert without <= {"when", "upgrade"}  # The first only raises an error, and the second has a page of examples.
+    assert without <= {"when"}  # It only raises an error.
 
 
 @pytest.mark.parametrize("name", [name for name, text in DOCSTRINGS.items() if blocks("python", text)])
