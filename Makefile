@@ -24,11 +24,11 @@ LOOPBACK := RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER=0
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo client server test test-all lint coverage mutants bench sim docs dist examples libraries quick versions constraints clean
+.PHONY: help setup demo client server test test-all lint coverage mutants bench sim docs dist examples libraries versions constraints clean
 
 help:
 	@sed -n 's/^# \(make .*\)/\1/p' Makefile
-	@echo "make setup | quick | test-all | lint | coverage | mutants | bench | sim | docs | dist | examples | libraries | versions | constraints | clean"
+	@echo "make setup | test-all | lint | coverage | mutants | bench | sim | docs | dist | examples | libraries | versions | constraints | clean"
 
 setup: $(DEV)
 
@@ -38,8 +38,13 @@ demo: $(RUNTIME)
 client server: $(RUNTIME)
 	@$(BIN)/concoord bundle $@ $(OBJECTS)
 
+# On a real Ray: calls, locks, and the deaths of members. Without Ray: Paxos, the state machine, the disk and the network.
+# To run others: make test TESTS=tests/coroutines
+TESTS := $(addprefix tests/integration/, calls/test_calls.py locks/test_locks.py failures/test_all_killed.py failures/test_quorum.py) \
+  $(addprefix tests/, paxos replication state_machine disk net) \
+  tests/sim/test_seeds.py::test_consensus_keeps_all_invariants
 test: $(DEV)
-	$(LOOPBACK) CONCOORD_SIM_SEEDS=12 $(BIN)/python -m pytest -m "promise or not (ray or slow or thorough)" -n 2 --dist loadgroup $(ARGS)
+	$(LOOPBACK) CONCOORD_SIM_SEEDS=12 $(BIN)/python -m pytest -m "not weekly" -n 2 --dist loadgroup $(TESTS) $(ARGS)
 
 # With fresh examples and seeds. pytest prints the seed, and CONCOORD_TEST_SEED repeats a run.
 test-all: $(DEV)
@@ -58,11 +63,6 @@ libraries:
 	$(PINNED) $(VENV)/libraries/bin/python -m pip install --quiet --disable-pip-version-check --editable '.[test]' $(LIBRARIES)
 	tests/isolated.sh $(VENV)/libraries/bin/python -m pytest --no-skips $(ARGS) \
 	  $$(grep -rlE --include='test_*.py' '"(torch|pyarrow|polars|scipy|sklearn|grpc)"|cls\.needs' tests)
-
-# All tests that need no Ray and little time, also the thorough ones. For another Python:
-# make quick PYTHON=python3.14 VENV=.venv/3.14
-quick: $(DEV)
-	CONCOORD_SIM_SEEDS=2 $(BIN)/python -m pytest -m "not (ray or slow)" $(ARGS)
 
 docs: $(DEV)
 	$(BIN)/mkdocs build --strict
@@ -84,7 +84,7 @@ coverage: $(DEV)
 	$(PINNED) $(PIP) --editable '.[mutants]'
 	$(BIN)/coverage erase
 	$(LOOPBACK) CONCOORD_SIM_SEEDS=12 $(BIN)/coverage run -m pytest -p tests.support.coverage_plugin \
-	  -m "not (ray or slow)" -n 2 --dist loadgroup $(ARGS); \
+	  -m "not (ray or weekly)" --ignore tests/sim -n 2 --dist loadgroup $(ARGS); \
 	  status=$$?; $(BIN)/coverage combine --quiet && $(BIN)/coverage report && exit $$status
 
 mutants: $(DEV)

@@ -51,9 +51,6 @@ os.environ.setdefault("RAY_worker_register_timeout_seconds", "150")
 # Below 1,000 log files, Ray searches for new ones ten times a second, and beyond that twice. A shared cluster has many.
 os.environ.setdefault("RAY_LOG_MONITOR_MANY_FILES_THRESHOLD", "100")
 
-#: Number of seeds that `make test` runs of a test with a ``seed`` parameter; tests of the others are marked `slow`.
-QUICK_SEEDS = 2
-
 #: The fixtures that stay until the last test on Ray has ended, and how late a file that uses them runs. An idle
 #: ensemble takes a good part of a core, so none starts before it has to.
 SHARED = {"cluster": 1, "ensemble": 2, "concoord_ensemble": 3}
@@ -102,7 +99,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Let one process run all tests that need Ray, since they share a cluster, and start slow tests first."""
+    """Let one process run all tests that need Ray, since they share a cluster, and start them first."""
     on_ray = [item for item in items if item.get_closest_marker("ray") is not None]
     shares: defaultdict[Path, int] = defaultdict(int)
     for item in on_ray:
@@ -110,17 +107,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         shares[item.path] = max([shares[item.path], *used])
     for item in on_ray:
         item.add_marker(pytest.mark.xdist_group("ray"))
-        if not shares[item.path]:
-            item.add_marker(pytest.mark.own_cluster)
-    for item in items:
-        parametrized = getattr(item, "callspec", None)
-        if parametrized is not None and parametrized.params.get("seed", 0) >= QUICK_SEEDS:
-            item.add_marker(pytest.mark.slow)
     items.sort(key=lambda item: shares[item.path] if item.get_closest_marker("ray") else -1)
     if hasattr(config, "workerinput"):  # One of several processes: short tests at the end let them finish together.
-        items.sort(
-            key=lambda item: 0 if item.get_closest_marker("ray") else 1 if item.get_closest_marker("slow") else 2
-        )
+        items.sort(key=lambda item: item.get_closest_marker("ray") is None)
 
 
 @pytest.hookimpl(tryfirst=True)

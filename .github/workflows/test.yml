@@ -18,18 +18,13 @@ env:
 
 jobs:
   make:
-    name: make ${{ matrix.target }}, Python ${{ matrix.python }}
+    name: make ${{ matrix.target }}
     runs-on: ubuntu-latest
     timeout-minutes: 40
     strategy:
       fail-fast: false
       matrix:
-        include:
-          - { target: lint, python: "3.11" }
-          - { target: docs, python: "3.11" }
-          - { target: libraries, python: "3.11" }
-          - { target: test quick, python: "3.10" }
-          - { target: test quick, python: "3.14" }
+        target: [lint, docs, test]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -37,7 +32,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version: "3.11"
           cache: pip
           cache-dependency-path: constraints.txt
       - run: make ${{ matrix.target }}
@@ -48,7 +43,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        section: [shared-cluster, own-clusters, slow, simulator]
+        section: [on-ray, without-ray, simulator]
     steps:
       - uses: actions/checkout@v5
         with:

@@ -36,7 +36,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        section: [weekly-shared-cluster, weekly-own-clusters, weekly-libraries, examples, pythons, weekly-searches]
+        section: [faults, programs, deploy, pythons, searches, libraries, examples]
     steps:
       - uses: actions/checkout@v5
         with:

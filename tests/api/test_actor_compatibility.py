@@ -44,7 +44,6 @@ def test_options_that_cannot_work_are_refused_at_the_decorator(options: dict[str
         concoord.replicated(**options)(type("Actor", (), {}))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("option", "values", "instead"),
     [

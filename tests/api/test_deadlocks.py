@@ -156,7 +156,6 @@ def test_too_large_a_graph_is_cut_without_a_false_alarm(monkeypatch: pytest.Monk
     assert (scene.graph().is_complete, scene.found()) == (False, [])
 
 
-@pytest.mark.thorough
 def test_a_deadlock_is_reported_exactly_if_callers_still_wait_after_all_others_have_finished() -> None:
     n_stuck = 0
     for seed in range(60):

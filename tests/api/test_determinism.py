@@ -447,7 +447,6 @@ def test_nothing_is_found_in_the_use_of_the_standard_library() -> None:
     assert [str(finding) for finding in findings(Library)] == []
 
 
-@pytest.mark.thorough
 def test_the_shipped_objects_are_clean() -> None:
     shipped = [getattr(objects, name) for name in objects.__all__]
     assert len(shipped) > 10

@@ -23,8 +23,6 @@ from concoord_ray.testing import LocalEnsemble, local
 from tests.integration.waiting import until
 from tests.outgoing.programs import remote
 
-pytestmark = pytest.mark.thorough
-
 
 @pytest.fixture(autouse=True)
 def ensemble(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalEnsemble]:

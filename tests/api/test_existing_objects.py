@@ -69,7 +69,6 @@ class Plan:
 _LONG = "x" * 1000
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("way", ["remote", "keyed"])
 @pytest.mark.parametrize(
     ("first", "equal", "other"),

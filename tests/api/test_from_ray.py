@@ -16,7 +16,6 @@ from tests.pickling.releases import Load
 pytestmark = pytest.mark.usefixtures("concoord_local")
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("body", "named"),
     [
@@ -63,7 +62,6 @@ def test_a_late_change_of_a_shared_value_is_noticed(
     assert "Cart.items" in capsys.readouterr().err
 
 
-@pytest.mark.thorough
 def test_constants_copies_caches_and_loggers_draw_no_warning(
     load: Load, concoord_local: LocalEnsemble, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -102,7 +100,6 @@ class Wrapper:
 """
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("body", "named"),
     [

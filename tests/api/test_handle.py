@@ -77,7 +77,6 @@ def test_init_refuses_a_name_that_is_no_string() -> None:
         concoord.init(5)  # type: ignore[arg-type]
 
 
-@pytest.mark.thorough
 def test_an_object_that_a_method_returns_is_a_handle() -> None:
     with members() as ensemble:
         shelf = ensemble.create(Shelf, name="shelf")

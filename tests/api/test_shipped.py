@@ -5,8 +5,6 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-import pytest
-
 import concoord_ray as concoord
 from concoord_ray import objects
 from concoord_ray.runtime.methods import method_flags
@@ -45,7 +43,6 @@ class Modules:
         return name in sys.modules
 
 
-@pytest.mark.thorough
 def test_executors_run_and_save_shipped_objects_without_ray() -> None:
     counter: Any = concoord.Counter
     with members() as here:

@@ -22,8 +22,6 @@ from tests.coroutines.restored import RebornLog
 from tests.pickling.releases import Load
 from tests.state_machine.log import result
 
-pytestmark = pytest.mark.thorough
-
 Release = Callable[..., Any]
 goes_on_with_older_code = pytest.mark.filterwarnings("ignore:.*older code")
 

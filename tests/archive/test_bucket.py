@@ -31,7 +31,7 @@ def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
         yield server
 
 
-@pytest.fixture(params=["file", pytest.param("s3", marks=[pytest.mark.slow, pytest.mark.xdist_group("s3")])])
+@pytest.fixture(params=["file", pytest.param("s3", marks=pytest.mark.xdist_group("s3"))])
 def bucket(request: pytest.FixtureRequest, tmp_path: Path) -> Bucket:
     url = f"file://{tmp_path}/not there" if request.param == "file" else request.getfixturevalue("s3").url
     return Bucket(f"{url}/{uuid.uuid4().hex}")
@@ -71,7 +71,6 @@ def test_a_directory_that_cannot_be_read_is_not_an_empty_archive(tmp_path: Path)
         Chain(f"file://{tmp_path}/file", "default").last()
 
 
-@pytest.mark.slow
 @pytest.mark.xdist_group("s3")
 def test_a_refusal_is_not_an_empty_archive(s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ArchiveUnavailable, match="NoSuchBucket"):
@@ -186,14 +185,12 @@ def test_a_claim_that_is_still_under_way_is_not_taken_for_a_lost_one(store: Stor
         Chain("s3://team", "default").claim(RunInfo("run", "e", 0, "e", 1, "3.11"), None)
 
 
-@pytest.mark.slow
 def test_a_download_goes_on_while_bytes_arrive(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_TIMEOUTS_S", (3.0,))
     store.objects["/team/key"], store.byte_interval_s = bytes(40), 0.1
     assert Bucket("s3://team").get("key") == bytes(40)
 
 
-@pytest.mark.slow
 def test_a_profile_gives_the_credentials_the_region_and_the_endpoint(
     store: Store, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -215,7 +212,6 @@ def test_a_profile_gives_the_credentials_the_region_and_the_endpoint(
         Bucket("s3://team").get("key")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("url", "advice"),
     [("s3://team", "~/.aws are read only if boto3"), ("gs://team", "GOOGLE_APP"), ("az://team", "AZURE_STORAGE_ACC")],
@@ -281,6 +277,5 @@ assert (bucket.exists("a"), second[0].result()) == (False, False)
 """
 
 
-@pytest.mark.thorough
 def test_a_request_waits_for_another_thread_that_is_importing_obstore(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", TWO_FIRST_REQUESTS, f"file://{tmp_path}"], check=True, timeout=60)

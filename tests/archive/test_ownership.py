@@ -37,14 +37,13 @@ CALL, STAND_BY, OWN, RECOVER, LEAVE = DesiredState
 CLIENT, GUEST, CLAIMING, OWNER, RELEASING = OwnershipState
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("desired_states", "faults"),
     [
         ((STAND_BY, STAND_BY), 1),
-        pytest.param((STAND_BY, STAND_BY), 2, marks=pytest.mark.slow),
-        pytest.param((STAND_BY, STAND_BY, CALL), 1, marks=pytest.mark.slow),
-        pytest.param((STAND_BY, STAND_BY, STAND_BY), 1, marks=[pytest.mark.slow, pytest.mark.weekly]),
+        ((STAND_BY, STAND_BY), 2),
+        ((STAND_BY, STAND_BY, CALL), 1),
+        pytest.param((STAND_BY, STAND_BY, STAND_BY), 1, marks=pytest.mark.weekly),
     ],
 )
 @pytest.mark.timeout(600)
@@ -52,7 +51,6 @@ def test_no_order_of_steps_breaks_a_rule(desired_states: tuple[DesiredState, ...
     assert search(desired_states, faults) > 1000
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("function", "right", "wrong", "rule"),
     [
@@ -79,7 +77,7 @@ def test_no_order_of_steps_breaks_a_rule(desired_states: tuple[DesiredState, ...
         ("is_fulfilled", "waits_for == Reason.SETTLED", "bool(waits_for)", "S11"),
         ("holds_up_drain", "record.has_members", "not record.is_outside", "S12"),
         ("_from_outside", "is not None and not seen.holds_here", "is not None", "S9"),
-        pytest.param("_from_outside", "seen.has_asked", "False", "S10", marks=pytest.mark.slow),
+        ("_from_outside", "seen.has_asked", "False", "S10"),
         ("_beside_owner", "offers=may_succeed", "offers=True", "S8"),
         ("_while_claiming", "is_written=True", "is_written=False", "S8"),
     ],

@@ -89,7 +89,6 @@ def story(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Story:
     return Story(Chain(f"file://{tmp_path}", "default"), monkeypatch)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("ahead_s", [DAY_S, 4, -4, -DAY_S])
 @pytest.mark.parametrize("wrong_s", [1, 7])
 def test_a_restore_is_right_or_refused_and_only_near_the_wrong_clock(story: Story, ahead_s: int, wrong_s: int) -> None:

@@ -24,7 +24,6 @@ def count_calls() -> dict[str, Counts]:
 
 @pytest.mark.skipif(sys.version_info[:2] != PYTHON, reason="the counts are those of one version of Python")
 @pytest.mark.timeout(400)
-@pytest.mark.slow
 def test_no_role_executes_more_bytecodes_for_a_call_than_is_recorded() -> None:
     recorded: dict[str, Counts] = json.loads(RECORDED.read_text())
     counted = recorded

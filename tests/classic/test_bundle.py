@@ -51,7 +51,6 @@ def client(project: Path) -> Path:
         return write_bundle("client", project / "dist", ["kiosk.bank.Account", "semaphore.Semaphore"])
 
 
-@pytest.mark.slow
 def test_bundled_proxies_run_in_a_bare_python(client: Path, project: Path, tmp_path: Path) -> None:
     with zipfile.ZipFile(client) as archive:
         archive.extractall(tmp_path / "unpacked")
@@ -79,7 +78,6 @@ except Overdrawn as error:
     assert (done.stdout, done.stderr) == ("7 Semaphore False\n", "")
 
 
-@pytest.mark.thorough
 def test_a_bundle_has_only_the_modules_it_needs(client: Path) -> None:
     assert client.stat().st_size < 5e6
     with zipfile.ZipFile(client) as archive:
@@ -97,13 +95,11 @@ def test_a_bundle_has_only_the_modules_it_needs(client: Path) -> None:
     }  # fmt: skip
 
 
-@pytest.mark.thorough
 def test_write_bundle_replaces_an_earlier_archive(client: Path) -> None:
     write_bundle("client", client.parent)
     assert len(list(client.parent.iterdir())) == 1
 
 
-@pytest.mark.thorough
 def test_write_bundle_refuses_a_module_that_hides_a_standard_one(
     project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

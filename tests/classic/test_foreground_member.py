@@ -54,7 +54,6 @@ def refusal(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
     return said.err
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
@@ -101,7 +100,6 @@ def test_a_class_that_cannot_be_replicated_is_refused(
     assert said in capsys.readouterr().err
 
 
-@pytest.mark.thorough
 def test_joining_fails_with_a_wrong_token_object_or_storage(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -121,7 +119,6 @@ def test_joining_fails_with_a_wrong_token_object_or_storage(
             endpoint.close()
 
 
-@pytest.mark.thorough
 def test_errors_of_ray_init_are_reported_in_one_line(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -168,7 +165,6 @@ def test_a_command_does_not_join_another_users_cluster_by_itself(monkeypatch: py
     assert ray_connection.find_cluster("auto") in own
 
 
-@pytest.mark.thorough
 def test_a_missing_ray_is_reported_in_one_line() -> None:
     """Commands that need no Ray work without it."""
     source = "import sys; sys.modules['ray'] = None; from concoord_ray.cli import main; sys.exit(main())"

@@ -115,7 +115,6 @@ def test_repr_traceback_and_pickle_do_not_reveal_the_token_or_secret() -> None:
 @pytest.mark.parametrize(
     ("name", "flags"), [("acceptor", "-d --token"), ("acceptor", "-dt"), ("nameserver -n domain -t 1", "-d --token")]
 )
-@pytest.mark.slow
 def test_the_list_of_processes_does_not_show_the_token(name: str, flags: str) -> None:
     """Ray's list of drivers shows the same command line."""
     asked = threading.Event()
@@ -143,7 +142,6 @@ def test_without_a_token_another_user_is_refused(monkeypatch: pytest.MonkeyPatch
             fetch_ticket(where)
 
 
-@pytest.mark.thorough
 def test_an_endpoint_uses_tls_and_names_each_wrong_setting_at_once(
     monkeypatch: pytest.MonkeyPatch, certificates: Path, foreign_certificates: Path
 ) -> None:
@@ -208,7 +206,6 @@ def test_fetch_ticket_skips_an_address_that_does_not_answer() -> None:
         assert fetch_ticket(f"{gone}, {where}") == TICKET
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("junk", [b"", b"\0", b"GET / HTTP/1.1\r\n\r\n", b"\0\0\0\x05hello", b"\xff" * 70_000])
 def test_connections_with_junk_do_not_block_an_endpoint(junk: bytes) -> None:
     with endpoint(TOKEN) as where, contextlib.ExitStack() as strangers:

@@ -43,7 +43,6 @@ def send(to: Address, texts: list[str]) -> None:
         assert connection.recv(1) == b""
 
 
-@pytest.mark.thorough
 def test_logdaemon_prints_lines_and_writes_them_to_rotating_files(tmp_path: Path) -> None:
     texts = [f"{number} {'x' * 8000}" for number in range(500)]
     with running("--file", str(tmp_path / "log"), "--file-mb", "1", "--files", "2") as (daemon, address):
@@ -64,7 +63,6 @@ def test_logdaemon_prints_lines_and_writes_them_to_rotating_files(tmp_path: Path
     assert numbers == list(range(numbers[0], 500))
 
 
-@pytest.mark.thorough
 def test_logdaemon_ends_when_its_output_is_closed() -> None:
     with running() as (daemon, address):
         assert daemon.stdout is not None

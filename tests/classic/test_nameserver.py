@@ -255,7 +255,6 @@ def ensemble() -> Iterator[Members]:
         proxy_session._close_all()
 
 
-@pytest.mark.thorough
 def test_answers_follow_the_endpoints_and_members_of_an_ensemble(
     ensemble: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -299,7 +298,6 @@ def test_answers_follow_the_endpoints_and_members_of_an_ensemble(
         each.close()
 
 
-@pytest.mark.slow
 def test_answers_switch_to_the_ensemble_that_replaces_the_first(
     ensemble: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -329,7 +327,6 @@ def test_answers_switch_to_the_ensemble_that_replaces_the_first(
     server.close()
 
 
-@pytest.mark.slow
 def test_the_command_answers_until_it_is_interrupted(ensemble: Members) -> None:
     terminal = Terminal(ensemble)
     command = ["nameserver", "-n", "locks.example", "-o", "counter.Counter", "-b", terminal.where, "-t", "1", "-p", "0"]
@@ -346,7 +343,6 @@ def test_the_command_answers_until_it_is_interrupted(ensemble: Members) -> None:
     terminal.close()
 
 
-@pytest.mark.thorough
 def test_invalid_arguments_are_refused_in_one_line(capsys: pytest.CaptureFixture[str], ensemble: Members) -> None:
     terminal = Terminal(ensemble)
 
@@ -406,7 +402,6 @@ class _Updates(socketserver.BaseRequestHandler):
         self.request.sendall(response.to_wire(prepend_length=True))
 
 
-@pytest.mark.thorough
 def test_master_writes_the_records_by_dns_update(tmp_path: Path) -> None:
     (tmp_path / "key").write_text(KEY)
     key = read_key(str(tmp_path / "key"))
@@ -449,7 +444,6 @@ def aws(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
         yield boto3.client("route53")
 
 
-@pytest.mark.thorough
 def test_route53_writes_the_records_into_its_hosted_zone(aws: Any) -> None:
     with pytest.raises(ConfigurationError, match=r"no hosted zones for locks\.example"):
         Route53(DOMAIN).publish(WRITTEN[0])

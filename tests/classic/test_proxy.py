@@ -38,8 +38,6 @@ from tests.integration.waiting import until
 from tests.state_machine.log import creation
 from tests.support.members import Members, members
 
-pytestmark = pytest.mark.thorough
-
 PATIENCE_S = 20.0
 ROOT = str(Path(__file__).parents[2])
 
@@ -97,7 +95,6 @@ def serving(cls: type, *args: Any, port: int = 0, **settings: Any) -> Iterator[S
             proxy_session._close_all()
 
 
-@pytest.mark.promise
 def test_a_proxy_of_the_tutorials_semaphore_works() -> None:
     with serving(objects.Semaphore, 1) as served:
         semaphore = Semaphore(served.where)
@@ -299,7 +296,6 @@ def test_a_proxy_waits_for_its_ensemble_to_start() -> None:
             assert coming.result(PATIENCE_S)._concoord_call("increment", (), {}) == 1
 
 
-@pytest.mark.slow
 def test_a_proxy_follows_moved_members_without_its_endpoint() -> None:
     with serving(objects.Counter, replicas=2) as served:
         counter, ensemble = Proxy(served.where), served.ensemble
@@ -417,7 +413,6 @@ print(proxy._concoord_call("itself", (), {}).name, "ray" in sys.modules)"""
 
 
 @pytest.mark.parametrize("session_ttl_s", [5.0, 60.0])
-@pytest.mark.slow
 def test_a_killed_clients_permit_is_released(session_ttl_s: float) -> None:
     """It is released when the session expires, or at once if a gateway on the same machine sees the process die."""
     with serving(objects.Semaphore, 1, session_ttl_s=session_ttl_s) as served:

@@ -43,7 +43,6 @@ def value(result: Any) -> Any:
     return result.result(PATIENCE_S) if isinstance(result, Future) else result
 
 
-@pytest.mark.thorough
 def test_each_type_of_proxy_works_for_the_tutorials_semaphore(folder: Path) -> None:
     (folder / "semaphore.py").write_text(TUTORIAL)
     with serving(load_class("semaphore.Semaphore")) as served:
@@ -58,7 +57,6 @@ def test_each_type_of_proxy_works_for_the_tutorials_semaphore(folder: Path) -> N
             assert str(semaphore) == "<DSemaphore count=1>"
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["0", "3"])
 def test_a_proxy_behaves_as_its_object_does(folder: Path, kind: str) -> None:
     (folder / "cart.py").write_text(CART)
@@ -469,7 +467,6 @@ def test_a_proxy_has_the_signatures_and_docstrings_of_its_class(folder: Path) ->
     assert not {"_private", "Nested", "__enter__", "__exit__"} & vars(odd).keys()
 
 
-@pytest.mark.thorough
 def test_generated_proxies_pass_ruff(folder: Path) -> None:
     (folder / "odd.py").write_text(ODD)
     (folder / "semaphore.py").write_text(TUTORIAL)
@@ -515,7 +512,6 @@ cart.subtract()  # attr-defined
 """
 
 
-@pytest.mark.slow
 def test_mypy_checks_calls_of_proxies(folder: Path) -> None:
     (folder / "odd.py").write_text(ODD)
     (folder / "cart.py").write_text(CART)
@@ -530,7 +526,6 @@ def test_mypy_checks_calls_of_proxies(folder: Path) -> None:
     assert [(file, int(line), code) for file, line, code in errors] == [("program", *error) for error in wrong], said
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("value", "code"),
     [

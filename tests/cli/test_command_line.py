@@ -59,7 +59,6 @@ def test_subcommands_use_the_ensemble_named_default(arguments: list[str]) -> Non
     assert make_parser().parse_args(arguments).name == "default"
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("arguments", SUBCOMMANDS)
 def test_every_subcommand_takes_an_address(arguments: list[str]) -> None:
     assert make_parser().parse_args([*arguments, "--address", "192.0.2.1:6379"]).address == "192.0.2.1:6379"
@@ -117,7 +116,6 @@ def test_invalid_addresses_are_refused(capsys: pytest.CaptureFixture[str], addre
     assert address in refusal(capsys, "ls", "--address", address)
 
 
-@pytest.mark.thorough
 def test_an_interrupt_during_imports_ends_the_command_without_a_traceback() -> None:
     script = """
 import os, signal, sys

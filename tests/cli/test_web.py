@@ -99,7 +99,6 @@ def test_a_fencing_token_stays_on_one_line(server: Server) -> None:
     assert ".detail { white-space: nowrap; }" in page
 
 
-@pytest.mark.thorough
 def test_the_state_shows_silent_members_and_the_last_error(server: Server, ensemble: Ensemble) -> None:
     state = state_when(server, lambda state: state["uses"]["error"] and state["status"]["seen"])
     assert state["status"]["seen"]["replicas"][0]["state"] == "does not answer"

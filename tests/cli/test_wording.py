@@ -46,7 +46,6 @@ def test_advice_is_for_the_ensemble_that_the_command_was_for() -> None:
     assert for_shell("Call shutdown(force=True).", "shop") == "Call 'concoord shutdown --force --name shop'."
 
 
-@pytest.mark.thorough
 def test_every_command_has_the_flags_that_advice_may_give_it() -> None:
     (commands,) = (action for action in make_parser()._actions if isinstance(action, argparse._SubParsersAction))
     for function, keywords in wording._COMMANDS.items():

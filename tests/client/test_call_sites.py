@@ -48,7 +48,6 @@ def delivery() -> Any:
     return queue.processing()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     "make",
     [

@@ -161,7 +161,6 @@ def test_calls_fail_after_the_end_of_the_clients_loop(client: Client, monkeypatc
             call.result()
 
 
-@pytest.mark.thorough
 def test_blocking_an_event_loop_logs_one_warning_per_place(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -140,7 +140,6 @@ def awaited(method: Any, *args: Any) -> Any:
 # The grant as a value.
 
 
-@pytest.mark.thorough
 @only(*SHIPPED)
 @pytest.mark.parametrize("way", ["thread", "task", "pickle"])
 def test_a_grant_means_itself_from_anywhere_and_never_another(
@@ -169,7 +168,6 @@ def test_a_grant_means_itself_from_anywhere_and_never_another(
     assert held.count() == 0
 
 
-@pytest.mark.thorough
 @only(*SHIPPED)
 @pytest.mark.parametrize("ending", ["release", "ttl", "session"])
 def test_lost_tells_how_a_grant_has_ended(concoord_local: LocalEnsemble, held: Held, ending: str) -> None:
@@ -316,7 +314,6 @@ def test_a_block_that_has_ended_does_not_bind_the_release_of_its_tasks(held: Hel
     assert held.count() == 0
 
 
-@pytest.mark.thorough
 @only(*(name for name in KINDS if name != "permits"))
 def test_a_late_release_by_a_pool_frees_nothing(concoord_local: LocalEnsemble, held: Held, job: Any) -> None:
     job(held.acquire, ttl=1)
@@ -329,7 +326,6 @@ def test_a_late_release_by_a_pool_frees_nothing(concoord_local: LocalEnsemble, h
     assert held.count() == 0
 
 
-@pytest.mark.thorough
 def test_a_job_uses_its_own_grant_although_another_hangs(concoord_local: LocalEnsemble, held: Held, job: Any) -> None:
     def work() -> None:
         held.acquire(ttl=10)
@@ -351,7 +347,6 @@ def test_a_caller_may_leave_its_expired_grant_behind(concoord_local: LocalEnsemb
     assert held.count() == 0
 
 
-@pytest.mark.thorough
 @only(*SHIPPED)
 @pytest.mark.parametrize("ttl", [None, 10])
 def test_a_holder_may_release_and_acquire_again_inside_its_block(held: Held, ttl: int | None) -> None:
@@ -423,7 +418,6 @@ def test_a_block_in_another_context_is_no_candidate_but_its_grant_works(job: Any
     assert (awaited(grant.extend, 30), job(list, entered), lock.locked()) == (True, [], False)
 
 
-@pytest.mark.thorough
 def test_a_heartbeat_task_renews_only_the_grant_of_its_block(concoord_local: LocalEnsemble, held: Held) -> None:
     def heartbeat(context: contextvars.Context, seconds: float) -> Any:
         return context.run(awaited, held.extend, seconds)

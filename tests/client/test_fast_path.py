@@ -97,7 +97,6 @@ def test_the_fast_path_answers_calls_and_reads(here: Members, monkeypatch: pytes
     assert len(seen) == 5
 
 
-@pytest.mark.thorough
 def test_the_fast_path_takes_arguments_that_need_no_pieces(here: Members, monkeypatch: pytest.MonkeyPatch) -> None:
     register = here.create(Register).object_id
     path = patient_fast_path(here, monkeypatch)
@@ -117,7 +116,6 @@ def test_background_work_is_dropped_only_if_the_interpreter_is_exiting() -> None
             in_background(print)
 
 
-@pytest.mark.thorough
 def test_a_brief_wait_needs_no_other_thread(here: Members, monkeypatch: pytest.MonkeyPatch) -> None:
     patient_fast_path(here, monkeypatch)
     call = PendingCall(calling(here.create(Counter).object_id, "increment"))
@@ -127,7 +125,6 @@ def test_a_brief_wait_needs_no_other_thread(here: Members, monkeypatch: pytest.M
     assert call.result() == 1
 
 
-@pytest.mark.thorough
 def test_a_first_call_waits_briefly_although_its_client_is_still_starting(here: Members) -> None:
     call = PendingCall(calling(here.create(Counter).object_id, "increment"))
     with contextlib.closing(here.another_client()) as client:
@@ -135,7 +132,6 @@ def test_a_first_call_waits_briefly_although_its_client_is_still_starting(here: 
         assert client.run_briefly(call, TEST_PATIENCE_S)
 
 
-@pytest.mark.thorough
 def test_calls_that_outlast_a_brief_wait_run_once_and_keep_the_connection(
     here: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -165,7 +161,6 @@ def test_a_brief_wait_gives_the_connection_up_in_the_middle_of_a_reply() -> None
             path.exchange(Entry(5, 8, (), b"command"), readonly=False, wait_s=0.1)
 
 
-@pytest.mark.thorough
 def test_replicas_forget_replies_that_they_sent_over_the_fast_path(here: Members) -> None:
     fast_path(here)
     counter = here.create(Counter).object_id
@@ -175,7 +170,6 @@ def test_replicas_forget_replies_that_they_sent_over_the_fast_path(here: Members
     assert len(session.answers) < 5
 
 
-@pytest.mark.thorough
 def test_grants_over_the_fast_path_are_acknowledged(here: Members) -> None:
     fast_path(here)
     permits = here.create(Semaphore, 100).object_id
@@ -184,7 +178,6 @@ def test_grants_over_the_fast_path_are_acknowledged(here: Members) -> None:
     until(lambda: not any(session.answers for session in here.state().state.sessions.values()))
 
 
-@pytest.mark.thorough
 def test_the_next_call_does_not_acknowledge_a_grant_that_is_being_cancelled(
     here: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -226,7 +219,6 @@ def loop_held(here: Members, longest_s: float) -> Iterator[None]:
         may_go_on.set()
 
 
-@pytest.mark.thorough
 def test_a_blocking_call_does_not_overtake_submitted_ones(here: Members) -> None:
     fast_path(here)
     counter = here.create(Counter).object_id
@@ -236,7 +228,6 @@ def test_a_blocking_call_does_not_overtake_submitted_ones(here: Members) -> None
         assert submitted.result(TEST_PATIENCE_S) == n
 
 
-@pytest.mark.thorough
 def test_a_slow_call_moves_to_the_event_loop_and_runs_once(here: Members, monkeypatch: pytest.MonkeyPatch) -> None:
     path = patient_fast_path(here, monkeypatch)
     lock, other = here.create(Lock).object_id, here.another_client()
@@ -253,7 +244,6 @@ def test_a_slow_call_moves_to_the_event_loop_and_runs_once(here: Members, monkey
     other.close()
 
 
-@pytest.mark.thorough
 @pytest.mark.skipif(not hasattr(signal, "setitimer"), reason="needs a timer of the system")
 def test_a_call_times_out_though_the_process_gets_signals_all_the_time(here: Members) -> None:
     """Each one starts the kernel's timeout for the reply anew."""
@@ -300,7 +290,6 @@ def test_exchange_finds_its_reply_in_a_burst_with_late_ones() -> None:
         assert path.exchange(Entry(5, 7, (), b"command"), readonly=False) == own
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("here", [{"election_timeout_s": 0.5}], indirect=True)
 def test_a_call_without_a_leader_times_out_without_effect(here: Members) -> None:
     """The fast path sends nothing to a replica that has said that it does not lead."""
@@ -315,7 +304,6 @@ def test_a_call_without_a_leader_times_out_without_effect(here: Members) -> None
         here.client.call(calling(counter, "increment"), timeout_s=0.3)
 
 
-@pytest.mark.thorough
 def test_only_one_fast_path_is_opened_at_a_time(here: Members, monkeypatch: pytest.MonkeyPatch) -> None:
     counter, opened, may_open = here.create(Counter).object_id, [], threading.Event()
     shake_hands = FastConnection._shake_hands
@@ -334,7 +322,6 @@ def test_only_one_fast_path_is_opened_at_a_time(here: Members, monkeypatch: pyte
     fast_path(here)
 
 
-@pytest.mark.thorough
 def test_a_call_replaces_a_fast_path_that_was_closed(here: Members, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patched:
         path = patient_fast_path(here, patched)
@@ -347,7 +334,6 @@ def test_a_call_replaces_a_fast_path_that_was_closed(here: Members, monkeypatch:
     assert fast_path(here).descriptor() >= 0
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("is_sent", [False, True])
 @pytest.mark.parametrize(("method", "flags"), [("acquire", ACQUIRE), ("release", RELEASE)])
 def test_an_interrupted_acquire_or_release_leaves_the_lock_free(
@@ -378,7 +364,6 @@ def interrupt(monkeypatch: pytest.MonkeyPatch, *, is_sent: bool) -> None:
     monkeypatch.setattr(FastConnection, "exchange", interrupted)
 
 
-@pytest.mark.thorough
 @pytest.mark.skipif(not hasattr(signal, "setitimer"), reason="needs a timer of the system")
 @pytest.mark.usefixtures("no_collector")
 def test_interrupts_at_any_moment_leave_no_lock_held(here: Members) -> None:
@@ -412,7 +397,6 @@ def test_interrupts_at_any_moment_leave_no_lock_held(here: Members) -> None:
         other.close()
 
 
-@pytest.mark.thorough
 @pytest.mark.skipif(not hasattr(signal, "setitimer"), reason="needs a timer of the system")
 @pytest.mark.usefixtures("no_collector")
 def test_interrupts_at_any_moment_of_a_with_block_return_its_permit_once(
@@ -457,7 +441,6 @@ def test_interrupts_at_any_moment_of_a_with_block_return_its_permit_once(
     assert free() == 2
 
 
-@pytest.mark.thorough
 def test_finalizers_can_make_calls(here: Members) -> None:
     """The garbage collector runs them on any thread, also while another call is numbered or the client's loop runs."""
     counter = here.create(Counter).object_id
@@ -488,7 +471,6 @@ def test_finalizers_can_make_calls(here: Members) -> None:
     assert len(ended) == 300
 
 
-@pytest.mark.thorough
 def test_the_clients_descriptors_include_the_fast_path(here: Members) -> None:
     path = fast_path(here)
     assert path.descriptor() in here.client.descriptors()

@@ -103,7 +103,6 @@ def find_leaks(
     raise AssertionError("it counts for ever")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cls", [Lock, Semaphore, RLock, Condition])
 def test_an_interrupted_with_block_releases_its_lock(ensemble: LocalEnsemble, cls: type) -> None:
     thing = ensemble.make(cls)
@@ -117,7 +116,6 @@ def test_an_interrupted_with_block_releases_its_lock(ensemble: LocalEnsemble, cl
         assert "count=1" in thing.describe()
 
 
-@pytest.mark.slow
 def test_an_interrupted_exit_stack_releases_its_lock(ensemble: LocalEnsemble) -> None:
     """At the latest when the stack is collected: it is in a cycle with its own traceback."""
     lock = ensemble.make(Lock)
@@ -134,7 +132,6 @@ def test_an_interrupted_exit_stack_releases_its_lock(ensemble: LocalEnsemble) ->
 
 
 # An interrupt may come between the making of a coroutine and its await.
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited", "ignore::pytest.PytestUnraisableExceptionWarning")
 def test_an_interrupted_async_with_block_releases_its_lock(ensemble: LocalEnsemble) -> None:
     lock = ensemble.make(Lock)
@@ -146,7 +143,6 @@ def test_an_interrupted_async_with_block_releases_its_lock(ensemble: LocalEnsemb
     assert find_leaks(ensemble, lock, lambda: asyncio.run(hold())) == []
 
 
-@pytest.mark.thorough
 def test_a_release_that_has_begun_is_made_in_spite_of_an_interrupt(ensemble: LocalEnsemble) -> None:
     """An interrupt between the end of ``acquire`` and the ``try`` leaves the lock held, as in ``threading``."""
     lock = ensemble.make(Lock)
@@ -248,7 +244,6 @@ def test_a_cancelled_release_is_made_once_there_is_a_leader(impatient: LocalEnse
     assert_comes_free(impatient, lock)
 
 
-@pytest.mark.thorough
 def test_leaving_a_with_block_without_a_leader_releases_later(
     impatient: LocalEnsemble, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -79,7 +79,6 @@ def never() -> None:
     raise AssertionError("the block has run without a grant")
 
 
-@pytest.mark.thorough
 @BOTH_WAYS
 @each_of(lambda kind: kind.cls is not WorkQueue)
 def test_a_block_that_gets_no_grant_does_not_run(ensemble: LocalEnsemble, kind: Kind, run: Run) -> None:
@@ -130,7 +129,6 @@ def test_a_users_acquire_refuses_a_block_only_by_false(ensemble: LocalEnsemble) 
     assert closed.count() == 0
 
 
-@pytest.mark.thorough
 @BOTH_WAYS
 @each_of()
 @pytest.mark.parametrize("cause", [SessionExpired, NoSuchObject])
@@ -263,7 +261,6 @@ def test_a_forced_deletion_is_a_loss_for_those_who_await_one(ensemble: LocalEnse
     assert lost.result(20) is True
 
 
-@pytest.mark.thorough
 @BOTH_WAYS
 @pytest.mark.parametrize("deleted", [0, 1])
 @pytest.mark.parametrize("has_arguments", [False, True])

@@ -113,7 +113,6 @@ def test_a_key_that_the_last_release_has_stored_still_knows_its_call(value: Any,
     assert client.call(orders, "get", "k") == 2
 
 
-@pytest.mark.thorough
 def test_another_process_computes_the_same_fingerprint() -> None:
     value = {"tags": set("abcdefgh"), "pairs": frozenset((each, 1) for each in "abcdefgh")}
     program = (

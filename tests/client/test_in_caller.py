@@ -66,7 +66,6 @@ def test_semaphore_holding_takes_permits_under_a_name(ensemble: LocalEnsemble) -
     assert permits.value() == 3
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("cls", [Lock, RLock])
 def test_lock_holding_takes_a_name_and_a_timeout(ensemble: LocalEnsemble, cls: type) -> None:
     lock = ensemble.make(cls)
@@ -133,7 +132,6 @@ def test_election_leading_resigns_at_the_end_of_the_with_block(ensemble: LocalEn
     assert election.leader() is None
 
 
-@pytest.mark.thorough
 def test_processing_acks_or_nacks_with_the_exception_as_the_reason(ensemble: LocalEnsemble) -> None:
     jobs = ensemble.make(WorkQueue, 2, retry_delay=0)
     jobs.put_many(["bad", "good"])

@@ -15,7 +15,6 @@ from concoord_ray.roles import messenger
 from tests.support.members import PATIENCE_S, members
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("version", "text"), [({"protocol": PROTOCOL_VERSION + 1}, "protocol version"), ({"python": "2.7"}, "runs Python")]
 )

@@ -63,7 +63,6 @@ def test_each_process_finds_a_key_in_the_same_ensemble(
     assert {family[key].getvalue() for key in range(30, 40)} == {11}
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("other", ["b", ["b"], ["a", "b"], ["b", "a", "c"], ["d", "c"], ["0", "c"]], ids=str)
 @pytest.mark.parametrize("is_first", [True, False])
 def test_another_list_is_refused_before_any_call(other: Any, is_first: bool) -> None:
@@ -138,7 +137,6 @@ def test_no_part_is_upgraded_if_one_refuses() -> None:
     assert [concoord.inspect("all", ensemble=name).version for name in KEYS] == [1, 1, 1]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("fails_at", [2, 4, 5, 7, 9])
 def test_a_name_is_free_only_when_no_part_serves_keys(fails_at: int, concoord_local: LocalEnsemble) -> None:
     def call(client: Client, command: Any, **options: Any) -> Any:
@@ -197,7 +195,6 @@ def test_the_last_ensemble_is_spared_after_a_failure(ensembles: str, outcomes: A
     assert [each.args[0] for each in do.mock_calls] == [*tried]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("order", list(itertools.permutations("abc"))[1:], ids="".join)
 def test_a_refused_list_leaves_nothing_in_an_ensemble_that_has_lost_its_state(order: tuple[str, ...]) -> None:
     counters()[5].increment()

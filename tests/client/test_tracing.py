@@ -49,7 +49,6 @@ def outcomes(trace: Trace, count: int) -> list[tuple[Any, ...]]:
     return [(span.name, *map((span.attributes or {}).get, keys)) for span in trace.children()]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("way", WAYS.values(), ids=WAYS)
 def test_a_span_has_class_method_name_and_outcome_and_no_data(way: Way) -> None:
     vaults = concoord.replicated(Vault)

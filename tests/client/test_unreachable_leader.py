@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import pytest
-
 from concoord_ray.objects import Counter, Lock
 from concoord_ray.protocol.client_messages import KeepAlive
 from tests.state_machine.log import calling
 from tests.support.cluster import Cluster
 
 
-@pytest.mark.thorough
 def test_a_call_is_answered_by_the_only_replica_that_its_client_reaches() -> None:
     cluster = Cluster()
     client = cluster.client()
@@ -24,7 +21,6 @@ def test_a_call_is_answered_by_the_only_replica_that_its_client_reaches() -> Non
     assert cluster.leader.core.replica.leader.ballot == ballot
 
 
-@pytest.mark.thorough
 def test_a_holder_that_makes_no_calls_keeps_its_lock() -> None:
     cluster = Cluster()
     client = cluster.client()

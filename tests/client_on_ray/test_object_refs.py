@@ -94,7 +94,6 @@ def test_an_object_is_deleted_with_its_last_handle(here: LocalEnsemble) -> None:
     assert objects(here) == ["Counter"]
 
 
-@pytest.mark.slow
 def test_short_lived_objects_leave_nothing_behind(here: LocalEnsemble) -> None:
     most = 0
     for _ in range(500):
@@ -186,7 +185,6 @@ def test_a_shared_object_is_deleted_with_its_last_handle_anywhere(
     assert objects(here) == []
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("here", [{"quorum_timeout_s": 0.5}], indirect=True)
 def test_pickling_a_handle_without_a_leader_raises_quorum_lost(here: LocalEnsemble) -> None:
     counter = here.make(Counter)

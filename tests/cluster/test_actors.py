@@ -54,7 +54,6 @@ def test_all_members_have_stopped_before_one_deletes_their_files(monkeypatch: py
     assert [name for name, *_ in seen.mock_calls] == expected
 
 
-@pytest.mark.thorough
 def test_acceptors_and_registries_import_neither_the_state_machine_nor_the_client() -> None:
     modules = "concoord_ray.cluster.actors, concoord_ray.roles.acceptor, concoord_ray.roles.registry"
     code = f"import sys, {modules}; print(*sys.modules)"

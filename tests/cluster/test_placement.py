@@ -136,7 +136,6 @@ KINDS = st.builds(
 COUNTS = st.integers(1, 5)
 
 
-@pytest.mark.thorough
 @given(st.lists(KINDS, min_size=1, max_size=7), COUNTS, COUNTS, st.sampled_from(["", "zone"]), st.integers(0, 9))
 def test_joining_nodes_never_lower_the_tolerance_and_end_in_the_best(
     kinds: list[Node], acceptors: int, replicas: int, domain: str, steps: int

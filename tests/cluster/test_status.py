@@ -47,7 +47,6 @@ def stopped_executor(ensemble: Members, index: int) -> Iterator[None]:
         os.kill(pid, signal.SIGCONT)
 
 
-@pytest.mark.thorough
 def test_a_replica_is_ready_when_it_has_caught_up_and_is_not_stuck_while_it_starts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -151,7 +151,6 @@ def results(replies: list[Reply]) -> list[Any]:
     return [result(reply) for reply in replies]
 
 
-@pytest.mark.thorough
 def test_waiters_wake_in_their_order_and_in_the_slot_that_wakes_them(client: Client, gate: int) -> None:
     for name in "abc":
         client.park(gate, "enter", name)
@@ -160,7 +159,6 @@ def test_waiters_wake_in_their_order_and_in_the_slot_that_wakes_them(client: Cli
     assert client.log.applied.waiters == 0
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(("timed_out", "refusal"), [(False, "CallCancelled"), (True, "CallTimeout")])
 def test_a_cancellation_is_raised_at_the_await(client: Client, gate: int, timed_out: bool, refusal: str) -> None:
     seq = client.park(gate, "enter", "a")
@@ -168,7 +166,6 @@ def test_a_cancellation_is_raised_at_the_await(client: Client, gate: int, timed_
     assert client.call(gate, "state")[0] == ["came a", "cancelled a"]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("ending", [CloseSession(), EndTask("task")])
 def test_a_call_outlives_its_caller_unless_it_takes(client: Client, gate: int, ending: Any) -> None:
     other = client.log.open()
@@ -179,7 +176,6 @@ def test_a_call_outlives_its_caller_unless_it_takes(client: Client, gate: int, e
     assert client.call(gate, "state")[0] == ["came a", "came taker", "cancelled taker", "passed a"]
 
 
-@pytest.mark.thorough
 def test_a_repeat_with_the_same_key_waits_for_the_first_call(client: Client, gate: int) -> None:
     call = replace(calling(gate, "enter", "a"), key=CallKey("key", b"a"))
     first = client.log.open()
@@ -213,7 +209,6 @@ def test_the_limit_on_waiting_calls_refuses_only_those_that_have_to_wait() -> No
     assert log.applied.events_of(TimerRaised) == []
 
 
-@pytest.mark.thorough
 def test_a_task_of_the_constructor_goes_on_by_the_ensembles_clock_and_ends_with_its_object(client: Client) -> None:
     ticker = client.create(Ticker)
     for _ in range(3):
@@ -275,7 +270,6 @@ def test_a_failure_is_reported_only_after_the_wait_for_it(method: str, reports: 
         assert len(client.log.applied.events_of(TimerRaised)) == expected
 
 
-@pytest.mark.thorough
 def test_a_long_call_forgets_the_failed_tasks_that_it_has_awaited(client: Client, gate: int) -> None:
     client.park(gate, "retry")
     for _ in range(8):
@@ -297,7 +291,6 @@ def test_a_read_cannot_wait(client: Client, gate: int) -> None:
     assert "a @readonly method cannot wait" in str(error(client.read(gate, "peek")))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("is_frozen", [False, True])
 def test_no_task_runs_during_a_quarantine(client: Client, gate: int, is_frozen: bool) -> None:
     def on_both(act: Any) -> None:

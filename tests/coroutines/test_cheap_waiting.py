@@ -106,7 +106,6 @@ class Jobs:
         return await self.queue.get(), next(numbers)
 
 
-@pytest.mark.thorough
 def test_a_steady_stream_of_unpicklable_values_leaves_every_snapshot_whole_and_loses_no_job() -> None:
     client = RebornLog().open()
     jobs = client.create(Jobs)

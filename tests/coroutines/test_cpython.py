@@ -43,7 +43,6 @@ def failure_of(ensemble: LocalEnsemble, runner_class: Any, *test: str) -> str:
     return ""
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("subject", ["locks", "queues", "taskgroups", "timeouts", "waitfor"])

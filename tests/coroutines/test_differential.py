@@ -132,7 +132,6 @@ def outcome_of(reply: Reply) -> Any:
 
 
 # A coroutine that a restored copy has, and that is dropped with that copy, was never awaited.
-@pytest.mark.thorough
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("write", [program, data_program])

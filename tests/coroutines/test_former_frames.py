@@ -7,15 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from concoord_ray.protocol.snapshots import header
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.coroutines.programs import program
 from tests.state_machine.log import Log
 from tests.support.last_release import unpack_last_release
-
-pytestmark = pytest.mark.slow
 
 N_AWAITS = 19
 #: It leaves one object at each await, and the last one at the end.

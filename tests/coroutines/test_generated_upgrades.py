@@ -304,7 +304,6 @@ def story(request: pytest.FixtureRequest, load: Load, tmp_path: Path) -> Iterato
     story.model.close()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     "story", [*range(18, 21), *(pytest.param(seed, marks=pytest.mark.weekly) for seed in range(21, 120))], indirect=True
 )

@@ -279,7 +279,6 @@ class Comprehensions(Traced):
 CASES = [(cls, name) for cls in (Generators, Contexts, Idioms, Comprehensions) for name in vars(cls) if "case_" in name]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(("cls", "method"), CASES)
 def test_a_method_does_what_it_does_on_asyncio(cls: type, method: str) -> None:
     steps: list[Step] = [("call", (method,)), ("wait", 30)]
@@ -288,7 +287,6 @@ def test_a_method_does_what_it_does_on_asyncio(cls: type, method: str) -> None:
     assert on_replicas(cls, steps) == expected
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("seconds", [0.5, 1.5, 2.5])
 def test_a_cancellation_passes_through_a_manager(seconds: float) -> None:
     steps: list[Step] = [("call", ("case_managers",)), ("wait", seconds), ("cancel", 0), ("wait", 30)]
@@ -329,7 +327,6 @@ def test_a_task_may_change_its_decimal_context_without_a_warning() -> None:
     concoord.replicated(Rounding)
 
 
-@pytest.mark.thorough
 def test_a_generator_in_a_discarded_copy_is_not_closed() -> None:
     client = RebornLog().open()
     holding = client.create(Holding)
@@ -344,13 +341,11 @@ def test_a_context_variable_of_the_script_goes_by_value(monkeypatch: pytest.Monk
     assert b"nobody" in encode(REQUEST)
 
 
-@pytest.mark.thorough
 def test_a_generator_cannot_be_a_result() -> None:
     client = RebornLog().open()
     assert "cannot pickle 'async_generator'" in str(error(client.ask(calling(client.create(Holding), "leak"))))
 
 
-@pytest.mark.thorough
 def test_an_upgrade_keeps_a_call_in_a_manager_that_is_a_decorator() -> None:
     client = RebornLog().open()
     idioms = client.create(Idioms)
@@ -360,7 +355,6 @@ def test_an_upgrade_keeps_a_call_in_a_manager_that_is_a_decorator() -> None:
     assert result(client.log.pass_time(1)[0]) is None
 
 
-@pytest.mark.thorough
 def test_an_upgrade_keeps_a_manager_and_the_context_variables() -> None:
     client = RebornLog().open()
     holding = client.create(Holding)

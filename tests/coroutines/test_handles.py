@@ -100,7 +100,6 @@ def test_a_timeout_ray_cancel_and_a_cancelled_aio_run_finally(ensemble: LocalEns
     assert meeting.meet("b", 0) == ["holder", "holder", "a", "holder", "b"]
 
 
-@pytest.mark.thorough
 def test_an_upgrade_leaves_only_the_changed_functions_in_older_code(ensemble: LocalEnsemble, meeting: Any) -> None:
     met = meeting.meet.remote("a", 3)
     held = meeting.hold.remote(1000)
@@ -155,7 +154,6 @@ def test_a_key_stays_while_its_task_waits_for_an_event(ensemble: LocalEnsemble) 
     assert 17 not in orders
 
 
-@pytest.mark.thorough
 def test_the_actor_of_rays_queue_runs_as_it_is(ensemble: LocalEnsemble, rays_queue: Any) -> None:
     queue: Any = concoord.replicated(type("Queue", (rays_queue._QueueActor,), {})).remote(1)  # type: ignore[attr-defined]
     late = queue.get.remote(timeout=5)

@@ -153,21 +153,18 @@ class Frames:
         return target.x
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("direction", [iter, reversed])
 @pytest.mark.parametrize("kind", [list, Sublist, tuple, deque, Indexed])
 def test_a_loop_goes_on_though_its_items_lead_back_to_it(kind: type, direction: Any) -> None:
     check(Frames, "loops", kind, direction)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("direction", [iter, reversed])
 @pytest.mark.parametrize("kind", [list, bytearray, functools.partial(array.array, "i")])
 def test_a_loop_keeps_its_index_while_its_sequence_is_short(kind: type, direction: Any) -> None:
     check(Frames, "shrinks", kind, direction)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("direction", [iter, reversed])
 @pytest.mark.parametrize("change", [("__setitem__", 1, 9), ("append", 9), ("rotate",), ("clear",)])
 def test_a_loop_notices_the_changes_of_a_deque(change: tuple[Any, ...], direction: Any) -> None:
@@ -188,7 +185,6 @@ def test_a_group_has_all_its_exceptions() -> None:
     check(Frames, "groups")
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("kind", [None, Plain, SimpleNamespace, AttributeDict, Slotted, ValueError, asyncio.Queue])
 def test_an_object_has_one_dict(kind: Any) -> None:
     check(Frames, "updates", kind)
@@ -246,7 +242,6 @@ def holders() -> dict[str, Any]:
     }
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("name", holders())
 def test_a_frame_shares_what_is_inside_a_variable(name: str) -> None:
     holder, find = holders()[name]
@@ -386,7 +381,6 @@ def gate(version: int) -> type:
     return Gate
 
 
-@pytest.mark.thorough
 def test_a_frame_shares_the_variables_of_its_decorator() -> None:
     log = RebornLog()
     client = log.open()
@@ -485,7 +479,6 @@ def board(version: int) -> type:
     return Board
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("migrate", [(), (lambda _: None,)], ids=["upgrade", "migrate"])
 @pytest.mark.parametrize("method", ["append", "update", "discard"])
 def test_a_frame_shares_the_inside_of_a_variable_after_an_upgrade(method: str, migrate: tuple[Any, ...]) -> None:

@@ -69,7 +69,6 @@ def check(method: str, *arguments: Any) -> None:
     assert result(reply) == asyncio.run(getattr(Loops(0), method)(*arguments))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("direction", [iter, reversed])
 @pytest.mark.parametrize("view", ["keys", "values", "items"])
 @pytest.mark.parametrize("kind", [dict, OrderedDict])
@@ -81,7 +80,6 @@ def test_a_loop_may_go_backwards_through_a_deque() -> None:
     check("goes_back")
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("method", ["zips", "nests", "shares", "goes_on_later"])
 def test_all_who_share_an_iterator_go_on_together(method: str) -> None:
     check(method)

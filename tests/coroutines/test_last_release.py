@@ -8,8 +8,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from concoord_ray.protocol.snapshots import header
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.state_machine.log import Log
@@ -74,7 +72,6 @@ def log_after(writer: str, folder: Path) -> Log:
     return log
 
 
-@pytest.mark.slow
 def test_each_subscriber_gets_the_message_once(tmp_path: Path) -> None:
     log = log_after(_WRITER, tmp_path)
     client = log.open()
@@ -82,7 +79,6 @@ def test_each_subscriber_gets_the_message_once(tmp_path: Path) -> None:
     assert received == [3, 3, 3, 1200]
 
 
-@pytest.mark.slow
 def test_an_object_loads_with_what_the_last_release_has_kept_for_libraries(tmp_path: Path) -> None:
     log = log_after(_WITH_LIBRARIES, tmp_path)
     (words,) = log.machines[0].objects.by_id

@@ -33,7 +33,6 @@ class UsesLibraries:
         return self.n_attempts
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("restarts", [False, True])
 def test_tenacity_goes_on(restarts: bool) -> None:
     pytest.importorskip("tenacity")
@@ -99,7 +98,6 @@ class UsesGlobals:
         return [variable.get(None) for variable in the_library().variables()]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("call", "expected"),
     [
@@ -120,7 +118,6 @@ def test_a_new_process_finds_what_a_library_keeps(install: Any, call: tuple[Any,
     assert result(log.pass_time(2)[0]) == expected
 
 
-@pytest.mark.thorough
 @pytest.mark.usefixtures("install")
 def test_a_caller_sends_its_own_variable_by_value_though_a_library_leads_to_it() -> None:
     own = the_library().ON_DEMAND["notebook"] = ContextVar[int]("own")

@@ -73,7 +73,6 @@ def client() -> Client:
     return RebornLog().open()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("main", ["_work", "_gathers", "_waits", *(["_groups"] if sys.version_info >= (3, 11) else [])])
 def test_a_task_keeps_its_code_until_migrate_starts_it_anew(client: Client, main: str) -> None:
     def upgrade(migrate: Any) -> list[str]:

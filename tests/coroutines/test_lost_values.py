@@ -147,7 +147,6 @@ def client(log: SweptLog) -> Client:
     return log.open()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("method", "text"),
     [
@@ -173,7 +172,6 @@ def test_the_await_of_a_lost_value_raises(log: SweptLog, client: Client, method:
     assert client.call(holder, "seen") == []
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("method", ["calls_later", "calls_when_done", "calls_in_context", "ends_in_context"])
 def test_a_callback_that_has_lost_a_value_is_reported(log: SweptLog, client: Client, method: str) -> None:
     holder = client.create(Holder)

@@ -111,7 +111,6 @@ class Idioms:
         asyncio.create_task(nap()).get_coro()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     "method",
     [

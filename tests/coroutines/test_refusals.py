@@ -87,7 +87,6 @@ def client() -> Client:
     return RebornLog().open()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("method", "text"),
     [
@@ -137,7 +136,6 @@ def test_a_snapshot_drops_a_variable_that_the_suspension_has_missed() -> None:
     assert "cannot keep the variable 'items'" in str(error(client.log.pass_time(1)[0]))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(("view", "seen"), [("keys", ["a", "b"]), ("values", [1, 3]), ("items", [("a", 1), ("b", 3)])])
 def test_a_loop_over_a_dict_follows_it(client: Client, view: str, seen: list[Any]) -> None:
     keeper = client.create(Keeper)

@@ -137,7 +137,6 @@ def client() -> Client:
     return RebornLog().open()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     "form", ["gather", "task", "shield", "wait", "wait_for", "wait_for a shared future", "as_completed"]
 )
@@ -148,7 +147,6 @@ def test_only_what_was_started_for_the_await_is_cancelled(client: Client, form: 
     assert client.call(worker, "state") == (1, ["unrelated"], False)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("method", "text"),
     [
@@ -170,7 +168,6 @@ def test_an_eager_task_of_asyncio_is_refused_too(client: Client) -> None:
     assert "Write asyncio.create_task" in str(error(reply))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("method", ["", "in_manager", "in_context"])
 def test_a_loop_that_catches_the_error_loses_no_job_and_can_be_cancelled(client: Client, method: str) -> None:
     worker = client.create(Worker)

@@ -58,7 +58,6 @@ def edit(module: Any, old: str, new: str) -> None:
     path.write_text(path.read_text().replace(old, new))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("old", "new"),
     [
@@ -103,7 +102,6 @@ def reload_price(module: Any, file: str, text: str) -> None:
     module.Shop.price.__code__ = made["Reloaded"].price.__code__
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("has_file_name", [True, False])
 def test_a_method_that_autoreload_has_replaced_works(module: Any, has_file_name: bool) -> None:
     shop = concoord.replicated(module.Shop).remote()
@@ -113,7 +111,6 @@ def test_a_method_that_autoreload_has_replaced_works(module: Any, has_file_name:
     assert shop.price() == 1320
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("has_file_name", [True, False])
 def test_an_upgrade_to_code_without_its_text_is_refused(module: Any, has_file_name: bool) -> None:
     shop = concoord.replicated(module.Shop).remote()
@@ -123,7 +120,6 @@ def test_an_upgrade_to_code_without_its_text_is_refused(module: Any, has_file_na
     assert shop.price() == 321
 
 
-@pytest.mark.thorough
 def test_a_nested_function_may_have_an_assert_that_pytest_has_rewritten() -> None:
     class Asserts:
         async def check(self, value: int) -> int:

@@ -99,7 +99,6 @@ def _no_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("concoord_ray.state_machine.tables.shared_values.SharedValues.check", lambda *_: None)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("method", "text"),
     [
@@ -137,7 +136,6 @@ def test_the_snapshot_names_the_variable_and_an_upgrade_repairs_the_object(metho
     assert log.quarantined() == set()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(("method", "text"), [("spawn", "the global 'running'"), ("register", "Spawner.waiting")])
 def test_a_local_ensemble_fails_at_the_first_such_call(method: str, text: str) -> None:
     with concoord.testing.local():

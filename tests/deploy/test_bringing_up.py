@@ -23,7 +23,7 @@ import yaml
 from tests.deploy.network import HOME, SOFTWARE, Machine, Network, furnish, lacking, run_at_home
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ray, pytest.mark.timeout(900)]
 
 ROOT = Path(__file__).resolve().parents[2]
 MANUAL = (ROOT / "deploy" / "README.md").read_text()
@@ -89,7 +89,6 @@ def copy(source: Path, target: Path) -> None:
         shutil.copy(source, target)
 
 
-@pytest.mark.weekly
 def test_the_manual_brings_up_a_cluster_that_keeps_its_data(network: Network) -> None:
     with explained(network.homes[HEAD] / "concoord_init.log"):
         head, *_ = [network.on(address) for address in (HEAD, *WORKERS)]

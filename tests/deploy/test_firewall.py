@@ -14,7 +14,7 @@ from tests.deploy.hosts import FIRST, PATIENCE_S, Host, run_behind_filters
 from tests.integration.members import await_full_strength, leader
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(900)]
 
 #: So few that Ray soon comes to the members' ports when it looks for one for a worker.
 WORKER_PORTS = range(11000, 11024)
@@ -25,7 +25,6 @@ OPTIONS = (
 )
 
 
-@pytest.mark.weekly
 def test_an_ensemble_works_where_an_actor_does_and_names_a_closed_port(tmp_path: Path) -> None:
     run_behind_filters(behind_a_firewall, tmp_path)
 

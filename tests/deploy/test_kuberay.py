@@ -59,7 +59,6 @@ def strict(schema: Any) -> Any:
     return closed | {key: strict(value) for key, value in schema.items()}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("manifest", [CLUSTER, SERVICE, JOB], ids=lambda manifest: manifest["kind"])
 def test_a_manifest_fits_the_schema_of_kuberay(manifest: dict[str, Any]) -> None:
     path = Path(os.environ.get("KUBERAY_SCHEMA", ""))
@@ -116,7 +115,6 @@ def test_the_image_has_the_tested_ray_and_is_made_of_existing_files() -> None:
 
 
 @pytest.mark.ray
-@pytest.mark.slow
 @pytest.mark.weekly
 @pytest.mark.timeout(900)
 def test_the_hooks_start_update_and_restart_an_ensemble(tmp_path: Path) -> None:
@@ -124,7 +122,6 @@ def test_the_hooks_start_update_and_restart_an_ensemble(tmp_path: Path) -> None:
 
 
 @pytest.mark.ray
-@pytest.mark.slow
 @pytest.mark.weekly
 @pytest.mark.timeout(900)
 def test_the_state_passes_from_a_job_through_a_rollback_and_an_update_of_the_service(tmp_path: Path) -> None:

@@ -6,8 +6,6 @@ import re
 import subprocess
 from pathlib import Path
 
-import pytest
-
 from concoord_ray.roles import metric_definitions as metrics
 from tests.deploy.hosts import ROOT, require
 
@@ -23,7 +21,6 @@ def test_rules_dashboard_and_documentation_have_the_metrics_that_exist() -> None
     assert [each.name for each in METRICS if f"`{each.name}`" not in documented] == []
 
 
-@pytest.mark.slow
 def test_each_alert_fires_in_its_case_and_in_no_other() -> None:
     require("promtool")
     rules, cases = FILES / "alerts.yaml", Path(__file__).with_name("alert_cases.yaml")

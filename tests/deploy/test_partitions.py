@@ -23,18 +23,16 @@ from tests.integration.waiting import until
 from tests.sim.linearizability import assert_linearizable
 from tests.sim.models import Counter
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(900)]
 
 NAME = "default"
 GCS_PORT = 6379
 
 
-@pytest.mark.weekly
 def test_service_returns_when_the_leader_is_cut_off_in_either_direction(tmp_path: Path) -> None:
     run_behind_filters(one_way_partitions, tmp_path)
 
 
-@pytest.mark.weekly
 def test_service_returns_when_only_some_ports_are_cut_off(tmp_path: Path) -> None:
     run_behind_filters(partial_partitions, tmp_path)
 

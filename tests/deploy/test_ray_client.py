@@ -25,7 +25,7 @@ from tests.integration.drivers import Driver
 from tests.integration.members import await_full_strength, leader
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(900)]
 
 ADDRESS = "ray://192.0.2.2:10001"
 PATH = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
@@ -74,7 +74,6 @@ print(lock.acquire(blocking=False))
 """
 
 
-@pytest.mark.weekly
 def test_a_laptop_has_all_that_a_driver_has(tmp_path: Path) -> None:
     pytest.importorskip("grpc")
     run_behind_filters(on_a_laptop, tmp_path)

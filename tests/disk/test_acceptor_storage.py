@@ -93,7 +93,6 @@ class Leaders:
         return P2a(epoch, ballot, max(0, self._slot - rng.randrange(10)), rng.randbytes(rng.choice((3, 40, 2000))))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(4))
 def test_a_restored_acceptor_answers_as_before(tmp_path: Path, seed: int) -> None:
     leaders, rng = Leaders(seed), random.Random(seed)
@@ -261,7 +260,6 @@ def test_a_removed_earlier_segment_is_noticed_and_written_again(tmp_path: Path) 
     assert accepted(1) in records(data)
 
 
-@pytest.mark.slow
 def test_disk_use_is_flat_over_many_slots(tmp_path: Path) -> None:
     data, sizes, group, kept = tmp_path / "data", [], 100, 2000
     with opened(data) as storage:

@@ -67,7 +67,6 @@ def test_a_log_with_the_watermark_of_another_incarnation_is_refused(data: Path) 
         pass
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("files", [(LOG,), (WATERMARK,)])
 @pytest.mark.parametrize(("ensemble", "index"), [("e", 1), ("other", 0)])
 def test_files_of_another_member_are_refused_and_can_be_put_right(

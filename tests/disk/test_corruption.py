@@ -70,7 +70,6 @@ def served(directory: Path) -> list[Record] | None:
         return None
 
 
-@pytest.mark.thorough
 @FILES
 def test_every_flipped_byte_is_detected(damaged: Path, index: int) -> None:
     path, size_bytes = file_of(damaged, index)
@@ -80,7 +79,6 @@ def test_every_flipped_byte_is_detected(damaged: Path, index: int) -> None:
     assert not is_refused(damaged)
 
 
-@pytest.mark.thorough
 @FILES
 def test_every_cut_is_detected(damaged: Path, index: int) -> None:
     path, size_bytes = file_of(damaged, index)
@@ -110,7 +108,6 @@ def test_a_file_of_another_incarnation_is_detected(damaged: Path, index: int) ->
         pass
 
 
-@pytest.mark.thorough
 def test_after_a_power_failure_the_commits_up_to_some_point_are_loaded(damaged: Path) -> None:
     """The watermark may be old then, since it is not synced with every commit. The log is."""
     states: list[tuple[WatermarkRecord | None, list[Record]]] = []
@@ -146,7 +143,6 @@ def write_votes_behind_an_old_watermark(data: Path) -> list[int]:
     return offsets
 
 
-@pytest.mark.thorough
 def test_a_flipped_bit_beyond_an_old_watermark_is_known_by_the_later_frames(tmp_path: Path) -> None:
     data = tmp_path / "data"
     offsets = write_votes_behind_an_old_watermark(data)

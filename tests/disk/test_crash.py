@@ -36,7 +36,6 @@ def received(connection: Connection) -> list[int]:
     return slots
 
 
-@pytest.mark.thorough
 def test_acknowledged_records_survive_kill_9(tmp_path: Path) -> None:
     """Ten times on the same data, in the middle of appends, truncations and changes of segment."""
     data, rng, acknowledged = tmp_path / "data", random.Random(1), -1
@@ -63,7 +62,6 @@ def test_acknowledged_records_survive_kill_9(tmp_path: Path) -> None:
     assert acknowledged > 10 * KEPT
 
 
-@pytest.mark.thorough
 def test_acknowledged_records_survive_a_full_disk_and_later_appends_fail(tmp_path: Path) -> None:
     data = tmp_path / "data"
     with child(append_until_files_may_not_grow, data) as (_, results):

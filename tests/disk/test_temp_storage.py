@@ -143,7 +143,6 @@ def test_nothing_is_synced_and_all_is_private(directory: Path, monkeypatch: pyte
     assert directory.parents[1].stat().st_mode & 0o777 == 0o700
 
 
-@pytest.mark.thorough
 @pytest.mark.usefixtures("disk")
 @pytest.mark.parametrize("copied_bytes", [0, 1500])
 def test_on_a_sound_disk_an_acceptor_survives_at_any_moment(
@@ -183,7 +182,6 @@ def test_on_a_bad_disk_an_acceptor_goes_on_and_never_comes_back_with_less(
     voter.assert_survives()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("fault", ["stalled", "full"])
 def test_a_larger_ring_bridges_a_long_fault_and_is_given_back(
     directory: Path, tmp_path: Path, disk: Disk, fault: str
@@ -257,7 +255,6 @@ def test_without_room_for_a_smaller_file_the_old_one_goes_on(directory: Path) ->
     voter.assert_survives()
 
 
-@pytest.mark.thorough
 @pytest.mark.usefixtures("disk")
 def test_no_damaged_byte_and_no_cut_makes_an_acceptor_forget(directory: Path) -> None:
     voter = Voter(directory, limits=LIMITS._replace(ring_bytes=200))

@@ -49,7 +49,6 @@ def run_of_a_script() -> tuple[bytes, bytes]:
     return pickled_call(remote(lambda phase: phase is Phase.NEW), Phase.NEW)
 
 
-@pytest.mark.thorough
 def test_an_argument_has_the_tasks_own_copy_of_a_class() -> None:
     first, second = run_of_a_script(), run_of_a_script()
     gc.collect()  # A dispatcher lacks the script's classes.

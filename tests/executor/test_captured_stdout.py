@@ -128,7 +128,6 @@ def caller(here: Members) -> Iterator[tuple[Client, list[str]]]:
         client.close()
 
 
-@pytest.mark.thorough
 def test_a_blocking_call_has_printed_once_when_it_returns(here: Members, capsys: pytest.CaptureFixture[str]) -> None:
     talker = here.create(Talker, "hello").object_id
     assert capsys.readouterr() == ("(Talker) hello\n", "")
@@ -202,7 +201,6 @@ def test_a_timer_prints_in_the_last_caller(here: Members, capsys: pytest.Capture
     assert capsys.readouterr().out == ""
 
 
-@pytest.mark.thorough
 def test_a_timer_without_a_caller_prints_on_the_leader(here: Members, capsys: pytest.CaptureFixture[str]) -> None:
     talker = here.create(Talker).object_id
     with caller(here) as (client, lines):
@@ -213,7 +211,6 @@ def test_a_timer_without_a_caller_prints_on_the_leader(here: Members, capsys: py
     assert shown + capsys.readouterr().out.splitlines() == ["(Talker) rings"]
 
 
-@pytest.mark.thorough
 def test_the_leader_prints_for_a_caller_that_shows_no_output(
     ensemble: Members, console: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -247,7 +244,6 @@ def test_a_migration_prints_in_the_process_that_upgrades(here: Members) -> None:
     assert lines == ["(Talker) migrates"]
 
 
-@pytest.mark.thorough
 def test_a_replay_prints_nothing(console: Path, capsys: pytest.CaptureFixture[str]) -> None:
     console.write_text("")
     with members(replicas=2) as here, caller(here) as (client, lines):  # The shared ensemble is slow to restart.
@@ -267,7 +263,6 @@ def test_a_replay_prints_nothing(console: Path, capsys: pytest.CaptureFixture[st
     assert capsys.readouterr().out == console.read_text() == ""
 
 
-@pytest.mark.thorough
 def test_the_next_leader_has_the_output_of_a_reply_that_was_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     with members(replicas=2) as here, caller(here) as (client, lines):
         talker = client.call(creation(Talker)).object_id

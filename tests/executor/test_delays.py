@@ -48,7 +48,6 @@ def leader_of(here: Members) -> Any:
     return here.roles[Role.REPLICA, report.member.index]
 
 
-@pytest.mark.thorough
 def test_timeouts_behind_a_hanging_method_name_it_and_late_grants_are_given_back(
     here: Members, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -77,7 +76,6 @@ def test_timeouts_behind_a_hanging_method_name_it_and_late_grants_are_given_back
     assert leader.measure().counts[metric_definitions.BUSY, ""] >= 1.0
 
 
-@pytest.mark.thorough
 def test_a_call_that_was_parked_late_times_out_with_its_usual_result(here: Members) -> None:
     """For the ensemble it has an hour left, but its caller's time is over."""
     lock = here.create(Lock).object_id
@@ -86,7 +84,6 @@ def test_a_call_that_was_parked_late_times_out_with_its_usual_result(here: Membe
     assert here.client.submit(late, flags=PARKS, wait_s=0.0).result(PATIENCE_S) is False
 
 
-@pytest.mark.slow
 def test_a_condition_waits_for_its_lock_beyond_its_timeout(here: Members) -> None:
     condition = here.create(Condition).object_id
     here.client.call(calling(condition, "acquire"))
@@ -98,7 +95,6 @@ def test_a_condition_waits_for_its_lock_beyond_its_timeout(here: Members) -> Non
     assert waiting.result(PATIENCE_S) is False
 
 
-@pytest.mark.slow
 def test_a_leader_hands_over_if_its_executor_is_stopped_but_not_for_a_slow_read() -> None:
     with members(replicas=3, election_timeout_s=3.0) as here:
         slow, counter = here.create(Slow).object_id, here.create(Counter).object_id
@@ -133,7 +129,6 @@ class Crowd:
         slow_down_listings(seconds)
 
 
-@pytest.mark.slow
 def test_leaders_do_not_pass_a_slow_listing_around() -> None:
     with members(replicas=3, election_timeout_s=3.0) as here:
         here.create(Crowd, 6.0)
@@ -150,7 +145,6 @@ class Threaded:
         Path(f"/proc/self/task/{thread.native_id}/comm").write_text(name)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the names of threads")
 def test_the_thread_that_pyarrow_starts_is_no_reason_to_load_the_state_anew() -> None:
     with members() as here:

@@ -31,8 +31,6 @@ from tests.state_machine.log import Handle, calling, creation, upgrading
 from tests.state_machine.test_families import of_key
 from tests.support.members import Members, members
 
-pytestmark = pytest.mark.slow
-
 #: For tests without an election. On a busy machine, a pause must not change the leader.
 STEADY: dict[str, Any] = QUICK | {"election_timeout_s": 5.0}
 _VERSIONS = count()

@@ -47,7 +47,6 @@ def test_arrays_of_objects_still_have_none_and_the_functions_can_be_pickled() ->
         assert pickle.loads(pickle.dumps((np.empty, np.empty_like))) == (np.empty, np.empty_like)
 
 
-@pytest.mark.slow
 def test_an_empty_tensor_has_zeros() -> None:
     torch = pytest.importorskip("torch")
     like = torch.ones(50, 50)

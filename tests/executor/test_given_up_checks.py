@@ -16,7 +16,7 @@ from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.roles.replay import replay
 from concoord_ray.state_machine.state_machine import StateMachine
-from tests.executor.test_quarantine import QUICK, SLOW, call, others_unharmed, quarantined, strike
+from tests.executor.test_quarantine import QUICK, call, others_unharmed, quarantined, strike
 from tests.integration.waiting import until
 from tests.roles.test_replay import BOOT
 from tests.state_machine.log import upgrading
@@ -52,13 +52,12 @@ def warnings(here: Members) -> str:
     return " ".join(note.text for role in replicas for note in vars(role)["_anti_entropy"].notes)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("method", "bug", "replicas", "is_replay"),
     [
         ("keep", "exit", 1, False),
-        pytest.param("keep", "hang", 3, False, marks=SLOW),
-        pytest.param("give", "exit", 1, True, marks=SLOW),
+        ("keep", "hang", 3, False),
+        ("give", "exit", 1, True),
     ],
 )
 def test_the_object_goes_on_with_a_warning(
@@ -79,7 +78,6 @@ def test_the_object_goes_on_with_a_warning(
         until(lambda: not warnings(here))
 
 
-@SLOW
 def test_a_restore_gets_past_a_check_that_crashes(tmp_path: Path) -> None:
     log = JudgedLog()
     client = log.open()

@@ -13,8 +13,6 @@ from concoord_ray.paxos.messages import Role
 from tests.executor.test_quarantine import call
 from tests.support.members import Members, members
 
-pytestmark = pytest.mark.slow
-
 
 class Hashes:
     def tell(self) -> tuple[Any, ...]:

@@ -36,7 +36,6 @@ from tests.state_machine.log import Handle, calling, creation, upgrading
 from tests.support.members import PATIENCE_S, Members, members
 
 QUICK: dict[str, Any] = {"heartbeat_interval_s": 0.05, "election_timeout_s": 0.5}
-SLOW = pytest.mark.slow
 
 
 def borrow(megabytes: int) -> int:
@@ -147,7 +146,7 @@ def others_unharmed(here: Members) -> Iterator[None]:
     assert waiter.result(PATIENCE_S) is True
 
 
-@pytest.fixture(scope="module", params=[1, pytest.param(3, marks=SLOW)], ids="{} replicas".format)
+@pytest.fixture(scope="module", params=[1, 3], ids="{} replicas".format)
 def shared(request: pytest.FixtureRequest) -> Iterator[Members]:
     with members(replicas=request.param, method_timeout_s=3.0, max_frame_bytes=1 << 20, **QUICK) as made:
         yield made
@@ -165,8 +164,8 @@ def here(shared: Members) -> Iterator[Members]:
         ("add", "crash", "Segmentation fault"),
         ("read", "crash", "Segmentation fault"),
         ("add", "exit", "ended its process"),
-        pytest.param("add", "native hang", "method_timeout_s=3", marks=SLOW),
-        pytest.param("read", "hang", "method_timeout_s=3", marks=SLOW),
+        ("add", "native hang", "method_timeout_s=3"),
+        ("read", "hang", "method_timeout_s=3"),
     ],
 )
 def test_a_bad_method_is_undone_and_its_object_resumed(here: Members, method: str, bug: str, cause: str) -> None:
@@ -196,9 +195,8 @@ def leave_memory(monkeypatch: pytest.MonkeyPatch, megabytes: int) -> None:
     monkeypatch.setattr(executor_process, "memory_use", memory_use)
 
 
-@pytest.mark.thorough
 @pytest.mark.skipif(sys.platform != "linux", reason="memory is measured only on Linux")
-@pytest.mark.parametrize("method", ["add", pytest.param("read", marks=SLOW)])
+@pytest.mark.parametrize("method", ["add", "read"])
 def test_a_method_that_takes_too_much_memory_is_undone(
     here: Members, method: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -210,7 +208,6 @@ def test_a_method_that_takes_too_much_memory_is_undone(
     assert call(here, bad, "add") == 1
 
 
-@pytest.mark.thorough
 @pytest.mark.skipif(sys.platform != "linux", reason="memory is measured only on Linux")
 def test_a_node_that_is_full_gets_a_warning_and_no_object_is_blamed(
     here: Members, monkeypatch: pytest.MonkeyPatch
@@ -221,7 +218,6 @@ def test_a_node_that_is_full_gets_a_warning_and_no_object_is_blamed(
     assert any("are left on its node" in each.memory_warning for each in here.directory().members)
 
 
-@pytest.mark.thorough
 def test_calls_before_the_bad_one_in_its_slot_stay(here: Members) -> None:
     bad = here.create(Buggy).object_id
     futures = [here.client.submit(calling(bad, "add", "crash" * (number == 20))) for number in range(40)]
@@ -231,7 +227,6 @@ def test_calls_before_the_bad_one_in_its_slot_stay(here: Members) -> None:
     assert call(here, bad, "read") == 20
 
 
-@pytest.mark.thorough
 def test_objects_that_share_state_with_a_bad_one_go_on(here: Members) -> None:
     bad, other, lock, table = (here.create(cls).object_id for cls in (Buggy, Buggy, Lock, Map))
     for each in (bad, other):
@@ -255,7 +250,6 @@ class Sticky(Lock):
         strike("exit")
 
 
-@pytest.mark.thorough
 def test_a_release_that_crashes_is_refused(here: Members) -> None:
     sticky = here.create(Sticky).object_id
     call(here, sticky, "acquire")
@@ -266,7 +260,6 @@ def test_a_release_that_crashes_is_refused(here: Members) -> None:
     assert call(here, sticky, "locked") is True
 
 
-@pytest.mark.thorough
 def test_a_hook_that_crashes_while_its_object_is_suspended_freezes_the_group(here: Members) -> None:
     sticky = here.create(Sticky).object_id
     call(here, sticky, "acquire")
@@ -325,7 +318,6 @@ def test_the_method_that_collects_deadly_garbage_is_not_blamed(here: Members) ->
     assert call(here, here.create(Buggy).object_id, "churn") == 300_000
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("how", ["collect", "signal", "fork"])
 def test_a_method_that_meddles_with_its_process_harms_no_other_object(here: Members, how: str) -> None:
     with pytest.raises(Quarantined) if how == "collect" else contextlib.nullcontext():
@@ -334,7 +326,6 @@ def test_a_method_that_meddles_with_its_process_harms_no_other_object(here: Memb
     assert [call(here, counter, "increment") for _ in range(5)] == [1, 2, 3, 4, 5]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("victim", ["_executor", "rollback.standby"])
 def test_killing_an_executor_process_quarantines_nothing(here: Members, victim: str) -> None:
     counter, supervisor = here.create(Counter).object_id, here.roles[Role.REPLICA, 0]._supervisor
@@ -353,7 +344,6 @@ def test_a_result_that_is_too_large_says_that_the_method_ran(here: Members) -> N
     assert call(here, rows, "read") == -1
 
 
-@SLOW
 def test_a_getstate_that_crashes_does_not_stop_snapshots() -> None:
     with members(**QUICK) as here, others_unharmed(here):
         bad = here.create(Buggy).object_id
@@ -381,7 +371,6 @@ class Tickets:
         return self.drawn
 
 
-@SLOW
 def test_a_cached_value_that_gets_a_generator_is_dropped_and_costs_no_object(tmp_path: Path) -> None:
     with members(replicas=3, storage=str(tmp_path), **QUICK) as here:
         tickets = here.create(Tickets).object_id
@@ -407,7 +396,6 @@ class Mended(Spoilt):
         return self.rows, self.cursor
 
 
-@SLOW
 @pytest.mark.parametrize("is_stored", [False, True])
 def test_objects_that_cannot_be_pickled_do_not_keep_replicas_from_being_replaced(
     tmp_path: Path, is_stored: bool
@@ -449,7 +437,6 @@ class Stillborn(Buggy):
         crash_after(file)
 
 
-@SLOW
 @pytest.mark.parametrize("is_stored", [False, True])
 def test_a_constructor_or_migration_that_crashes_is_only_undone_when_the_leader_is_lost(
     tmp_path: Path, is_stored: bool
@@ -483,7 +470,6 @@ class Tolerant(Buggy):
         self.add()
 
 
-@SLOW
 def test_the_fixed_class_gets_the_calls_that_only_a_lost_leader_has_survived() -> None:
     with members(replicas=3, election_timeout_s=5.0) as here:  # Later, the followers would fetch the leader's state.
         picky, index = here.create(Picky).object_id, leader_of(here)
@@ -507,7 +493,6 @@ class Sealed(Leaking):
     def spoil(self) -> None: ...
 
 
-@SLOW
 @pytest.mark.parametrize("loses_leader", [False, True])
 def test_an_object_is_resumed_whose_unpicklable_value_only_the_leader_still_has(loses_leader: bool) -> None:
     with members(replicas=3, truncate_slots=1, election_timeout_s=3.0) as here, others_unharmed(here):
@@ -532,7 +517,6 @@ def test_an_object_is_resumed_whose_unpicklable_value_only_the_leader_still_has(
         assert call(here, leaking, "add") == 3
 
 
-@SLOW
 def test_an_upgrade_that_only_a_lost_leader_has_survived_is_not_confirmed() -> None:
     with members(replicas=3, election_timeout_s=5.0) as here:
         picky, index = here.create(Picky).object_id, leader_of(here)
@@ -576,7 +560,6 @@ def library(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Library
     del sys.modules["renamed_library"]
 
 
-@pytest.mark.thorough
 def test_an_argument_of_a_class_that_replicas_lack_fails_only_its_call(library: Library) -> None:
     library.release("Renamed")
     with members(**QUICK) as here:
@@ -588,7 +571,6 @@ def test_an_argument_of_a_class_that_replicas_lack_fails_only_its_call(library: 
         assert call(here, rows, "keys") == [], "the replay has executed a call that was refused"
 
 
-@SLOW
 @pytest.mark.parametrize(("is_saved", "replicas"), [(False, 1), (False, 3), (True, 3)])
 @pytest.mark.parametrize(
     "release", [("Renamed",), ("Row", "os.abort()"), ("Row", "1 / 0")], ids=["renamed", "crashes", "raises"]
@@ -622,7 +604,6 @@ def test_answered_calls_outlive_a_library_that_is_broken_for_a_while(
         assert here.state().state.quarantines == QuarantineState()
 
 
-@SLOW
 def test_calls_that_cannot_be_replayed_are_dropped_only_on_request(library: Library) -> None:
     with members(**QUICK) as here:
         rows = here.create(Map).object_id
@@ -637,7 +618,6 @@ def test_calls_that_cannot_be_replayed_are_dropped_only_on_request(library: Libr
         assert call(here, rows, "keys") == ["a"]
 
 
-@SLOW
 def test_a_replay_with_faults_keeps_ids_tokens_and_the_calls_of_a_deleted_object(library: Library) -> None:
     with members(**QUICK) as here:
         with pytest.raises(TypeError):
@@ -667,7 +647,6 @@ class Keeper:
         return self.total
 
 
-@SLOW
 @pytest.mark.usefixtures("library")
 def test_an_object_that_needs_a_librarys_threads_outlives_snapshots_and_rollbacks() -> None:
     with members(**QUICK) as here:
@@ -687,7 +666,6 @@ def test_an_object_that_needs_a_librarys_threads_outlives_snapshots_and_rollback
         assert quarantined(here) == [{bad}]
 
 
-@SLOW
 @pytest.mark.usefixtures("library")
 def test_a_leader_whose_forks_lack_threads_does_not_keep_the_log_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("concoord_ray.roles.rollback_point._STANDBY_LOG_BYTES", 1)
@@ -701,7 +679,6 @@ def test_a_leader_whose_forks_lack_threads_does_not_keep_the_log_for_ever(monkey
         assert call(here, pooled, "use_library", "pooled") == 2
 
 
-@SLOW
 def test_a_library_with_other_results_does_not_change_the_past(library: Library, tmp_path: Path) -> None:
     with members(replicas=3, storage=str(tmp_path / "data"), **QUICK) as here:
         user = here.create(Buggy).object_id

@@ -142,7 +142,6 @@ def test_random_values_agree_on_replicas_and_differ_between_calls_and_between_lo
     assert again(drawn) == first
 
 
-@pytest.mark.thorough
 def test_leaders_give_each_slot_new_entropy_which_real_executors_use() -> None:
     def token() -> tuple[str, float, bytes]:
         return secrets.token_hex(), time.time() - concoord.now(), current().effects.seed(current())[:ENTROPY_BYTES]
@@ -268,7 +267,6 @@ class Diary:
         return [uuid.uuid4().hex, random.random(), float(np.random.rand()), time.time()]
 
 
-@pytest.mark.thorough
 def test_constructors_arguments_tasks_timers_and_migrations_draw_from_the_log() -> None:
     log = SandboxedLog()
     client = log.open()
@@ -342,7 +340,6 @@ class Fickle:
         return repr(self.pages)
 
 
-@pytest.mark.thorough
 def test_shipped_objects_seed_nothing_unless_they_have_code_of_a_users() -> None:
     class Tickets(Counter):
         def ticket(self) -> list[Any]:
@@ -366,7 +363,6 @@ def test_shipped_objects_seed_nothing_unless_they_have_code_of_a_users() -> None
     assert seeded == []
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("keeps_calls", [False, True])
 def test_a_fault_record_on_one_object_shifts_no_values(*, keeps_calls: bool) -> None:
     log = SandboxedLog()
@@ -449,15 +445,13 @@ with SANDBOX:
 """
 
 
-@pytest.mark.thorough
-@pytest.mark.parametrize("module", ["numpy.random", pytest.param("torch", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("module", ["numpy.random", "torch"])
 def test_a_global_generator_is_seeded_even_if_the_call_imports_it(module: str) -> None:
     if importlib.util.find_spec(module) is None:
         pytest.skip(f"{module} is not installed")
     subprocess.run([sys.executable, "-c", FIRST_IMPORT, module], check=True, timeout=100, cwd=Path(__file__).parents[2])
 
 
-@pytest.mark.slow
 def test_pytorch_draws_from_the_log_with_more_than_32_bits_of_seed() -> None:
     torch = pytest.importorskip("torch")
 
@@ -491,7 +485,6 @@ def test_a_function_that_one_test_has_mocked_is_redirected_in_the_next(monkeypat
         assert is_redirected(real)
 
 
-@pytest.mark.thorough
 def test_the_constructors_and_the_method_of_one_command_draw_different_values() -> None:
     with local():
         diaries = concoord.replicated(Diary).options(name="diaries").keyed()
@@ -500,7 +493,6 @@ def test_the_constructors_and_the_method_of_one_command_draw_different_values() 
         assert are_distinct(*diaries["a"].all(), *diaries["b"].all())
 
 
-@pytest.mark.thorough
 def test_a_local_ensemble_moves_the_clocks_of_methods_and_leaves_the_test_alone(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -30,8 +30,6 @@ from tests.integration.waiting import until
 from tests.state_machine.log import calling, creation
 from tests.support.members import NO_ELECTION, Members, members
 
-pytestmark = pytest.mark.slow
-
 
 def append_row(folder: Path) -> None:
     importlib.import_module("pandas").DataFrame({"a": [1]}).to_csv(folder / "rows.csv", mode="a")

@@ -44,7 +44,6 @@ class Guarded:
         return getattr(getattr(self, lock), method)(*args)
 
 
-@pytest.mark.thorough
 def test_the_decorator_accepts_locks_and_they_survive_a_restart() -> None:
     with concoord.testing.local() as here:
         decorated: Any = concoord.replicated(type("Decorated", (Guarded,), {}))

@@ -129,7 +129,6 @@ def test_snapshots_are_read(path: Path) -> None:
     check_shipped_objects(holder, ids)
 
 
-@pytest.mark.thorough
 @each_of(OURS)
 def test_a_key_keeps_its_arguments_its_cache_and_its_idle_ttl(path: Path) -> None:
     holder, ids = resumed(path)
@@ -139,7 +138,6 @@ def test_a_key_keeps_its_arguments_its_cache_and_its_idle_ttl(path: Path) -> Non
     assert holder.call(ids["visits"], CONTAINS, 17) is False
 
 
-@pytest.mark.thorough
 @each_of(OURS)
 def test_ephemeral_items_and_short_lived_names_end(path: Path) -> None:
     holder, ids = resumed(path)
@@ -153,7 +151,6 @@ def test_ephemeral_items_and_short_lived_names_end(path: Path) -> None:
     assert holder.log.machines[1].objects.find("nightly") is None
 
 
-@pytest.mark.thorough
 @each_of(OURS)
 def test_snapshots_are_read_with_their_suspended_calls_and_tasks(path: Path) -> None:
     holder, ids = resumed(path)
@@ -172,7 +169,6 @@ def test_snapshots_are_read_with_their_suspended_calls_and_tasks(path: Path) -> 
     assert holder.call(kitchen, "check") == [2, False, False, []]
 
 
-@pytest.mark.thorough
 @each_of(OURS)
 def test_a_set_keeps_its_order(path: Path) -> None:
     holder, ids = resumed(path)
@@ -181,7 +177,6 @@ def test_a_set_keeps_its_order(path: Path) -> None:
     assert holder.call(ids["codes"], "take", 70) == never_stored.take(70) != rebuilt
 
 
-@pytest.mark.thorough
 @each_of(OURS)
 def test_an_object_that_was_replicated_by_state_goes_on_with_a_warning(path: Path) -> None:
     holder, ids = resumed(path)
@@ -227,7 +222,6 @@ def test_archives_and_data_directories_of_this_release_are_replayed(path: Path, 
     assert result(holder.log.look(calling(ids["keys"], "get", app.Key(2)))) is app.State.RUN
 
 
-@pytest.mark.thorough
 @each_of(OURS)
 def test_shipped_objects_get_the_methods_of_this_release(path: Path) -> None:
     holder, ids = resumed(path)
@@ -239,13 +233,11 @@ def test_shipped_objects_get_the_methods_of_this_release(path: Path) -> None:
     assert holder.call(ids["timed"], "extend", 60) is True
 
 
-@pytest.mark.thorough
 @each_of(BACKUPS)
 def test_shipped_objects_work_at_once_under_every_python(path: Path) -> None:
     check_shipped_objects(*resumed(path))
 
 
-@pytest.mark.thorough
 @each_of([path for path in BACKUPS if path not in OURS])
 @pytest.mark.filterwarnings("ignore:Jobs.add changes", "ignore:The upgrade of (Kitchen|Theatre|Courier)")
 def test_objects_of_another_python_work_when_they_get_their_classes(
@@ -278,7 +270,6 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
         assert len(again.objects.instances()) == len(again.objects)
 
 
-@pytest.mark.thorough
 @each_of([path for path in BACKUPS if path not in OURS])
 def test_another_python_cancels_suspended_calls_and_tasks(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with local_ensemble(monkeypatch) as here:
@@ -295,7 +286,6 @@ def test_another_python_cancels_suspended_calls_and_tasks(path: Path, monkeypatc
         assert set(concoord.upgrade(codes, app.Codes).take(70)) == app.Codes().free
 
 
-@pytest.mark.thorough
 def test_snapshots_and_logs_name_none_of_our_modules_but_the_schema() -> None:
     log = first_half()[0].log
     assert isinstance(log, RestoredLog)
@@ -336,7 +326,6 @@ assert all(callable(tagged(tag, 1)) for tag in {released})
     subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
 
 
-@pytest.mark.thorough
 def test_attributes_change_only_with_the_version_of_their_tag() -> None:
     """``protocol.tags`` says what to do. A new tag or version is recorded when golden files are next written."""
     recorded = json.loads(ATTRIBUTES.read_text(encoding="utf-8"))

@@ -60,7 +60,6 @@ sys.stdout.buffer.write(cloudpickle.dumps((Sums, Sums.options(name="other"))))
 """
 
 
-@pytest.mark.slow
 def test_each_release_loads_the_names_that_the_other_has_pickled(tmp_path: Path) -> None:
     functions = [name for name in concoord.__all__ if type(getattr(concoord, name)) is FunctionType]
     functions.remove("durable_map")  # The last release does not have it.
@@ -78,7 +77,6 @@ def test_each_release_loads_the_names_that_the_other_has_pickled(tmp_path: Path)
         assert pickle.loads(bytes.fromhex(pickled)) is pkgutil.resolve_name(name), name
 
 
-@pytest.mark.slow
 def test_a_task_can_use_a_class_that_the_last_release_has_decorated(tmp_path: Path) -> None:
     environment = os.environ | {"PYTHONPATH": unpack_last_release(tmp_path)}
     pickled = subprocess.check_output([sys.executable, "-c", _DECORATING], cwd=tmp_path, env=environment, timeout=100)

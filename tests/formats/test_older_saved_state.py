@@ -258,7 +258,6 @@ def stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Stopped:
     return Stopped(tmp_path, monkeypatch)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("case", OF_A_SHUTDOWN)
 def test_after_a_shutdown_a_new_run_begins_with_the_newest_snapshot(stopped: Stopped, case: str) -> None:
     stopped.write(OF_A_SHUTDOWN[case])
@@ -270,7 +269,6 @@ def test_after_a_shutdown_a_new_run_begins_with_the_newest_snapshot(stopped: Sto
     assert plan.generation > 7
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("case", OF_A_CRASH)
 def test_after_a_crash_the_disks_are_refused(stopped: Stopped, case: str) -> None:
     stopped.write(OF_A_CRASH[case])

@@ -89,7 +89,6 @@ def drivers() -> Iterator[Drivers]:
 
 
 @pytest.mark.ray
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.weekly
 @pytest.mark.parametrize("ending", ENDINGS)
@@ -110,8 +109,8 @@ def test_no_call_is_lost_whichever_cluster_ends(drivers: Drivers, tmp_path: Path
     assert scripts.counts() == list(range(1, len(scripts.counts()) + 1))
 
 
+@pytest.mark.weekly
 @pytest.mark.ray
-@pytest.mark.slow
 def test_a_driver_releases_an_archive_that_only_its_task_has_used(drivers: Drivers, tmp_path: Path) -> None:
     source = """
         import concoord_ray as concoord

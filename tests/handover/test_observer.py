@@ -60,7 +60,6 @@ def test_a_cluster_may_hold_something_in_an_ensemble_that_does_not_answer(monkey
     )
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("is_announced", "holds", "timeout_s", "is_awaited"),
     [(True, True, 60, True), (False, True, 60, False), (True, False, 60, False), (True, True, 0, False)],

@@ -66,11 +66,11 @@ def file_of(test: str) -> str:
 
 
 def record(folders: Sequence[str], tests: Sequence[str]) -> None:
-    """Run the quick ones of some tests, and write ``LINES`` and ``DURATIONS``."""
+    """Run those of some tests that need no Ray, and write ``LINES`` and ``DURATIONS``."""
     lines = coverage.Coverage(str(LINES), include=[f"concoord_ray/{name}/*" for name in folders], config_file=False)
     recorder = Recorder(lines)
     with lines.collect():
-        pytest.main([*_OPTIONS, "--tb=line", "-m", "not (ray or slow)", *tests], plugins=[recorder])
+        pytest.main([*_OPTIONS, "--tb=line", "-m", "not (ray or weekly)", *tests], plugins=[recorder])
     lines.save()
     DURATIONS.write_text(json.dumps(recorder.durations_s))
 

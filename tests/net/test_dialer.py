@@ -105,7 +105,6 @@ async def test_another_incarnation_than_expected_is_dialed_again_and_never_opene
         assert client.connections == server.connections == []
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("identity", "secret", "error"),
     [
@@ -161,7 +160,6 @@ async def test_a_listener_that_never_answers_is_dialed_again_after_a_timeout(
     assert caplog.text.count("did not finish within 0.02 s") == 1
 
 
-@pytest.mark.thorough
 async def test_close_during_a_dial_leaves_no_connection() -> None:
     """Close after each number of turns of the loop that a dial may take."""
     for turns in range(40):

@@ -25,7 +25,6 @@ def test_empty_payloads_are_refused() -> None:
         frame(b"")
 
 
-@pytest.mark.thorough
 @given(st.lists(st.binary(min_size=1, max_size=60), max_size=6), st.integers(1, 30), st.integers(1, 30))
 def test_a_blocking_reader_gets_the_same_payloads(values: list[bytes], read_bytes: int, piece_bytes: int) -> None:
     parts = [part for value in values for part in (frame(value), *cut(Attached(b"head", value), piece_bytes))]
@@ -116,7 +115,6 @@ def test_payloads_in_pieces_are_limited_in_size() -> None:
         parser.feed(b"".join(cut(b"z" * (LIMIT + 1), 300))[: LIMIT + 4 * 4])
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("piece_bytes", [1, 100, 5_000, 20_000])
 @pytest.mark.parametrize("other_bytes", [0, 10_000, 100_000])
 def test_pieces_take_little_memory(piece_bytes: int, other_bytes: int) -> None:

@@ -45,14 +45,12 @@ def ends_with_a_documented_error(step: Step) -> bool:
     return isinstance(step.error, documented) and step.peer is None
 
 
-@pytest.mark.thorough
 @given(st.binary(max_size=300) | values.map(msgspec.msgpack.encode))
 def test_garbage_is_a_protocol_violation(payload: bytes) -> None:
     for side in sides():
         assert isinstance(side.receive(payload).error, ProtocolViolation)
 
 
-@pytest.mark.slow
 @given(shaped)
 def test_messages_of_the_right_shape_end_with_a_documented_error(payload: bytes) -> None:
     for side in sides():

@@ -102,7 +102,6 @@ async def test_unauthenticated_connections_are_limited(monkeypatch: pytest.Monke
         await welcome_again.leave()
 
 
-@pytest.mark.thorough
 async def test_silent_connections_make_room_for_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("concoord_ray.net.listener._MAX_HANDSHAKES", 2)
     monkeypatch.setattr("concoord_ray.net.listener._PATIENCE_S", 0.1)

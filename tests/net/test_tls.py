@@ -138,7 +138,6 @@ async def test_tls_connections_to_a_plain_port_are_logged_with_a_hint(
     assert "It looks like TLS: set Ray's RAY_USE_TLS alike" in caplog.text
 
 
-@pytest.mark.thorough
 async def test_a_member_answers_a_probe_over_tls(contexts: Contexts) -> None:
     async with Listener(tls=contexts[0]) as listener:
         address = await listener.listen()

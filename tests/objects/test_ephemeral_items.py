@@ -22,7 +22,6 @@ def holdings(story: Story) -> int:
     return sum(len(session.holdings) for session in story.log.machines[0].state.sessions.values())
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("cls", "before", "write"),
     [

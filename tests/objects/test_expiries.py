@@ -33,7 +33,6 @@ def is_clean(story: Story) -> bool:
     return story.log.applied.next_deadline_ns is None and not any(each.holdings for each in sessions)
 
 
-@pytest.mark.thorough
 @EXCLUSIVE
 @pytest.mark.parametrize("successor", ["another:next", "hung:next"])
 def test_a_hung_holder_loses_its_grant_and_cannot_extend_or_release_its_successors(
@@ -55,7 +54,6 @@ def test_a_hung_holder_loses_its_grant_and_cannot_extend_or_release_its_successo
     assert is_clean(story)
 
 
-@pytest.mark.thorough
 @EXCLUSIVE
 @pytest.mark.parametrize("how", ["cancel", "end"])
 @pytest.mark.parametrize("after_s", [1, 5])
@@ -91,7 +89,6 @@ def test_lost_tells_of_the_end_of_a_ray_task(cls: type, acquire: str, release: s
     assert story.end("w", task="task") == {"w:1@task.lost": True}
 
 
-@pytest.mark.thorough
 @EXCLUSIVE
 @pytest.mark.parametrize(
     ("ttl", "error"), [(0, ValueError), (-1, ValueError), (float("nan"), ValueError), ("1", TypeError)]
@@ -155,7 +152,6 @@ def test_a_release_frees_only_the_grant_that_it_means(who: str, block: Any, name
         assert names(story) == [each for each in GRANTS if each != meant]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(("who", "block", "name", "meant"), MEANT)
 @pytest.mark.parametrize("order", [("other", "inner", "outer"), ("outer", "inner", "other")])
 def test_lost_waits_until_the_grant_that_it_means_has_ended(
@@ -242,7 +238,6 @@ def test_after_a_forced_release_the_old_holder_is_told_and_frees_nothing(cls: ty
     assert is_clean(story)
 
 
-@pytest.mark.thorough
 @EXCLUSIVE
 def test_a_holder_can_extend_its_ttl_until_that_is_over(cls: type, acquire: str, release: str) -> None:
     story = RestoredStory(cls)
@@ -363,7 +358,6 @@ def test_only_the_latest_expired_grants_are_remembered(monkeypatch: pytest.Monke
     assert [story.does("a", "lost", token)["a.lost"] for token in tokens] == [RuntimeError, True, True]
 
 
-@pytest.mark.thorough
 @settings(max_examples=40)
 @given(st.lists(st.tuples(st.sampled_from(["a:1", "a:2", "b:1"]), st.integers(1, 2), st.integers(0, 3)), max_size=25))
 def test_permits_agree_with_a_model_of_threads_that_acquire_and_release(steps: list[tuple[str, int, int]]) -> None:

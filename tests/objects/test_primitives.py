@@ -260,7 +260,6 @@ CASES: dict[type, tuple[tuple[Any, ...], ...]] = {
 }
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("cls", [cls for cls in PRIMITIVES if cls in objects.PLAIN.values()])
 def test_a_call_costs_no_more_with_a_thousand_waiters_than_with_ten(cls: type) -> None:
     known = [CASES[each] for each in cls.__mro__ if each in CASES]

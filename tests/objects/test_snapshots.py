@@ -353,7 +353,6 @@ def restored(executor: StateMachine) -> StateMachine:
     return another
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("name", FAMILIES)
 def test_a_restored_object_answers_as_the_original_does(name: str, seed: int) -> None:
@@ -385,7 +384,6 @@ def callers_in(root: object) -> list[Owner | Scope]:
     return [each for each in seen.values() if isinstance(each, (Owner, Scope))]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("name", FAMILIES)
 def test_an_object_keeps_nothing_about_callers_that_have_long_ended(name: str) -> None:
     log, executor = RandomLog(FAMILIES[name], f"{name}/ended"), StateMachine("here")
@@ -396,7 +394,6 @@ def test_an_object_keeps_nothing_about_callers_that_have_long_ended(name: str) -
     assert {tuple(callers_in(instance)) for _, instance in executor.objects.instances()} == {()}
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("name", [name for name in FAMILIES if name not in ("async", "counter")])
 def test_no_method_changes_a_primitive_in_a_read(name: str) -> None:
     """A user's ``@readonly`` method may call any of them, and runs on one replica alone."""

@@ -97,7 +97,6 @@ def test_timers_that_multiply_are_a_fault_of_their_object(monkeypatch: pytest.Mo
     assert MARKER.position().object_id == story.object_id
 
 
-@pytest.mark.thorough
 def test_a_snapshot_may_have_the_timer_of_an_object_that_is_gone() -> None:
     story = RestoredStory(Clock)
     for _ in range(40):  # So many that the deletion does not search them.
@@ -107,7 +106,6 @@ def test_a_snapshot_may_have_the_timer_of_an_object_that_is_gone() -> None:
     assert story.passes(1) == {}
 
 
-@pytest.mark.thorough
 def test_a_timer_does_not_keep_a_deleted_object_in_memory() -> None:
     story = Story(Clock)
     story.call("a", "start", 1e6)
@@ -132,7 +130,6 @@ class Careless(Clock):
         concoord.call_later(1, lambda: queue.put("late"))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("raised", [KeyError("sku"), SystemExit("sku")], ids=repr)
 def test_a_callback_that_raises_keeps_its_changes_and_is_reported(
     raised: BaseException, caplog: pytest.LogCaptureFixture
@@ -210,7 +207,6 @@ def replace_timer_and_fail(clock: Any) -> None:
     raise ValueError("pending timer")
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("old", [Clock, PartialClock])
 @pytest.mark.parametrize(
     ("new", "migrate"),
@@ -349,7 +345,6 @@ class Bucket:
         self.ledger.append((self.now_s, n, is_grant))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(8))
 def test_a_limiter_agrees_with_a_model_and_no_interval_exceeds_the_rate(seed: int) -> None:
     rng, story = random.Random(seed), (Story if seed else RestoredStory)(RateLimiter, RATE, BURST)

@@ -25,7 +25,6 @@ WRITES = st.one_of(
 )
 
 
-@pytest.mark.thorough
 @settings(max_examples=25)
 @given(st.lists(WRITES, max_size=8))
 def test_the_changes_add_up_to_the_map(writes: list[tuple[Any, ...]]) -> None:
@@ -153,7 +152,6 @@ def test_a_watch_starts_when_it_is_made_and_goes_on_after_errors(monkeypatch: py
         asyncio.run(follow(number))
 
 
-@pytest.mark.thorough
 def test_a_watch_raises_call_timeout_without_a_leader_too_and_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
     with local_ensemble(monkeypatch, cancel_timeout_s=0.5, quorum_timeout_s=3600) as here:
         values = here.make(Map)
@@ -205,7 +203,6 @@ def test_a_watch_of_a_key_or_prefix_wakes_only_for_those() -> None:
     assert story.wakes("writer", "set", 0, 1) == {"zero": [Change(8, 0, 1)]}
 
 
-@pytest.mark.thorough
 @settings(max_examples=25)
 @given(st.lists(WRITES, max_size=8), st.lists(WRITES, max_size=8), st.integers(1, 3))
 def test_a_watch_of_a_key_has_its_changes_from_any_version(early: list[Any], late: list[Any], limit: int) -> None:
@@ -221,7 +218,6 @@ def test_a_watch_of_a_key_has_its_changes_from_any_version(early: list[Any], lat
         assert story.call("reader", "changes", version, 0, limit=limit, key="a") == wanted[:limit]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("only", [{"key": "mine"}, {"prefix": "m"}])
 @pytest.mark.parametrize("resumes", [False, True])
 def test_other_keys_push_nothing_out_of_a_watch_however_long_it_pauses(only: dict[str, str], resumes: bool) -> None:

@@ -632,7 +632,6 @@ EVERYTHING += "cancel_put undo_put remove purge redrive configure"
 NEARLY_FULL = "put put put cancel_put cancel_put undo_put remove remove receive"
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("seed", "steps"),
     [*((seed, EVERYTHING) for seed in range(12)), *((seed, NEARLY_FULL) for seed in range(12, 16))],

@@ -64,7 +64,6 @@ def crash(kind: ResultKind, **more: Any) -> tuple[JudgedLog, Client, int]:
     return log, client, reader
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("kind", [ResultKind.VALUE, ResultKind.RAISED])
 def test_only_that_result_is_lost_and_is_never_unpickled_again(kind: ResultKind) -> None:
     log, client, reader = crash(kind)

@@ -324,7 +324,6 @@ def test_a_deletion_reaches_a_former_job(jobs: Jobs) -> None:
     assert (jobs.first.deleted, table.former_jobs, table.histories) == ([jobs.id], {}, {})
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(5))
 def test_through_any_claims_and_losses_a_call_has_one_dispatcher_and_an_actor_its_order(seed: int) -> None:
     rng = random.Random(seed)

@@ -38,8 +38,7 @@ def ensemble() -> Iterator[LocalEnsemble]:
         yield started
 
 
-@pytest.mark.thorough
-@pytest.mark.parametrize("restarts", [pytest.param(False, marks=pytest.mark.promise), True])
+@pytest.mark.parametrize("restarts", [False, True])
 def test_programs_do_as_in_an_actor(restarts: bool, tmp_path: Path) -> None:
     with local(restart_every_call=restarts):
         handle = Programs.remote(str(tmp_path))
@@ -99,7 +98,6 @@ def test_the_caller_gets_the_tasks_own_exception(ensemble: LocalEnsemble) -> Non
         ray.get(Runner.remote().call.remote(refuse, 1), timeout=60)
 
 
-@pytest.mark.thorough
 def test_only_the_error_of_a_dropped_ref_is_reported(ensemble: LocalEnsemble, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shelf, "GRACE_S", 0.0)
     monkeypatch.setattr(loop, "_SURVEY_S", 0.0)
@@ -144,7 +142,6 @@ def _version(answer: int, gate: Any) -> Any:
     return Versioned
 
 
-@pytest.mark.thorough
 def test_an_upgrade_replaces_the_task_for_later_calls(ensemble: LocalEnsemble) -> None:
     gate = threading.Event()
     first = _version(1, gate.wait)
@@ -182,7 +179,6 @@ class Job:
 """
 
 
-@pytest.mark.thorough
 @pytest.mark.filterwarnings("ignore:.*older code")
 def test_an_unchanged_job_gets_the_upgraded_task_and_keeps_its_refs(ensemble: LocalEnsemble, tmp_path: Path) -> None:
     def load(version: int) -> Any:

@@ -41,7 +41,7 @@ def is_dead(actor: Any) -> bool:
     return isinstance(actor.pid.remote().future().exception(60), ray.exceptions.ActorDiedError)
 
 
-@pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("restarts", [False, True])
 def test_programs_do_as_in_an_actor(restarts: bool) -> None:
     with local(restart_every_call=restarts):
         handle = Creating.remote()

@@ -185,7 +185,6 @@ def test_a_call_whose_awaited_result_is_large_runs_again_if_the_value_is_lost(st
     assert (repeated.submission is not None, repeated.fetch, story.replies) == (True, {}, [])
 
 
-@pytest.mark.thorough
 def test_a_value_is_in_use_while_the_state_has_its_ref_also_after_a_snapshot() -> None:
     story = Story(Log())
     story.call("start")
@@ -200,7 +199,6 @@ def test_a_value_is_in_use_while_the_state_has_its_ref_also_after_a_snapshot() -
     assert stored("kept").text not in story.refs_in_use().keys
 
 
-@pytest.mark.thorough
 def test_an_error_is_unread_and_then_also_dropped(story: Story) -> None:
     story.call("start")
     (order,) = story.attach()
@@ -213,7 +211,6 @@ def test_an_error_is_unread_and_then_also_dropped(story: Story) -> None:
     assert story.refs_in_use().unread == []
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("method", "args", "is_before"),
     [("get", (), False), ("get", (), True), ("start", (0,), False), ("start", (0,), True), ("cancel", (), True)],
@@ -230,7 +227,6 @@ def test_an_error_that_is_awaited_passed_on_or_asked_for_is_not_reported(
     assert story.refs_in_use().unread == []
 
 
-@pytest.mark.thorough
 def test_the_unread_errors_are_bounded(story: Story, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outbox, "_MOST_UNREAD", 2)
     for _ in range(3):

@@ -44,7 +44,6 @@ def test_concoords_samples_have_their_modules_too(name: str) -> None:
     assert getattr(import_module(f"concoord.object.{name.lower()}"), name) is getattr(samples, name)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("module", ["concoord.object.rlock", "concoord_ray.objects.rlock"])
 def test_the_module_of_a_class_can_be_imported_first(module: str, tmp_path: Path) -> None:
     code = f"import concoord_ray; import {module}; print({module}.RLock.__name__)"
@@ -80,7 +79,6 @@ def test_a_replicated_method_may_import_concoord() -> None:
     story.waits("b", "acquire")
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("file", ["concoord.py", "concoord/__init__.py"])
 def test_an_installed_module_called_concoord_comes_first(file: str, tmp_path: Path) -> None:
     (tmp_path / file).parent.mkdir(exist_ok=True)

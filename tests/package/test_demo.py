@@ -38,7 +38,6 @@ def test_check_holders_finds_one_too_many() -> None:
 
 
 @pytest.mark.ray
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_the_demo_loses_nothing_when_it_kills_the_leader() -> None:
     root = Path(__file__).resolve().parents[2]

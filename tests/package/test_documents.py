@@ -39,7 +39,6 @@ def as_typed(code: str, directory: Path) -> str:
 
 
 @pytest.mark.ray
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_pasted_examples_print_their_expected_output(tmp_path: Path) -> None:
     examples = [(text, code) for text in TEXTS.values() for code in blocks("python", text)]

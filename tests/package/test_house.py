@@ -15,8 +15,6 @@ from pathlib import Path
 import cloudpickle
 import pytest
 
-pytestmark = pytest.mark.thorough
-
 ROOT = Path(__file__).resolve().parents[2]
 #: Packages that must be deterministic. import-linter checks their imports.
 CORE = ("objects", "outgoing", "paxos", "pickling", "protocol", "replication", "runtime", "state_machine")

@@ -9,8 +9,6 @@ import os
 import subprocess
 import sys
 
-import pytest
-
 from concoord_ray.pickling.exceptions import encode_exception
 from concoord_ray.pickling.opaque_values import encode_result
 from concoord_ray.protocol.deliveries import Delivery
@@ -45,7 +43,6 @@ def folders_of(loaded: set[str]) -> set[str]:
     return {name for name in names if (ROOT / "concoord_ray" / name).is_dir()}
 
 
-@pytest.mark.thorough
 def test_a_caller_loads_nothing_that_only_members_need() -> None:
     """A Ray worker pays for these imports in its first call, when it unpickles a handle."""
     loaded = loaded_by("api.handle")
@@ -115,12 +112,10 @@ assert repr(calls.error_of(Outcome.RAISED, {payload!r}, calls.make_handle)) == "
     assert "cloudpickle" in loaded_after(program)
 
 
-@pytest.mark.thorough
 def test_a_start_without_an_archive_loads_none_of_its_libraries() -> None:
     assert not loaded_by("api.ensemble", "api.recovery") & {"Cryptodome", "obstore"}
 
 
-@pytest.mark.thorough
 def test_a_replicas_own_process_loads_nothing_that_unpickles_or_executes() -> None:
     loaded = loaded_by("cluster.actors", "cluster.gcs_reports", "cluster.metrics_export", "logs", "roles.replica")
     own = {"archive", "cluster", "disk", "net", "paxos", "protocol", "ray_private", "replication", "roles"}
@@ -128,7 +123,6 @@ def test_a_replicas_own_process_loads_nothing_that_unpickles_or_executes() -> No
     assert "obstore" not in loaded
 
 
-@pytest.mark.thorough
 def test_an_executor_loads_neither_ray_nor_connections() -> None:
     loaded = loaded_by("executor.process")
     assert folders_of(loaded) == {

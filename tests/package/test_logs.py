@@ -136,7 +136,6 @@ def test_a_full_queue_drops_lines_and_reports_their_number(
     received.receiver.close()
 
 
-@pytest.mark.thorough
 def test_a_stalled_receiver_does_not_block_logging_or_get_lines_twice(
     log: Callable[..., ProcessLog],
 ) -> None:
@@ -177,7 +176,6 @@ def test_a_handler_that_gives_up_removes_itself(
     until(lambda: not any(isinstance(each, NetworkHandler) for each in logging.getLogger().handlers))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     "junk",
     [
@@ -229,7 +227,6 @@ def test_idle_connections_do_not_keep_senders_out(received: Received, monkeypatc
             stranger.close()
 
 
-@pytest.mark.thorough
 def test_senders_that_have_fallen_silent_keep_no_other_out(received: Received, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_receiver, "_MAX_SENDERS", 4)
     texts = [f"line {number}" for number in range(8)]

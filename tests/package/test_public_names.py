@@ -42,7 +42,6 @@ def test_an_unknown_name_raises_attribute_error_or_import_error() -> None:
         from concoord_ray import lock  # type: ignore[attr-defined]  # noqa: F401
 
 
-@pytest.mark.thorough
 def test_ray_is_not_imported_before_it_is_needed() -> None:
     script = """
 import sys

@@ -27,8 +27,8 @@ def test_every_file_of_the_tutorial_is_named_in_its_text() -> None:
     assert [name for name in FILES if f"`{name}`" not in PAGE] == []
 
 
+@pytest.mark.weekly
 @pytest.mark.ray
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_each_command_prints_what_the_tutorial_shows(tmp_path: Path) -> None:
     for name, code in FILES.items():

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import contextlib
 
-import pytest
-
 from tests.integration.drivers import Driver
 
 
-@pytest.mark.slow
 def test_a_program_that_uses_everything_in_a_local_ensemble_has_patched_nothing() -> None:
     with contextlib.closing(Driver("-m", "tests.integration.unpatched")) as driver:
         assert driver.finish(120) == ["changed: []"]

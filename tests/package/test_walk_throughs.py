@@ -20,7 +20,7 @@ from tests.integration.tools.test_tutorial import PROMPT, find_line
 from tests.integration.waiting import until
 from tests.package.test_documents import ROOT, TEXTS, blocks
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.weekly, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(900)]
 
 
 def printed(page: str, title: str, language: str) -> list[str]:

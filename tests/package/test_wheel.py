@@ -25,7 +25,6 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return built
 
 
-@pytest.mark.thorough
 def test_the_wheel_has_the_files_of_the_package(wheel: Path) -> None:
     shipped = {name for name in zipfile.ZipFile(wheel).namelist() if ".dist-info/" not in name}
     assert "concoord_ray/py.typed" in shipped
@@ -33,7 +32,6 @@ def test_the_wheel_has_the_files_of_the_package(wheel: Path) -> None:
     assert shipped == in_tree - {"concoord_ray/pytest_plugin.py"} | {"pytest_concoord_ray.py"}
 
 
-@pytest.mark.thorough
 def test_the_wheel_has_the_command_and_the_licence(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         information = {Path(name).name: name for name in archive.namelist() if ".dist-info/" in name}
@@ -52,7 +50,6 @@ def site(wheel: Path) -> Path:
     return folder
 
 
-@pytest.mark.slow
 def test_the_plugin_imports_nothing_until_a_fixture_is_used(site: Path, tmp_path: Path) -> None:
     (tmp_path / "test_user.py").write_text(
         "from sys import modules\n"
@@ -64,7 +61,6 @@ def test_the_plugin_imports_nothing_until_a_fixture_is_used(site: Path, tmp_path
     subprocess.run(command, cwd=tmp_path, env=environment, check=True, timeout=100)
 
 
-@pytest.mark.thorough
 def test_the_installed_package_can_be_imported_elsewhere(site: Path, tmp_path: Path) -> None:
     script = f"import sys; sys.path.insert(0, {str(site)!r}); import concoord_ray; print(concoord_ray.__file__)"
     found = subprocess.run(

@@ -101,7 +101,6 @@ def test_a_slot_has_one_value(seed: int) -> None:
         bag.step()
 
 
-@pytest.mark.thorough
 def test_random_runs_decide_slots() -> None:
     """The test above would pass if nothing were ever decided."""
     bags = [Bag(seed) for seed in range(4)]

@@ -67,7 +67,6 @@ def test_a_leader_hands_over_at_once_but_not_to_a_replica_that_is_behind() -> No
     assert cluster.leader.me.index == 2
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(10))
 def test_moves_and_hand_overs_amid_cuts_count_each_call_once(seed: int) -> None:
     rng, cluster, newest, calls = random.Random(seed), Cluster(), [0, 1, 2], []

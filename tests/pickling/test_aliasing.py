@@ -201,7 +201,6 @@ KEPT: dict[str, tuple[Callable[[], Any], Callable[[Any], Any]]] = {
 }  # fmt: skip
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("what", KEPT)
 def test_shared_memory_survives_a_restore(what: str) -> None:
     if what == "a cycle" and sys.version_info[:2] > (3, 13):
@@ -219,7 +218,6 @@ def restore_and_run(make: Callable[[], Any], change: Callable[[Any], Any]) -> No
         client.call(holder, "run")
 
 
-@pytest.mark.thorough
 def test_a_new_process_can_restore_arrays(tmp_path: Path) -> None:
     log = RestoredLog()
     client = log.open()
@@ -234,7 +232,6 @@ def table() -> Any:
     return pd.DataFrame({"a": [1, 2, 3], "b": [1.0, 2.0, 3.0], "c": ["x", "y", "z"]})
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     "view",
     [
@@ -300,7 +297,6 @@ REFUSED: dict[str, Callable[[], Any]] = {
 }
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("kind", REFUSED)
 def test_views_and_iterators_that_pickle_would_copy_are_refused_by_name(kind: str) -> None:
     log, make = RestoredLog(), REFUSED[kind]
@@ -365,7 +361,6 @@ class Ledger:
         return f"{shown!r} {self.seen()}"
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(10))
 def test_a_replica_restored_many_times_equals_one_that_was_never_restored(seed: int) -> None:
     rng = random.Random(seed)

@@ -149,7 +149,6 @@ def check_work(walk: Callable[[], object]) -> None:
     assert peak_bytes < _MOST_BYTES
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("walk", WALKS)
 def test_a_walk_does_little_work(monkeypatch: pytest.MonkeyPatch, walk: str, shape: str) -> None:
@@ -192,7 +191,6 @@ def test_a_cycle_that_is_entered_at_another_place_is_read_anew() -> None:
     assert hashed(shared, shared) == hashed(family(), family())
 
 
-@pytest.mark.thorough
 def test_a_sweep_reads_once_what_many_cached_results_share() -> None:
     class View(Holder):
         @cached_property
@@ -210,7 +208,6 @@ def test_a_sweep_reads_once_what_many_cached_results_share() -> None:
     check_work(client.log.machines[0].snapshot)
 
 
-@pytest.mark.slow
 def test_an_upgrade_is_refused_for_a_variable_with_countless_paths() -> None:
     class Planner:
         plan: Any = None

@@ -72,7 +72,6 @@ def client() -> Client:
     return AlwaysRestoredLog().open()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("key", ["Key(1)", "Slotted(1)", "Pair(1)", "Plain(1)", "State.DONE", "Right.READ"])
 def test_a_later_release_finds_what_an_earlier_one_has_stored(client: Client, load: Load, key: str) -> None:
     old = eval(key, vars(load(FIRST)))
@@ -115,7 +114,6 @@ def test_flags_keep_their_meaning_when_they_are_renumbered(client: Client, load:
     assert client.call(table, "keys") == [new.READ | new.WRITE, new.LIST | new.READ]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["Key", "Slotted", "Pair"])
 def test_a_new_field_counts_unless_it_is_at_its_default(client: Client, load: Load, name: str) -> None:
     table = client.create(Map, {getattr(load(FIRST), name)(1): "old"})
@@ -230,7 +228,6 @@ class _Log(RestoredLog):
         return Log.decide(self, *entries, **fields)
 
 
-@pytest.mark.thorough
 def test_a_stored_object_lives_until_nothing_refers_to_it() -> None:
     client = _Log().open()
     table = client.create(Map)

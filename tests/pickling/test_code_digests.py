@@ -282,7 +282,6 @@ _graphs = st.recursive(
 )
 
 
-@pytest.mark.thorough
 @settings(deadline=None)  # A busy machine may take any time.
 @given(_graphs, st.integers(0, 2**64))
 def test_copies_have_equal_digests_even_when_sampled(value: Any, seed: int) -> None:
@@ -291,7 +290,6 @@ def test_copies_have_equal_digests_even_when_sampled(value: Any, seed: int) -> N
             assert of(other, budget, seed) == of(value, budget, seed)
 
 
-@pytest.mark.thorough
 @given(_graphs, _graphs)
 def test_digests_are_equal_exactly_if_the_values_are(a: Any, b: Any) -> None:
     assert (of(a) == of(b)) == (repr(_sorted(a)) == repr(_sorted(b)))
@@ -324,7 +322,6 @@ def test_the_history_of_a_set_does_not_affect_its_digest() -> None:
     assert of(set(words)) == of({*words[25:], *words})
 
 
-@pytest.mark.thorough
 def test_digests_are_independent_of_hash_randomization() -> None:
     script = (
         "import enum, collections\n"
@@ -545,7 +542,6 @@ class _Counting(list[Any]):
         return {}
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     "graph",
     [
@@ -588,7 +584,6 @@ SAMPLED: dict[str, Callable[[int], Any]] = {
 }
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("kind", SAMPLED)
 def test_sampled_digests_find_any_difference_with_some_seed(kind: str) -> None:
     make = SAMPLED[kind]
@@ -625,7 +620,6 @@ def test_spread_is_even_for_seeds_that_grow_in_any_steps() -> None:
         assert min(reached.values()) > 60
 
 
-@pytest.mark.thorough
 def test_large_numpy_arrays_are_sampled() -> None:
     numpy = pytest.importorskip("numpy")
     zeros, one = numpy.zeros((1000, 100)), numpy.zeros((1000, 100))

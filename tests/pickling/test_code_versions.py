@@ -166,7 +166,6 @@ print(json.dumps([version_of(cls).id.hex() for cls in reversed(classes)][::-1]))
 """
 
 
-@pytest.mark.slow
 def test_class_ids_are_equal_in_all_processes(tmp_path: Path) -> None:
     (tmp_path / "model.py").write_text(MODEL)
 
@@ -646,7 +645,6 @@ def test_a_cached_result_that_cannot_be_pickled_is_warned_of_and_not_kept(load: 
     assert client.call(packer, "size") == 4
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("options", ["2", "2, True", "None"])
 @pytest.mark.parametrize("where", ["function", "self.method", "self.made"])
 def test_a_cache_that_is_restored_before_each_call_hits_as_pythons_does(load: Load, options: str, where: str) -> None:

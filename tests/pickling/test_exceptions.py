@@ -16,7 +16,6 @@ from tests.pickling import raising
 from tests.state_machine.log import no_handles
 
 
-@pytest.mark.thorough
 @every_path
 @raising.every_case
 @pytest.mark.usefixtures("concoord_local")

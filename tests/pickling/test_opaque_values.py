@@ -76,7 +76,6 @@ WAYS: dict[str, Way] = {
 every_way = pytest.mark.parametrize("call", WAYS.values(), ids=WAYS.keys())
 
 
-@pytest.mark.thorough
 @every_way
 @pytest.mark.parametrize("kind", [concoord.Queue, concoord.LifoQueue])
 def test_a_queue_opens_nothing(library: Any, kind: Any, call: Way) -> None:
@@ -91,7 +90,6 @@ def test_a_queue_opens_nothing(library: Any, kind: Any, call: Way) -> None:
     assert library.opened_on_replicas == []
 
 
-@pytest.mark.thorough
 @every_way
 def test_a_map_and_a_reference_open_nothing_unless_they_compare(library: Any, call: Way) -> None:
     a, b, c = map(library.Thing, range(3))
@@ -202,7 +200,6 @@ class Unwrapping(Map[str, Any]):
         return self[key].payload
 
 
-@pytest.mark.thorough
 @pytest.mark.usefixtures("concoord_local")
 def test_a_users_method_gets_real_values_and_may_change_them_in_place() -> None:
     table, queue = concoord.Map.remote({"a": Job(1), "b": Job(2)}), concoord.PriorityQueue.remote()
@@ -265,7 +262,6 @@ class Jobs(WorkQueue[Any]):
     """The replicas have the items of a user's subclass open."""
 
 
-@pytest.mark.thorough
 @every_way
 @pytest.mark.parametrize("kind", [concoord.WorkQueue, Jobs])
 def test_only_the_job_that_cannot_be_unpickled_fails(library: Any, kind: Any, call: Way) -> None:
@@ -352,7 +348,6 @@ def test_code_of_another_python_is_not_run(client: Client, load: Load, monkeypat
 # Parts.
 
 
-@pytest.mark.thorough
 def test_a_handle_in_an_opaque_value_keeps_its_object_alive() -> None:
     client = _Log().open()
     table = client.create(objects.Map)
@@ -391,7 +386,6 @@ def peak_bytes() -> Iterator[Callable[[Callable[[], object]], int]]:
     tracemalloc.stop()
 
 
-@pytest.mark.thorough
 def test_an_opaque_value_adds_no_copy_of_an_array(peak_bytes: Callable[[Callable[[], object]], int]) -> None:
     array = np.ones(1 << 20)
     data = values.encode(opaque_values.make_opaque(array))

@@ -25,7 +25,6 @@ def clique(last: int) -> list[Any]:
     return nodes
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("answered", "replayed"),
     [
@@ -59,7 +58,6 @@ def test_another_answer_is_a_fault(answered: Any, replayed: Any) -> None:
     assert faults(answered, replayed)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("answered", "replayed"),
     [

@@ -116,7 +116,6 @@ def test_this_python_passes_the_self_test() -> None:
     assert set_layouts._can_read_tables()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("kind", [set, Tags])
 @pytest.mark.parametrize("members", MEMBERS)
 def test_a_restored_set_goes_on_as_the_original(kind: type[set[Any]], members: str) -> None:
@@ -125,7 +124,6 @@ def test_a_restored_set_goes_on_as_the_original(kind: type[set[Any]], members: s
     assert not all(goes_on_alike(kind, member, seed, lambda it: pickle.loads(pickle.dumps(it))) for seed in range(30))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("members", MEMBERS)
 def test_sets_that_have_only_grown_go_on_as_the_originals(members: str) -> None:
     member, rng = MEMBERS[members], random.Random(0)
@@ -168,7 +166,6 @@ def test_members_whose_hashes_have_changed_are_found() -> None:
         assert all(member in restored for member in list(restored))
 
 
-@pytest.mark.thorough
 def test_members_are_found_under_another_hash_seed() -> None:
     program = "import sys; from tests.pickling.test_set_layouts import loads; s = loads(sys.stdin.buffer.read()); "
     program += "assert len(s) == 200 and all(str(number) in s for number in range(200))"
@@ -264,7 +261,6 @@ def test_snapshots_keep_the_sets_of_objects_arguments_classes_and_globals() -> N
         client.call(pools, "turn")
 
 
-@pytest.mark.thorough
 def test_snapshots_keep_the_sets_of_deeply_nested_objects() -> None:
     client = AlwaysRestoredLog().open()
     chain = client.create(Chain, 3000)

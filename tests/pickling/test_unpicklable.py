@@ -114,7 +114,6 @@ def _full(client: Client, size: int) -> int:
     return client.create(Register, *(Place(n, "x") for n in range(size)))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(("cls", "shared"), [(Blocker, _waited_for), (Register, _full)])
 def test_the_cost_of_creating_an_object_is_independent_of_its_arguments(
     cls: type, shared: Callable[[Client, int], int]
@@ -200,7 +199,6 @@ def test_lists_deeper_than_the_recursion_limit_survive_a_restore(log: RestoredLo
     client.call(nest, "unnest")
 
 
-@pytest.mark.thorough
 def test_a_failed_snapshot_names_objects_that_are_nested_too_deeply(log: RestoredLog, client: Client) -> None:
     nest = client.create(Nest)
     client.call(nest, "nest", 100_000)

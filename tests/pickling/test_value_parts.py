@@ -222,7 +222,6 @@ LIBRARIES = pytest.mark.parametrize("values", [pythons, numpys, pandas_values, a
 Values = Callable[[], Iterator[Any]]
 
 
-@pytest.mark.thorough
 @LIBRARIES
 @pytest.mark.parametrize("hashed", [fingerprint, sampled, whole])
 def test_different_values_are_told_apart(values: Values, hashed: Callable[[Any], bytes]) -> None:
@@ -231,7 +230,6 @@ def test_different_values_are_told_apart(values: Values, hashed: Callable[[Any],
         assert seen.setdefault(hashed(value), value) is value
 
 
-@pytest.mark.thorough
 @LIBRARIES
 def test_equal_values_have_one_fingerprint(values: Values) -> None:
     for value, again in zip(values(), values(), strict=True):
@@ -239,7 +237,6 @@ def test_equal_values_have_one_fingerprint(values: Values) -> None:
         assert len({fingerprint(each) for each in (value, again, *stored_otherwise(value))}) == 1, value
 
 
-@pytest.mark.thorough
 @LIBRARIES
 def test_neither_a_snapshot_nor_a_read_changes_a_digest(values: Values) -> None:
     for seed, value in enumerate(values()):
@@ -296,7 +293,6 @@ _CELLS = st.lists(st.sampled_from([None, 0, 1, 2]), min_size=2, max_size=2)
 _TABLES = st.lists(st.tuples(st.sampled_from(["f8", "Int8", "category", "string"]), _CELLS), min_size=1, max_size=2)
 
 
-@pytest.mark.thorough
 @settings(deadline=None, max_examples=50)
 @given(_TABLES, st.data())
 def test_tables_have_one_fingerprint_exactly_if_pandas_finds_them_equal(table: list[Any], data: st.DataObject) -> None:

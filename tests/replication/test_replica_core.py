@@ -585,7 +585,6 @@ class Watch:
         return None
 
 
-@pytest.mark.thorough
 def test_reads_get_the_current_time_without_any_writes(cluster: Cluster, client: Client) -> None:
     lock, watch = client.create(Lock), client.create(Watch)
     client.call(lock, "acquire")

@@ -85,7 +85,6 @@ def test_slots_logged_during_a_snapshot_count_for_the_next() -> None:
     assert schedule.is_due(one)
 
 
-@pytest.mark.thorough
 def test_the_snapshots_of_a_slowly_changing_state_take_less_than_100_mb_a_day() -> None:
     schedule, count = SnapshotSchedule(Config(storage="/data")), 0
     one = follower()

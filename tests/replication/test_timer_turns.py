@@ -80,7 +80,6 @@ def note_of(cluster: Cluster) -> str:
     return core.batcher.turns.describe_polling(core.clock.now_ns(cluster.now_s))
 
 
-@pytest.mark.thorough
 def test_objects_that_poll_share_a_fifth_of_the_time_in_short_turns_however_many_tasks_they_have(
     client: Client,
 ) -> None:
@@ -96,7 +95,6 @@ def test_objects_that_poll_share_a_fifth_of_the_time_in_short_turns_however_many
     assert max(len(decode_batch(value).turn or ()) for value in values) == 2
 
 
-@pytest.mark.thorough
 def test_timeouts_and_rare_timers_are_on_time_beside_pollers(client: Client) -> None:
     for _ in range(100):
         started(client, "repeat", 0.01)
@@ -109,7 +107,6 @@ def test_timeouts_and_rare_timers_are_on_time_beside_pollers(client: Client) -> 
     assert wake_ups(client, [rare], 1.4)[0] >= 6
 
 
-@pytest.mark.thorough
 def test_a_call_with_a_few_short_sleeps_passes_the_objects_that_have_long_polled_as_often(client: Client) -> None:
     for _ in range(30):
         started(client, "repeat", 0.01)
@@ -121,7 +118,6 @@ def test_a_call_with_a_few_short_sleeps_passes_the_objects_that_have_long_polled
         assert client.result(call) == "slept"
 
 
-@pytest.mark.thorough
 def test_the_last_sleeps_of_calls_are_not_held_to_the_share(client: Client) -> None:
     sleeper = client.create(Poller)
     calls = [client.submit(calling(sleeper, "sleep_twice")) for _ in range(200)]
@@ -140,7 +136,6 @@ def test_pollers_go_on_after_a_failover_that_loses_a_turn(client: Client) -> Non
     assert wake_ups(client, [poller], 1.0) == [10]
 
 
-@pytest.mark.thorough
 def test_the_status_names_the_objects_that_poll_until_they_stop(client: Client) -> None:
     cluster = client.cluster
     started(client, "start", 0.5)

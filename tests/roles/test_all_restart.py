@@ -24,7 +24,6 @@ QUICK: dict[str, Any] = {"snapshot_log_bytes": 1000, "truncate_slots": 5, "heart
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
-@pytest.mark.slow
 def test_all_members_restart_with_their_data(is_removed: bool) -> None:
     with members(acceptors=3, replicas=2, snapshot_log_bytes=1000, truncate_slots=5, disk_retry_s=0.05) as here:
         increment, temp_dir = calling(here.create(Counter).object_id, "increment"), Path(here.temp_dir.name)
@@ -58,7 +57,6 @@ def no_snapshot_is_written(fault: str) -> Iterator[None]:
             has_ended.set()
 
 
-@pytest.mark.slow
 def test_the_log_is_kept_for_a_disk_that_is_briefly_full() -> None:
     with members(**QUICK) as here:
         increment = calling(here.create(Counter).object_id, "increment")
@@ -71,7 +69,6 @@ def test_the_log_is_kept_for_a_disk_that_is_briefly_full() -> None:
         assert here.client.call(increment) == 51
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(("fault", "limit"), [("full", {"disk_retry_s": 0.01}), ("stalled", {"max_log_bytes": 4000})])
 def test_the_log_is_not_kept_for_long_nor_until_it_stops_calls(fault: str, limit: dict[str, Any]) -> None:
     with members(**QUICK, **limit) as here:
@@ -110,7 +107,6 @@ class Spoiled:
         self.numbers = (number for number in range(3))
 
 
-@pytest.mark.slow
 def test_lost_acceptors_are_replaced_again_and_again_although_an_object_cannot_be_pickled() -> None:
     """A view change is complete only when snapshots have reached it, so the object must not prevent snapshots."""
     with members(acceptors=3, replicas=3) as here:

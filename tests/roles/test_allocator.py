@@ -37,7 +37,6 @@ work() if sys.argv[1] == "main" else threading.Thread(target=work).start()
 """
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("thread", ["main", "another"])
 def test_large_values_reuse_their_pages_until_a_trim(thread: str) -> None:
     printed = subprocess.check_output([sys.executable, "-c", _PROGRAM, thread], text=True)

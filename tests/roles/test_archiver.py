@@ -41,8 +41,6 @@ from tests.state_machine.log import calling
 from tests.support.certificates import use
 from tests.support.members import PATIENCE_S, Members, members
 
-pytestmark = pytest.mark.thorough
-
 
 class Archived:
     """An ensemble with one counter, and its archive."""
@@ -112,7 +110,6 @@ def refuse(*_: object) -> None:
     raise ArchiveUnavailable("The bucket is down.")
 
 
-@pytest.mark.promise
 def test_after_a_flush_the_archive_has_every_call_of_its_time_and_no_secret(archived: Archived) -> None:
     archived.add(20)
     between_ns = time.time_ns()
@@ -145,7 +142,6 @@ def test_a_clock_that_was_wrong_is_reported_and_spoils_only_that_moment(archived
     until(lambda: "by 691,200.0 s" in "".join(clock_notes(archived.ensemble.directory().members)), PATIENCE_S)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "archived", [{"max_log_bytes": 1 << 16, "snapshot_log_bytes": 1 << 12, "truncate_slots": 8}], indirect=True
 )
@@ -279,7 +275,6 @@ def test_an_orderly_end_leaves_a_snapshot_with_nothing_to_replay(archived: Archi
     assert (archived.count(), archived.chain.state(archived.last()).values) == (10, ())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("archived", [{"archive_takeover_s": 0.3, "quorum_timeout_s": 3.0}], indirect=True)
 def test_a_run_that_finds_another_owner_stops_serving_and_enters_its_last_view(archived: Archived) -> None:
     archived.flush()

@@ -55,7 +55,6 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
         yield Pair(blue, green)
 
 
-@pytest.mark.thorough
 def test_a_client_hears_of_progress_from_both_runs_and_is_answered_by_the_second(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -84,7 +83,6 @@ def test_a_client_hears_of_progress_from_both_runs_and_is_answered_by_the_second
     assert second.result(PATIENCE_S) == 2
 
 
-@pytest.mark.thorough
 def test_a_run_that_is_asked_to_end_serves_for_as_long_as_it_cannot_write(pair: Pair) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Bucket, "create", refuse)
@@ -95,7 +93,6 @@ def test_a_run_that_is_asked_to_end_serves_for_as_long_as_it_cannot_write(pair: 
     until(lambda: pair.last().kind is ManifestKind.RELEASE)
 
 
-@pytest.mark.thorough
 def test_uploads_that_keep_failing_are_no_progress(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Chain, "upload", refuse)
     chain_writer: Any = pair.old._archiver.writer

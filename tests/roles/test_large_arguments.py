@@ -72,7 +72,6 @@ def test_a_value_that_is_attached_to_another_message_is_refused() -> None:
         from_attached(Attached(encode(Leading()), VALUE))
 
 
-@pytest.mark.thorough
 def test_every_replica_gets_a_writable_array_of_its_own() -> None:
     weights = np.arange(200_000.0)
     weights.flags.writeable = False

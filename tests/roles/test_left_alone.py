@@ -25,7 +25,6 @@ class Silent(NoDiscovery):
         raise AssertionError("it is cancelled")
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("of", [AcceptorRole, ReplicaRole, RegistryRole])
 def test_a_stopped_member_ends_its_process_if_it_is_not_killed(
     monkeypatch: pytest.MonkeyPatch, of: type[AcceptorRole] | type[ReplicaRole] | type[RegistryRole]

@@ -49,7 +49,6 @@ def test_the_state_machine_measures_each_of_its_limits() -> None:
     assert usage.at(log.time_ns + 86_400 * 10**9)["max_idempotency_keys"] == 0, "keys expire without a call"
 
 
-@pytest.mark.slow
 def test_the_status_warns_from_four_fifths_of_a_limit_and_stays_ready() -> None:
     with members(max_objects=5) as here:
 
@@ -70,7 +69,6 @@ def test_the_status_warns_from_four_fifths_of_a_limit_and_stays_ready() -> None:
         until(lambda: not status().warnings)
 
 
-@pytest.mark.slow
 def test_a_large_result_and_the_calls_in_flight_of_a_process_are_warned_of() -> None:
     with members(max_frame_bytes=1 << 20, max_calls_per_process=5, session_ttl_s=3.0) as here:
 

@@ -100,7 +100,6 @@ def ray() -> Ray:
     return Ray()
 
 
-@pytest.mark.thorough
 async def test_the_registry_lists_the_incarnation_that_reports(ray: Ray, monkeypatch: pytest.MonkeyPatch) -> None:
     registry = await a_registry(ray)
     first = await an_acceptor(ray)
@@ -133,7 +132,6 @@ async def test_the_directory_names_a_silent_member_as_late(ray: Ray, monkeypatch
     await registry.stop()
 
 
-@pytest.mark.thorough
 async def test_a_member_leaves_a_silent_registry_for_its_successor(ray: Ray, monkeypatch: pytest.MonkeyPatch) -> None:
     first = await a_registry(ray)
     acceptor = await an_acceptor(ray)
@@ -148,7 +146,6 @@ async def test_a_member_leaves_a_silent_registry_for_its_successor(ray: Ray, mon
         await role.stop()
 
 
-@pytest.mark.thorough
 async def test_a_registry_ends_when_ray_has_started_another(ray: Ray, monkeypatch: pytest.MonkeyPatch) -> None:
     ended: list[Member] = []
     monkeypatch.setattr(registry_module, "exit_broken", lambda member, _: ended.append(member))
@@ -162,7 +159,6 @@ async def test_a_registry_ends_when_ray_has_started_another(ray: Ray, monkeypatc
         await role.stop()
 
 
-@pytest.mark.slow
 async def test_a_gateway_stops_dialling_a_stopped_replica(ray: Ray) -> None:
     """But not at once if the registry is new, and may not know the replica yet."""
     registry = await a_registry(ray)

@@ -31,7 +31,6 @@ def reach(directory: Path) -> int:
     return 0 if saved is None else saved.next_slot
 
 
-@pytest.mark.slow
 def test_an_ensemble_restarts_from_files_that_it_has_written_again(tmp_path: Path) -> None:
     storage = tmp_path / "storage"
     with members(acceptors=3, replicas=2, storage=str(storage), snapshot_log_bytes=1000, truncate_slots=5) as here:
@@ -52,7 +51,6 @@ def test_an_ensemble_restarts_from_files_that_it_has_written_again(tmp_path: Pat
         assert [here.roles[Role.ACCEPTOR, index].messenger.me for index in range(3)] == voters
 
 
-@pytest.mark.thorough
 def test_members_report_a_directory_that_they_cannot_make_again_and_go_on(tmp_path: Path) -> None:
     storage = tmp_path / "storage"
     with members(storage=str(storage)) as here:
@@ -68,7 +66,6 @@ def test_members_report_a_directory_that_they_cannot_make_again_and_go_on(tmp_pa
         until(lambda: not faults(here) and reach(here.boot(Role.REPLICA, 0).data_directory()) >= slot)
 
 
-@pytest.mark.thorough
 def test_an_acceptor_makes_no_second_copy_of_data_that_were_only_moved(tmp_path: Path) -> None:
     """One of the copies would forget promises."""
     with members(storage=str(tmp_path)) as here:

@@ -84,7 +84,6 @@ def log() -> RecordedLog:
     return RecordedLog()
 
 
-@pytest.mark.thorough
 def test_a_snapshot_and_overlapping_segments_are_replayed_up_to_a_time(log: RecordedLog) -> None:
     client = log.open()
     tally = client.create(Tally)
@@ -98,7 +97,6 @@ def test_a_snapshot_and_overlapping_segments_are_replayed_up_to_a_time(log: Reco
     assert after_replay(client, saved.below(saved.next_slot - 2)).call(tally, "add") == 5
 
 
-@pytest.mark.thorough
 def test_a_crash_in_the_replay_costs_one_object_until_it_is_resumed_with_all_its_calls(
     log: RecordedLog, tmp_path: Path
 ) -> None:
@@ -117,7 +115,6 @@ def test_a_crash_in_the_replay_costs_one_object_until_it_is_resumed_with_all_its
     assert client.call(fragile, "add") == 4
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("is_forced", [False, True])
 def test_a_replay_that_answers_differently_is_quarantined_until_it_answers_rightly_or_is_forced(
     log: RecordedLog, tmp_path: Path, is_forced: bool
@@ -149,7 +146,6 @@ def missing_code(client: Client) -> object:
     return result(reply)
 
 
-@pytest.mark.thorough
 def test_a_fault_record_beyond_the_time_to_stop_at_still_skips_its_call(log: RecordedLog) -> None:
     client = log.open()
     tally = client.create(Tally)
@@ -162,7 +158,6 @@ def test_a_fault_record_beyond_the_time_to_stop_at_still_skips_its_call(log: Rec
     assert client.call(tally, "add") == 2
 
 
-@pytest.mark.thorough
 def test_an_object_that_cannot_be_pickled_does_not_stop_the_others(log: RecordedLog) -> None:
     client = log.open()
     spoiled, sound = client.create(Tally), client.create(Tally)
@@ -173,7 +168,6 @@ def test_an_object_that_cannot_be_pickled_does_not_stop_the_others(log: Recorded
     assert refused(client.ask(calling(spoiled, "add"))) == "Quarantined"
 
 
-@pytest.mark.thorough
 def test_a_log_of_another_python_is_replayed_only_if_it_has_no_compiled_code(log: RecordedLog) -> None:
     class SentByValue(Tally):
         def take(self) -> None:

@@ -72,7 +72,6 @@ def test_a_jump_of_the_leaders_clock_is_one_warning_each_way(caplog: pytest.LogC
     assert warnings(caplog) == [f"clock jump: {each}" for each in jumps]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(("behind_s", "jumps"), [(0.2, []), (60.0, ["back by 60"]), (-60.0, ["ahead by 60"])])
 def test_a_new_leader_with_another_clock_is_a_jump(behind_s: float, jumps: list[str]) -> None:
     cluster = Monitored()

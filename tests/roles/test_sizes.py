@@ -75,7 +75,6 @@ def test_a_spare_copy_replaces_a_much_larger_snapshot_and_serves_if_the_newest_i
         assert not list(tmp_path.glob("spare-*"))
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="memory is measured only on Linux")
 def test_memory_and_disk_come_back_at_rest_also_from_an_object_with_cycles(tmp_path: Path) -> None:
     def on_disk() -> int:

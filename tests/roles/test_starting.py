@@ -61,7 +61,6 @@ async def test_seed_is_refused_once_the_replica_has_begun(tmp_path: Path) -> Non
     assert not list(it.data_directory().glob("*-*"))
 
 
-@pytest.mark.thorough
 async def test_a_seed_becomes_a_snapshot_once_the_replica_begins(tmp_path: Path) -> None:
     it = boot(Role.REPLICA, storage=str(tmp_path))
     executor = StateMachine(it.ensemble)

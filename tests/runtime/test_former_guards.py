@@ -100,7 +100,6 @@ def restart_one(log: Log) -> None:
     log.machines[1] = machine
 
 
-@pytest.mark.slow
 def test_objects_of_the_last_release_wait_in_quarantine_for_their_upgrade(tmp_path: Path, shown: type) -> None:
     log = log_after(_WRITER, tmp_path)
     log.time_ns = log.machines[0].state.clock.time_ns
@@ -136,7 +135,6 @@ def test_objects_of_the_last_release_wait_in_quarantine_for_their_upgrade(tmp_pa
     assert named == ["alone", "first", "second", "family"]
 
 
-@pytest.mark.slow
 def test_a_thaw_leaves_the_guarded_objects_of_a_group_suspended(tmp_path: Path, shown: type) -> None:
     """The copy that ``restore`` makes from an old backup is frozen at first."""
     source = log_after(_WRITER, tmp_path).machines[0]

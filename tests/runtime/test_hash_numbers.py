@@ -101,7 +101,6 @@ def room(client: Client) -> int:
     return object_id
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     "make",
     [
@@ -138,7 +137,6 @@ class Tangle:
         return popped, [self.pairs[pair] for pair in set(self.pairs)]
 
 
-@pytest.mark.thorough
 def test_random_histories_with_cycles_go_on_alike_in_another_process(tmp_path: Path) -> None:
     log = RestoredLog()
     client = log.open()

@@ -66,7 +66,6 @@ def test_a_memory_error_of_a_woken_call_goes_to_its_caller(client: Client) -> No
     assert isinstance(error(told), MemoryError)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("method", "kind"),
     [("give", TypeError), ("give_reduced", TypeError), ("fail", ValueError), ("fail_itself", OutOfMemoryError)],

@@ -273,7 +273,6 @@ def random_call(rng: random.Random, model: Model) -> tuple[str, tuple[int, ...],
     )
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     "model",
     [Register(0), Counter(), Mutex(), Mutex(tokens=True), Semaphore(1), Semaphore(2, bounded=True)],
@@ -357,7 +356,6 @@ def mutations(rng: random.Random, operations: Sequence[Operation], count: int) -
         yield [replace(each, result=old.result) if other is each else other for other in operations]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lost", [0.0, 0.02])
 def test_large_valid_counter_histories_pass_and_fail_when_one_answer_is_changed(lost: float) -> None:
     rng = random.Random(42)
@@ -369,7 +367,6 @@ def test_large_valid_counter_histories_pass_and_fail_when_one_answer_is_changed(
         assert len(check(mutated, Counter())) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lost", [0.0, 0.02])
 def test_large_valid_register_histories_pass(lost: float) -> None:
     for seed in range(3):
@@ -396,7 +393,6 @@ def test_a_stale_read_in_a_busy_register_is_found() -> None:
     assert len(check([*answered, write, stale], Register(0))) == 1
 
 
-@pytest.mark.thorough
 def test_the_search_stays_small_with_many_unanswered_calls() -> None:
     opens = [call(n, "write", n, at=(n, None)) for n in range(100)]
     reads = [call(1000, "read", at=(1000 + 2 * n, 1001 + 2 * n), result=n) for n in range(100)]

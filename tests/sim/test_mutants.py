@@ -40,11 +40,10 @@ def outcomes(request: pytest.FixtureRequest) -> dict[int, Outcome | None]:
         return dict(zip(indices, pool.map(caught, indices, chunksize=1), strict=True))
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(PATIENCE_S)
 @pytest.mark.parametrize(
     "index",
-    [pytest.param(at, id=each.name, marks=[pytest.mark.weekly] * each.is_weekly) for at, each in enumerate(MUTANTS)],
+    [pytest.param(at, id=each.name, marks=pytest.mark.weekly * each.is_weekly) for at, each in enumerate(MUTANTS)],
 )
 def test_a_mutant_is_caught(index: int, outcomes: dict[int, Outcome | None]) -> None:
     mutant, outcome = MUTANTS[index], outcomes[index]

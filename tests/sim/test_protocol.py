@@ -44,7 +44,6 @@ def crashed_at(step: int | None, survival: Survival) -> ProtocolOnly:
 
 
 @pytest.mark.parametrize("survival", list(Survival))
-@pytest.mark.slow
 def test_an_acceptor_may_crash_at_any_step_of_its_disk(survival: Survival) -> None:
     steps = crashed_at(None, survival).world.stores["acceptor0"].steps
     assert steps > 40

@@ -25,14 +25,12 @@ def test_a_seed_that_once_failed_passes(seed: int) -> None:
     assert run(seed, Kind.FULL).failure == ""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "number"), [(Kind.WORK, 1798365472000), (Kind.GRANTS, 1798365472002)])
 def test_a_run_that_a_checker_has_wrongly_refused_passes(kind: Kind, number: int) -> None:
     """Equal dead letters were pickled in two ways, and a job was still delayed when the final state was read."""
     assert run(number, kind).failure == ""
 
 
-@pytest.mark.thorough
 def test_a_leader_does_not_wait_for_a_survivor_whose_state_is_wrong() -> None:
     """Two replicas stop at a fault. The third has passed it, but waits for their snapshot and may not lead."""
     assert run(11, Kind.FLAKY).failure == ""

@@ -29,14 +29,13 @@ def counts_of_sound_runs(kind: Kind, seeds: int) -> Counter[str]:
     return summary.counts
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(PATIENCE_S)
 @pytest.mark.parametrize(
     ("kind", "seeds"),
     [
         (Kind.FULL, WHOLE),
         (Kind.THREADING, WHOLE),
-        pytest.param(Kind.LOCKS, WHOLE // 2, marks=pytest.mark.promise),
+        (Kind.LOCKS, WHOLE // 2),
         (Kind.GRANTS, WHOLE // 2),
         (Kind.WORK, WHOLE // 4),
         (Kind.BUGS, WHOLE // 4),
@@ -49,7 +48,7 @@ def counts_of_sound_runs(kind: Kind, seeds: int) -> Counter[str]:
         (Kind.IDLE, WHOLE // 4),
         (Kind.ORDER, WHOLE // 2),
         (Kind.DEPOSED, max(1, WHOLE // 16)),
-        pytest.param(Kind.ASYNC, WHOLE // 4, marks=pytest.mark.promise),
+        (Kind.ASYNC, WHOLE // 4),
         (Kind.OUTBOX, max(1, WHOLE // 8)),
     ],
 )
@@ -62,8 +61,6 @@ def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:
     assert counts["undecided"] <= seeds // 100, "too many histories are too long to be judged"
 
 
-@pytest.mark.promise
-@pytest.mark.slow
 @pytest.mark.timeout(PATIENCE_S)
 def test_consensus_keeps_all_invariants() -> None:
     seeds = (20 if SEED else 4) * SEEDS  # They are quick, but fewer do where they are the same every time.
@@ -73,7 +70,6 @@ def test_consensus_keeps_all_invariants() -> None:
     assert counts["snapshots"] > seeds // 10, "replicas hardly ever fall behind the log"
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(PATIENCE_S)
 def test_consensus_on_large_values_over_a_slow_network_keeps_all_invariants() -> None:
     seeds = SEEDS // 2
@@ -83,7 +79,6 @@ def test_consensus_on_large_values_over_a_slow_network_keeps_all_invariants() ->
 
 
 @pytest.mark.parametrize(("kind", "seeds"), [(Kind.FULL, 2), (Kind.THREADING, 2), (Kind.PROTOCOL, 4)])
-@pytest.mark.slow
 def test_a_seed_gives_the_same_trace_in_every_process(kind: Kind, seeds: int) -> None:
     """Also where Python hashes strings differently, as it does in each process."""
     here = [run(seed, kind).trace_hash for seed in range(seeds)]
@@ -106,7 +101,6 @@ def test_scenarios_vary_in_disks_gateways_faults_network_and_sizes() -> None:
         assert len(several) > 1
 
 
-@pytest.mark.thorough
 def test_a_run_with_an_empty_plan_has_no_faults() -> None:
     outcome = run(1, Kind.FULL, plan=())
     assert outcome.failure == ""

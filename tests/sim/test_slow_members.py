@@ -37,8 +37,6 @@ from tests.sim.scenario import Kind, draw
 from tests.sim.tcp import Tcp
 from tests.state_machine.log import calling, creation
 
-pytestmark = pytest.mark.slow
-
 CALL_S = 0.05
 _JOB_S = 0.25
 

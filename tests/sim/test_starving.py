@@ -63,7 +63,6 @@ class Starving(ProtocolOnly):
         return self.scheduler.now_s - began_s
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("who", ["all members", "the acceptors"])
 def test_elections_that_do_not_help_back_off(who: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def elections() -> int:

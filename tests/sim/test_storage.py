@@ -62,7 +62,6 @@ SEEN = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(PATIENCE_S)
 def test_consensus_on_real_files_keeps_all_invariants() -> None:
     counts = counts_of_sound_runs(Kind.STORAGE, SEEDS)
@@ -72,7 +71,6 @@ def test_consensus_on_real_files_keeps_all_invariants() -> None:
     assert not rare, "this hardly happens: the storm proves nothing about it"
 
 
-@pytest.mark.slow
 def test_a_storage_seed_gives_the_same_trace_in_every_process() -> None:
     """Where the files are, and the names of temporary ones, leave no trace."""
     seeds = range(4)
@@ -117,7 +115,6 @@ def before(data: Path, request: pytest.FixtureRequest) -> Image:
     return read_image(data)
 
 
-@pytest.mark.thorough
 def test_opening_a_storage_can_be_cut_short_at_any_step(data: Path, before: Image) -> None:
     """The process dies before it, or the disk refuses it: the next opening knows nothing of that."""
     write_image(data, before)
@@ -165,7 +162,6 @@ def test_a_commit_whose_sync_has_failed_is_written_again_before_it_is_served(dat
     assert any(b"only in the cache" in b"".join(call.args[2]) for call in write.call_args_list)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("copied_bytes", [0, 1 << 20])
 def test_a_commit_that_begins_a_segment_is_served_whole_or_not_at_all_after_a_power_failure(
     data: Path, copied_bytes: int

@@ -246,7 +246,6 @@ def test_exceptions_contain_no_memory_addresses() -> None:
     assert "0x" not in f"{raised.args} {vars(raised)} {raised.__cause__}"
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("what", "said"),
     [
@@ -280,7 +279,6 @@ def test_unpickling_a_result_cannot_end_the_process() -> None:
         calls.unpack(Reply(1, 1, Outcome.RAISED, refusing))
 
 
-@pytest.mark.thorough
 def test_coroutines_and_generators_are_refused_as_results() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
@@ -292,7 +290,6 @@ def test_coroutines_and_generators_are_refused_as_results() -> None:
 # Memory.
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("what", [lambda: bytes(1 << 60), lambda: 1 << (1 << 60), lambda: [0] * (1 << 58)])
 def test_impossible_allocations_raise_an_error(what: Callable[[], Any]) -> None:
     assert isinstance(error(ask_unpicklable(what)), (MemoryError, OverflowError))
@@ -325,7 +322,6 @@ class Keeper:
 # Depth.
 
 
-@pytest.mark.thorough
 def test_recursion_depth_of_methods_is_independent_of_the_callers_stack() -> None:
     """Changes made before a RecursionError stay, so every replica must reach the same depth."""
 
@@ -346,7 +342,6 @@ def test_recursion_depth_of_methods_is_independent_of_the_callers_stack() -> Non
     assert sys.getrecursionlimit() == before
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("method", ["recurse", "recursed"])
 def test_recursion_depth_of_methods_is_the_same_in_a_new_process_as_later(method: str) -> None:
     """Python specializes code that runs often, and some specialized calls take less of the stack."""

@@ -59,7 +59,6 @@ def uses(client: Client, scorer: int, where: str, name: str) -> list[int]:
     return [client.call(scorer, "use", where, name) for _ in range(2)]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("where", "name"), [*product(("shared", "own"), ("large", "later", "unloadable")), ("shared", "owned")]
 )
@@ -77,7 +76,6 @@ def test_all_replicas_drop_a_result_that_no_snapshot_can_hold_at_one_slot(load: 
     assert (uses(client, scorer, where, "good"), log.quarantined()) == ([3, 4], set())
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("where", ["shared", "own", "made", "lazy"])
 @pytest.mark.parametrize("how", ["backup", "upgrade"])
 def test_a_backup_and_an_upgrade_leave_such_a_result_out(load: Load, where: str, how: str) -> None:

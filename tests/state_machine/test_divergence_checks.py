@@ -212,7 +212,6 @@ def test_only_another_reply_with_another_state_is_a_contradiction(
     assert [each.kind for each in machines[0].take_applied().differences] == kinds
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     "make",
     [

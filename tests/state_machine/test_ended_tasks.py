@@ -91,7 +91,6 @@ def test_an_ended_task_still_gets_its_turn_from_a_rate_limiter() -> None:
     assert story.waits_for(2.0) == {TASK: True}
 
 
-@pytest.mark.thorough
 @STORIES
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize(

@@ -137,7 +137,6 @@ def told(replies: list[Reply]) -> list[tuple[int, int, str]]:
     return [(each.session, each.seq, describe(each).partition(":")[0]) for each in replies]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(("cls", "args", "uses"), USES, ids=[each[0].__name__ for each in USES])
 def test_no_caller_can_tell_a_key_from_a_named_object(cls: type, args: tuple[Any, ...], uses: list[Any]) -> None:
     n_dropped = 0
@@ -215,7 +214,6 @@ def test_an_idempotency_key_keeps_its_object_until_it_expires(log: JudgedLog, cl
     assert names(log) == ["all"]
 
 
-@pytest.mark.thorough
 def test_a_lock_stays_while_another_object_refers_to_it(log: JudgedLog, client: Client) -> None:
     locks = family(client, Lock)
     making = replace(creation(Condition, Handle((locks, "1")), name="condition"), family_keys=((locks, "1"),))
@@ -231,7 +229,6 @@ def test_a_lock_stays_while_another_object_refers_to_it(log: JudgedLog, client: 
     assert names(log) == ["all"]
 
 
-@pytest.mark.thorough
 def test_a_chain_of_locks_that_are_taken_in_pairs_leaves_few_behind() -> None:
     client = Log().open()
     locks = family(client, Lock)
@@ -400,7 +397,6 @@ def test_slots_that_were_stamped_before_a_read_do_not_end_its_object() -> None:
     assert [each.number for each in machine.state.rounds.values()] == [1]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("why", ["held", "waiting", "timer", "quarantined", "idempotency key"])
 def test_an_idle_key_stays_while_it_is_needed(log: JudgedLog, client: Client, why: str) -> None:
     class Gate(Worker):
@@ -424,7 +420,6 @@ def test_an_idle_key_stays_while_it_is_needed(log: JudgedLog, client: Client, wh
     assert idle(log, 13) == []
 
 
-@pytest.mark.thorough
 def test_an_idle_key_stays_while_another_object_needs_it(log: JudgedLog, client: Client) -> None:
     class Friend(Worker):
         def know(self, others: list[Any]) -> None:
@@ -476,7 +471,6 @@ def test_a_key_that_becomes_idle_among_kept_calls_can_be_resumed(log: JudgedLog,
     assert idle(log, 12) == []
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("is_upgraded", [False, True])
 def test_a_key_that_expires_among_kept_calls_and_is_called_again_gets_its_next_object(
     log: JudgedLog, client: Client, is_upgraded: bool
@@ -519,7 +513,6 @@ def test_a_quarantined_lock_stays_until_it_is_resumed(log: JudgedLog, client: Cl
     assert names(log) == ["all"]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("at_fault", ["first call", "later call", "upgrade"])
 @pytest.mark.parametrize("ending", ["resume", "upgrade"])
 def test_a_fault_in_a_replay_loses_no_call(log: JudgedLog, client: Client, at_fault: str, ending: str) -> None:
@@ -546,7 +539,6 @@ def test_a_fault_in_a_replay_loses_no_call(log: JudgedLog, client: Client, at_fa
     assert (totals, log.quarantined()) == ([1, 2, 1] if ending == "resume" else fixed[at_fault], set())
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("kind", [FaultKind.OTHER, FaultKind.CONSTRUCTOR, FaultKind.REPLY])
 def test_a_fault_in_the_replay_of_a_first_call_stops_only_that_key(log: JudgedLog, client: Client, kind: Any) -> None:
     workers, slot = family(client, Worker), len(log.batches)
@@ -581,7 +573,6 @@ def test_a_creation_uses_up_its_id_even_if_a_key_among_its_arguments_is_refused(
     assert (refused(log.applied.replies[0]), steps) == ("NoSuchObject", [2, 2])
 
 
-@pytest.mark.thorough
 def test_an_upgrade_reaches_all_keys_or_none(log: JudgedLog, client: Client) -> None:
     class Needy(Fixed):
         def __init__(self, lock: Any, more: Any) -> None: ...
@@ -668,7 +659,6 @@ def test_a_restored_key_joins_its_family_again(log: JudgedLog, client: Client) -
     assert ask(client, workers, 1, "add") == 105
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_a_family_is_restored_with_all_its_keys(log: JudgedLog, client: Client, is_shared: bool) -> None:
     workers = family(client, Worker, Handle(client.create(Lock)) if is_shared else None)

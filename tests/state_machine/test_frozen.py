@@ -128,7 +128,6 @@ def test_a_group_whose_library_is_missing_waits_for_it(log: FreezingLog, client:
     assert type(client.call(table, "get", "a")) is thing
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(("source", "total"), [(FIRST, 3), (SECOND, 102)], ids=["same", "new"])
 def test_an_upgrade_thaws(log: FreezingLog, client: Client, load: Load, source: str, total: int) -> None:
     account = client.create(load(FIRST).Account)

@@ -136,7 +136,6 @@ def test_a_crash_costs_only_the_object_that_was_called(log: JudgedLog, client: C
     assert log.quarantined() == set()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("more", "is_frozen", "text"),
     [
@@ -158,7 +157,6 @@ def test_a_fault_has_the_mildest_effect_that_avoids_it_and_callers_learn_what_to
     assert re.findall(r"share state with it \((.+?)\)", told) == ["1"] * is_frozen
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("kind", [FaultKind.OTHER, FaultKind.FINALIZER])
 def test_a_deleted_object_is_freed_unless_its_finalizer_crashes(log: JudgedLog, client: Client, kind: Any) -> None:
     log.blame(bad := client.create(Worker), kind=kind)
@@ -190,7 +188,6 @@ def test_a_fault_record_that_comes_too_late_suspends_the_present_state(log: Judg
     assert re.search(r"crashed on other replicas.*waiting\. Give", describe(log.look(calling(bad, "missing"))))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("ending", ["resume", "upgrade", "delete"])
 def test_the_timers_of_a_suspended_object_wait(log: JudgedLog, client: Client, ending: str) -> None:
     lock = client.create(Lock)
@@ -431,7 +428,6 @@ def test_a_quarantine_lasts_while_its_own_kept_call_ends_otherwise_than_its_call
     assert client.call(bad, "add", 0) == (6 if is_forced else 2)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("method", ["pay", "misspelt"], ids=["in one group", "in their own groups"])
 @pytest.mark.parametrize("resumed", range(4))
 def test_objects_that_kept_calls_have_joined_resume_together_as_if_nothing_had_failed(
@@ -550,7 +546,6 @@ def test_a_migration_starts_a_timer_in_an_object_that_cannot_be_loaded(
     assert client.call(bad, "add", 0) == 300
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("discards", [False, True])
 @pytest.mark.parametrize("cls", [Lock, Semaphore])
 def test_a_release_among_kept_calls_is_made_once(log: JudgedLog, client: Client, cls: type, discards: bool) -> None:
@@ -642,7 +637,6 @@ def test_a_value_that_cannot_be_pickled_is_found_anywhere(
     assert text in spoil(log, client, bad, method).cause
 
 
-@pytest.mark.thorough
 def test_an_object_does_not_go_on_with_none_because_another_is_upgraded(log: JudgedLog, client: Client) -> None:
     lock = client.create(Lock)
     good, bad = client.create(Worker, Handle(lock)), client.create(Reader, Handle(lock))

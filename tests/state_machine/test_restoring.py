@@ -116,7 +116,6 @@ def holder(client: Client) -> int:
     return holder
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("kind", "args"),
     [(Noting, ()), (Counting, ()), (Bag, (3,)), (Window, (3, "red")), (Votes, ({}, "red")), (Table, ()), (Sound, ())],

@@ -128,7 +128,6 @@ def run_in_new_process(
     return data, [Reply(*reply) for reply in replies]
 
 
-@pytest.mark.thorough
 def test_new_processes_continue_from_snapshots_without_the_users_modules(tmp_path: Path, log: RestoredLog) -> None:
     first, second = log.open(), log.open()
     one = first.create(shop.Shop, name="one")
@@ -259,7 +258,6 @@ def test_a_restore_reports_opened_and_ended_sessions(log: RestoredLog) -> None:
     assert applied.next_slot == log.machines[0].next_slot
 
 
-@pytest.mark.slow
 def test_waiting_calls_keep_their_order_after_a_restore(log: RestoredLog) -> None:
     holder, other = log.open(), log.open()
     lock = holder.create(Lock)
@@ -328,7 +326,6 @@ class Chain:
         return [seen, len(self.by_key)]
 
 
-@pytest.mark.slow
 def test_long_linked_lists_are_restored_without_deep_recursion(log: RestoredLog, client: Client) -> None:
     chain = client.create(Chain, 20_000)
     parked = client.create(Semaphore, 0)

@@ -43,7 +43,6 @@ class Alarms(concoord.Typed):
         return self.rung
 
 
-@pytest.mark.thorough
 @every_path
 def test_a_wait_moves_the_clock_exactly_to_its_end(concoord_local: LocalEnsemble, call: Call) -> None:
     began, alarms, event = concoord_local.now, Alarms.options(ensemble="other").remote(), concoord.Event.remote()
@@ -93,7 +92,6 @@ def test_refs_that_nobody_reads_any_more_leave_the_clock_alone(concoord_local: L
     assert (concoord_local.now, ray.wait(unread, timeout=0)[0]) == (began, [])
 
 
-@pytest.mark.thorough
 def test_calls_that_get_new_answers_are_no_wait(concoord_local: LocalEnsemble, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clock, "_POLLING_NS", 0)
     began, counter = concoord_local.now, concoord.Counter.remote()

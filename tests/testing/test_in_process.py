@@ -140,7 +140,6 @@ def test_advance_ends_every_kind_of_timeout(concoord_local: LocalEnsemble, pool:
         concoord_local.wait_for_waiters(timeout=0)
 
 
-@pytest.mark.thorough
 def test_threads_and_coroutines_exclude_each_other(pool: ThreadPoolExecutor) -> None:
     def add() -> None:
         for _ in range(25):
@@ -300,7 +299,6 @@ class Prices(concoord.Typed):
         return 10 * exchange_rate(currency)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("autospec", [None, True])
 def test_a_method_uses_the_tests_own_mocks(concoord_local: LocalEnsemble, autospec: bool | None) -> None:
     audit = mock.Mock()
@@ -364,7 +362,6 @@ def test_a_method_that_calls_ray_get_is_still_refused() -> None:
             concoord.replicated(Getter)
 
 
-@pytest.mark.thorough
 def test_the_documented_tests_pass_without_ray(tmp_path: Path) -> None:
     """Each block of the page that begins with a file's name is added to that file."""
     for code in blocks("py", TEXTS[ROOT / "docs" / "your-tests.md"]):

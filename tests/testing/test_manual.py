@@ -34,7 +34,6 @@ def program_of(text: str) -> str:
     return re.sub(r"^ray\.init.*", "", "\n".join(examples), flags=re.MULTILINE)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("page", [page for page in TEXTS if program_of(TEXTS[page])], ids=lambda page: page.name)
 def test_the_examples_print_what_they_say(page: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     program = program_of(TEXTS[page])

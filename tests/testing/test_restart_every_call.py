@@ -50,7 +50,6 @@ class _Forgetful:
 Forgetful: Any = concoord.replicated(_Forgetful)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_snapshot_is_loaded_after_each_call_and_each_timer(*, restarts: bool) -> None:
     with local(restart_every_call=restarts) as ensemble:
@@ -61,7 +60,6 @@ def test_a_snapshot_is_loaded_after_each_call_and_each_timer(*, restarts: bool) 
         assert ray.get(naps, timeout=60) == [restarts] * 3
 
 
-@pytest.mark.thorough
 def test_a_snapshot_is_loaded_between_the_rounds_of_one_call() -> None:
     with local(restart_every_call=True) as ensemble:
         before = ensemble.now
@@ -72,7 +70,6 @@ def test_a_snapshot_is_loaded_between_the_rounds_of_one_call() -> None:
         assert ensemble.now == before
 
 
-@pytest.mark.thorough
 def test_the_call_that_spoils_the_state_raises_once() -> None:
     with local(restart_every_call=True):
         forgetful = Forgetful.remote()
@@ -81,7 +78,6 @@ def test_the_call_that_spoils_the_state_raises_once() -> None:
         forgetful.was_restored()
 
 
-@pytest.mark.thorough
 def test_advance_raises_if_a_timer_spoils_the_state() -> None:
     with local(restart_every_call=True) as ensemble:
         Forgetful.options(name="kept").remote().spoil_later()
@@ -89,7 +85,6 @@ def test_advance_raises_if_a_timer_spoils_the_state() -> None:
             ensemble.advance(2)
 
 
-@pytest.mark.thorough
 def test_the_block_raises_what_no_call_has() -> None:
     with pytest.raises(SnapshotFailed, match=r"self\.rows"), local(restart_every_call=True):
         Forgetful.options(name="kept").remote().spoil.remote()
@@ -110,7 +105,6 @@ class _Guarded:
         return self.lock.acquire(timeout=1)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_reentrant_lock_goes_to_the_thread_of_the_next_step(*, restarts: bool) -> None:
     with local(restart_every_call=restarts), ThreadPoolExecutor(1) as pool:

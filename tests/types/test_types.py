@@ -12,7 +12,6 @@ import pytest
 from tests.package.test_documents import README, ROOT, TEXTS, blocks
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "checker", [("mypy", "--strict"), ("pyright", "--pythonpath", sys.executable)], ids=["mypy", "pyright"]

@@ -119,7 +119,6 @@ def test_a_cluster_that_cannot_call_the_owner_is_told_so_and_how_to_take_over(
     assert re.search(text, caplog.text)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(("url", "text"), [("s3://live", "is a copy of s3://live/default"), ("", "may be a copy")])
 def test_a_start_from_a_copy_of_a_living_owners_archive_says_so(
     config: Config, monkeypatch: pytest.MonkeyPatch, url: str, text: str

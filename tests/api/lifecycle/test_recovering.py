@@ -132,7 +132,6 @@ def test_an_interrupted_recovery_of_a_healthy_ensemble_can_be_repeated(
         recovery.recover("here")
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("has_source", [False, True])
 def test_an_ensemble_that_is_only_electing_a_leader_is_not_replaced(
     lost: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, has_source: bool

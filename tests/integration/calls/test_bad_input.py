@@ -17,7 +17,7 @@ from concoord_ray import Handle
 from tests.integration.members import await_all_alive
 from tests.integration.samples import Call, by_aio, by_remote, every_path
 
-pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.usefixtures("ensemble")]
 
 
 class NoAttributes(Exception):

@@ -223,7 +223,6 @@ def test_dropping_the_ref_of_a_waiting_get_still_cancels_it() -> None:
     concoord.delete(items)
 
 
-@pytest.mark.slow
 @pytest.mark.weekly
 def test_order_is_kept_through_refusals_and_a_restart(own_ensemble: MakeEnsemble) -> None:
     """The leader takes three calls at a time, and a few results are more than it keeps for one process."""

@@ -15,7 +15,6 @@ from tests.integration.samples import Call, Journal, Tally, every_path
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
 
 
-@pytest.mark.promise
 def test_a_counter_is_created_called_in_three_ways_and_found_by_name() -> None:
     hits = Tally.options(name="hits", get_if_exists=True).remote(10)
     assert ray.get(hits.increment.remote()) == 11
@@ -28,7 +27,6 @@ def test_a_counter_is_created_called_in_three_ways_and_found_by_name() -> None:
         ray.get(hits.increment.remote())
 
 
-@pytest.mark.promise
 @every_path
 def test_positional_and_keyword_arguments_work_on_every_path(call: Call) -> None:
     tally = Tally.remote(5)

@@ -11,7 +11,7 @@ import pytest
 from tests.integration.drivers import Driver, Drivers
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("cluster")]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.usefixtures("cluster")]
 
 ORDINARY = """
 ensemble = concoord.init("quiet", acceptors=3, replicas=2)
@@ -56,7 +56,6 @@ talker.say.remote(f"in {job} dropped")
 """
 
 
-@pytest.mark.slow
 def test_what_a_method_prints_shows_once_in_the_job_that_calls_it(drivers: Drivers) -> None:
     stay = "import signal; signal.signal(signal.SIGUSR1, lambda *_: exit(concoord.shutdown('talking'))); signal.pause()"
     first = drivers.start(TALKING + stay, log_to_driver=True, job="first")
@@ -108,7 +107,6 @@ signal.pause()
 """
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("ensemble")
 @pytest.mark.parametrize("shows", [True, False])
 def test_logs_and_unread_errors_go_where_the_job_wants_an_actors(drivers: Drivers, tmp_path: Path, shows: bool) -> None:
@@ -138,7 +136,6 @@ for storage in storages:
 """
 
 
-@pytest.mark.weekly
 def test_an_unusable_storage_path_is_reported_once(drivers: Drivers, tmp_path: Path) -> None:
     """The error appears once for all members, and without a traceback."""
     (tmp_path / "file").touch()

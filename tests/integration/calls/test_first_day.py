@@ -34,12 +34,14 @@ class Shelf(concoord.Typed):
         return -n
 
 
+@pytest.mark.weekly
 def test_operators_have_refs(concoord_ensemble: concoord.Ensemble) -> None:
     shelf: Any = Shelf.remote()
     refs = [shelf.__len__.remote(), shelf.__getitem__.options(num_returns=1).remote("a"), shelf.__call__.remote(1)]
     assert ray.get(refs, timeout=60) == [len(shelf), shelf["a"], shelf(1)] == [3, "aa", -1]
 
 
+@pytest.mark.weekly
 def test_the_handle_of_a_module_reaches_a_new_object_in_the_test(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -56,6 +58,7 @@ def test_the_handle_of_a_module_reaches_a_new_object_in_the_test(
     assert concoord.get("v") == visits
 
 
+@pytest.mark.weekly
 def test_namespaces_separate_names(concoord_ensemble: concoord.Ensemble) -> None:
     for value, namespace in enumerate((None, "a", "b")):
         concoord.Counter.options(name="hits", namespace=namespace).remote(value)
@@ -72,6 +75,7 @@ def test_a_detached_object_outlives_its_creator(concoord_ensemble: concoord.Ense
     assert concoord.ps().n_objects == 1
 
 
+@pytest.mark.weekly
 def test_a_watch_and_a_rate_limit_hold_across_failovers(concoord_faults: Faults) -> None:
     def write(limiter: concoord.RateLimiter, stop: concoord.Event) -> int:
         count = concoord.get("count", concoord.AtomicLong)
@@ -92,6 +96,7 @@ def test_a_watch_and_a_rate_limit_hold_across_failovers(concoord_faults: Faults)
     assert len(seen) <= 1 + 20 * (time.monotonic() - began_s)
 
 
+@pytest.mark.weekly
 def test_an_expired_session_loses_its_lock(concoord_faults: Faults) -> None:
     lock = concoord.Lock.remote()
     with pytest.raises(concoord.SessionExpired), lock:
@@ -123,7 +128,6 @@ def test_without_the_fixture(own_ray): assert concoord.get("precious").getvalue(
 """
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.weekly
 def test_the_fixture_leaves_other_ensembles_alone(

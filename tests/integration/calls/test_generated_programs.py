@@ -16,7 +16,7 @@ from tests.integration import programs
 from tests.integration.drivers import Drivers
 from tests.support.seeds import SEED
 
-pytestmark = pytest.mark.ray
+pytestmark = [pytest.mark.ray, pytest.mark.weekly]
 
 CALLERS = ("driver", "task", "actor", "async actor")
 _PATIENCE_S = 280.0
@@ -40,15 +40,12 @@ def seeds_for(caller: str, count: int) -> range:
     return range(first, first + count)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("caller", CALLERS)
-@pytest.mark.weekly
 def test_many_programs_keep_their_meaning(caller: str, ensemble: concoord.Ensemble, drivers: Drivers) -> None:
     assert start(caller, drivers, ensemble.name, seeds_for(caller, 10), 3)() == []
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("times", "most_kills"), [(1, 4), pytest.param(3, 12, marks=pytest.mark.weekly)])
+@pytest.mark.parametrize(("times", "most_kills"), [(1, 4), (3, 12)])
 def test_programs_keep_their_meaning_while_leaders_die(
     concoord_faults: Faults, drivers: Drivers, times: int, most_kills: int
 ) -> None:

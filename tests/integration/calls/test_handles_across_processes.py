@@ -16,7 +16,7 @@ from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers
 from tests.integration.samples import Tally, by_aio, by_direct, by_remote
 
-pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.usefixtures("ensemble")]
 
 
 @ray.remote

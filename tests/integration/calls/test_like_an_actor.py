@@ -30,7 +30,7 @@ from tests.integration.members import await_status, kill
 from tests.integration.waiting import until
 from tests.support.ray_private import id_of_actor, is_actor_dead, is_in_object_store
 
-pytestmark = [pytest.mark.ray]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly]
 
 WAIT_S = 60.0
 #: Much longer than it takes to notice that a task has ended, or that a handle or a ref is gone.
@@ -507,8 +507,6 @@ def test_outcome(case: Case, ensemble: concoord.Ensemble, monkeypatch: pytest.Mo
     assert case.documented_as in (Path(__file__).parents[3] / "docs" / "from-ray.md").read_text()
 
 
-@pytest.mark.slow
-@pytest.mark.weekly
 def test_outcomes_during_a_change_of_leader(own_ensemble: MakeEnsemble) -> None:
     ensemble = own_ensemble(acceptors=1, replicas=2)
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.testing.lock_programs import PROGRAMS
 
-pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.usefixtures("ensemble")]
 
 
 @pytest.mark.parametrize(("program", "expected"), PROGRAMS)

@@ -22,7 +22,7 @@ from tests.integration.members import await_all_alive, await_status, leader, pau
 from tests.integration.samples import PATHS, Tally
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(600)]
 
 #: Additional time on a busy machine.
 SLACK_S = 6.0
@@ -161,7 +161,6 @@ def _works(tally: Any) -> bool:
     return False
 
 
-@pytest.mark.weekly
 def test_a_new_process_needs_no_registry_even_after_a_replica_has_restarted(
     own_ensemble: MakeEnsemble, drivers: Drivers
 ) -> None:

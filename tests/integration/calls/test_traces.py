@@ -7,7 +7,7 @@ import pytest
 from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.drivers import Drivers
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(600)]
 
 TRACED = """
 import os, signal

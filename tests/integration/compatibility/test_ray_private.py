@@ -31,7 +31,7 @@ from tests.integration.objects.test_object_lifetime import still_exists, use, we
 from tests.integration.samples import Tally
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("cluster")]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.usefixtures("cluster")]
 
 #: Changes all private names of Ray but its key-value store, for this package. ``how`` is "removed" or "signatures".
 CHANGE = '''
@@ -123,9 +123,7 @@ ray.shutdown()
 """
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.weekly
 def test_an_ensemble_works_without_the_private_names_of_ray(drivers: Drivers, tmp_path: Path) -> None:
     """The ensemble starts, is called on every path, loses its leader, and starts again from its data."""
     site = tmp_path / "sitecustomize.py"

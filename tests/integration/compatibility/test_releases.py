@@ -14,7 +14,7 @@ from tests.integration.drivers import ROOT, Driver
 from tests.integration.waiting import until
 from tests.support.last_release import LAST_RELEASE, unpack_last_release
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(900)]
 
 PATIENCE_S = 400.0
 JOB = str(Path(__file__).parents[1] / "either_release.py")
@@ -109,6 +109,5 @@ def test_callers_of_both_releases_use_the_ensembles_of_both(releases: Releases) 
     releases.command(new, "shutdown", "--name", "new", "--yes")
 
 
-@pytest.mark.weekly
 def test_members_have_the_release_that_their_job_brings(releases: Releases) -> None:
     assert releases.run(releases.new, "-c", OWN_PACKAGE, releases.address) == RELEASE

@@ -25,7 +25,7 @@ from tests.integration.sides import Side
 from tests.integration.waiting import until
 from tests.support.last_release import unpack_last_release
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ray, pytest.mark.timeout(900)]
 
 SIZE = {"CONCOORD_ACCEPTORS": "1", "CONCOORD_REPLICAS": "2"}
 
@@ -84,6 +84,7 @@ def test_a_restart_updates_the_ensemble_under_its_old_callers(tmp_path: Path, ha
         assert before <= old(sides.count) < total
 
 
+@pytest.mark.weekly
 def test_a_second_cluster_takes_over_and_never_hands_back(tmp_path: Path) -> None:
     settings = {"CONCOORD_ARCHIVE": (tmp_path / "archive").as_uri()}
     chain = Chain(settings["CONCOORD_ARCHIVE"], "default")

@@ -13,7 +13,7 @@ from tests.integration.load import Load
 from tests.integration.members import await_all_alive, data_directory, kill
 from tests.integration.waiting import PATIENCE_S, until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ray, pytest.mark.timeout(600)]
 
 
 def children_of(pid: int | None) -> list[str]:
@@ -27,7 +27,6 @@ def has_ended(pid: str) -> bool:
         return True
 
 
-@pytest.mark.promise
 def test_counts_locks_and_waiting_calls_survive_the_death_of_all_members(own_ensemble: MakeEnsemble) -> None:
     name = own_ensemble("all-killed", quorum_timeout_s=120.0).name  # A busy machine starts processes slowly.
     counter, lock = concoord.Counter.options(ensemble=name).remote(), concoord.Lock.options(ensemble=name).remote()

@@ -14,7 +14,7 @@ from concoord_ray.cli.ls import _names, _names_as_text
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_all_alive, await_full_strength, kill, leader
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ray, pytest.mark.timeout(600)]
 
 NAME = "deadly"
 
@@ -42,9 +42,7 @@ def bomb(name: str) -> Any:
     return concoord.replicated(determinism="ignore")(BombState).options(name="bomb", ensemble=name).remote()
 
 
-@pytest.mark.parametrize(
-    "is_stored", [pytest.param(False, marks=pytest.mark.weekly), True], ids=["in-memory", "stored"]
-)
+@pytest.mark.parametrize("is_stored", [False, pytest.param(True, marks=pytest.mark.weekly)], ids=["default", "stored"])
 def test_a_crash_while_the_leader_is_killed_costs_one_object_until_it_is_upgraded(
     own_ensemble: MakeEnsemble, tmp_path: Path, is_stored: bool
 ) -> None:

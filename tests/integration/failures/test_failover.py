@@ -15,7 +15,7 @@ from tests.integration.members import a_follower, a_voter, await_all_alive, awai
 from tests.sim.linearizability import assert_linearizable
 from tests.sim.models import Counter
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.usefixtures("cluster")]
+pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("cluster")]
 
 Victim = Callable[[EnsembleStatus], MemberStatus]
 

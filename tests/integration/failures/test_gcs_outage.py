@@ -17,7 +17,7 @@ from tests.integration.drivers import Drivers
 from tests.integration.machines import Ensembles, Machines, run_apart
 from tests.integration.members import a_voter, await_full_strength, await_restart, kill, leader
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(600)]
 
 OUTAGE_S = 4.0
 
@@ -28,7 +28,6 @@ for name in ("memory", "durable"):
 """
 
 
-@pytest.mark.weekly
 def test_ensembles_work_during_a_gcs_outage_and_repair_themselves_after_it(tmp_path: Path) -> None:
     run_apart(outage, str(tmp_path))
 

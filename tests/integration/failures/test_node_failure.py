@@ -15,7 +15,7 @@ from concoord_ray import EnsembleStatus
 from tests.integration.machines import Ensembles, Machines, await_members, is_running, node_of, run_apart
 from tests.integration.members import await_full_strength, leader
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(620)]
+pytestmark = [pytest.mark.ray, pytest.mark.timeout(620)]
 
 
 def test_the_members_of_a_lost_node_restart_on_other_nodes(tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ from tests.integration.drivers import Drivers
 from tests.integration.members import await_all_alive, kill, leader
 from tests.integration.waiting import PATIENCE_S, until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(600)]
 
 MIB = 1 << 20
 
@@ -157,7 +157,6 @@ def depot(cluster: str) -> Iterator[Handle[Any]]:
     concoord.shutdown("depot")
 
 
-@pytest.mark.weekly
 def test_concurrent_calls_with_large_arguments_succeed_in_bounded_memory(depot: Handle[Any]) -> None:
     before = members("depot")
     taken = depot.count()
@@ -177,7 +176,6 @@ PARKED = 5_000
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.weekly
 def test_thousands_of_parked_acquires_do_not_block_other_calls_and_are_all_granted(own_ensemble: MakeEnsemble) -> None:
     name = own_ensemble("many-parked", acceptors=1, replicas=2).name
     semaphore = concoord.Semaphore.options(ensemble=name).remote(0)

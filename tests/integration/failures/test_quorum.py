@@ -15,10 +15,9 @@ from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_all_alive, await_restart, await_status, kill_with_data
 from tests.integration.samples import Tally
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow]
+pytestmark = pytest.mark.ray
 
 
-@pytest.mark.promise
 def test_calls_fail_after_a_majority_of_the_acceptors_lost_its_data(own_ensemble: MakeEnsemble) -> None:
     name = own_ensemble("majority", quorum_timeout_s=3).name
     tally = Tally.options(name="t", ensemble=name).remote()

@@ -30,14 +30,13 @@ from tests.integration.machines import Ensembles, Machines, is_running, node_of,
 from tests.integration.members import await_full_strength, leader
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(600)]
 
 READS = 20
 #: Time for which old and new members run side by side.
 BESIDE_S = 3.0
 
 
-@pytest.mark.weekly
 def test_a_node_that_resumes_after_ray_has_replaced_it_does_no_harm(tmp_path: Path) -> None:
     run_apart(paused_node, str(tmp_path))
 

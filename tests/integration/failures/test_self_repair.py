@@ -11,7 +11,7 @@ from tests.integration.members import await_full_strength, await_restart, kill_w
 from tests.sim.linearizability import assert_linearizable
 from tests.sim.models import Counter
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow]
+pytestmark = pytest.mark.ray
 
 
 def test_dead_acceptors_are_replaced_one_after_the_other(own_ensemble: MakeEnsemble) -> None:

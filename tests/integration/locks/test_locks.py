@@ -16,7 +16,6 @@ from tests.integration.waiting import until
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
 
 
-@pytest.mark.promise
 def test_a_lock_excludes_tasks_of_other_processes() -> None:
     @ray.remote
     def critical(lock: concoord.Lock, journal: Handle[Any], worker: int) -> None:

@@ -34,7 +34,7 @@ from tests.state_machine.log import calling
 from tests.support.members import members
 from tests.support.ray_private import ONE_ITEM_AT_A_TIME
 
-pytestmark = [pytest.mark.ray]
+pytestmark = pytest.mark.ray
 
 #: Long enough that no test waits for a lease to run out.
 TTL_S = 600.0
@@ -68,7 +68,6 @@ def lock_in(name: str) -> Any:
     return concoord.Lock.options(ensemble=name).remote()
 
 
-@pytest.mark.promise
 def test_the_lock_of_a_killed_driver_is_released_at_once(name: str, drivers: Drivers) -> None:
     lock = concoord.Lock.options(name="held", ensemble=name).remote()
     holder = drivers.start(HOLDER, name=name, lock_name="held")
@@ -120,7 +119,6 @@ def test_a_restarted_gateway_still_detects_dead_processes(name: str, drivers: Dr
     assert ray.get(mine, timeout=WAIT_S) is True
 
 
-@pytest.mark.promise
 def test_the_lock_and_permit_of_a_ray_task_are_released_when_it_ends(name: str) -> None:
     @ray.remote
     def forget(lock: Handle[Any], semaphore: concoord.Semaphore) -> bool:

@@ -67,7 +67,6 @@ def test_a_timeout_bounds_the_waiting_not_the_round_trip(begin: Begin) -> None:
     assert begin(semaphore.acquire, timeout=1e-9).result(WAIT_S) is True
 
 
-@pytest.mark.promise
 def test_notify_wakes_a_waiter_of_a_condition(begin: Begin) -> None:
     condition = concoord.Condition.remote()
     condition.acquire()
@@ -148,7 +147,6 @@ class Buffer:
 Buffers = concoord.replicated(Buffer)
 
 
-@pytest.mark.promise
 def test_an_async_method_waits_for_its_condition(begin: Begin) -> None:
     buffer = Buffers.remote(2)
     first = begin(buffer.take)

@@ -17,7 +17,7 @@ from tests.integration.drivers import ROOT, Driver, Drivers
 from tests.integration.machines import with_descendants
 from tests.support.ray_private import autoscaling_head
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(600)]
 
 #: The first use of the ensemble is on a worker. The ref of a call that waits needs a gateway there.
 JOB = """
@@ -64,7 +64,6 @@ def autoscaling_cluster(directory: Path) -> Iterator[str]:
         own.cleanup()
 
 
-@pytest.mark.weekly
 def test_the_worker_scales_down_after_a_job_has_used_a_counter_from_it(tmp_path: Path) -> None:
     with autoscaling_cluster(tmp_path) as address, Drivers(address) as drivers:
         assert drivers.run(JOB, timeout_s=120)[-1] == "1 True"

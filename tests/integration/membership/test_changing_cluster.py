@@ -28,7 +28,7 @@ from tests.integration.members import leader
 from tests.integration.nodes import SMALL_HEAD, Node, Nodes, can_mount
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(620)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(620)]
 
 
 def say(text: str) -> None:
@@ -87,7 +87,6 @@ def ids(*nodes: Node) -> set[str]:
     return {node.id for node in nodes}
 
 
-@pytest.mark.weekly
 def test_every_worker_is_replaced_while_clients_call() -> None:
     """With storage. ``two_drains`` deletes nodes of an ensemble without."""
     run_apart(rolling_replacement, "1", "disk", timeout_s=600)
@@ -118,7 +117,6 @@ def rolling_replacement(rounds: str, names: str = "memory,disk", how: str = "del
             assert len(ready("disk").acceptors) == 3
 
 
-@pytest.mark.weekly
 def test_an_ensemble_spreads_as_its_cluster_grows() -> None:
     run_apart(growing_cluster, timeout_s=600)
 
@@ -151,7 +149,6 @@ def growing_cluster() -> None:
         assert sum("moving members" in line for line in cluster.reconciler_log()) <= 5, "it flaps"
 
 
-@pytest.mark.weekly
 def test_a_majority_of_the_nodes_is_drained_at_once() -> None:
     run_apart(two_drains, timeout_s=600)
 
@@ -174,7 +171,6 @@ def two_drains() -> None:
             assert used(ready()) == ids(*workers) - ids(*leaving)
 
 
-@pytest.mark.weekly
 def test_nodes_return_with_their_volumes() -> None:
     if not can_mount():
         pytest.skip("nodes with disks of their own need mount namespaces")
@@ -214,7 +210,6 @@ def returning_volumes() -> None:
         assert counter.getvalue() == counted
 
 
-@pytest.mark.weekly
 def test_a_full_or_draining_node_gets_refs_and_no_gateway_keeps_it() -> None:
     run_apart(node_without_members, timeout_s=600)
 

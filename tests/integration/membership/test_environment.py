@@ -12,7 +12,7 @@ from tests.integration.drivers import Drivers
 from tests.integration.members import a_voter, await_all_alive, await_restart, kill
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(600)]
 
 JOB = """
 import json, os, sys, warnings
@@ -72,7 +72,6 @@ def test_members_inherit_nothing_from_the_job_that_starts_them(cluster: str, dri
         concoord.shutdown("of-a-job")
 
 
-@pytest.mark.weekly
 def test_members_have_the_runtime_env_of_init(
     cluster: str, drivers: Drivers, own_ensemble: MakeEnsemble, tmp_path: Path
 ) -> None:
@@ -84,13 +83,11 @@ def test_members_have_the_runtime_env_of_init(
     assert "shelf is 2.0 here, and 1.0 on the members" in warning
 
 
-@pytest.mark.weekly
 def test_a_runtime_env_that_cannot_be_set_up_is_an_error(own_ensemble: MakeEnsemble) -> None:
     with pytest.raises(concoord.ConfigurationError, match=r"(?s)could not be set up.*nowhere"):
         own_ensemble("bad-env", runtime_env={"working_dir": "file:///nowhere.zip"})
 
 
-@pytest.mark.weekly
 def test_a_member_whose_constructor_has_failed_is_started_again(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
     """Ray never restarts such an actor. Here its first call, ``gc.freeze``, raises once."""
     fail = tmp_path / "fail"

@@ -19,7 +19,7 @@ from concoord_ray.paxos.messages import Accepted, Member, Promised, PValue, Role
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly]
 
 
 def data_of(root: Path, index: int) -> DurableStorage:
@@ -44,7 +44,6 @@ def choose_view(root: Path, before: Sequence[int], after: Sequence[int]) -> View
     return following
 
 
-@pytest.mark.weekly
 def test_a_restart_completes_a_resize_to_more_acceptors(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
     first = own_ensemble("growing", storage=str(tmp_path), acceptors=1, replicas=1)
     assert concoord.Counter.options(name="c", ensemble=first.name).remote().increment() == 1
@@ -69,7 +68,6 @@ def test_a_restart_completes_a_resize_to_more_acceptors(own_ensemble: MakeEnsemb
     until(lambda: third.status().has_quorum)
 
 
-@pytest.mark.weekly
 def test_a_restart_does_not_return_removed_acceptors_to_the_view(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
     """All acceptors with data are started, since their data may be needed, but removed ones do not vote."""
     first = own_ensemble("smaller", storage=str(tmp_path), acceptors=3, replicas=1)

@@ -17,7 +17,7 @@ from tests.integration.members import await_all_alive
 from tests.integration.samples import Tally
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("cluster")]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.usefixtures("cluster")]
 
 
 def test_init_at_once_from_several_processes_gives_one_ensemble(drivers: Drivers) -> None:

@@ -24,7 +24,7 @@ from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.waiting import PATIENCE_S, until
 
-pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("cluster")]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.usefixtures("cluster")]
 
 SMALL: dict[str, Any] = {"acceptors": 1, "replicas": 1}
 
@@ -145,7 +145,6 @@ def check(resident: Any, value: int, handle: Any, *, is_recovery: bool) -> None:
     assert ray.get(resident.expiries.remote(), timeout=PATIENCE_S) == int(is_recovery)
 
 
-@pytest.mark.weekly
 def test_a_process_finds_the_new_ensemble_after_recover(resident: Any, tmp_path: Path) -> None:
     concoord.backup(tmp_path / "backup", "replaced")
     concoord.shutdown("replaced")
@@ -243,7 +242,6 @@ def test_a_ref_that_is_made_during_a_shutdown_ends_with_our_error(
         ray.get(made.result(), timeout=PATIENCE_S)
 
 
-@pytest.mark.weekly
 def test_a_holder_is_told_of_a_restart_and_others_go_on(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
     class Caller:
         def call(self, lock: Any, method: str) -> Any:

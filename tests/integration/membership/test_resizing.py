@@ -18,7 +18,7 @@ from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers
 from tests.integration.members import await_status
 
-pytestmark = [pytest.mark.ray]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly]
 
 
 def plan_of(ensemble: concoord.Ensemble) -> Plan:
@@ -49,7 +49,6 @@ def test_a_resize_that_cannot_be_placed_leaves_nothing_behind(own_ensemble: Make
     assert len(ensemble.resize(acceptors=1, replicas=1).acceptors) == 1
 
 
-@pytest.mark.weekly
 def test_a_resize_goes_on_without_its_caller_and_with_another_reconciler(own_ensemble: MakeEnsemble) -> None:
     ensemble = own_ensemble("orphaned", acceptors=1, replicas=1)
     with pytest.raises(concoord.CallTimeout, match="not reached the new size yet"):
@@ -58,7 +57,6 @@ def test_a_resize_goes_on_without_its_caller_and_with_another_reconciler(own_ens
     assert await_status(ensemble.name, lambda status: status.is_ready).voters == 2
 
 
-@pytest.mark.weekly
 def test_concurrent_resizes_leave_a_healthy_ensemble(own_ensemble: MakeEnsemble) -> None:
     ensemble = own_ensemble("at-once", acceptors=1, replicas=1)
     counter = concoord.Counter.options(ensemble=ensemble.name).remote()
@@ -86,7 +84,6 @@ def test_an_invalid_size_is_refused_before_anything_changes(ensemble: concoord.E
     assert started(plan) == before
 
 
-@pytest.mark.weekly
 def test_shutdown_removes_placement_groups_that_other_drivers_created(
     own_ensemble: MakeEnsemble, drivers: Drivers
 ) -> None:

@@ -24,7 +24,7 @@ from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Driver
 from tests.integration.waiting import PATIENCE_S, until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(900)]
 
 NAME = "restarted"
 SWITCH = restart_members._switch
@@ -89,7 +89,6 @@ def test_settings_the_environment_and_the_secret_change(own_ensemble: MakeEnsemb
     assert named(concoord.Counter, "keys").getvalue() == 2
 
 
-@pytest.mark.weekly
 def test_a_library_comes_and_cannot_go(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
     class User:
         def use(self) -> int:
@@ -115,7 +114,6 @@ def test_a_library_comes_and_cannot_go(own_ensemble: MakeEnsemble, tmp_path: Pat
     concoord.flush(NAME)
 
 
-@pytest.mark.weekly
 def test_a_second_restart_waits_for_the_first(own_ensemble: MakeEnsemble) -> None:
     own_ensemble(NAME, acceptors=1, replicas=1)
     counter = named(concoord.Counter, "count")
@@ -135,7 +133,6 @@ def switch_and_die(*arguments: Any) -> None:
         SWITCH(*arguments)
 
 
-@pytest.mark.weekly
 def test_a_restart_survives_the_deaths_of_those_who_do_it(own_ensemble: MakeEnsemble, cluster: str) -> None:
     def kill_command_when(is_time: Any) -> None:
         arguments = "restart", "--name", NAME, "--address", cluster, "--method-timeout-s", "40"

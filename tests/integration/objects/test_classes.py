@@ -15,7 +15,7 @@ import concoord_ray as concoord
 from tests.integration.drivers import Drivers
 from tests.integration.samples import Call, every_path
 
-pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.usefixtures("ensemble")]
 
 #: A user's module, which is not installed.
 MODEL = '''

@@ -21,7 +21,7 @@ from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_all_alive, await_full_strength, kill, leader, paused
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixtures("cluster")]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(600), pytest.mark.usefixtures("cluster")]
 
 
 def test_keys_outlast_the_leader_a_crash_and_a_deletion(concoord_faults: Faults, tmp_path: Path) -> None:
@@ -78,7 +78,6 @@ def test_keys_outlast_the_leader_a_crash_and_a_deletion(concoord_faults: Faults,
     assert [copy[key].get() for key in (0, 1, 9)] == [100, 100, 0]  # type: ignore[index]
 
 
-@pytest.mark.weekly
 def test_a_family_in_two_ensembles_needs_only_that_of_a_key(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
     def counters() -> Any:
         return concoord.Counter.options(name="all", ensemble=["one", "two"]).keyed()

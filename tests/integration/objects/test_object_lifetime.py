@@ -18,7 +18,7 @@ from tests.integration.drivers import Drivers
 from tests.integration.samples import Journal, Tally
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.usefixtures("ensemble")]
 
 
 def weak_handle(handle: Any) -> Handle[Any]:
@@ -251,7 +251,6 @@ def test_unnamed_objects_are_deleted_when_their_driver_ends(drivers: Drivers) ->
         until(lambda: not still_exists(after))  # noqa: B023  # It is called at once.
 
 
-@pytest.mark.slow
 def test_the_end_of_a_job_deletes_nothing_that_another_can_reach(drivers: Drivers, tmp_path: Path) -> None:
     """No receiver calls its handle before the job is killed, and the second job's handles are globals of a task."""
     of_this_job = Keeper.options(name="of another job", namespace="unnamed").remote()

@@ -19,7 +19,7 @@ from tests.integration.drivers import Drivers
 from tests.integration.members import await_full_strength, kill, leader
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ray, pytest.mark.timeout(600)]
 
 #: Release n keeps its count in units of 10 ** -n, so that a migration that is missed or repeated shows.
 TALLY = """
@@ -134,6 +134,7 @@ class After:
         return self.reads
 
 
+@pytest.mark.weekly
 @pytest.mark.usefixtures("ensemble")
 def test_old_handles_reach_the_new_methods() -> None:
     old: Any = concoord.ReplicatedClass[..., Any](Before, name="changing").remote()
@@ -149,6 +150,7 @@ def test_old_handles_reach_the_new_methods() -> None:
     concoord.delete(old)
 
 
+@pytest.mark.weekly
 @pytest.mark.usefixtures("ensemble")
 def test_stored_handles_keep_their_objects_alive() -> None:
     table: Any = concoord.Map.remote()

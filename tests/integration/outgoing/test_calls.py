@@ -23,7 +23,7 @@ from tests.integration.waiting import until
 from tests.outgoing import programs
 from tests.outgoing.programs import EXPECTED, Refused, await_file, echo, refuse, remote, zeros
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixtures("ensemble")]
+pytestmark = [pytest.mark.ray, pytest.mark.timeout(600), pytest.mark.usefixtures("ensemble")]
 
 
 @pytest.mark.parametrize("decorate", [remote(num_cpus=0), replicated], ids=["actor", "replicated"])
@@ -32,6 +32,7 @@ def test_programs_do_as_in_an_actor(decorate: Any, tmp_path: Path) -> None:
     assert {name: get(getattr(handle, name).remote()) for name in EXPECTED} == EXPECTED
 
 
+@pytest.mark.weekly
 def test_actors_handles_and_errors() -> None:
     runner = Runner.remote()
     assert get(runner.call_with_self.remote(remote(lambda handle: (handle.keep([5]), handle)[1])))
@@ -46,6 +47,7 @@ def test_actors_handles_and_errors() -> None:
         get(runner.call.remote(refuse, 1))
 
 
+@pytest.mark.weekly
 def test_a_returned_ref_is_read_before_and_after_its_call_ends(tmp_path: Path) -> None:
     runner = Runner.remote()
 
@@ -65,6 +67,7 @@ def _is_freed(ref_id: bytes) -> bool:
     return ref_id.hex() not in worker.core_worker.get_all_reference_counts()
 
 
+@pytest.mark.weekly
 def test_a_value_lives_while_the_state_or_a_reader_has_its_ref(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -107,6 +110,7 @@ def test_a_value_lives_while_the_state_or_a_reader_has_its_ref(
     concoord.delete(queue)
 
 
+@pytest.mark.weekly
 def test_rays_options_decide_what_runs_again_after_the_dispatchers_death(tmp_path: Path) -> None:
     runner = Runner.options(name="retrying").remote()
     plain, retrying = Worker.remote(), Worker.options(max_task_retries=1).remote()
@@ -125,6 +129,7 @@ def test_rays_options_decide_what_runs_again_after_the_dispatchers_death(tmp_pat
     concoord.delete(runner)
 
 
+@pytest.mark.weekly
 def test_a_copy_waits_for_resume_and_a_deletion_cancels(tmp_path: Path) -> None:
     runner = Runner.options(name="original").remote()
     runner.start(work, tmp_path / "runs")
@@ -142,6 +147,7 @@ def test_a_copy_waits_for_resume_and_a_deletion_cancels(tmp_path: Path) -> None:
     concoord.delete(copy)
 
 
+@pytest.mark.weekly
 def test_tasks_have_the_environment_of_their_job_after_its_end(cluster: str, drivers: Drivers, tmp_path: Path) -> None:
     (tmp_path / "job").mkdir()
     (tmp_path / "job" / "library_of_job.py").write_text("NAME = 'library'\n")

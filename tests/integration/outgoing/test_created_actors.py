@@ -23,7 +23,7 @@ from tests.outgoing import actor_programs
 from tests.outgoing.actor_programs import EXPECTED, Tally, add_by_task
 from tests.outgoing.programs import remote
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixtures("ensemble")]
+pytestmark = [pytest.mark.ray, pytest.mark.timeout(600), pytest.mark.usefixtures("ensemble")]
 
 Keeper = replicated(type("Keeper", (actor_programs.Keeper,), {}))
 
@@ -32,14 +32,14 @@ def has_ended(pid: int) -> bool:
     return not Path(f"/proc/{pid}").exists()
 
 
-@pytest.mark.parametrize(
-    "decorate", [pytest.param(remote(num_cpus=0), marks=pytest.mark.weekly), replicated], ids=["actor", "replicated"]
-)
+@pytest.mark.weekly
+@pytest.mark.parametrize("decorate", [remote(num_cpus=0), replicated], ids=["actor", "replicated"])
 def test_programs_do_as_in_an_actor(decorate: Any) -> None:
     handle = decorate(type("Creating", (actor_programs.Creating,), {})).remote()
     assert {name: get(getattr(handle, name).remote()) for name in EXPECTED} == EXPECTED
 
 
+@pytest.mark.weekly
 def test_a_callers_handle_works_and_keeps_nothing_alive() -> None:
     keeper = Keeper.remote()
 
@@ -82,7 +82,8 @@ def test_the_loss_of_the_dispatcher_is_a_restart() -> None:
     until(lambda: not concoord.inspect("keeper").n_outgoing)
 
 
-@pytest.mark.parametrize("is_named", [False, pytest.param(True, marks=pytest.mark.weekly)])
+@pytest.mark.weekly
+@pytest.mark.parametrize("is_named", [False, True])
 def test_a_killed_job_leaves_only_a_named_objects_actors_and_what_they_use(drivers: Drivers, is_named: bool) -> None:
     source = """
         import os, signal

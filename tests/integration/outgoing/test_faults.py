@@ -22,7 +22,7 @@ from tests.integration.sides import Side
 from tests.integration.waiting import until
 from tests.outgoing.programs import remote
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(1500)]
 
 SMALL = {"CONCOORD_ACCEPTORS": "1", "CONCOORD_REPLICAS": "1"}
 N_STATEMENTS = 40
@@ -110,7 +110,7 @@ def go_on_for_a_while(folder: Path) -> None:
     (folder / "open").unlink()
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.weekly) for seed in (1, 2))])
+@pytest.mark.parametrize("seed", range(3))
 def test_faults_of_members_repeat_no_call_and_lose_none(seed: int, new_cluster: Any, tmp_path: Path) -> None:
     side = new_cluster()
     expected, of_actor = side(run_as_actor, seed, tmp_path / "actor")
@@ -126,7 +126,6 @@ def test_faults_of_members_repeat_no_call_and_lose_none(seed: int, new_cluster: 
     until(lambda: not living_actors(tmp_path), sides.PATIENCE_S)
 
 
-@pytest.mark.weekly
 @pytest.mark.parametrize("seed", [3, 4])
 def test_only_running_calls_with_retries_are_repeated(seed: int, new_cluster: Any, tmp_path: Path) -> None:
     side = new_cluster(CONCOORD_STORAGE=str(tmp_path / "state"), **SMALL)
@@ -170,7 +169,6 @@ def take_over() -> None:
     concoord.take_over()
 
 
-@pytest.mark.weekly
 def test_a_hand_over_uses_up_no_retry_and_loses_values(new_cluster: Any, tmp_path: Path) -> None:
     blue, green = (new_cluster(CONCOORD_ARCHIVE=(tmp_path / "archive").as_uri(), **SMALL) for _ in range(2))
     blue(start_again)
@@ -208,7 +206,6 @@ def go_back_and_resume(backup: Path) -> None:
         finish_work()
 
 
-@pytest.mark.weekly
 def test_a_shutdown_uses_up_no_retry_and_a_recovery_holds_calls(new_cluster: Any, tmp_path: Path) -> None:
     side = new_cluster(CONCOORD_STORAGE=str(tmp_path / "state"), **SMALL)
     side(start_work, tmp_path / "runs", 0)

@@ -22,7 +22,7 @@ from tests.integration.outgoing.workers import Runner, dispatchers_pid, executio
 from tests.integration.waiting import until
 from tests.outgoing.programs import echo, remote, zeros
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.usefixtures("ensemble")]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(600), pytest.mark.usefixtures("ensemble")]
 
 JOB = """
     import os, pathlib, time, ray, concoord_ray as concoord
@@ -94,7 +94,6 @@ def test_an_upgrade_moves_later_calls_to_its_job(cluster: str, drivers: Drivers,
     concoord.delete(following)
 
 
-@pytest.mark.weekly
 @pytest.mark.parametrize("is_resumed", [False, True])
 def test_calls_wait_for_files_after_a_start_without_them(
     cluster: str, drivers: Drivers, own_ensemble: MakeEnsemble, tmp_path: Path, is_resumed: bool
@@ -123,7 +122,6 @@ def kill_dispatcher() -> None:
     until(lambda: dispatchers_pid() != pid)
 
 
-@pytest.mark.weekly
 def test_losses_use_up_no_retry_but_lose_a_large_result(tmp_path: Path) -> None:
     class Chain:
         def load(self) -> None:
@@ -149,7 +147,6 @@ def test_losses_use_up_no_retry_but_lose_a_large_result(tmp_path: Path) -> None:
     concoord.delete(chain)
 
 
-@pytest.mark.weekly
 def test_a_call_that_keeps_killing_the_dispatcher_is_given_up_and_no_other(tmp_path: Path) -> None:
     class Fatal:
         def __reduce__(self) -> Any:

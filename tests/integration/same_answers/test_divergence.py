@@ -16,7 +16,7 @@ from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_full_strength, leader
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly]
 
 
 @concoord.replicated(determinism="ignore")
@@ -39,7 +39,6 @@ class Books:
         return str(self.rows.describe())
 
 
-@pytest.mark.weekly
 def test_the_status_tells_of_a_difference_and_a_backup_has_the_leaders_state(
     own_ensemble: MakeEnsemble, tmp_path: Path
 ) -> None:

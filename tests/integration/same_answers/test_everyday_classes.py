@@ -64,10 +64,7 @@ def compare(
             assert (name, n, handle.step(n), handle.look()) == (name, n, expected.step(n), expected.look())
 
 
-@pytest.mark.thorough
-@pytest.mark.parametrize(
-    "cls", [pytest.param(each, marks=[pytest.mark.slow] if each.needs else [], id=each.__name__) for each in CLASSES]
-)
+@pytest.mark.parametrize("cls", CLASSES, ids=lambda cls: cls.__name__)
 def test_a_class_answers_as_the_plain_one_in_a_local_ensemble(cls: Any, load: Callable[[str], Any]) -> None:
     for library in cls.needs:
         pytest.importorskip(library)
@@ -75,8 +72,8 @@ def test_a_class_answers_as_the_plain_one_in_a_local_ensemble(cls: Any, load: Ca
         compare([cls.__name__], load, [ensemble.restart] * 2, "default")
 
 
+@pytest.mark.weekly
 @pytest.mark.ray
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_the_classes_answer_as_the_plain_ones_on_ray(
     own_ensemble: MakeEnsemble, load: Callable[[str], Any], tmp_path: Path

@@ -19,7 +19,7 @@ from concoord_ray.cluster import archive_requests
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_full_strength, await_restart, kill, kill_with_data, leader
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(600)]
 
 
 class Order(BaseModel):
@@ -51,7 +51,6 @@ class OrdersState:
 Orders = concoord.replicated(OrdersState)
 
 
-@pytest.mark.weekly
 def test_answered_values_survive_kills_a_replacement_a_restart_and_the_archive(
     own_ensemble: MakeEnsemble, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

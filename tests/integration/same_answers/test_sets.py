@@ -23,7 +23,7 @@ from concoord_ray.testing import Faults
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_all_alive, kill
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(600)]
 
 
 @dataclass(frozen=True)
@@ -64,7 +64,6 @@ def adding(tag: str) -> Callable[[list[str]], list[str]]:
     return lambda old: list({*old, tag})
 
 
-@pytest.mark.weekly
 def test_sets_repeat_through_a_failover_the_death_of_all_members_a_backup_and_a_restore(
     own_ensemble: MakeEnsemble, tmp_path: Path
 ) -> None:

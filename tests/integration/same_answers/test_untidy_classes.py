@@ -17,7 +17,7 @@ from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_full_strength, await_restart, kill, leader
 from tests.integration.waiting import PATIENCE_S
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(600)]
 
 CLASSES: list[Any] = [cls for cls in untidy.Untidy.__subclasses__() if all(map(importlib.util.find_spec, cls.needs))]
 

@@ -19,7 +19,7 @@ from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Driver, Drivers
 from tests.support.s3 import s3_server
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ray, pytest.mark.timeout(900)]
 
 _PATIENCE_S = 240.0
 _OUTAGE_S = float(os.environ.get("CONCOORD_TEST_OUTAGE_S", "2"))
@@ -108,7 +108,6 @@ class Clusters:
         assert kind is not ManifestKind.RELEASE or self.chain.state(last).values == ()
 
 
-@pytest.mark.weekly
 def test_five_clusters_that_end_in_five_ways_keep_one_exact_count(tmp_path: Path) -> None:
     with s3_server(tmp_path) as s3, Drivers("") as drivers:
         clusters = Clusters(drivers, s3.url)

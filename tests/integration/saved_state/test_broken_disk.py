@@ -24,7 +24,7 @@ from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.members import a_follower, await_full_strength, kill, paused
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly]
 
 #: The ensemble of all tests, and the index of the members whose disks fail.
 NAME = "disks"
@@ -60,7 +60,6 @@ def test_members_restart_when_their_missing_directories_are_back(storage: Path) 
     assert counter.increment() == 21
 
 
-@pytest.mark.weekly
 def test_a_member_that_cannot_write_stops_and_the_others_continue(storage: Path) -> None:
     """The running processes can write nothing; the ones that Ray starts next can."""
     counter = Counted()
@@ -94,7 +93,6 @@ def test_an_acceptor_stops_after_a_failed_sync_and_restarts_with_its_identity(st
     counter.check()
 
 
-@pytest.mark.weekly
 def test_a_replica_stops_after_a_failed_sync_and_restarts(storage: Path, tmp_path: Path) -> None:
     """The replica stops, since without snapshots the log would only grow, and restarts by itself."""
     counter = Counted()
@@ -137,7 +135,6 @@ def test_acceptors_return_to_their_locked_directories_when_these_are_free(storag
     assert counter.increment() in (2, 3)
 
 
-@pytest.mark.weekly
 def test_an_acceptor_with_a_full_disk_restarts_when_there_is_space(storage: Path) -> None:
     """One acceptor has a small disk of its own, which is also full for the processes that Ray starts next."""
     counter = Counted()

@@ -15,10 +15,9 @@ from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_full_strength, kill, kill_with_data
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(600)]
 
 
-@pytest.mark.weekly
 def test_one_nodes_disk_has_everything_after_a_shutdown_and_all_but_the_last_seconds_after_a_crash(
     own_ensemble: MakeEnsemble, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -53,7 +52,6 @@ def test_one_nodes_disk_has_everything_after_a_shutdown_and_all_but_the_last_sec
     assert concoord.get("c", ensemble=name).getvalue() == 210
 
 
-@pytest.mark.weekly
 def test_a_restart_names_the_disk_on_which_too_few_members_can_start(
     own_ensemble: MakeEnsemble, tmp_path: Path
 ) -> None:

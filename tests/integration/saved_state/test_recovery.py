@@ -19,7 +19,7 @@ from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_all_alive, await_full_strength, data_directory, kill, kill_with_data
 from tests.integration.waiting import PATIENCE_S, until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow]
+pytestmark = pytest.mark.ray
 
 
 def test_recover_restarts_an_ensemble_without_a_majority_from_a_replica(

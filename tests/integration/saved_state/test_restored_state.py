@@ -15,7 +15,7 @@ from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import a_follower, await_full_strength, kill
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly]
 
 
 RETRY_S = 1.0
@@ -45,7 +45,6 @@ class DelicateState:
 Delicate = concoord.replicated(determinism="ignore")(DelicateState)
 
 
-@pytest.mark.weekly
 def test_status_names_an_object_that_cannot_be_restored_until_it_can(
     own_ensemble: MakeEnsemble, tmp_path: Path
 ) -> None:
@@ -75,7 +74,6 @@ def test_status_names_an_object_that_cannot_be_restored_until_it_can(
     until(lambda: now().fault is None and (now().applied_slot or 0) >= reached)
 
 
-@pytest.mark.weekly
 def test_each_start_tries_missing_code_again(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
     name, obstacle, settings = "delicate", tmp_path / "obstacle", {"acceptors": 1, "replicas": 1}
     own_ensemble(name, storage=str(tmp_path / "data"), **settings)

@@ -14,7 +14,7 @@ from tests.integration.drivers import Driver, Drivers
 from tests.integration.members import await_full_strength
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ray, pytest.mark.timeout(600)]
 
 _START = """
 import os, signal, time

@@ -19,7 +19,7 @@ from tests.integration.machines import with_descendants
 from tests.integration.sides import Outcome, Side
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(900)]
 
 
 @pytest.fixture
@@ -50,7 +50,6 @@ def check_counts(total: int, outcomes: dict[str, Outcome]) -> None:
 
 
 @pytest.mark.parametrize("takeover_s", [600])
-@pytest.mark.weekly
 def test_an_update_a_takeover_and_a_rollback_go_unnoticed(clusters: tuple[Side, Side], tmp_path: Path) -> None:
     blue, green = clusters
     green(sides.hold_and_wait)
@@ -116,7 +115,6 @@ def paused(side: Side) -> Iterator[None]:
         send(signal.SIGCONT)
 
 
-@pytest.mark.weekly
 @pytest.mark.parametrize("takeover_s", [10])
 def test_a_vanished_owner_is_replaced_and_returns_as_a_guest(clusters: tuple[Side, Side], tmp_path: Path) -> None:
     blue, green = clusters

@@ -20,7 +20,7 @@ from concoord_ray.paxos.messages import Accepted
 from concoord_ray.ray_private.local_processes import own_clusters
 from tests.integration.conftest import MakeEnsemble
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly]
 
 NAME = "secretive"
 

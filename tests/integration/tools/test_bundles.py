@@ -13,7 +13,7 @@ import pytest
 from concoord_ray.classic.bundle import write_bundle
 from tests.support.pythons import bare_python
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(400)]
 
 CLUSTER = """
 import subprocess, sys
@@ -64,7 +64,6 @@ print(ClassTable({}).load(encode_class(Account))().balance())
 """
 
 
-@pytest.mark.weekly
 def test_bundles_run_where_only_ray_is_installed(tmp_path: Path) -> None:
     server, client = (write_bundle(kind, tmp_path / "dist") for kind in ("server", "client"))
     with zipfile.ZipFile(server) as archive:

@@ -13,7 +13,7 @@ import pytest
 import concoord_ray as concoord
 from tests.integration.members import await_full_strength, kill_with_data
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly]
 
 TIMEOUT_S = 90
 

@@ -13,10 +13,9 @@ from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_full_strength
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly]
 
 
-@pytest.mark.weekly
 def test_a_restarted_member_continues_to_send_its_log(own_ensemble: MakeEnsemble) -> None:
     records: list[logging.LogRecord] = []
     receiver = LogReceiver("127.0.0.1", 0, records.append)

@@ -23,7 +23,7 @@ from tests.integration.drivers import ROOT
 from tests.integration.tools.test_command import TIMEOUT_S, command
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.usefixtures("ensemble")]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.usefixtures("ensemble")]
 
 
 @contextmanager

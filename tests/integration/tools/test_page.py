@@ -19,7 +19,7 @@ from tests.integration.tools.test_operator import running
 from tests.integration.waiting import until
 from tests.support.browser import Browser, chromium
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.usefixtures("ensemble")]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.usefixtures("ensemble")]
 
 MARKUP = "<img src=x onerror='document.title=1'></b><script>document.title=1</script>"
 #: For the browser this domain is the test's machine, as after DNS rebinding.

@@ -19,7 +19,7 @@ from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import ROOT
 from tests.integration.tools.test_command import TIMEOUT_S, command
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.usefixtures("ensemble")]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.usefixtures("ensemble")]
 
 
 def test_a_users_object_is_called_and_inspected(cluster: str) -> None:

@@ -17,7 +17,7 @@ from tests.integration.drivers import Driver, Drivers
 from tests.integration.members import await_status
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ray, pytest.mark.timeout(600)]
 
 #: The tutorial's object, indented as a browser shows it.
 SEMAPHORE = """\
@@ -182,6 +182,7 @@ def test_the_tutorial_prints_what_it_says(terminals: Terminals, logdaemon: tuple
     assert (terminals.directory / "data" / NAME).is_dir(), "the next replica -w goes on from there"
 
 
+@pytest.mark.weekly
 def test_the_log_daemon_and_the_terminal_show_the_start_and_the_first_slots(terminals: Terminals) -> None:
     port, log_port = free_port(), free_port()
     daemon = terminals.type("logdaemon", "-p", str(log_port))

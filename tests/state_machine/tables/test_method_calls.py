@@ -153,7 +153,6 @@ def test_failing_methods_do_not_stop_the_log(method: str, name: str, client: Cli
     assert client.call(register, "append", "after") == 1
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     "given", [0, 2**63 - 1, 2**63, 2**64, -(2**63), -(2**63) - 1, 10**40, -math.inf, True, "a", "\ud800", "a\udcff"]
 )

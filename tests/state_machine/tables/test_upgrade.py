@@ -94,7 +94,6 @@ def test_the_object_and_all_in_it_get_the_new_code_and_keep_their_state(client: 
     assert [executor.objects.library.by_id for executor in client.log.machines] == [{}, {}]
 
 
-@pytest.mark.thorough
 def test_holders_waiters_deadlines_and_grants_stay(client: Client, load: Load) -> None:
     account = client.create(load(FIRST).Account)
     holder, hasty, first, second = (client.log.open() for _ in range(4))
@@ -110,7 +109,6 @@ def test_holders_waiters_deadlines_and_grants_stay(client: Client, load: Load) -
     assert result(second.only(first.send(CloseSession()))) is True
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("last_step", "text"),
     [
@@ -140,7 +138,6 @@ def test_a_failed_migration_changes_nothing(client: Client, load: Load, last_ste
     assert len(client.log.machines[0].objects.library.codes) == 2
 
 
-@pytest.mark.thorough
 def test_repeated_and_outdated_upgrades_do_nothing_unless_they_are_forced(client: Client, load: Load) -> None:
     account = client.create(load(FIRST).Account)
     client.call(account, "add")
@@ -213,7 +210,6 @@ def test_an_object_goes_on_sharing_a_cached_result(client: Client, load: Load) -
     assert client.call(form, "shares") == (True, 2)
 
 
-@pytest.mark.thorough
 def test_other_members_keep_their_class_until_their_own_upgrade(client: Client, load: Load) -> None:
     old = load(FIRST).Account
     one, other = client.create(old), client.create(old)
@@ -260,7 +256,6 @@ def test_an_object_goes_on_sharing_a_global_whose_longer_name_is_gone(client: Cl
     assert client.call(form, "shares") is True
 
 
-@pytest.mark.thorough
 def test_a_large_variable_has_the_digest_that_earlier_snapshots_have_of_it() -> None:
     """With another digest it would count as changed, and every upgrade would be refused."""
     parts = Parts([type("Table", (), {"ROWS": [[n] for n in range(30_000)]})])
