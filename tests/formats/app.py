@@ -183,3 +183,35 @@ def double(number: int) -> int:
 class Courier:
     async def deliver(self) -> list[int]:
         return list(await asyncio.gather(double.remote(1), double.remote(2)))
+
+
+class Shop:
+    def __init__(self) -> None:
+        self.paid = asyncio.Event()
+
+    def pay(self) -> None:
+        self.paid.set()
+
+    async def order(self) -> str:
+        await self.paid.wait()
+        return "by post"
+
+
+class LaterShop(Shop):
+    async def order(self) -> str:
+        await self.paid.wait()
+        return "by courier"
+
+
+@ray.remote
+class Clerk:
+    def file(self, paper: str) -> str:
+        return f"{paper} is filed"
+
+
+class Office:
+    def __init__(self) -> None:
+        self.clerk: Any = Clerk.remote()  # type: ignore[attr-defined]
+
+    async def file(self, paper: str) -> str:
+        return str(await self.clerk.file.remote(paper))

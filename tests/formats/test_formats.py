@@ -41,6 +41,7 @@ BACKUPS = sorted(FOLDER.glob("*.backup"))
 OURS = [path for path in BACKUPS if path.stem.endswith(f"python3{sys.version_info.minor}")]
 #: Only these have a log that this release replays. ``test_older_saved_state`` has the others refused.
 OF_THIS_RELEASE = [path for path in BACKUPS if path.stem.startswith(f"format{STATE_FORMAT}-")]
+OURS_OF_THIS_RELEASE = [path for path in OF_THIS_RELEASE if path in OURS]
 FROZEN = refuse(concoord.StorageError("frozen"))
 
 
@@ -198,7 +199,7 @@ def test_plain_objects_keep_their_hashes_and_a_call_its_generator_and_context(pa
 def test_the_next_dispatcher_gets_only_the_unfinished_call(path: Path) -> None:
     dispatcher, ids = resumed(path)
     term = result(dispatcher.ask(Attach("", "here")))
-    (order,) = orders_after(dispatcher, term, {})
+    (order,) = (each for each in orders_after(dispatcher, term, {}) if each.object_id == ids["courier"])
     assert order.submission is not None
     assert order.submission.is_repeat
     news = CallNews([(order.call_id, order.revision)], [(order.call_id, 0, result_of(4))])
@@ -206,7 +207,31 @@ def test_the_next_dispatcher_gets_only_the_unfinished_call(path: Path) -> None:
     assert [result(reply) for reply in replies if reply.session != dispatcher.session] == [[2, 4]]
 
 
-@each_of([path for path in OF_THIS_RELEASE if path in OURS])
+@each_of(OURS_OF_THIS_RELEASE)
+def test_a_call_from_before_an_upgrade_ends_with_its_old_code(path: Path) -> None:
+    holder, ids = resumed(path)
+    assert list(map(result, holder.send(calling(ids["shop"], "pay")))) == [None, "by post"]
+    assert holder.call(ids["shop"], "order") == "by courier"
+
+
+@each_of(OURS_OF_THIS_RELEASE)
+def test_the_next_dispatcher_creates_an_objects_actor_and_then_calls_it(path: Path) -> None:
+    dispatcher, ids = resumed(path)
+    orders = orders_after(dispatcher, result(dispatcher.ask(Attach("", "here"))), {})
+    submissions = [each.submission for each in orders if each.object_id == ids["office"] and each.submission]
+    assert [each.creates_actor for each in submissions] == [True, False]
+
+
+@each_of(OF_THIS_RELEASE)
+def test_a_detached_grant_outlives_its_session(path: Path) -> None:
+    holder, ids = resumed(path)
+    acquirer = Client(holder.log, 9)
+    acquirer.seq = 1000
+    acquirer.send(CloseSession())
+    assert holder.call(ids["detached"], "locked") is True
+
+
+@each_of(OURS_OF_THIS_RELEASE)
 def test_archives_and_data_directories_of_this_release_are_replayed(path: Path, tmp_path: Path) -> None:
     shutil.unpack_archive(path.with_suffix(".zip"), tmp_path)
     with opened(tmp_path / "acceptor-0", ensemble="here") as storage:

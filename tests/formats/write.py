@@ -143,6 +143,7 @@ def first_half() -> tuple[Client, dict[str, int]]:
     _use_format_4(log.open())
     _use_format_5(log.open())
     _use_format_6(log.open())
+    _use_format_7(log.open())
     return holder, ids
 
 
@@ -221,6 +222,20 @@ def _use_format_6(client: Client) -> None:
     first, second = orders_after(client, term, {})
     received = [(order.call_id, order.revision) for order in (first, second)]
     orders_after(client, term, {courier: CallNews(received, [(first.call_id, 0, result_of(2))])})
+
+
+def _use_format_7(client: Client) -> None:
+    """Use what format 7 has added, as session 9: old code of a call, a created actor, and new kinds of holders."""
+    shop = _create(client, "shop", app.Shop)
+    client.park(shop, "order")
+    client.upgrade(shop, app.LaterShop)
+    client.park(_create(client, "office", app.Office), "file", "a bill")
+    client.call(_create(client, "detached", concoord.Lock), "acquire", detach=True)
+    displaced = _create(client, "displaced", concoord.Semaphore, 2)
+    for ttl in (0.01, 600):
+        client.call(displaced, "acquire", ttl=ttl)
+    client.log.pass_time(0.01)
+    client.call(displaced, "release", owner="another thread")
 
 
 def orders_after(dispatcher: Client, term: int, news: dict[int, CallNews]) -> list[Order]:
