@@ -41,6 +41,7 @@ BACKUPS = sorted(FOLDER.glob("*.backup"))
 OURS = [path for path in BACKUPS if path.stem.endswith(f"python3{sys.version_info.minor}")]
 #: Only these have a log that this release replays. ``test_older_saved_state`` has the others refused.
 OF_THIS_RELEASE = [path for path in BACKUPS if path.stem.startswith(f"format{STATE_FORMAT}-")]
+OURS_OF_THIS_RELEASE = [path for path in OF_THIS_RELEASE if path in OURS]
 FROZEN = refuse(concoord.StorageError("frozen"))
 
 
@@ -129,7 +130,6 @@ def test_snapshots_are_read(path: Path) -> None:
     check_shipped_objects(holder, ids)
 
 
-@pytest.mark.thorough
 @each_of(OURS)
 def test_a_key_keeps_its_arguments_its_cache_and_its_idle_ttl(path: Path) -> None:
     holder, ids = resumed(path)
@@ -139,7 +139,6 @@ def test_a_key_keeps_its_arguments_its_cache_and_its_idle_ttl(path: Path) -> Non
     assert holder.call(ids["visits"], CONTAINS, 17) is False
 
 
-@pytest.mark.thorough
 @each_of(OURS)
 def test_ephemeral_items_and_short_lived_names_end(path: Path) -> None:
     holder, ids = resumed(path)
@@ -153,7 +152,6 @@ def test_ephemeral_items_and_short_lived_names_end(path: Path) -> None:
     assert holder.log.machines[1].objects.find("nightly") is None
 
 
-@pytest.mark.thorough
 @each_of(OURS)
 def test_snapshots_are_read_with_their_suspended_calls_and_tasks(path: Path) -> None:
     holder, ids = resumed(path)
@@ -172,7 +170,6 @@ def test_snapshots_are_read_with_their_suspended_calls_and_tasks(path: Path) -> 
     assert holder.call(kitchen, "check") == [2, False, False, []]
 
 
-@pytest.mark.thorough
 @each_of(OURS)
 def test_a_set_keeps_its_order(path: Path) -> None:
     holder, ids = resumed(path)
@@ -181,7 +178,6 @@ def test_a_set_keeps_its_order(path: Path) -> None:
     assert holder.call(ids["codes"], "take", 70) == never_stored.take(70) != rebuilt
 
 
-@pytest.mark.thorough
 @each_of(OURS)
 def test_an_object_that_was_replicated_by_state_goes_on_with_a_warning(path: Path) -> None:
     holder, ids = resumed(path)
@@ -203,7 +199,7 @@ def test_plain_objects_keep_their_hashes_and_a_call_its_generator_and_context(pa
 def test_the_next_dispatcher_gets_only_the_unfinished_call(path: Path) -> None:
     dispatcher, ids = resumed(path)
     term = result(dispatcher.ask(Attach("", "here")))
-    (order,) = orders_after(dispatcher, term, {})
+    (order,) = (each for each in orders_after(dispatcher, term, {}) if each.object_id == ids["courier"])
     assert order.submission is not None
     assert order.submission.is_repeat
     news = CallNews([(order.call_id, order.revision)], [(order.call_id, 0, result_of(4))])
@@ -211,7 +207,31 @@ def test_the_next_dispatcher_gets_only_the_unfinished_call(path: Path) -> None:
     assert [result(reply) for reply in replies if reply.session != dispatcher.session] == [[2, 4]]
 
 
-@each_of([path for path in OF_THIS_RELEASE if path in OURS])
+@each_of(OURS_OF_THIS_RELEASE)
+def test_a_call_from_before_an_upgrade_ends_with_its_old_code(path: Path) -> None:
+    holder, ids = resumed(path)
+    assert list(map(result, holder.send(calling(ids["shop"], "pay")))) == [None, "by post"]
+    assert holder.call(ids["shop"], "order") == "by courier"
+
+
+@each_of(OURS_OF_THIS_RELEASE)
+def test_the_next_dispatcher_creates_an_objects_actor_and_then_calls_it(path: Path) -> None:
+    dispatcher, ids = resumed(path)
+    orders = orders_after(dispatcher, result(dispatcher.ask(Attach("", "here"))), {})
+    submissions = [each.submission for each in orders if each.object_id == ids["office"] and each.submission]
+    assert [each.creates_actor for each in submissions] == [True, False]
+
+
+@each_of(OF_THIS_RELEASE)
+def test_a_detached_grant_outlives_its_session(path: Path) -> None:
+    holder, ids = resumed(path)
+    acquirer = Client(holder.log, 9)
+    acquirer.seq = 1000
+    acquirer.send(CloseSession())
+    assert holder.call(ids["detached"], "locked") is True
+
+
+@each_of(OURS_OF_THIS_RELEASE)
 def test_archives_and_data_directories_of_this_release_are_replayed(path: Path, tmp_path: Path) -> None:
     shutil.unpack_archive(path.with_suffix(".zip"), tmp_path)
     with opened(tmp_path / "acceptor-0", ensemble="here") as storage:
@@ -227,7 +247,6 @@ def test_archives_and_data_directories_of_this_release_are_replayed(path: Path, 
     assert result(holder.log.look(calling(ids["keys"], "get", app.Key(2)))) is app.State.RUN
 
 
-@pytest.mark.thorough
 @each_of(OURS)
 def test_shipped_objects_get_the_methods_of_this_release(path: Path) -> None:
     holder, ids = resumed(path)
@@ -239,13 +258,11 @@ def test_shipped_objects_get_the_methods_of_this_release(path: Path) -> None:
     assert holder.call(ids["timed"], "extend", 60) is True
 
 
-@pytest.mark.thorough
 @each_of(BACKUPS)
 def test_shipped_objects_work_at_once_under_every_python(path: Path) -> None:
     check_shipped_objects(*resumed(path))
 
 
-@pytest.mark.thorough
 @each_of([path for path in BACKUPS if path not in OURS])
 @pytest.mark.filterwarnings("ignore:Jobs.add changes", "ignore:The upgrade of (Kitchen|Theatre|Courier)")
 def test_objects_of_another_python_work_when_they_get_their_classes(
@@ -278,7 +295,6 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
         assert len(again.objects.instances()) == len(again.objects)
 
 
-@pytest.mark.thorough
 @each_of([path for path in BACKUPS if path not in OURS])
 def test_another_python_cancels_suspended_calls_and_tasks(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with local_ensemble(monkeypatch) as here:
@@ -295,7 +311,6 @@ def test_another_python_cancels_suspended_calls_and_tasks(path: Path, monkeypatc
         assert set(concoord.upgrade(codes, app.Codes).take(70)) == app.Codes().free
 
 
-@pytest.mark.thorough
 def test_snapshots_and_logs_name_none_of_our_modules_but_the_schema() -> None:
     log = first_half()[0].log
     assert isinstance(log, RestoredLog)
@@ -336,7 +351,6 @@ assert all(callable(tagged(tag, 1)) for tag in {released})
     subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
 
 
-@pytest.mark.thorough
 def test_attributes_change_only_with_the_version_of_their_tag() -> None:
     """``protocol.tags`` says what to do. A new tag or version is recorded when golden files are next written."""
     recorded = json.loads(ATTRIBUTES.read_text(encoding="utf-8"))
