@@ -232,9 +232,10 @@ def _use_format_7(client: Client) -> None:
     client.park(_create(client, "office", app.Office), "file", "a bill")
     client.call(_create(client, "detached", concoord.Lock), "acquire", detach=True)
     displaced = _create(client, "displaced", concoord.Semaphore, 2)
-    for ttl in (0.01, 600):
-        client.call(displaced, "acquire", ttl=ttl)
-    client.log.pass_time(0.01)
+    gone = client.log.open()
+    for each in (gone, client):
+        each.call(displaced, "acquire")
+    gone.send(CloseSession())
     client.call(displaced, "release", owner="another thread")
 
 
