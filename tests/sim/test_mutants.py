@@ -43,7 +43,7 @@ def outcomes(request: pytest.FixtureRequest) -> dict[int, Outcome | None]:
 @pytest.mark.timeout(PATIENCE_S)
 @pytest.mark.parametrize(
     "index",
-    [pytest.param(at, id=each.name, marks=pytest.mark.weekly * each.is_weekly) for at, each in enumerate(MUTANTS)],
+    [pytest.param(at, id=each.name, marks=[pytest.mark.weekly] * each.is_weekly) for at, each in enumerate(MUTANTS)],
 )
 def test_a_mutant_is_caught(index: int, outcomes: dict[int, Outcome | None]) -> None:
     mutant, outcome = MUTANTS[index], outcomes[index]
