@@ -247,16 +247,20 @@ def check_own_release(name: str, operation: str) -> None:
 
 
 def _change(record: NameRecord, run: Run | None) -> bool:
-    """Do what ``_store`` does, and keep the keys with the runs' ``_Origin`` up to date."""
+    """Store ``run`` as the next value of a record. Return False if the record has changed since it was read.
+
+    This also keeps the keys with the runs' ``_Origin`` up to date.
+    """
     old = record.run
     if run is not None and run.release == RELEASE:
         has_origin = old is not None and old.plan == run.plan and old.release == RELEASE
         if not has_origin:  # It is written first, so that whoever finds the run also finds its origin.
             origin = _Origin(RELEASE, run.plan.config)
             records().put(_origin_key(run.plan), msgspec.msgpack.encode(origin), overwrite=True)
-    is_stored = _store(record, run)
+    is_stored = Register(record.prefix, record.name).compare_and_set(record.number, msgspec.msgpack.encode(run))
     if _id_of(old) != _id_of(run):
-        _forget_origin_if_gone(old)  # It may have ended.
+        if run is None or record.prefix == _CURRENT:  # Otherwise ``old`` has waited, and is about to become current.
+            _forget_origin_if_gone(old)  # It may have ended.
         _forget_origin_if_gone(run)  # It may have lost the race for the name.
     return is_stored
 
@@ -266,13 +270,11 @@ def _id_of(run: Run | None) -> str | None:
 
 
 def _forget_origin_if_gone(run: Run | None) -> None:
-    if run is not None and find_run(run.plan) is None:
+    """Delete a run's origin if neither record has the run. A former run's members still read the one beside."""
+    if run is None:
+        return
+    if all(_id_of(find_record(run.plan.name, prefix).run) != run.plan.run_id for prefix in (_CURRENT, _BESIDE)):
         records().delete(_origin_key(run.plan))
-
-
-def _store(record: NameRecord, run: Run | None) -> bool:
-    """Store ``run`` as the next value of a record. Return False if the record has changed since it was read."""
-    return Register(record.prefix, record.name).compare_and_set(record.number, msgspec.msgpack.encode(run))
 
 
 def find_plan(name: str) -> Plan | None:
@@ -306,7 +308,7 @@ def replace_beside(name: str, old: Run | None, new: Run | None) -> bool:
         record = find_record(name, _BESIDE)
         if _id_of(record.run) != _id_of(old):
             return False
-        if _store(record, new):
+        if _change(record, new):
             return True
 
 

@@ -25,6 +25,7 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.api import draining
 from concoord_ray.cluster import gcs, gcs_notes, named_actors
+from concoord_ray.ray_private.worker import log_file_stem
 from tests.integration.waiting import until
 
 T = TypeVar("T")
@@ -418,6 +419,12 @@ def join_as_client() -> None:
 
 def take_over_soon() -> None:
     concoord.take_over(timeout_s=8)
+
+
+def log_folder() -> Path:
+    stem = log_file_stem()
+    assert stem is not None
+    return stem.parent
 
 
 def address() -> str:

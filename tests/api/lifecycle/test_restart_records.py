@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -13,6 +14,7 @@ from concoord_ray.cluster import gcs, member_requests, members, named_actors
 from concoord_ray.cluster.gcs import Phase, Run
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
 from tests.api.lifecycle.conftest import Cluster, holder, state
 
 
@@ -52,11 +54,36 @@ def test_the_new_run_wins_only_if_it_has_a_view(cluster: Cluster, runs: tuple[Pl
     assert gcs.find_valid_view(winner) == view
 
 
+@pytest.mark.parametrize("is_undone", [False, True])
+def test_the_last_release_can_read_both_records_throughout_an_update(
+    cluster: Cluster, runs: tuple[Plan, Plan], monkeypatch: pytest.MonkeyPatch, *, is_undone: bool
+) -> None:
+    old, new = runs
+    view = gcs.find_view(old)
+    assert view is not None
+    gcs._update(old, lambda run: replace(run, release=LAST_RELEASE))
+    cluster.store.records[gcs._origin_key(old)] = msgspec.msgpack.encode(gcs._Origin(LAST_RELEASE, old.config))
+
+    def releases_as_the_old_members_read_them() -> list[str]:
+        with monkeypatch.context() as patched:
+            patched.setattr(gcs, "RELEASE", LAST_RELEASE)
+            return [run.release for run in (gcs.find_record("here").run, gcs.find_beside("here")) if run is not None]
+
+    assert releases_as_the_old_members_read_them() == [LAST_RELEASE, RELEASE]
+    restart_members._change_places(old, new, lambda run: replace(run, phase=Phase.RUNNING))
+    assert releases_as_the_old_members_read_them() == [RELEASE, LAST_RELEASE]
+    if not is_undone:
+        gcs.propose_view(new, view)
+    restart_members._finish_last_restart("here", math.inf)
+    assert releases_as_the_old_members_read_them() == [LAST_RELEASE if is_undone else RELEASE]
+    assert cluster.store.keys("origin:") == [gcs._origin_key(old if is_undone else new)]
+
+
 def test_a_shutdown_ends_a_restart(cluster: Cluster, runs: tuple[Plan, Plan]) -> None:
     assert not gcs.replace_beside("here", None, Run(runs[0])), "there is one restart at a time"
     assert gcs.plan_names() == ["here"]
     concoord.shutdown("here")
-    assert (cluster.running, gcs.find_beside("here")) == (set(), None)
+    assert (cluster.running, gcs.find_beside("here"), cluster.store.keys("origin:")) == (set(), None, [])
 
 
 def test_the_state_for_the_trial_comes_from_the_leader_if_the_followers_differ(

@@ -63,6 +63,13 @@ def way_back_in(text: str) -> str:
     return str(place)
 
 
+def complaints_about_the_release(side: Side) -> list[str]:
+    """Return the lines in which the processes of a side have logged that they cannot work with an ensemble."""
+    logs = [log.read_text(errors="replace") for log in side(sides.log_folder).glob("worker-*")]
+    assert logs
+    return [line for log in logs for line in log.splitlines() if "can neither call, stop nor update" in line]
+
+
 def command(side: Side, folder: Path, *arguments: str) -> str:
     """Run a command of this release in a side's cluster, and return all that it prints."""
     driver = Driver("-m", "concoord_ray", *arguments, "--address", side(sides.address), cwd=folder)
@@ -78,6 +85,7 @@ def test_a_restart_updates_the_ensemble_under_its_old_callers(tmp_path: Path, ha
         way_back = way_back_in(command(old, tmp_path, "restart", "--method-timeout-s", "40"))
         total = check_noticed_nothing(old)
         assert f"Release {RELEASE}" in command(old, tmp_path, "status", "--wait-ready")
+        assert complaints_about_the_release(old) == []
 
         command(old, tmp_path, "shutdown", "--yes")
         old(sides.go_back, way_back)
