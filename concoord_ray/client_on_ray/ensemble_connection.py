@@ -1,7 +1,7 @@
 """Connect this process to ensembles. An ``EnsembleConnection`` has one ensemble's client and this node's gateway.
 
-A connection is valid only for the Ray worker id under which it was made. That id is new after every ``ray.init``, so
-it does not survive ``ray.shutdown``.
+A connection is valid only for the ``connection_id`` under which it was made. That id is new after every ``ray.init``,
+so it does not survive ``ray.shutdown``.
 
 After a sudden loss or a recovery the process attaches to the new ensemble, which its old handles reach too
 (``protocol.lineage``). Its first call of a method there fails with SessionExpired. A process that has stopped the old
@@ -73,7 +73,7 @@ from concoord_ray.ray_private.worker import (
     is_worker,
     own_job,
 )
-from concoord_ray.ray_private.worker import worker_id as ray_worker_id
+from concoord_ray.ray_private.worker import connection_id as ray_connection_id
 from concoord_ray.roles.member_directory import Boot, Directory, MemberReport, gateway_index
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ class EnsembleConnection:
     #: Set only in a process that is connected by Ray Client.
     relay: Relay | None = None
 
-    def __init__(self, plan: Plan, worker_id: bytes, known: Directory, inherited_node_id: str = "") -> None:
+    def __init__(self, plan: Plan, connection_id: bytes, known: Directory, inherited_node_id: str = "") -> None:
         """Connect to the ensemble, first at the ``known`` addresses. Only a forked child inherits its node's id."""
         self.plan = plan
         #: Returns whether this process is still the Ray worker that has made this connection.
@@ -119,7 +119,7 @@ class EnsembleConnection:
         boot = plan.boot(Role.CLIENT, 0)
         self._is_inherited = bool(inherited_node_id)
         name_callers()
-        discovery = None if self._is_inherited else _OwnDiscovery(boot, worker_id, known)
+        discovery = None if self._is_inherited else _OwnDiscovery(boot, connection_id, known)
         description = _describe_process(plan)
         node_id = inherited_node_id or _node_id()
         self.node_id = node_id
@@ -129,15 +129,15 @@ class EnsembleConnection:
             boot,
             discovery,
             description,
-            is_wanted=self._is_connected if relay else lambda: ray_worker_id() == worker_id,
+            is_wanted=self._is_connected if relay else lambda: ray_connection_id() == connection_id,
             gateway=gateway_index(node_id),
             start_gateway=None if self._is_inherited else self._start_gateway,
-            is_current=(lambda: True) if self._is_inherited else lambda: self._is_current(worker_id),
+            is_current=(lambda: True) if self._is_inherited else lambda: self._is_current(connection_id),
         )
         if self._is_inherited:
             self.client.tracker.advice = _IN_CHILD
         self.client.tracker.messenger.peers.tunnel = None if relay is None else relay.connect
-        logs = job_logs(worker_id)
+        logs = job_logs(connection_id)
         self.client.send_output_to(logs.write, logs.level)
         self.client.learn(known)
         self.client.start()
@@ -223,9 +223,9 @@ class EnsembleConnection:
             self._gateway = member, actor
         return actor
 
-    def _is_current(self, worker_id: bytes) -> bool:
+    def _is_current(self, connection_id: bytes) -> bool:
         """Return whether the ensemble still runs. If not, tell the client which one has taken its name."""
-        if _has_run(self.plan, worker_id):
+        if _has_run(self.plan, connection_id):
             return True
         following = gcs.find_plan(self.plan.name)
         self.client.tracker.replaced_by("" if following is None else following.ensemble)
@@ -249,10 +249,10 @@ class EnsembleConnection:
 class _OwnDiscovery(RayDiscovery):
     """Discovery that stops asking Ray after ``ray.shutdown``, when any request would start a new Ray instance."""
 
-    def __init__(self, boot: Boot, worker_id: bytes, known: Directory) -> None:
+    def __init__(self, boot: Boot, connection_id: bytes, known: Directory) -> None:
         """The first answer is from ``known``, without a request. If those registries are silent, Ray is asked next."""
         super().__init__(boot)
-        self._worker_id = worker_id
+        self._connection_id = connection_id
         self._known = known.registries()
 
     @override
@@ -262,7 +262,7 @@ class _OwnDiscovery(RayDiscovery):
             self._known = {}
             self._run_id = self._plan.run_id
             return known
-        return await super().registries() if ray_worker_id() == self._worker_id else {}
+        return await super().registries() if ray_connection_id() == self._connection_id else {}
 
     @override
     async def _describe(self, index: int) -> MemberReport | None:
@@ -304,7 +304,7 @@ def find_relay() -> Relay | None:
     start a Ray on this machine, with an ensemble of its own, in which every lock is free.
     """
     global _relay  # noqa: PLW0603
-    if _relay is not None and _relay.is_lost and ray_worker_id() in (b"", _relay.connection_id):
+    if _relay is not None and _relay.is_lost and ray_connection_id() in (b"", _relay.connection_id):
         raise ConfigurationError(
             "Ray Client has lost its connection to the cluster, so all that this process held is released. Call "
             "ray.shutdown() and ray.init('ray://...'); then handles work again."
@@ -383,21 +383,21 @@ def find_connection(name: str, ensemble: str | None = None, clients_id: str | No
     if known is not None and known.is_usable() and _serves(known, ensemble, clients_id):
         return known
     find_relay()  # It raises if Ray Client has lost its connection.
-    worker_id = ray_worker_id() or _join_parent()
-    if not worker_id:
+    connection_id = ray_connection_id() or _join_parent()
+    if not connection_id:
         return None
     with _lock:
-        return _attach(name, ensemble, clients_id, worker_id)
+        return _attach(name, ensemble, clients_id, connection_id)
 
 
 def _join_parent() -> bytes:
-    """In a spawned child, connect to the Ray cluster of its parent. Return this process's worker id, if it has one."""
+    """In a spawned child, connect to the Ray cluster of its parent. Return the ``connection_id``, if there is one."""
     with _lock:
         join_parents_cluster()
-    return ray_worker_id()
+    return ray_connection_id()
 
 
-def _attach(name: str, ensemble: str | None, clients_id: str | None, worker_id: bytes) -> EnsembleConnection | None:
+def _attach(name: str, ensemble: str | None, clients_id: str | None, connection_id: bytes) -> EnsembleConnection | None:
     """Look an ensemble up, and keep or replace this process's connection for its name. The caller holds ``_lock``."""
     known = _connections.get(name)
     is_usable = known is not None and known.is_usable()
@@ -415,7 +415,7 @@ def _attach(name: str, ensemble: str | None, clients_id: str | None, worker_id: 
         known.client.on_loop(known.client.tracker.gone, plan.ensemble)
     elif known is not None:
         known.client.close()
-    connection = EnsembleConnection(plan, worker_id, whereabouts.directory, whereabouts.inherited_node_id)
+    connection = EnsembleConnection(plan, connection_id, whereabouts.directory, whereabouts.inherited_node_id)
     if known is not None:
         old = known.client.tracker
         # If this process has closed the old client itself, it has given up its session, and has lost nothing unawares.
@@ -440,9 +440,9 @@ def _serves(connection: EnsembleConnection, ensemble: str | None, clients_id: st
     return connection.is_for(ensemble) and clients_id in (None, connection.plan.clients_id)
 
 
-def _has_run(plan: Plan, worker_id: bytes) -> bool:
+def _has_run(plan: Plan, connection_id: bytes) -> bool:
     """Return whether the plan's clients still have a run. Also return True if the GCS cannot be asked."""
-    if ray_worker_id() != worker_id:
+    if ray_connection_id() != connection_id:
         return True
     run = gcs.find_for_clients(plan)
     return run is not None and run.phase is not gcs.Phase.ENDING
@@ -567,7 +567,7 @@ def _detach_all() -> None:
 def _attach_for_child() -> None:
     """Before a fork, find the members of the ensembles that the child may call. It cannot ask Ray for them."""
     runs_program = sys._getframe(1).f_globals.get("__name__") == "subprocess"  # A ``preexec_fn`` triggers this hook.
-    if runs_program or _stand_ins or is_forked() or not ray_worker_id():
+    if runs_program or _stand_ins or is_forked() or not ray_connection_id():
         return
     for name in handled.copy():
         try:

@@ -58,7 +58,7 @@ class JobLogs:
 
 
 @functools.lru_cache(maxsize=1)
-def job_logs(_worker_id: bytes) -> JobLogs:
+def job_logs(_connection_id: bytes) -> JobLogs:
     """Return the settings for one connection to Ray. A forked child cannot ask Ray, and so gets its parent's."""
     return JobLogs()
 

@@ -38,7 +38,7 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.net.sockets import tune
 from concoord_ray.protocol.commands import Outcome
 from concoord_ray.protocol.version_compatibility import RELEASE
-from concoord_ray.ray_private.worker import before_client_closes, worker_id
+from concoord_ray.ray_private.worker import before_client_closes, connection_id
 from concoord_ray.roles.wire import Result
 
 logger = logging.getLogger(__name__)
@@ -155,7 +155,7 @@ class Relay:
         #: The keys of the connections whose threads still call the actor.
         self._carried: set[str] = set()
         before_client_closes(close)
-        self.connection_id = worker_id()
+        self.connection_id = connection_id()
         #: The handles in the results of ``.remote()``. Ray Client does not say when a ref is gone, so they stay.
         self.kept: list[Any] = []
         here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
@@ -173,7 +173,7 @@ class Relay:
     @property
     def is_connected(self) -> bool:
         """Whether Ray Client still has the connection for which this relay was started."""
-        return not self.is_lost and worker_id() == self.connection_id
+        return not self.is_lost and connection_id() == self.connection_id
 
     def run(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function of this package in the cluster. It is called again if the relay dies meanwhile."""

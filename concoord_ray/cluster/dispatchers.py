@@ -27,7 +27,7 @@ from concoord_ray.protocol.callers import JobEnvironment, cluster_of
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.ray_private.actor_handles import fields_of, handle_of, is_actor_alive
 from concoord_ray.ray_private.key_value_store import records
-from concoord_ray.ray_private.worker import own_job, worker_id
+from concoord_ray.ray_private.worker import connection_id, own_job
 
 logger = logging.getLogger(__name__)
 
@@ -124,11 +124,11 @@ def find_dispatchers(job: str, ensemble: str = "") -> list[Any]:
     """Return the actors of a job's dispatchers, for one ensemble or for all. Any thread may call this."""
     keys = [_note_key(job, ensemble)] if ensemble else records().keys(_note_key(job, ""))
     notes = filter(None, map(_read_note, keys))
-    return list(filter(None, (_handle_in(worker_id(), note.cluster, note.handle) for note in notes)))
+    return list(filter(None, (_handle_in(connection_id(), note.cluster, note.handle) for note in notes)))
 
 
 @functools.lru_cache(maxsize=64)
-def _handle_in(_worker_id: bytes, cluster: str, handle: bytes) -> Any:
+def _handle_in(_connection_id: bytes, cluster: str, handle: bytes) -> Any:
     return handle_of(cluster, handle)
 
 

@@ -32,7 +32,7 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.pickling.code_versions import required_packages
 from concoord_ray.protocol.version_compatibility import RELEASE
 from concoord_ray.ray_private.cluster import INSTALLERS, variables_of_new_job
-from concoord_ray.ray_private.worker import is_ray_client, is_worker, worker_id
+from concoord_ray.ray_private.worker import connection_id, is_ray_client, is_worker
 
 _PACKAGE = Path(__file__).parents[1]
 #: How long a process waits for the reconciler, which may be starting.
@@ -55,7 +55,7 @@ def is_inheritable(plan: Plan) -> bool:
     if not _has_members_environment(plan) or not _is_own_release(plan):
         return False
     try:  # A driver may have another package than the nodes.
-        return is_worker() or not _lack_of_release(worker_id(), _RECONCILER_TIMEOUT_S)
+        return is_worker() or not _lack_of_release(connection_id(), _RECONCILER_TIMEOUT_S)
     except ray.exceptions.RayError as error:
         raise ConfigurationError(f"The head node cannot run a task, so {plan.name!r} cannot start: {error}") from error
 
@@ -66,7 +66,7 @@ def _is_own_release(plan: Plan) -> bool:
 
 @functools.lru_cache(maxsize=1)
 def _lack_of_release(_: bytes, timeout_s: float | None = None) -> str:
-    """Return why this job's tasks cannot import this release; empty if they can. The cache's key is the worker's id."""
+    """Return why this job's tasks cannot import this release; empty if they can. The argument is the cache's key."""
 
     def try_import() -> str:  # A local function is sent by value.
         try:
@@ -184,7 +184,7 @@ def launch() -> None:
     for choice in choices:
         try:
             ray.init(address, namespace=NAMESPACE, runtime_env=choice, log_to_driver=False, logging_level=logging.ERROR)
-            if not (failure := _lack_of_release(worker_id())):
+            if not (failure := _lack_of_release(connection_id())):
                 ray.get(create_reconciler(plan).wake.remote())
                 return
         except (ray.exceptions.RayError, ValueError) as error:

@@ -27,7 +27,7 @@ from concoord_ray.errors import ConcoordError
 from concoord_ray.handover.desired_state import stop
 from concoord_ray.handover.flush import await_archive
 from concoord_ray.ray_private.local_processes import has_started_gcs
-from concoord_ray.ray_private.worker import is_ray_client, is_worker, worker_id
+from concoord_ray.ray_private.worker import connection_id, is_ray_client, is_worker
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +45,7 @@ _left_id = b""
 def watch_exit() -> None:
     """Arrange to bring all archives up to date before ``ray.shutdown`` or the end of this process. Safe to repeat."""
     global _watched_id  # noqa: PLW0603
-    _watched_id = worker_id()
+    _watched_id = connection_id()
 
 
 def _is_in_environment() -> bool:
@@ -59,9 +59,9 @@ def _is_in_environment() -> bool:
 def leave() -> None:
     """Bring the archives up to date, once for each connection to Ray. Failures are logged, and not raised."""
     global _left_id  # noqa: PLW0603
-    if os.getpid() != _PID or worker_id() in (b"", _left_id) or is_worker() or is_ray_client():
+    if os.getpid() != _PID or connection_id() in (b"", _left_id) or is_worker() or is_ray_client():
         return
-    _left_id = worker_id()
+    _left_id = connection_id()
     context = ray.get_runtime_context()
     # The ``concoord`` command uses this namespace. It only observes ensembles, so it does not wait for an archive.
     is_observer = context.namespace == run_plan.NAMESPACE
@@ -72,7 +72,7 @@ def leave() -> None:
                 if not _is_released(connection.plan):
                     await_archive(connection.client, _FLUSH_TIMEOUT_S)
     has_started_ray = has_started_gcs(context.get_session_name())
-    has_used_archive = attached or _watched_id == worker_id() or _is_in_environment()
+    has_used_archive = attached or _watched_id == connection_id() or _is_in_environment()
     if not (has_started_ray or has_used_archive):
         return
     with _logged("cannot find the cluster's archives, which may lack the last calls"):

@@ -28,7 +28,7 @@ NO_JOB_HEADER = ":job_id:ffffffff\n"
 def worker_id() -> bytes:
     """Return Ray's id of this process; empty if the process is not connected.
 
-    It changes with every ``ray.init`` in one cluster, but a driver's may repeat in the next, as its job's id does.
+    A driver's id may repeat in the next cluster, as its job's id does. So compare ``connection_id`` instead.
     A process that is connected by Ray Client has the id of that connection.
 
     If Ray's internals change: each call takes two microseconds more, and takes a lock of Ray, which a forked child may
@@ -42,12 +42,18 @@ def worker_id() -> bytes:
         return bytes.fromhex(ray.get_runtime_context().get_worker_id()) if ray.is_initialized() else b""
 
 
+def connection_id() -> bytes:
+    """Return an id that is new after every ``ray.init`` of this process; empty if the process is not connected."""
+    own_id = worker_id()
+    return own_id and own_id + _session_of_node().encode()
+
+
 def own_job() -> str:
     """Return the name of this process's job; empty if it is in none, or is a forked child.
 
     Job ids repeat in every cluster, so the name is "session/id", with the name of the cluster's Ray session.
     """
-    return "" if is_forked() else _job_of(worker_id(), _session_of_node())
+    return "" if is_forked() else _job_of(connection_id())
 
 
 def _session_of_node() -> str:
@@ -79,9 +85,9 @@ def _owned_ref() -> ray.ObjectRef[None]:
 
 
 @functools.lru_cache(maxsize=1)
-def _job_of(own_id: bytes, _session: str) -> str:
-    """Return the job's name. The arguments are the key of the cache, so each ``ray.init`` asks anew."""
-    if not own_id:
+def _job_of(connection: bytes) -> str:
+    """Return the job's name. The argument is the key of the cache, so each ``ray.init`` asks anew."""
+    if not connection:
         return ""
     context = ray.get_runtime_context()
     return f"{context.get_session_name()}/{context.get_job_id()}"
@@ -113,14 +119,14 @@ def _note_fork() -> None:
 def connection_check() -> Callable[[], bool]:
     """Return a function that returns True until the current connection to Ray ends or is replaced by a new one.
 
-    If Ray's internals change: each call asks for the ``worker_id``, which takes some microseconds.
+    If Ray's internals change: each call asks for the ``connection_id``, which takes some microseconds.
     """
     try:
         worker = find(RAYS_WORKER, "global_worker")
         node = weakref.ref(worker.node)
     except signs_of_change():  # Or this process is not connected.
-        known = worker_id()
-        return lambda: worker_id() == known
+        known = connection_id()
+        return lambda: connection_id() == known
     # ``ray.shutdown`` sets ``worker.node`` to None, and ``ray.init`` to a new object.
     return lambda: worker.node is node() is not None
 

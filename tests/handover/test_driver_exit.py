@@ -11,13 +11,14 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.manifest import ManifestKind
 from concoord_ray.handover import driver_exit
+from concoord_ray.ray_private.worker import RAYS_WORKER
 from tests.integration.drivers import Driver, Drivers
 from tests.integration.waiting import PATIENCE_S, until
 
@@ -123,6 +124,38 @@ def test_a_driver_releases_an_archive_that_only_its_task_has_used(drivers: Drive
     assert Chain(tmp_path.as_uri(), "default").end().manifest.kind is ManifestKind.RELEASE
 
 
+@pytest.mark.ray
+@pytest.mark.weekly
+def test_a_driver_releases_the_archive_of_each_cluster_that_it_starts(drivers: Drivers, tmp_path: Path) -> None:
+    source = """
+        import ray
+        import concoord_ray as concoord
+        for url in urls:
+            ray.init("local", num_cpus=1, include_dashboard=False)
+            concoord.init(archive=url, replicas=1, acceptors=1)
+            concoord.Counter.options(name="counter").remote().increment()
+            ray.shutdown()
+    """
+    urls = [(tmp_path / name).as_uri() for name in ("first", "second")]
+    drivers.run(source, connect=False, urls=urls)
+    assert [Chain(url, "default").end().manifest.kind for url in urls] == [ManifestKind.RELEASE] * 2
+
+
+def test_a_driver_leaves_each_cluster_once_though_its_id_repeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    leave_runs = Mock()
+    for name in ("ray", "ray_nodes", "has_started_gcs"):
+        monkeypatch.setattr(driver_exit, name, MagicMock())
+    monkeypatch.setattr(driver_exit, "connections", list)
+    monkeypatch.setattr(driver_exit, "_leave_runs", leave_runs)
+    monkeypatch.setattr(driver_exit, "_left_id", b"")
+    for session in ("monday", "monday", "tuesday"):
+        with monkeypatch.context() as patched:
+            driver = Mock(worker_id=b"first driver", node=Mock(session_name=session))
+            patched.setattr(f"{RAYS_WORKER}.global_worker", driver)
+            driver_exit.leave()
+    assert leave_runs.call_count == 2
+
+
 STEPS = ["_is_released", "await_archive", "detach", "stop"]
 
 
@@ -134,7 +167,7 @@ def test_a_step_that_fails_does_not_keep_the_archive_from_being_released(
     for listing in (parts.connections, parts.gcs.find_plans, parts.ray_nodes.alive_nodes):
         listing.return_value = [Mock()]
     getattr(parts, step).side_effect = RuntimeError("a fault")
-    of_ray = "ray_nodes", "has_started_gcs", "is_worker", "ray", "gcs", "worker_id"
+    of_ray = "ray_nodes", "has_started_gcs", "is_worker", "ray", "gcs", "connection_id"
     for name in (*STEPS, *of_ray, "archive_requests", "connections"):
         monkeypatch.setattr(driver_exit, name, getattr(parts, name))
     monkeypatch.setattr(driver_exit, "_left_id", b"")
