@@ -19,6 +19,7 @@ from __future__ import annotations
 import dis
 import functools
 import sys
+import typing
 from collections.abc import Iterator
 from enum import Enum, auto
 from itertools import dropwhile
@@ -63,6 +64,8 @@ def check_is_last_act(call: CallContext, primitive: object) -> None:
     for depth, frame in enumerate(_users_frames()):
         code = frame.f_code
         use = _use_of_result(code, frame.f_lasti)
+        if use is _Use.OTHER:
+            use = _use_of_result(code, frame.f_lasti, _names_of_cast(frame))
         gets_benefit_of_doubt = depth > 0 and use is _Use.OTHER and _may_be_wrapper(frame)
         if use is not _Use.RETURNED and not gets_benefit_of_doubt:
             raise TypeError(
@@ -119,15 +122,38 @@ def _may_be_wrapper(frame: FrameType) -> bool:
     return not is_method and (bool(code.co_freevars) or any(map(callable, variables.values())))
 
 
+def _names_of_cast(frame: FrameType) -> tuple[str, ...]:
+    """Return the names by which a frame may call ``typing.cast``, such as "cast" and "typing.cast"."""
+    used = {name: frame.f_globals.get(name) for name in frame.f_code.co_names}
+    modules = [f"{name}.cast" for name, value in used.items() if value is typing]
+    return (*modules, *(name for name, value in used.items() if value is typing.cast))
+
+
 @functools.lru_cache(maxsize=1024)
-def _use_of_result(code: CodeType, offset: int) -> _Use:
+def _use_of_result(code: CodeType, offset: int, casts: tuple[str, ...] = ()) -> _Use:
     """Return what some bytecode does with the result of the call that it makes at ``offset``."""
     instructions = list(dis.get_instructions(code))
+    if casts:
+        _blank_casts(instructions, casts)
     # The offset may be that of a cache entry behind the instruction. Python 3.11 also makes some calls in PRECALL.
     index = max(index for index, step in enumerate(instructions) if step.offset <= offset)
     if instructions[index].opname == "PRECALL":
         index += 1
     return _use_after(instructions, index)
+
+
+def _blank_casts(instructions: list[dis.Instruction], casts: tuple[str, ...]) -> None:
+    """Turn each ``cast(kind, value)`` into ``value``, which is all that it does. ``casts`` has its names."""
+    for index, call in enumerate(instructions):
+        if call.opname not in ("CALL", "CALL_FUNCTION", "CALL_METHOD") or call.arg != 2:
+            continue
+        value_end = index - 1 if instructions[index - 1].opname == "PRECALL" else index
+        value_start = _start_of_expression(instructions, value_end)
+        start = _start_of_expression(instructions, index + 1)
+        callee = instructions[start : _start_of_expression(instructions, value_start)]
+        if ".".join(str(step.argval) for step in callee if step.opname.startswith("LOAD")) in casts:
+            for position in (*range(start, value_start), *range(value_end, index + 1)):
+                instructions[position] = instructions[position]._replace(opname="NOP")
 
 
 def _use_after(instructions: list[dis.Instruction], index: int) -> _Use:
@@ -174,12 +200,18 @@ def _find_load_of_saved(instructions: list[dis.Instruction], after: int, key: ob
 
 def _names_before_call(instructions: list[dis.Instruction], index: int) -> tuple[object, object]:
     """Return the two names that are loaded just before the expression of the call at ``index``, as in ``a.b(call)``."""
-    steps = [step for step in instructions[: index + 1] if step.opname not in _IDLE]
-    n_pushed = 0
-    while n_pushed < 1 and steps:  # The instructions of an expression leave one value, and no shorter end of them does.
-        step = steps.pop()
-        n_pushed += dis.stack_effect(step.opcode, step.arg, jump=False)
+    steps = [step for step in instructions[: _start_of_expression(instructions, index + 1)] if step.opname not in _IDLE]
     return (steps[-2].argval, steps[-1].argval) if len(steps) >= 2 else (None, None)
+
+
+def _start_of_expression(instructions: list[dis.Instruction], end: int) -> int:
+    """Return the index at which the expression begins that ends just before ``end``."""
+    n_pushed = 0
+    while n_pushed < 1 and end:  # The instructions of an expression leave one value, and no shorter end of them does.
+        end -= 1
+        if (step := instructions[end]).opname not in _IDLE:
+            n_pushed += dis.stack_effect(step.opcode, step.arg, jump=False)
+    return end
 
 
 def _returns_top_of_stack(path: list[dis.Instruction]) -> bool:

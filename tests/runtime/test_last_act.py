@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import typing
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -107,6 +108,19 @@ class Ledger:
             ok = False
         return ok
 
+    def good_in_a_cast(self) -> bool:
+        return cast("bool", self.lock.acquire())
+
+    def good_in_a_cast_of_the_module(self) -> bool | None:
+        return typing.cast(bool | None, self.lock.acquire(timeout=100))
+
+    def good_by_a_variable_in_a_cast(self) -> bool:
+        ok = self.lock.acquire()
+        return cast("bool", ok)
+
+    async def good_in_a_cast_in_an_async_method(self) -> bool:
+        return cast("bool", self.lock.acquire())
+
     def good_by_a_helper(self) -> Any:
         return self._take()
 
@@ -195,6 +209,18 @@ class Ledger:
 
     def bad_as_an_argument(self) -> Any:
         return bool(self.lock.acquire())
+
+    def bad_after_a_cast(self) -> bool:
+        ok = cast("bool", self.lock.acquire())
+        self.total += 1
+        return ok
+
+    def cast(self, votes: int, ok: Any) -> Any:
+        self.total += votes
+        return ok
+
+    def bad_in_a_namesake_of_cast(self) -> Any:
+        return self.cast(1, self.lock.acquire())
 
     def bad_in_a_generator(self) -> Any:
         return all(lock.acquire() for lock in [self.lock])
