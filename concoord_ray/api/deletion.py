@@ -8,10 +8,11 @@ from typing import Any
 
 from concoord_ray.api.handle import Handle
 from concoord_ray.api.lookup import handle_of, present_id
+from concoord_ray.api.names import or_default
 from concoord_ray.client.call_sites import own_site
 from concoord_ray.client.sharded_families import in_each
 from concoord_ray.client_on_ray.ensemble_connection import ask
-from concoord_ray.errors import ConfigurationError, NoSuchObject
+from concoord_ray.errors import ConfigurationError, NoSuchObject, ObjectHeld
 from concoord_ray.protocol.commands import Delete, Lookup, ObjectInfo
 from concoord_ray.runtime.typed import Family, Typed
 
@@ -48,17 +49,34 @@ def delete(
             "test a failure, call kill_leader() of concoord.testing.Faults."
         )
     handle = handle_of(target, ensemble, namespace)
+    try:
+        _delete(handle, force=bool(force), may_be_gone=no_restart is not None)
+    except ObjectHeld as error:
+        if handle.concoord_info().key_text:  # Force would not help.
+            raise
+        raise ObjectHeld(f"{str(error).removesuffix('.')}, as in {_forced_call(handle)}.") from None
+
+
+def _forced_call(handle: Handle[Any]) -> str:
+    """Return the line that deletes an object by force. The replicas cannot write it: they lack the ensemble's name."""
+    info = handle.concoord_info()
+    ensemble = handle.concoord_ensemble_name()
+    where = "" if ensemble == or_default() else f", ensemble={ensemble!r}"
+    return f"concoord.delete({info.name or info.object_id!r}, force=True{where})"
+
+
+def _delete(handle: Handle[Any], *, force: bool, may_be_gone: bool) -> None:
     info = handle.concoord_info()
     if info.is_family and handle.concoord_ensemble_name() in info.ensembles:
-        _delete_shards(handle.concoord_look_up(), handle.concoord_ensemble_name(), force=bool(force))
+        _delete_shards(handle.concoord_look_up(), handle.concoord_ensemble_name(), force=force)
         return
     if (object_id := present_id(handle)) is None:
         return
     try:
-        deletion = Delete(object_id, bool(force), site=own_site())
+        deletion = Delete(object_id, force, site=own_site())
         handle.concoord_connection().client.call(deletion, about=info)
     except NoSuchObject:
-        if not (info.key_text or no_restart):  # A key's object may have gone meanwhile.
+        if not (info.key_text or may_be_gone):  # A key's object may have gone meanwhile.
             raise
 
 

@@ -62,7 +62,7 @@ class Deletion:
             advice = "Even force=True does not delete the object of a key then: release it, or do so with kill_session"
             refusal = self.refuse_if_held(command.object_id, advice, counts_expired=True)
         elif not command.force:
-            advice = "Wait for its release, or take it from its holder with concoord.delete(..., force=True)"
+            advice = "Wait for its release, or take it from its holder with force=True"
             refusal = self.refuse_if_held(command.object_id, advice)
         if refusal is not None:
             return refusal

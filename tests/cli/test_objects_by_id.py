@@ -6,11 +6,13 @@ import json
 import re
 import sys
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
 import concoord_ray as concoord
 from concoord_ray.cli import make_parser
+from concoord_ray.cli.wording import for_shell
 
 Run = Callable[..., str]
 
@@ -42,8 +44,9 @@ def test_an_object_without_a_name_is_listed_inspected_and_deleted(run: Run) -> N
     for gone in (lambda: len(seen), lambda: concoord.inspect(3), lambda: concoord.delete(3)):
         with pytest.raises(concoord.NoSuchObject, match="id 3"):
             gone()
-    with pytest.raises(concoord.ObjectHeld):
+    with pytest.raises(concoord.ObjectHeld) as refusal:
         run("delete", "locks")
+    assert for_shell(str(refusal.value), None).endswith("as in 'concoord delete locks --force'.")
     run("delete", "locks", "--force")
     assert json.loads(run("ls", "--all", "--json")) == []
 
@@ -56,3 +59,18 @@ def test_a_number_that_is_also_a_name_deletes_nothing(run: Run) -> None:
         run("delete", "1")
     run("delete", "#2")
     assert (concoord.list_objects(), unnamed.increment()) == ([], 1)
+
+
+@pytest.mark.usefixtures("concoord_local")
+@pytest.mark.parametrize(
+    "options", [{}, {"name": "books", "namespace": "shop"}, {"name": "books", "ensemble": "other"}]
+)
+def test_the_advice_of_a_refused_deletion_can_be_pasted(options: dict[str, Any]) -> None:
+    lock = concoord.Lock.options(**options).remote()
+    lock.acquire()
+    with pytest.raises(concoord.ObjectHeld) as refusal:
+        concoord.delete(lock)
+    (call,) = re.findall(r"concoord\.delete\(.*\)", str(refusal.value))
+    exec(call)
+    with pytest.raises(concoord.NoSuchObject):
+        lock.locked()
