@@ -20,7 +20,7 @@ from concoord_ray.protocol.commands import Entry, ListMissingCode, Resume, encod
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.saved_state import SavedState
-from concoord_ray.protocol.user_code_faults import FaultRecord
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.roles.member_directory import Boot
 from concoord_ray.roles.replay import replay
 from concoord_ray.state_machine.quarantine import CannotExecute
@@ -141,6 +141,21 @@ def test_a_replay_that_answers_differently_is_quarantined_until_it_answers_right
     step.write_text("5" if is_forced else "1")
     client.ask(upgrading(fickle, Tally, force=True) if is_forced else Resume(fickle))
     assert client.call(fickle, "add") == (6 if is_forced else 2)
+
+
+@pytest.mark.thorough
+def test_an_object_that_is_reported_to_differ_is_replayed_with_all_its_calls(log: RecordedLog, tmp_path: Path) -> None:
+    client, step = log.open(), tmp_path / "step"
+    fickle = client.create(Tally)
+    step.write_text("1")
+    for _ in range(3):
+        client.call(fickle, "add_from", str(step))
+    client.call(fickle, "add")
+    # The report comes only after the calls whose answers the replay contradicts.
+    report = FaultRecord((fickle,), "self.count", "differs", slot=len(log.values) - 2, kind=FaultKind.STATE)
+    log.values[-1] = encode_message(replace(decode_batch(log.values[-1]), differences=(report,)))
+    step.write_text("5")
+    assert after_replay(client, log.saved()).call(fickle, "add") == 17
 
 
 def missing_code(client: Client) -> object:
