@@ -14,6 +14,8 @@ from typing import Any, NamedTuple
 from concoord_ray.coroutines.source import AsyncSource, FunctionNode
 
 _COMPREHENSIONS = ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp
+#: The functions of asyncio that await the coroutines that they are given.
+_AWAITING = frozenset({"create_task", "ensure_future", "gather", "shield", "wait_for"})
 
 
 class Arguments(NamedTuple):
@@ -31,6 +33,8 @@ class LaterUse(NamedTuple):
     attribute: str
     #: None unless it is a call without ``*`` and ``**``.
     arguments: Arguments | None
+    #: Whether it is a call whose result is awaited, at once or by a function of asyncio.
+    is_awaited: bool = False
 
 
 @functools.lru_cache(maxsize=256)
@@ -55,6 +59,7 @@ def uses_after(source: AsyncSource, line: int | None) -> tuple[LaterUse, ...]:
 
 def _uses_in(nodes: list[ast.AST], class_name: str) -> Iterator[LaterUse]:
     calls = {node.func: node for node in nodes if isinstance(node, ast.Call)}
+    awaited = {operand for node in nodes for operand in _awaited_by(node)}
     updated = {node.target for node in nodes if isinstance(node, ast.AugAssign)}
     attributes = [node for node in nodes if isinstance(node, ast.Attribute)]
     # The function does not rely on an attribute that it assigns to, or asks for as in ``hasattr(self, "total")``.
@@ -69,7 +74,16 @@ def _uses_in(nodes: list[ast.AST], class_name: str) -> Iterator[LaterUse]:
             yield LaterUse("super", mangled(node.attr, class_name), None)
         elif isinstance(node.value, ast.Name):
             arguments = _arguments_of(calls[node]) if node in calls else None
-            yield LaterUse(node.value.id, mangled(node.attr, class_name), arguments)
+            yield LaterUse(node.value.id, mangled(node.attr, class_name), arguments, calls.get(node) in awaited)
+
+
+def _awaited_by(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield the operand of an await, or the coroutines in a call such as ``gather(a(), *[b(x) for x in xs])``."""
+    if isinstance(node, ast.Await):
+        yield node.value
+    elif isinstance(node, ast.Call) and getattr(node.func, "attr", getattr(node.func, "id", "")) in _AWAITING:
+        for argument in node.args:
+            yield getattr(argument.value, "elt", argument) if isinstance(argument, ast.Starred) else argument
 
 
 def mangled(name: str, class_name: str) -> str:

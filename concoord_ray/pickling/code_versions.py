@@ -185,6 +185,19 @@ def is_model(cls: type) -> bool:
     return any("__pydantic_fields_set__" in vars(base) for base in cls.__mro__)
 
 
+def complete_model(cls: Any) -> None:
+    """Have pydantic finish a model or dataclass that names a class which is defined later, or that has ``defer_build``.
+
+    pydantic would do that at the first use, and look for the names in the class's module, which replicas do not have.
+    """
+    if "__pydantic_validator__" not in getattr(cls, "__dict__", ()) or sent_version(cls) is not None:
+        return
+    if is_model(cls):
+        cls.model_rebuild(raise_errors=False)
+    elif "__pydantic_fields__" in vars(cls):
+        sys.modules["pydantic.dataclasses"].rebuild_dataclass(cls, raise_errors=False)
+
+
 def _slots_among(members: dict[str, Any]) -> tuple[str, ...]:
     slots = (name for name, member in members.items() if type(member) is MemberDescriptorType)
     return tuple(sorted(name for name in slots if not name.startswith("__")))

@@ -58,6 +58,7 @@ from concoord_ray.pickling.code_versions import (
     OF_ANNOTATIONS,
     LruCache,
     Version,
+    complete_model,
     is_dispatcher,
     used_part,
     version_of,
@@ -211,6 +212,7 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
 
     def _reduce_class(self, cls: Any) -> Any:
         """Return cloudpickle's reduction of a class or TypeVar by value, with our id and what cloudpickle omits."""
+        complete_model(cls)
         reduced = reduce_typevar(cls) if issubclass(type(cls), TypeVar) else super().reducer_override(cls)
         make, args, *second_step = reduced
         if make not in CLASS_ID_POSITION:

@@ -191,6 +191,49 @@ def test_an_upgrade_is_refused_while_a_call_needs_what_is_gone(
     assert concoord.upgrade(shop, new).concoord_info().version == 2
 
 
+COURIER = """
+    import asyncio, concoord_ray as concoord
+    @concoord.replicated
+    class Courier:
+        async def order(self):
+            await asyncio.sleep(60)
+            return await self._ship()
+        async def _send(self): return "sent"
+        async def _ship(self): return await self._send()
+"""
+ASYNC_SHIP = "async def _ship(self): return await self._send()"
+PLAIN_SHIP = "def _ship(self): return self._send()"
+
+
+@goes_on_with_older_code
+@pytest.mark.parametrize(
+    ("old", "new", "use"),
+    [
+        (ASYNC_SHIP, PLAIN_SHIP, "await self._ship()"),
+        (ASYNC_SHIP, "def _ship(self): return asyncio.sleep(0, 'sent')", "await self._ship()"),
+        (PLAIN_SHIP, ASYNC_SHIP, "await self._ship()"),
+        (PLAIN_SHIP, ASYNC_SHIP, "await asyncio.create_task(self._ship())"),
+        (PLAIN_SHIP, ASYNC_SHIP, "(await asyncio.gather(*(self._ship() for _ in 'ab')))[0]"),
+    ],
+)
+def test_a_plain_method_that_returns_a_coroutine_is_as_good_as_an_async_one(
+    release: Release, concoord_local: LocalEnsemble, old: str, new: str, use: str
+) -> None:
+    courier = release(COURIER, ASYNC_SHIP, old, "await self._ship()", use).Courier.remote()
+    order = courier.order.remote()
+    concoord.upgrade(courier, release(COURIER, ASYNC_SHIP, new).Courier)
+    concoord_local.advance(60)
+    assert ray.get(order) == "sent"
+
+
+@pytest.mark.parametrize("body", ["return str(self)", "asyncio.create_task(self._send())"])
+def test_a_method_that_a_call_will_await_must_still_return_something_to_await(release: Release, body: str) -> None:
+    courier = release(COURIER).Courier.remote()
+    courier.order.remote()
+    with pytest.raises(concoord.UpgradeRefused, match=r"self\._ship is no longer async"):
+        concoord.upgrade(courier, release(COURIER, ASYNC_SHIP, f"def _ship(self): {body}").Courier)
+
+
 @goes_on_with_older_code
 def test_a_method_that_a_call_has_behind_it_may_go(release: Release, concoord_local: LocalEnsemble) -> None:
     shop = release(SHOP).Shop.remote()
@@ -397,6 +440,38 @@ def test_stored_models_and_those_of_old_workers_get_new_fields(release: Release,
     cart.add(old.Item(sku="jam"))
     assert cart.show() == [old.Item(sku="tea"), old.Item(sku="jam")]
     assert cart.tag() == [(1, ["tea"]), (1, ["jam"])]
+
+
+@pytest.mark.parametrize(
+    "head",
+    [
+        "class Order(pydantic.BaseModel)",
+        "class Order(pydantic.BaseModel, defer_build=True)",
+        "@pydantic.dataclasses.dataclass\nclass Order",
+    ],
+)
+def test_a_model_may_name_one_that_is_defined_later(release: Release, concoord_local: LocalEnsemble, head: str) -> None:
+    source = textwrap.dedent("""
+        import pydantic, typing, concoord_ray as concoord
+        HEAD:
+            item: "Item | None"
+        class Item(pydantic.BaseModel):
+            count: int = 1
+        @concoord.replicated
+        class Cart:
+            def add(self, **fields):
+                self.order = Order(item=fields)
+                return self.order.item.count
+    """).replace("HEAD", head)
+    cart = release(source).Cart.remote()
+    assert cart.add(count="3") == 3
+    assert concoord.upgrade(cart, release(source).Cart).concoord_info().version == 1
+    concoord_local.restart()
+    assert cart.add() == 1
+    revision = "    revision: typing.ClassVar = 2\n"  # Neither a default nor a quoted class counts for the version.
+    edits = "int = 1", "int = 2", "    count:", f"{revision}    count:", "    item:", f"{revision}    item:"
+    concoord.upgrade(cart, release(source, *edits).Cart)
+    assert cart.add() == 2
 
 
 def test_a_changed_class_attribute_may_stay_as_the_default_of_the_one_in_self(release: Release) -> None:

@@ -7,15 +7,18 @@ the same reasons, so each text is listed once.
 from __future__ import annotations
 
 import decimal
+import dis
 import inspect
 from abc import ABCMeta
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
+from itertools import pairwise
 from types import FunctionType, MemberDescriptorType
 from typing import Any, NamedTuple
 
 from concoord_ray import coroutines
 from concoord_ray.coroutines.source import OLDER
+from concoord_ray.pickling.bytecode import variables_of
 from concoord_ray.pickling.code_versions import sent_version
 from concoord_ray.runtime.brief_repr import StateRepr
 from concoord_ray.runtime.class_members import find_definition, functions_in
@@ -225,8 +228,10 @@ def _obstacle_in_object(instance: Any, before: Before, use: coroutines.LaterUse)
         return "has become a property"
     if use.arguments is None or type(new) not in _METHODS or type(old) not in _METHODS:
         return ""
-    if _is_async(old) != _is_async(new):
-        return "has become async" if _is_async(new) else "is no longer async"
+    if _is_async(new) and not _is_async(old) and not use.is_awaited:
+        return "has become async"
+    if _is_async(old) and not _is_async(new) and not _seems_to_return_awaitable(new, instance):
+        return "is no longer async"
     if _obstacle_in_call(old.__get__(instance, type(instance)), use.arguments):  # That is no fault of the upgrade.
         return ""
     return _obstacle_in_call(getattr(instance, use.attribute), use.arguments)
@@ -234,6 +239,26 @@ def _obstacle_in_object(instance: Any, before: Before, use: coroutines.LaterUse)
 
 def _is_async(method: Any) -> bool:
     return any(map(inspect.iscoroutinefunction, functions_in(method)))
+
+
+def _seems_to_return_awaitable(method: Any, instance: Any) -> bool:
+    """Return whether a plain method returns the result of a call, and uses an async function, asyncio or Ray."""
+    for function in functions_in(method):
+        steps = pairwise(step.opname for step in dis.get_instructions(function))
+        if not any(first.startswith("CALL") and second == "RETURN_VALUE" for first, second in steps):
+            continue
+        names = function.__code__.co_names
+        variables = variables_of(function)
+        used = [inspect.getattr_static(instance, name, None) for name in names]
+        used += *variables.globals.values(), *variables.bound.values()
+        if "asyncio" in names or "remote" in names or any(map(_gives_awaitables, used)):
+            return True
+    return False
+
+
+def _gives_awaitables(value: Any) -> bool:
+    """Return whether a value is an async function, or an object of asyncio such as a queue."""
+    return _is_async(value) if type(value) in _METHODS else type(value).__module__.startswith("asyncio.")
 
 
 def _obstacle_in_class(cls: Any, use: coroutines.LaterUse) -> str:
