@@ -9,8 +9,6 @@ from tests.integration.waiting import until
 from tests.state_machine.log import calling
 from tests.support.members import Members, members
 
-pytestmark = pytest.mark.thorough
-
 
 class Tickets:
     """Stores addresses, which differ from process to process, and also gives them to its callers."""
