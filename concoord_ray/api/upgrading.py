@@ -41,6 +41,7 @@ from concoord_ray.pickling.values import encode
 from concoord_ray.protocol.commands import EndWait, Lookup, ObjectInfo, Upgrade
 from concoord_ray.protocol.lineage import lineage_of
 from concoord_ray.protocol.reports import UpgradeReport, decode_upgrade_report
+from concoord_ray.protocol.version_compatibility import is_same_version
 from concoord_ray.runtime.typed import Family, Typed
 
 _Target = str | Handle[Any] | Typed | Family[Any]
@@ -229,7 +230,7 @@ def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
     info, cancelled, report = _send_upgrade(handle, command)
     confirm_upgrade(handle.concoord_connection().client, info)
     handle.concoord_update(info)
-    if info.about.class_id != command.about.class_id:
+    if not is_same_version(info.about.class_id, command.about.class_id):
         text = (
             f"{handle!r} has had this version of {command.class_name} before, and keeps its later one (version "
             f"{info.version}). To go back, upgrade with force=True."

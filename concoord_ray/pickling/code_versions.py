@@ -8,6 +8,9 @@ uses and that is sent by value too. So editing a class, or a helper function tha
 To be equal in all those processes, the hash leaves out line numbers, file names, docstrings, annotations of functions,
 and the name of the function in which a class was defined. Replicas treat two classes that are otherwise equal as one,
 for example two ``namedtuple("Point", "x y")`` of the same module.
+
+Release 0.6.0 overlooked the fields of pydantic's models, and objects still have the versions that it gave them. So a
+class that uses a model has a longer version, which begins with that of 0.6.0. ``is_same_version`` compares the two.
 """
 
 from __future__ import annotations
@@ -56,6 +59,19 @@ _BUDGET = 20_000
 
 #: The attributes with double underscores that are part of a class's version although they are not methods.
 _DATA = frozenset({"__annotations__", "__dataclass_fields__", "__match_args__", "__orig_bases__", "__slots__"})
+#: The options of a pydantic field that change what a model does. ``metadata`` has the constraints and the validators.
+_FIELD_OPTIONS = (
+    "annotation",
+    "default",
+    "default_factory",
+    "discriminator",
+    "exclude",
+    "frozen",
+    "metadata",
+    "serialization_alias",
+    "validate_default",
+    "validation_alias",
+)
 #: Whether Python evaluates annotations only when they are read. It then keeps them in a class under these names.
 HAS_LAZY_ANNOTATIONS = sys.version_info >= (3, 14)
 OF_ANNOTATIONS = frozenset({"__annotations__", "__annotations_cache__", "__annotate_func__"})
@@ -137,9 +153,8 @@ def _compute_versions(root: Any) -> None:
     """Compute the versions of a class and of all classes that it uses. A class keeps a version that it already has."""
     graph = _Graph(root)
     classes = {index: vertex for index, vertex in enumerate(graph.vertices) if type(vertex) is not FunctionType}
-    ids = {
-        index: _versions[cls].version.id if cls in _versions else graph.id_of(index) for index, cls in classes.items()
-    }
+    ids = {index: _versions[cls].version.id for index, cls in classes.items() if cls in _versions}
+    ids |= _new_ids(graph, [index for index in classes if index not in ids])
     full_names = {index: full_name_of(cls) for index, cls in classes.items()}
     # Classes that reach one another share one tuple, which a pickle then has only once.
     uses_by_reach: dict[int, tuple[tuple[str, bytes], ...]] = {}
@@ -152,6 +167,15 @@ def _compute_versions(root: Any) -> None:
             uses_by_reach[reach] = tuple(sorted((full_names[other], ids[other]) for other in used))
         version = Version(id=ids[index], full_name=full_names[index], uses=uses_by_reach[reach], fields=fields_of(cls))
         _versions[cls] = _KnownVersion(version, _method_identities(cls))
+
+
+def _new_ids(graph: _Graph, indexes: list[int]) -> dict[int, bytes]:
+    """Return the ``Version.id`` of some vertices. The module's docstring says why that is longer with a model."""
+    ids = {index: graph.id_of(index) for index in indexes}
+    models = sum(1 << index for index, vertex in enumerate(graph.vertices) if _has_pydantic_fields(vertex))
+    using_models = [index for index in indexes if graph.reach[index] & models]
+    former = _Graph(*(graph.vertices[index] for index in using_models), counts_fields=False)
+    return ids | {index: former.id_of(position) + ids[index] for position, index in enumerate(using_models)}
 
 
 def fields_of(cls: Any) -> tuple[str, ...]:
@@ -185,12 +209,17 @@ def is_model(cls: type) -> bool:
     return any("__pydantic_fields_set__" in vars(base) for base in cls.__mro__)
 
 
+def _has_pydantic_fields(code: Any) -> bool:
+    """Return whether a class is a model or a dataclass of pydantic 2."""
+    return "__pydantic_validator__" in getattr(code, "__dict__", ())
+
+
 def complete_model(cls: Any) -> None:
     """Have pydantic finish a model or dataclass that names a class which is defined later, or that has ``defer_build``.
 
     pydantic would do that at the first use, and look for the names in the class's module, which replicas do not have.
     """
-    if "__pydantic_validator__" not in getattr(cls, "__dict__", ()) or sent_version(cls) is not None:
+    if not _has_pydantic_fields(cls) or sent_version(cls) is not None:
         return
     if is_model(cls):
         cls.model_rebuild(raise_errors=False)
@@ -217,21 +246,24 @@ class _Graph:
     which the vertices were found, nor on how many copies of a function Ray has made.
     """
 
-    def __init__(self, root: Any, *, is_task: bool = False) -> None:
+    def __init__(self, *roots: Any, is_task: bool = False, counts_fields: bool = True) -> None:
         """A Ray task counts for the version, but is no vertex: replicas do not run it. It has a graph of its own."""
         self._is_task = is_task
-        self.vertices = [root]
+        self._counts_fields = counts_fields
+        self.vertices = list(roots)
         self.tokens: list[bytes] = []
         #: For each vertex, the vertices that it reaches, as the bits of an int.
         self.reach: list[int] = []
         #: The modules that the vertices refer to by name, because they are not sent by value.
         self.installed: set[str] = set()
-        indexes = {identity(root): 0}
+        indexes = {identity(root): index for index, root in enumerate(roots)}
         successors: list[list[int]] = []
         for vertex in self.vertices:  # The loop appends to it.
             met: dict[int, Any] = {}
             instead = functools.partial(self._instead, met)
-            parts = (digest(part, budget=_BUDGET, seed=0, instead=instead) for part in _content_of(vertex))
+            fields = _pydantic_content(vertex) if counts_fields and _has_pydantic_fields(vertex) else []
+            content = [*_content_of(vertex), *fields]
+            parts = (digest(part, budget=_BUDGET, seed=0, instead=instead) for part in content)
             self.tokens.append(b"".join(parts))
             for key, successor in met.items():
                 if key not in indexes:
@@ -261,8 +293,9 @@ class _Graph:
         if is_task_of_ray(kind):
             function, options = task_parts(value)
             is_code = type(function) is FunctionType or (isinstance(function, type) and goes_by_value(function))
-            is_whole = self._is_task or not is_code
-            return [function if is_whole else sorted(_Graph(function, is_task=True).reached_by(0)), options]
+            if self._is_task or not is_code:
+                return [function, options]
+            return [sorted(_Graph(function, is_task=True, counts_fields=self._counts_fields).reached_by(0)), options]
         if kind is ModuleType and not goes_by_value(value):
             self.installed.add(value.__name__)
         read_parts = _PARTS.get(identity(kind))
@@ -387,6 +420,17 @@ def _content_of(vertex: Any) -> list[Any]:
             members[name] = type(members[name])
     names = sorted(members)
     return [name_of(vertex), type(vertex), vertex.__bases__, names, *map(members.__getitem__, names)]
+
+
+def _pydantic_content(cls: Any) -> list[Any]:
+    """Return the fields and private attributes of a model. pydantic has taken them out of the class's attributes."""
+    complete_model(cls)  # Only then do quoted annotations have their classes.
+    fields = cls.model_fields if is_model(cls) else vars(cls).get("__pydantic_fields__", {})
+    private = vars(cls).get("__private_attributes__", {})
+    return [
+        [name, *(getattr(field, option, None) for option in _FIELD_OPTIONS)]
+        for name, field in (*fields.items(), *sorted(private.items()))
+    ]
 
 
 def _counted_members(cls: Any) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from concoord_ray.errors import OtherVersion
-from concoord_ray.protocol.commands import Create, ObjectInfo
+from concoord_ray.protocol.commands import Create, ObjectInfo, Upgrade
 
 #: The release of this package.
 RELEASE = "0.7.0"
@@ -29,6 +29,8 @@ LAST_RELEASE = "0.6.0"
 OLDEST_CALLER = LAST_RELEASE
 #: The release of a peer or a record that names none. All later ones name theirs.
 UNNAMED = "0.3.0"
+#: The length of a class's id, unless the class uses a model of pydantic.
+_SHORT_ID_BYTES = 16
 
 
 class Addition(NamedTuple):
@@ -76,6 +78,11 @@ def _major_and_minor(release: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", release)[:2]]
 
 
+def is_same_version(class_id: bytes, other: bytes) -> bool:
+    """Return whether two ids stand for one version of a class. With a pydantic model, 0.6.0 gave only a prefix."""
+    return class_id == other or class_id[:_SHORT_ID_BYTES] == other or class_id == other[:_SHORT_ID_BYTES]
+
+
 def addition_in(info: ObjectInfo | Create, method: str, keywords: Mapping[str, Any]) -> str:
     """Return the key in ``ADDITIONS`` of a shipped class's method, or of a keyword that its call gives; or empty."""
     given = [f"({name})" for name, value in keywords.items() if value is not None and value is not False]
@@ -90,14 +97,18 @@ def addition_in(info: ObjectInfo | Create, method: str, keywords: Mapping[str, A
 def refusal_of(command: msgspec.Struct, release: str) -> OtherVersion | None:
     """Return the error for a command that an ensemble of ``release`` would not understand; None if it would."""
     for key in _keys_used_in(command):
-        if (error := _refusal_of_addition(key, release)) is not None:
+        if (error := _refusal_of_addition(ADDITIONS.get(key), release)) is not None:
             return error
+    if isinstance(command, Upgrade) and command.migrate and not command.force:
+        # An ensemble of 0.6.0 would take a long id for a new version of an unedited class, and would migrate again.
+        has_long_id = any(len(each) > _SHORT_ID_BYTES for each in (command.about.class_id, *command.classes))
+        added = Addition("0.7.0", "upgrade(migrate=...) of a class that uses pydantic")
+        return _refusal_of_addition(added, release) if has_long_id else None
     return None
 
 
-def _refusal_of_addition(key: str, release: str) -> OtherVersion | None:
+def _refusal_of_addition(added: Addition | None, release: str) -> OtherVersion | None:
     """Return the error for the use of an addition with an ensemble of ``release``; None if that has it."""
-    added = ADDITIONS.get(key)
     if added is None or not added.feature or not is_older(release, added.release):
         return None
     return OtherVersion(

@@ -11,6 +11,7 @@ from concoord_ray.protocol.commands import Upgrade, encode_message
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.reports import UpgradeReport
 from concoord_ray.protocol.user_code_faults import THE_UPGRADE
+from concoord_ray.protocol.version_compatibility import is_same_version
 from concoord_ray.runtime.former_guards import guard_error
 from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
@@ -88,14 +89,14 @@ class Upgrades:
         upgraded_ids = [record.info.object_id for record in outdated]
         self._state.given_up_checks.forget(upgraded_ids, self._state.next_slot)
         # A class keeps its version when it only loses ``replicate="state"``, so that upgrade changes no object.
-        is_present = command.about.class_id == records[0].info.about.class_id
+        is_present = is_same_version(command.about.class_id, records[0].info.about.class_id)
         ends_presumption = is_present and self._state.differing.is_presumed(command.object_id)
         if (outdated or ends_presumption) and not command.by_state:
             self._state.checks.note_upgrade(command.object_id, self._state.next_slot, self._effects.outbox.applied)
         for record in records[:_COMPARED_KEYS]:
             self._notes.note_run(record.info.object_id, "migrate")
         info = self._state.objects.info(command.object_id)
-        has_this_class = info is not None and info.about.class_id == command.about.class_id
+        has_this_class = info is not None and is_same_version(info.about.class_id, command.about.class_id)
         if command.claim is not None and has_this_class:
             self._effects.outgoing.claim(replace(command.claim, object_id=command.object_id))
         self._deletion.drop_as_new(record.info.object_id for record in records)

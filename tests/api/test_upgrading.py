@@ -466,10 +466,36 @@ def test_a_model_may_name_one_that_is_defined_later(release: Release, concoord_l
     assert concoord.upgrade(cart, release(source).Cart).concoord_info().version == 1
     concoord_local.restart()
     assert cart.add() == 1
-    revision = "    revision: typing.ClassVar = 2\n"  # Neither a default nor a quoted class counts for the version.
-    edits = "int = 1", "int = 2", "    count:", f"{revision}    count:", "    item:", f"{revision}    item:"
-    concoord.upgrade(cart, release(source, *edits).Cart)
+    concoord.upgrade(cart, release(source, "int = 1", "int = 2").Cart)
     assert cart.add() == 2
+
+
+@pytest.mark.parametrize(
+    ("field", "edit"),
+    [
+        ("count: int", (": int", ": int = 1")),
+        ("count: int = pydantic.Field(le=10)", ("10", "20")),
+        ("count: str = pydantic.Field(pattern='a+')", ("a+", "b+")),
+        ("count: int = pydantic.Field(alias='n')", ("'n'", "'m'")),
+        ("count: list = pydantic.Field(default_factory=lambda: [1])", ("[1]", "[2]")),
+        ("count: 'Annotated[int, pydantic.AfterValidator(check)]'", ("+ 1", "+ 2")),
+        ("_count: int = 1", ("= 1", "= 2")),
+    ],
+)
+def test_an_edited_field_of_a_model_makes_a_new_version(release: Release, field: str, edit: tuple[str, str]) -> None:
+    source = textwrap.dedent(f"""
+        import pydantic, concoord_ray as concoord
+        from typing import Annotated
+        def check(count): return count + 1
+        class Item(pydantic.BaseModel):
+            {field}
+        @concoord.replicated
+        class Cart:
+            def add(self, **fields): self.item = Item(**fields)
+    """)
+    cart = release(source).Cart.remote()
+    assert concoord.upgrade(cart, release(source).Cart).concoord_info().version == 1
+    assert concoord.upgrade(cart, release(source, *edit).Cart).concoord_info().version == 2
 
 
 def test_a_changed_class_attribute_may_stay_as_the_default_of_the_one_in_self(release: Release) -> None:

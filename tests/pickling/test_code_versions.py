@@ -26,9 +26,9 @@ ROOT = Path(__file__).resolve().parents[2]
 
 #: Classes of every kind, and module state that differs between processes.
 MODEL = """
-import abc, collections, enum, logging, random, re
+import abc, collections, enum, logging, pydantic, random, re
 from dataclasses import dataclass, field
-from typing import Any, Generic, NamedTuple, Protocol, TypedDict, TypeVar, runtime_checkable
+from typing import Annotated, Any, Generic, Literal, NamedTuple, Protocol, TypedDict, TypeVar, runtime_checkable
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)
@@ -132,6 +132,17 @@ class Model(metaclass=Meta):
     a = 1
     b: int = 2
 
+class Line(pydantic.BaseModel):
+    sku: str = pydantic.Field(pattern="a+", alias="SKU")
+    unit: Literal["kg", "m"] = "kg"
+    count: Annotated[int, pydantic.AfterValidator(helper)] = pydantic.Field(1, gt=0, strict=True)
+    _notes: list = pydantic.PrivateAttr(default_factory=lambda: [])
+
+class Bill(pydantic.BaseModel):
+    lines: "list[Line] | None" = None
+    state: State = State.RUN
+    earlier: "Bill | None" = None
+
 def make(n):
     class Local:
         def f(self): return n
@@ -143,7 +154,7 @@ def make(n):
 for n in range(random.randrange(9)):
     Node(helper(n))
 CLASSES = [Key, SlotKey, State, Rights, Colour, Refused, Order, Order.NotFound, User, User.NotFound, User.Address,
-           Point, Row, Box, IntBox, Shape, Square, Named, Options, Node, Model, *make(1), *make(2)]
+           Point, Row, Box, IntBox, Shape, Square, Named, Options, Node, Model, Line, Bill, *make(1), *make(2)]
 """
 #: Scripts of other processes: they import the classes, or load copies made by Ray's cloudpickle.
 OWN = """

@@ -30,6 +30,7 @@ from concoord_ray.pickling.trial_pickling import by_identity, check_picklable
 from concoord_ray.protocol.commands import Upgrade
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
+from concoord_ray.protocol.version_compatibility import is_same_version
 from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, entered
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.runtime.safe_repr import identity
@@ -67,20 +68,29 @@ def is_known(record: Record, command: Upgrade) -> bool:
         has_had_it = bool(command.upgrade_id) and command.upgrade_id in known
         if not has_had_it or command.about.class_id != record.info.about.class_id:
             return False
-    return known.issuperset((command.about.class_id, *command.classes))
+    return all(_is_among(sent, known) for sent in (command.about.class_id, *command.classes))
+
+
+def _is_among(class_id: bytes, known: set[bytes]) -> bool:
+    """Return whether a version is known. A short id of release 0.6.0 stands only for the first long one that came."""
+    alike = [each for each in known if is_same_version(class_id, each)]
+    if any(len(each) >= len(class_id) for each in alike):
+        return True
+    return any(not any(other != short and other.startswith(short) for other in known) for short in alike)
 
 
 def is_needed(record: Record, command: Upgrade) -> bool:
     """Return whether an upgrade changes an object.
 
-    An upgrade to a version that the object has, or has had, does nothing. There is one exception: an upgrade to the
-    present version runs if the object's group has code for another version of Python, because the command brings new
-    copies of those classes.
+    An upgrade to a version that the object has, or has had, does nothing. There are two exceptions, in which an upgrade
+    to the present version brings new copies of the classes. The object's group may have code for another version of
+    Python. Or the object has a short id of release 0.6.0, which would hide an edit of a pydantic model.
     """
     if not is_known(record, command):
         return True
-    is_present = command.about.class_id == record.info.about.class_id
-    return is_present and not all(code.is_runnable for code in record.group.codes)
+    sent_id, present_id = command.about.class_id, record.info.about.class_id
+    is_outdated = len(present_id) < len(sent_id) or not all(code.is_runnable for code in record.group.codes)
+    return is_outdated and is_same_version(sent_id, present_id)
 
 
 def skips_migration(record: Record, command: Upgrade) -> bool:
