@@ -34,6 +34,7 @@ from concoord_ray.pickling.code_versions import (
 from concoord_ray.pickling.enums import fill_enum, make_enum
 from concoord_ray.pickling.schema_evolution import as_instance_of, known_fields
 from concoord_ray.pickling.unpickling import KNOWN, Finder, Makers, Unpickler, version_from
+from concoord_ray.protocol.version_compatibility import is_same_version
 
 #: Returns some classes and functions.
 _GetCode = Callable[[], Container[Any]]
@@ -188,7 +189,7 @@ def _own_class(version: Version, module: object, qualname: str, bases: Any, pref
     for cls in namesakes:
         # A class defined in a function is not the one that the module defines under the same name.
         is_another = "<locals>" in qualname and cls.__qualname__ == name and found_at(module, name) is cls
-        if version_of(cls).id == version.id and not is_another:
+        if is_same_version(version_of(cls).id, version.id) and not is_another:
             return cls
     if named is not None or not version.full_name:
         return named

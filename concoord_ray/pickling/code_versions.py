@@ -11,6 +11,7 @@ for example two ``namedtuple("Point", "x y")`` of the same module.
 
 Release 0.6.0 overlooked the fields of pydantic's models, and objects still have the versions that it gave them. So a
 class that uses a model has a longer version, which begins with that of 0.6.0. ``is_same_version`` compares the two.
+Of two long versions only the second halves count, since the first may differ between processes.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ from concoord_ray.pickling.bytecode import changed_by, imported_by, variables_of
 from concoord_ray.pickling.class_names import full_name_of, name_of
 from concoord_ray.pickling.cloudpickle_private import global_names
 from concoord_ray.pickling.code_digests import digest
+from concoord_ray.pickling.pydantic_models import as_written, declarations_of, has_schema, is_adapter, is_model
 from concoord_ray.pickling.ray_tasks import RemoteTask, is_actor_class, is_task_of_ray, task_behind, task_parts
 from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.tracebacks import own_constants
@@ -59,19 +61,6 @@ _BUDGET = 20_000
 
 #: The attributes with double underscores that are part of a class's version although they are not methods.
 _DATA = frozenset({"__annotations__", "__dataclass_fields__", "__match_args__", "__orig_bases__", "__slots__"})
-#: The options of a pydantic field that change what a model does. ``metadata`` has the constraints and the validators.
-_FIELD_OPTIONS = (
-    "annotation",
-    "default",
-    "default_factory",
-    "discriminator",
-    "exclude",
-    "frozen",
-    "metadata",
-    "serialization_alias",
-    "validate_default",
-    "validation_alias",
-)
 #: Whether Python evaluates annotations only when they are read. It then keeps them in a class under these names.
 HAS_LAZY_ANNOTATIONS = sys.version_info >= (3, 14)
 OF_ANNOTATIONS = frozenset({"__annotations__", "__annotations_cache__", "__annotate_func__"})
@@ -172,8 +161,7 @@ def _compute_versions(root: Any) -> None:
 def _new_ids(graph: _Graph, indexes: list[int]) -> dict[int, bytes]:
     """Return the ``Version.id`` of some vertices. The module's docstring says why that is longer with a model."""
     ids = {index: graph.id_of(index) for index in indexes}
-    models = sum(1 << index for index, vertex in enumerate(graph.vertices) if _has_pydantic_fields(vertex))
-    using_models = [index for index in indexes if graph.reach[index] & models]
+    using_models = [index for index in indexes if graph.reach[index] & graph.with_pydantic]
     former = _Graph(*(graph.vertices[index] for index in using_models), counts_fields=False)
     return ids | {index: former.id_of(position) + ids[index] for position, index in enumerate(using_models)}
 
@@ -204,22 +192,12 @@ def fields_of(cls: Any) -> tuple[str, ...]:
     return slots
 
 
-def is_model(cls: type) -> bool:
-    """Return whether a class is a model of pydantic 2. Its fields are in its ``__dict__``, though it has slots."""
-    return any("__pydantic_fields_set__" in vars(base) for base in cls.__mro__)
-
-
-def _has_pydantic_fields(code: Any) -> bool:
-    """Return whether a class is a model or a dataclass of pydantic 2."""
-    return "__pydantic_validator__" in getattr(code, "__dict__", ())
-
-
 def complete_model(cls: Any) -> None:
     """Have pydantic finish a model or dataclass that names a class which is defined later, or that has ``defer_build``.
 
     pydantic would do that at the first use, and look for the names in the class's module, which replicas do not have.
     """
-    if not _has_pydantic_fields(cls) or sent_version(cls) is not None:
+    if not has_schema(cls) or sent_version(cls) is not None:
         return
     if is_model(cls):
         cls.model_rebuild(raise_errors=False)
@@ -256,14 +234,19 @@ class _Graph:
         self.reach: list[int] = []
         #: The modules that the vertices refer to by name, because they are not sent by value.
         self.installed: set[str] = set()
+        #: The vertices whose tokens would be others without ``counts_fields``, as the bits of an int.
+        self.with_pydantic = 0
         indexes = {identity(root): index for index, root in enumerate(roots)}
         successors: list[list[int]] = []
         for vertex in self.vertices:  # The loop appends to it.
             met: dict[int, Any] = {}
             instead = functools.partial(self._instead, met)
-            fields = _pydantic_content(vertex) if counts_fields and _has_pydantic_fields(vertex) else []
-            content = [*_content_of(vertex), *fields]
-            parts = (digest(part, budget=_BUDGET, seed=0, instead=instead) for part in content)
+            content = _content_of(vertex)
+            if counts_fields and has_schema(vertex):
+                complete_model(vertex)  # Only then do quoted annotations have their classes.
+                content += declarations_of(vertex)
+                self._note_pydantic()
+            parts = [digest(part, budget=_BUDGET, seed=0, instead=instead) for part in content]
             self.tokens.append(b"".join(parts))
             for key, successor in met.items():
                 if key not in indexes:
@@ -295,11 +278,22 @@ class _Graph:
             is_code = type(function) is FunctionType or (isinstance(function, type) and goes_by_value(function))
             if self._is_task or not is_code:
                 return [function, options]
-            return [sorted(_Graph(function, is_task=True, counts_fields=self._counts_fields).reached_by(0)), options]
+            of_task = _Graph(function, is_task=True, counts_fields=self._counts_fields)
+            if of_task.with_pydantic:
+                self._note_pydantic()
+            return [sorted(of_task.reached_by(0)), options]
+        if self._counts_fields and is_adapter(kind):
+            self._note_pydantic()
+        if self.with_pydantic >> len(self.tokens) and (written := as_written(value)) is not None:
+            return written
         if kind is ModuleType and not goes_by_value(value):
             self.installed.add(value.__name__)
         read_parts = _PARTS.get(identity(kind))
         return None if read_parts is None else read_parts(value)
+
+    def _note_pydantic(self) -> None:
+        """Add the vertex that is being hashed to ``with_pydantic``."""
+        self.with_pydantic |= 1 << len(self.tokens)
 
     def _extend_reach(self, successors: list[list[int]]) -> bool:
         """Add to each vertex's ``reach`` that of its successors. Return whether anything changed."""
@@ -420,17 +414,6 @@ def _content_of(vertex: Any) -> list[Any]:
             members[name] = type(members[name])
     names = sorted(members)
     return [name_of(vertex), type(vertex), vertex.__bases__, names, *map(members.__getitem__, names)]
-
-
-def _pydantic_content(cls: Any) -> list[Any]:
-    """Return the fields and private attributes of a model. pydantic has taken them out of the class's attributes."""
-    complete_model(cls)  # Only then do quoted annotations have their classes.
-    fields = cls.model_fields if is_model(cls) else vars(cls).get("__pydantic_fields__", {})
-    private = vars(cls).get("__private_attributes__", {})
-    return [
-        [name, *(getattr(field, option, None) for option in _FIELD_OPTIONS)]
-        for name, field in (*fields.items(), *sorted(private.items()))
-    ]
 
 
 def _counted_members(cls: Any) -> dict[str, Any]:

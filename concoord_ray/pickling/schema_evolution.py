@@ -10,7 +10,11 @@ import dataclasses
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from concoord_ray.pickling.code_versions import fields_of, is_model, sent_version
+from concoord_ray.pickling.code_versions import fields_of, sent_version
+from concoord_ray.pickling.pydantic_models import is_model
+
+#: The factories that may be called for a default. Others may be random.
+_CONTAINERS = (list, dict, set, tuple, frozenset)
 
 _known: WeakKeyDictionary[type, tuple[str, ...]] = WeakKeyDictionary()
 
@@ -87,7 +91,7 @@ def defaults_of(cls: Any) -> dict[str, Any]:
     defaults = {}
     for name in known_fields(cls):
         default, factory = _declared_default(cls, name)
-        if factory in (list, dict, set, tuple, frozenset):
+        if factory in _CONTAINERS:
             defaults[name] = factory()
         # The class attribute for a slot is its descriptor, and no default.
         elif type(default) is not type(dataclasses.MISSING) and not hasattr(type(default), "__set__"):
@@ -110,6 +114,17 @@ def _declared_default(cls: Any, name: str) -> tuple[Any, Any]:
     return getattr(cls, name, dataclasses.MISSING), None
 
 
+def private_defaults_of(cls: type) -> dict[str, Any]:
+    """Return the defaults of a pydantic model's private attributes, by the rule of ``defaults_of``."""
+    defaults = {}
+    for name, private in vars(cls).get("__private_attributes__", {}).items():
+        if private.default_factory in _CONTAINERS:
+            defaults[name] = private.default_factory()
+        elif type(private.default).__name__ != "PydanticUndefinedType":
+            defaults[name] = private.get_default()
+    return defaults
+
+
 def declares_fields(cls: type) -> bool:
     """Return whether a class is a dataclass, a class of attrs, or a model of pydantic."""
     return hasattr(cls, "__dataclass_fields__") or hasattr(cls, "__attrs_attrs__") or is_model(cls)
@@ -121,4 +136,6 @@ def with_defaults(value: Any) -> Any:
         for name, default in defaults_of(type(value)).items():
             if not hasattr(value, name):
                 object.__setattr__(value, name, default)
+        if private := private_defaults_of(type(value)):
+            object.__setattr__(value, "__pydantic_private__", private | (value.__pydantic_private__ or {}))
     return value

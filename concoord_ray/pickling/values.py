@@ -67,6 +67,7 @@ from concoord_ray.pickling.dropped_attributes import dropped_from_exception, set
 from concoord_ray.pickling.enums import reduce_member, with_members
 from concoord_ray.pickling.function_caches import CommandCache, StateProperty, reduce_cache, reduce_dispatcher
 from concoord_ray.pickling.paths import where_used
+from concoord_ray.pickling.pydantic_models import has_schema, with_schema_last
 from concoord_ray.pickling.references import Reference
 from concoord_ray.pickling.sent_by_value import goes_by_value, is_compiled
 from concoord_ray.pickling.tracebacks import with_source
@@ -220,6 +221,8 @@ class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         if second_step:  # It fills the empty class with its attributes. A TypeVar has none.
             members, slots = second_step[0]
             members = _with_annotations(cls, without_additions(members))
+            if has_schema(cls):
+                members = with_schema_last(members)
             if make is make_empty_enum:
                 args, members = with_members(cls, args, members)
             second_step[0] = members, slots

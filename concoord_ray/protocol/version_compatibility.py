@@ -80,7 +80,9 @@ def _major_and_minor(release: str) -> list[int]:
 
 def is_same_version(class_id: bytes, other: bytes) -> bool:
     """Return whether two ids stand for one version of a class. With a pydantic model, 0.6.0 gave only a prefix."""
-    return class_id == other or class_id[:_SHORT_ID_BYTES] == other or class_id == other[:_SHORT_ID_BYTES]
+    if min(len(class_id), len(other)) > _SHORT_ID_BYTES:  # The prefixes may differ between processes.
+        return class_id[_SHORT_ID_BYTES:] == other[_SHORT_ID_BYTES:]
+    return class_id[:_SHORT_ID_BYTES] == other[:_SHORT_ID_BYTES]
 
 
 def addition_in(info: ObjectInfo | Create, method: str, keywords: Mapping[str, Any]) -> str:

@@ -473,20 +473,31 @@ def test_a_model_may_name_one_that_is_defined_later(release: Release, concoord_l
 @pytest.mark.parametrize(
     ("field", "edit"),
     [
-        ("count: int", (": int", ": int = 1")),
+        ("count: int", ("count: int", "count: int = 1")),
         ("count: int = pydantic.Field(le=10)", ("10", "20")),
         ("count: str = pydantic.Field(pattern='a+')", ("a+", "b+")),
         ("count: int = pydantic.Field(alias='n')", ("'n'", "'m'")),
         ("count: list = pydantic.Field(default_factory=lambda: [1])", ("[1]", "[2]")),
         ("count: 'Annotated[int, pydantic.AfterValidator(check)]'", ("+ 1", "+ 2")),
         ("_count: int = 1", ("= 1", "= 2")),
+        ("a: int; b: int; check = pydantic.field_validator('a')(check)", ("'a'", "'a', 'b'")),
+        ("a: int; check = pydantic.field_validator('a')(check)", ("'a'", "'a', mode='before'")),
+        ("total = pydantic.computed_field(lambda self: 1, return_type=int)", ("=int", "=int, alias='sum'")),
+        ("box: 'Box'", ("size: int = 3", "size: int = 4")),
+        ("box: 'Box'", ("'ignore'", "'forbid'")),
     ],
 )
 def test_an_edited_field_of_a_model_makes_a_new_version(release: Release, field: str, edit: tuple[str, str]) -> None:
     source = textwrap.dedent(f"""
-        import pydantic, concoord_ray as concoord
+        import dataclasses, pydantic, concoord_ray as concoord
         from typing import Annotated
         def check(count): return count + 1
+        @pydantic.dataclasses.dataclass(config=dict(extra='ignore'))
+        class Lid:
+            size: int = 3
+        @dataclasses.dataclass
+        class Box:
+            lid: 'Lid'
         class Item(pydantic.BaseModel):
             {field}
         @concoord.replicated
@@ -496,6 +507,63 @@ def test_an_edited_field_of_a_model_makes_a_new_version(release: Release, field:
     cart = release(source).Cart.remote()
     assert concoord.upgrade(cart, release(source).Cart).concoord_info().version == 1
     assert concoord.upgrade(cart, release(source, *edit).Cart).concoord_info().version == 2
+
+
+PETS = """
+    from __future__ import annotations
+    import datetime, uuid, pydantic, concoord_ray as concoord
+    from typing import Annotated, Literal
+
+    class Cat(pydantic.BaseModel):
+        kind: Literal["cat"] = "cat"
+    class Dog(pydantic.BaseModel):
+        kind: Literal["dog"] = "dog"
+    class Owner(pydantic.BaseModel):
+        pet: Cat | Dog = pydantic.Field(Cat(), discriminator="kind")
+        others: list[Annotated[Cat | Dog, pydantic.Field(discriminator="kind")]] = []
+        name: str = ""
+
+    @concoord.replicated
+    class Vet:
+        def add(self): self.owner = Owner(pet={"kind": "dog"})
+        def get(self, name): return getattr(self.owner, name)
+"""
+
+
+def test_a_model_may_have_a_union_with_a_discriminator(release: Release, concoord_local: LocalEnsemble) -> None:
+    vet = release(PETS).Vet.remote()
+    vet.add()
+    concoord_local.restart()
+    assert vet.get("pet").kind == "dog"
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        ('name: str = ""', "at: datetime.datetime = datetime.datetime.now()"),
+        ('name: str = ""', "id: uuid.UUID = uuid.uuid4()"),
+        ("class Vet:", "class Vet:\n    cats = pydantic.TypeAdapter(list[Cat])"),
+    ],
+)
+def test_unedited_models_keep_their_version(release: Release, edit: tuple[str, str]) -> None:
+    vet = release(PETS, *edit).Vet.remote()
+    assert concoord.upgrade(vet, release(PETS, *edit).Vet, migrate=lambda _: 1 / 0).concoord_info().version == 1
+
+
+def test_the_order_of_choices_in_a_model_does_not_count(release: Release) -> None:
+    """``typing`` gives a module the order of an equal annotation, if another module was imported first."""
+    edits = "name: str", "name: Name", "class Owner", "Name = Literal['', 'a']\nclass Owner"
+    vet = release(PETS, *edits).Vet.remote()
+    assert concoord.upgrade(vet, release(PETS, *edits, "'', 'a'", "'a', ''").Vet).concoord_info().version == 1
+
+
+def test_a_stored_model_gets_a_new_private_attribute(release: Release) -> None:
+    vet = release(PETS).Vet.remote()
+    vet.add()
+    added = "_age: int = 1; _visits: list = pydantic.PrivateAttr(default_factory=list); _later: int; name: str"
+    concoord.upgrade(vet, release(PETS, "name: str", added).Vet)
+    concoord.upgrade(vet, release(PETS, "name: str", added, "= 1", "= 2").Vet)
+    assert (vet.get("_age"), vet.get("_visits")) == (1, [])
 
 
 def test_a_changed_class_attribute_may_stay_as_the_default_of_the_one_in_self(release: Release) -> None:

@@ -52,6 +52,18 @@ def test_the_first_upgrade_brings_the_model_and_only_a_later_edit_migrates(load:
     assert client.call(cart, "show") == (10_000, 3)
 
 
+def test_a_model_that_only_a_task_uses_leaves_the_former_version(load: Load, tmp_path: Path) -> None:
+    source = SHOP.replace("class Cart:", "import ray\n@ray.remote\ndef count(): return Item().count\nclass Cart:")
+    source = source.replace("self.cents, Item().count", "self.cents if self else count.remote()")
+    cls = load(source, evaluates_annotations=True).Cart
+    (tmp_path / f"{cls.__module__}.py").write_text(source)
+    log = log_after(_WRITER.replace("MODULE", cls.__module__), tmp_path)
+    client = log.open()
+    (cart,) = log.machines[0].objects.by_id
+    client.upgrade(cart, cls, to_cents)
+    assert client.call(cart, "show") == 100
+
+
 def test_a_caller_of_the_last_release_does_not_migrate_a_new_object(load: Load, client: Client) -> None:
     cls = load(SHOP).Cart
     cart = _create(client, "cart", cls)

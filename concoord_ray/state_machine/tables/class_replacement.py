@@ -25,7 +25,13 @@ from concoord_ray.pickling.class_resolution import ClassTable, Resolve, package_
 from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler, make_function, pickled_name
 from concoord_ray.pickling.code_versions import OtherPython, behaviour_of, behaviour_of_globals, fields_of, sent_version
 from concoord_ray.pickling.opaque_values import GroupTable, OpaqueValue
-from concoord_ray.pickling.schema_evolution import declares_fields, defaults_of, has_fixed_layout, with_defaults
+from concoord_ray.pickling.schema_evolution import (
+    declares_fields,
+    defaults_of,
+    has_fixed_layout,
+    private_defaults_of,
+    with_defaults,
+)
 from concoord_ray.pickling.state import StatePickler
 from concoord_ray.pickling.state_digests import digest_graph
 from concoord_ray.pickling.unpickling import IMPORTED, Finder, Makers
@@ -528,6 +534,8 @@ def _needs_defaults(cls: Any, old_fields: tuple[str, ...]) -> bool:
     """Return whether a class has new fields whose defaults an old instance cannot get from class attributes."""
     if not declares_fields(cls):
         return False
+    if private_defaults_of(cls):  # The data do not say which of these the old class had.
+        return True
     added = defaults_of(cls).keys() - old_fields
     return any(has_fixed_layout(cls) or not hasattr(cls, field) for field in added)
 
