@@ -32,6 +32,7 @@ from concoord_ray.pickling.code_versions import (
     version_of,
 )
 from concoord_ray.pickling.enums import fill_enum, make_enum
+from concoord_ray.pickling.pydantic_models import is_model
 from concoord_ray.pickling.schema_evolution import as_instance_of, known_fields
 from concoord_ray.pickling.unpickling import KNOWN, Finder, Makers, Unpickler, version_from
 from concoord_ray.protocol.version_compatibility import is_same_version
@@ -102,6 +103,9 @@ class OwnTypes:
         Otherwise record the class in ``_edited``, and return None.
         """
         if own is None or version.fields == known_fields(own) or issubclass(own, BaseException):
+            return own
+        # Release 0.6.0 has recorded no fields for a model of pydantic.
+        if not version.fields and is_model(own) and is_same_version(version.id, version_of(own).id):
             return own
         if version.full_name:
             self._edited[version.full_name] = own

@@ -64,6 +64,39 @@ def test_a_model_that_only_a_task_uses_leaves_the_former_version(load: Load, tmp
     assert client.call(cart, "show") == 100
 
 
+_KEYS = """
+import pydantic, typing
+T = typing.TypeVar("T")
+
+class Key(pydantic.BaseModel, typing.Generic[T], frozen=True):
+    part: T
+
+Made = pydantic.create_model("Nameless", part=(int, 1), __config__={"frozen": True})
+
+def keys(): return [Key(part=1), Key[str](part="a"), Made()]
+"""
+_KEY_WRITER = """
+import pathlib, concoord_ray as concoord, MODULE
+
+with concoord.testing.local() as ensemble:
+    stored = concoord.Map.options(name="stored").remote()
+    for key in MODULE.keys():
+        stored.set(key, key)
+    pathlib.Path("snapshot").write_bytes(bytes(ensemble._clock.replicas[0].machine.snapshot()))
+"""
+
+
+def test_generic_and_nameless_models_of_the_last_release_are_found(load: Load, tmp_path: Path) -> None:
+    module = load(_KEYS, evaluates_annotations=True)
+    (tmp_path / f"{module.__name__}.py").write_text(_KEYS)
+    log = log_after(_KEY_WRITER.replace("MODULE", module.__name__), tmp_path)
+    client = log.open()
+    (stored,) = log.machines[0].objects.by_id
+    named, generic, nameless = module.keys()
+    assert [client.call(stored, "get", key) for key in (named, generic)] == [named, generic]
+    assert client.call(stored, "get", nameless).part == 1
+
+
 def test_a_caller_of_the_last_release_does_not_migrate_a_new_object(load: Load, client: Client) -> None:
     cls = load(SHOP).Cart
     cart = _create(client, "cart", cls)
