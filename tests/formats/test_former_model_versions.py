@@ -97,6 +97,22 @@ def test_generic_and_nameless_models_of_the_last_release_are_found(load: Load, t
     assert client.call(stored, "get", nameless).part == 1
 
 
+def test_a_model_that_the_last_release_has_sent_in_classes_can_be_edited(load: Load, tmp_path: Path) -> None:
+    source = SHOP.replace("self.cents, Item().count", "self.cents, type(self.item)().count").replace(
+        "class Cart:", "class Cart:\n    def put(self, item): self.item = item"
+    )
+    module = load(source, evaluates_annotations=True).__name__
+    (tmp_path / f"{module}.py").write_text(source)
+    more = '.remote().put(MODULE.Item()); concoord.upgrade("cart", MODULE.Cart, classes=[MODULE.Item])'
+    log = log_after(_WRITER.replace(".remote()", more).replace("MODULE", module), tmp_path)
+    client = log.open()
+    (cart,) = log.machines[0].objects.by_id
+    for _ in range(2):
+        edited = load(source.replace("int = 1", "int = 2"), evaluates_annotations=True)
+        client.upgrade(cart, edited.Cart, to_cents, edited.Item)
+        assert client.call(cart, "show") == (100, 2)
+
+
 def test_a_caller_of_the_last_release_does_not_migrate_a_new_object(load: Load, client: Client) -> None:
     cls = load(SHOP).Cart
     cart = _create(client, "cart", cls)

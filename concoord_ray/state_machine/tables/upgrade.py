@@ -63,7 +63,7 @@ def is_known(record: Record, command: Upgrade) -> bool:
 
     For a forced upgrade the result is False, unless the object has had one with this ``upgrade_id`` and this class.
     """
-    known = {record.info.about.class_id, *(class_id for class_id, _ in record.past_classes)}
+    known = _known_ids(record)
     if command.force:
         has_had_it = bool(command.upgrade_id) and command.upgrade_id in known
         if not has_had_it or command.about.class_id != record.info.about.class_id:
@@ -71,12 +71,21 @@ def is_known(record: Record, command: Upgrade) -> bool:
     return all(_is_among(sent, known) for sent in (command.about.class_id, *command.classes))
 
 
+def _known_ids(record: Record) -> set[bytes]:
+    return {record.info.about.class_id, *(class_id for class_id, _ in record.past_classes)}
+
+
+def _is_fully_among(class_id: bytes, known: set[bytes]) -> bool:
+    """Return whether a version is known, and not just by the short id of release 0.6.0."""
+    return any(len(each) >= len(class_id) and is_same_version(class_id, each) for each in known)
+
+
 def _is_among(class_id: bytes, known: set[bytes]) -> bool:
     """Return whether a version is known. A short id of release 0.6.0 stands only for the first long one that came."""
-    alike = [each for each in known if is_same_version(class_id, each)]
-    if any(len(each) >= len(class_id) for each in alike):
+    if _is_fully_among(class_id, known):
         return True
-    return any(not any(other != short and other.startswith(short) for other in known) for short in alike)
+    shorts = (each for each in known if is_same_version(class_id, each))
+    return any(not any(other != short and other.startswith(short) for other in known) for short in shorts)
 
 
 def is_needed(record: Record, command: Upgrade) -> bool:
@@ -89,7 +98,9 @@ def is_needed(record: Record, command: Upgrade) -> bool:
     if not is_known(record, command):
         return True
     sent_id, present_id = command.about.class_id, record.info.about.class_id
-    is_outdated = len(present_id) < len(sent_id) or not all(code.is_runnable for code in record.group.codes)
+    known = _known_ids(record)
+    has_short_id = len(present_id) < len(sent_id) or not all(_is_fully_among(each, known) for each in command.classes)
+    is_outdated = has_short_id or not all(code.is_runnable for code in record.group.codes)
     return is_outdated and is_same_version(sent_id, present_id)
 
 
