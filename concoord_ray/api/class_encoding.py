@@ -154,7 +154,7 @@ def _source_digest(cls: type) -> bytes:
     own_source = _source_text(cls)
     if not own_source:
         return b""
-    used_sources = [_source_text(found_at(*place.split(":"))) for place, _ in uses]
+    used_sources = [_source_text(found_at(*place.split(":"))) for place, _ in uses if place]
     return hashlib.blake2b("".join([own_source, *used_sources]).encode(errors="replace"), digest_size=16).digest()
 
 

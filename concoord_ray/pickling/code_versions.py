@@ -86,10 +86,17 @@ class Version(NamedTuple):
     id: bytes
     #: "module:Outer.Inner". Empty if the class cannot be found under that name, as when a function has defined it.
     full_name: str
-    #: (full name, id) of each class that this class uses.
+    #: (full name, id) of each class that this class uses. A model of pydantic ends with ("", its fields).
     uses: tuple[tuple[str, bytes], ...] = ()
-    #: See ``fields_of``.
-    fields: tuple[str, ...] = ()
+    #: The ``fields`` as release 0.6.0 finds them. Given those of a model, it would convert the values and break them.
+    former_fields: tuple[str, ...] = ()
+
+    @property
+    def fields(self) -> tuple[str, ...]:
+        """See ``fields_of``. Those of a model are in ``uses``, since release 0.6.0 cannot read a longer tuple."""
+        if self.uses and not self.uses[-1][0]:
+            return tuple(self.uses[-1][1].decode().splitlines())
+        return self.former_fields
 
 
 class _KnownVersion(NamedTuple):
@@ -154,7 +161,10 @@ def _compute_versions(root: Any) -> None:
         if reach not in uses_by_reach:
             used = (other for other in classes if full_names[other] and reach >> other & 1)
             uses_by_reach[reach] = tuple(sorted((full_names[other], ids[other]) for other in used))
-        version = Version(id=ids[index], full_name=full_names[index], uses=uses_by_reach[reach], fields=fields_of(cls))
+        uses = uses_by_reach[reach]
+        if has_schema(cls) and is_model(cls):
+            uses += (("", "\n".join(fields_of(cls)).encode()),)
+        version = Version(ids[index], full_names[index], uses, _former_fields_of(cls))
         _versions[cls] = _KnownVersion(version, _method_identities(cls))
 
 
@@ -172,12 +182,15 @@ def fields_of(cls: Any) -> tuple[str, ...]:
     These are the fields of a named tuple or a model, the names in ``__slots__``, or the attributes that the class's own
     ``__eq__`` is likely to compare. A class without ``__slots__`` that compares by identity has no fields.
     """
+    return tuple(cls.model_fields) if issubclass(type(cls), type) and is_model(cls) else _former_fields_of(cls)
+
+
+def _former_fields_of(cls: Any) -> tuple[str, ...]:
+    """Return ``fields_of`` a class by the rules of release 0.6.0, which has none for a model."""
     if not issubclass(type(cls), type) or issubclass(cls, enum.Enum):
         return ()
     if issubclass(cls, tuple):
         return tuple(getattr(cls, "_fields", ()))
-    if is_model(cls):
-        return tuple(cls.model_fields)
     members: dict[str, Any] = {}
     for base in reversed(cls.__mro__):
         members.update(without_additions(vars(base)))

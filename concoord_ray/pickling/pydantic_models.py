@@ -8,13 +8,12 @@ between processes, and between releases of pydantic.
 from __future__ import annotations
 
 import dataclasses
-import datetime as dt
-import sys
 import types
 import typing
 from collections.abc import Iterable
 from typing import Any
 
+from concoord_ray.pickling.class_names import found_at
 from concoord_ray.runtime.safe_repr import identity
 
 #: The options of a field that change what a model does. ``metadata`` has the constraints and the validators.
@@ -60,7 +59,7 @@ def has_schema(code: Any) -> bool:
 
 def is_adapter(kind: type) -> bool:
     """Return whether a class is pydantic's ``TypeAdapter``."""
-    return kind is getattr(sys.modules.get("pydantic.type_adapter"), "TypeAdapter", None)
+    return kind is found_at("pydantic.type_adapter", "TypeAdapter")
 
 
 def declarations_of(cls: Any) -> list[Any]:
@@ -124,9 +123,9 @@ def _field_parts(field: Any) -> list[Any]:
 
 def _is_drawn(default: Any) -> bool:
     """Return whether a default looks like ``datetime.now()`` or ``uuid4()``, of which each process has another."""
-    if type(default) is dt.datetime:
-        return default.microsecond != 0
-    return type(default) is getattr(sys.modules.get("uuid"), "UUID", None) and default.version is not None
+    if type(default) is found_at("datetime", "datetime"):
+        return bool(default.microsecond)
+    return type(default) is found_at("uuid", "UUID") and default.version is not None
 
 
 def _options_of(holder: Any, names: Iterable[str]) -> list[Any]:
@@ -137,7 +136,7 @@ def _options_of(holder: Any, names: Iterable[str]) -> list[Any]:
 def _classes_in_schema(cls: type) -> list[type]:
     """Return the classes that a model contains. A plain dataclass or a ``TypedDict`` may name them only in quotes."""
     classes: list[type] = []
-    parts = [vars(cls).get("__pydantic_core_schema__")]
+    parts: list[Any] = [vars(cls).get("__pydantic_core_schema__")]
     seen: set[int] = set()
     for part in parts:  # The loop appends to it.
         if type(part) not in (dict, list, tuple) or identity(part) in seen:

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any, cast
 
 from msgspec.structs import replace
 
+from concoord_ray.pickling.values import encode
 from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE, refusal_of
 from tests.coroutines.test_last_release import log_after
 from tests.formats.write import _create
 from tests.pickling.releases import Load
 from tests.state_machine.log import Client, upgrading
+from tests.support.last_release import unpack_last_release
 
 SHOP = """
 import pydantic
@@ -111,6 +116,23 @@ def test_a_model_that_the_last_release_has_sent_in_classes_can_be_edited(load: L
         edited = load(source.replace("int = 1", "int = 2"), evaluates_annotations=True)
         client.upgrade(cart, edited.Cart, to_cents, edited.Item)
         assert client.call(cart, "show") == (100, 2)
+
+
+_READER = """
+import pathlib, MODULE
+from concoord_ray.pickling.caller_classes import decode
+
+assert decode(pathlib.Path("result").read_bytes(), None)[:2] == MODULE.keys()[:2]
+"""
+
+
+def test_a_caller_of_the_last_release_can_read_a_model(load: Load, tmp_path: Path) -> None:
+    module = load(_KEYS, evaluates_annotations=True)
+    (tmp_path / f"{module.__name__}.py").write_text(_KEYS)
+    (tmp_path / "result").write_bytes(encode(module.keys()))
+    command = [sys.executable, "-c", _READER.replace("MODULE", module.__name__)]
+    environment = os.environ | {"PYTHONPATH": unpack_last_release(tmp_path)}
+    subprocess.run(command, cwd=tmp_path, env=environment, check=True, timeout=100)
 
 
 def test_a_caller_of_the_last_release_does_not_migrate_a_new_object(load: Load, client: Client) -> None:
