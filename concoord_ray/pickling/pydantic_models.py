@@ -7,6 +7,7 @@ between processes, and between releases of pydantic.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import types
 import typing
@@ -102,18 +103,11 @@ def _type_parts(annotation: Any) -> list[Any] | None:
     """Return the parts of a union, a ``Literal`` or a ``type`` statement. Return None for other annotations."""
     # ``typing`` reuses an equal annotation of another module, so the order of the choices depends on the imports.
     if typing.get_origin(annotation) in (typing.Union, types.UnionType, typing.Literal):
-        return [set(choices) if _is_hashable(choices := annotation.__args__) else choices]
+        with contextlib.suppress(TypeError):  # It reuses none with a choice that cannot be hashed.
+            return [set(annotation.__args__)]
     if type(annotation).__name__ == "TypeAliasType":
         return [annotation.__name__, annotation.__value__]
     return None
-
-
-def _is_hashable(value: Any) -> bool:
-    try:
-        hash(value)
-    except TypeError:
-        return False
-    return True
 
 
 def _field_parts(field: Any) -> list[Any]:
