@@ -8,6 +8,9 @@ uses and that is sent by value too. So editing a class, or a helper function tha
 To be equal in all those processes, the hash leaves out line numbers, file names, docstrings, annotations of functions,
 and the name of the function in which a class was defined. Replicas treat two classes that are otherwise equal as one,
 for example two ``namedtuple("Point", "x y")`` of the same module.
+
+A class that an annotation refers to does count as used. It is sent with the function, so the replicas keep it as a part
+of the code, and only a new version can replace it.
 """
 
 from __future__ import annotations
@@ -135,7 +138,7 @@ def _method_identities(code: Any) -> tuple[int, ...]:
 
 def _compute_versions(root: Any) -> None:
     """Compute the versions of a class and of all classes that it uses. A class keeps a version that it already has."""
-    graph = _Graph(root)
+    graph = _Graph(root, follows_annotations=True)
     classes = {index: vertex for index, vertex in enumerate(graph.vertices) if type(vertex) is not FunctionType}
     ids = {
         index: _versions[cls].version.id if cls in _versions else graph.id_of(index) for index, cls in classes.items()
@@ -204,8 +207,12 @@ class _Graph:
     which the vertices were found, nor on how many copies of a function Ray has made.
     """
 
-    def __init__(self, root: Any, *, is_task: bool = False) -> None:
-        """A Ray task counts for the version, but is no vertex: replicas do not run it. It has a graph of its own."""
+    def __init__(self, root: Any, *, is_task: bool = False, follows_annotations: bool = False) -> None:
+        """A Ray task counts for the version, but is no vertex: replicas do not run it. It has a graph of its own.
+
+        Only a version ``follows_annotations``. The replicas may never run the code of a class that is merely named
+        there, so the checks of code must not refuse it.
+        """
         self._is_task = is_task
         self.vertices = [root]
         self.tokens: list[bytes] = []
@@ -220,6 +227,8 @@ class _Graph:
             instead = functools.partial(self._instead, met)
             parts = (digest(part, budget=_BUDGET, seed=0, instead=instead) for part in _content_of(vertex))
             self.tokens.append(b"".join(parts))
+            if follows_annotations and type(vertex) is FunctionType:
+                met |= self._annotated_classes(vertex)
             for key, successor in met.items():
                 if key not in indexes:
                     indexes[key] = len(self.vertices)
@@ -254,6 +263,13 @@ class _Graph:
             self.installed.add(value.__name__)
         read_parts = _PARTS.get(identity(kind))
         return None if read_parts is None else read_parts(value)
+
+    def _annotated_classes(self, function: FunctionType) -> dict[int, Any]:
+        """Return the classes in a function's annotations that are sent by value, by their identities."""
+        met: dict[int, Any] = {}
+        if annotations := list(annotations_of(function).values()):
+            digest(annotations, budget=_BUDGET, seed=0, instead=functools.partial(self._instead, met))
+        return {key: code for key, code in met.items() if issubclass(type(code), type)}
 
     def _extend_reach(self, successors: list[list[int]]) -> bool:
         """Add to each vertex's ``reach`` that of its successors. Return whether anything changed."""

@@ -509,3 +509,42 @@ def test_a_mixin_may_ask_super_for_a_method_that_no_base_has(release: Release) -
     door = release(DOOR).Door.remote()
     door.enter.remote()
     assert concoord.upgrade(door, release(DOOR, "return False", "return True").Door).concoord_info().version == 2
+
+
+STOCK = """
+    import concoord_ray as concoord
+    from dataclasses import dataclass
+    from typing import Optional
+
+    @dataclass
+    class Item:
+        sku: str
+        def price(self):
+            return 1
+        def export(self):
+            open(self.sku, "w").close()  # Only callers run this.
+
+    @concoord.replicated
+    class Stock:
+        def __init__(self):
+            self.items = []
+        def add(self, item: Item):
+            self.items.append(item)
+            return [each.price() for each in self.items]
+"""
+
+
+@pytest.mark.parametrize("annotation", ["Item", "Item | None", "Optional[Item]", "dict[str, list[Item]]"])
+def test_a_class_that_only_an_annotation_names_is_upgraded_too(
+    load: Load, concoord_local: LocalEnsemble, annotation: str
+) -> None:
+    source = STOCK.replace("item: Item", f"item: {annotation}")
+    old = load(source, evaluates_annotations=True)
+    stock = old.Stock.remote()
+    assert stock.add(old.Item("tea")) == [1]
+    edited = source.replace("sku: str", "sku: str\n        count: int = 1").replace("return 1", "return 2 * self.count")
+    new = load(edited, evaluates_annotations=True)
+    assert new.Stock.remote().add(new.Item("jam", 3)) == [6]
+    concoord.upgrade(stock, new.Stock)
+    concoord_local.restart()
+    assert stock.add(new.Item("jam", 3)) == [2, 6]
