@@ -128,8 +128,9 @@ def upgrade(
     ``check=False`` upgrades all the same. ``dry_run=True`` migrates and checks a copy, and changes nothing. It raises
     what the upgrade would, and otherwise returns an ``UpgradeReport`` in place of the handle.
 
-    Values in the object's state are upgraded too, if their class is used by ``cls``, is listed in ``classes``, or is in
-    the same package as ``cls`` and has been imported by this process.
+    Values in the object's state are upgraded too, if their class is used by ``cls`` or is listed in ``classes``. Other
+    classes of the same package that this process has imported are upgraded along with these, but an edit of only such
+    a class makes no new version, and so upgrades nothing.
 
     The Ray tasks that the object calls from now on run in this job, with its modules and variables, even if the class
     is unchanged. They stay in the old job, with a warning, if this job has a ``runtime_env`` that the object had

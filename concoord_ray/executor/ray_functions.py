@@ -15,7 +15,10 @@ from concoord_ray.pickling.ray_tasks import cancel_call, kill_actor
 
 _REFUSALS = {
     "get": "cannot block in ray.get. Make the method async, and write 'await ref' or 'await asyncio.gather(*refs)'",
-    "wait": "cannot block in ray.wait. Make the method async, and write 'await asyncio.wait(refs)'",
+    "wait": (
+        "cannot block in ray.wait. Make the method async, and write "
+        "'await asyncio.wait(refs, return_when=asyncio.FIRST_COMPLETED)'"
+    ),
     "put": "cannot call ray.put. Pass the value itself, or the ref of a task that returns it",
     # Every other function of Ray calls this one first.
     "init": (

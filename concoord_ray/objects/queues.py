@@ -39,7 +39,10 @@ _value = attrgetter("value")
 
 def no_more_puts() -> ShutDown:
     """Return the error for a put into a queue that was shut down."""
-    return ShutDown("The queue was shut down, and accepts no more items. Nothing was put.")
+    return ShutDown(
+        "The queue was shut down, and accepts no more items. Nothing was put. To begin again, delete the queue and "
+        "create it anew."
+    )
 
 
 def no_more_items() -> ShutDown:

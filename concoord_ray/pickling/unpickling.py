@@ -65,6 +65,13 @@ def why_unreadable(error: BaseException) -> str:
 Makers = Mapping[tuple[str, str], Callable[..., Any]]
 
 
+_HANDLE_IN_CODE = (
+    "Your class or migrate function uses the handle of a replicated object that is in a global, a class attribute or a "
+    "closure, and such a handle cannot be sent with the code. Pass it as an argument to the constructor or to a "
+    "method, which may keep it in an attribute of self."
+)
+
+
 class Finder:
     """Finds the classes, functions and replicated objects that a pickle refers to, for either kind of unpickler.
 
@@ -88,7 +95,7 @@ class Finder:
         if type(pid) is not tuple:  # An array's bytes, or a library's collection that release 0.6.0 has stored.
             return pid
         if self._resolve is None:
-            raise pickle.UnpicklingError("a handle is not allowed in this value")
+            raise pickle.UnpicklingError(_HANDLE_IN_CODE)
         return self._resolve(*pid)
 
     def find_class(self, module: str, name: str) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import re
 import textwrap
 from collections.abc import Callable
@@ -548,3 +549,20 @@ def test_a_class_that_only_an_annotation_names_is_upgraded_too(
     concoord.upgrade(stock, new.Stock)
     concoord_local.restart()
     assert stock.add(new.Item("jam", 3)) == [2, 6]
+
+
+def test_the_error_for_a_handle_in_a_global_says_what_to_do(release: Release) -> None:
+    module = release("""
+        import concoord_ray as concoord
+
+        visits = concoord.Counter.remote()
+
+        @concoord.replicated
+        class Shop:
+            def enter(self):
+                return visits.increment()
+    """)
+    with pytest.raises(pickle.UnpicklingError, match=r"handle .* in a global.* Pass it as an argument"):
+        module.Shop.remote()
+    with pytest.raises(pickle.UnpicklingError, match="or migrate function uses the handle"):
+        concoord.upgrade(concoord.Map.remote(), concoord.Map, lambda _: module.visits.increment(), force=True)

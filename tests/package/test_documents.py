@@ -100,9 +100,9 @@ def test_every_subcommand_is_documented() -> None:
 
 
 def test_documented_classes_for_blocking_objects_exist() -> None:
-    (named,) = re.findall(r"hold a ((?:`D\w+`, )+)\.\.\. of `([\w.]+)`", "".join(TEXTS.values()))
-    module = importlib.import_module(named[1])
-    built_from = re.findall(r"\w+", named[0])
+    (named,) = re.findall(r"primitives are in `([\w.]+)`, and have names such as ([^.]+)\.", "".join(TEXTS.values()))
+    module = importlib.import_module(named[0])
+    built_from = re.findall(r"`(\w+)`", named[1])
     assert "DLock" in built_from
     assert set(built_from) <= set(module.__all__)
 
