@@ -59,11 +59,6 @@ _BUDGET = 20_000
 
 #: The attributes with double underscores that are part of a class's version although they are not methods.
 _DATA = frozenset({"__annotations__", "__dataclass_fields__", "__match_args__", "__orig_bases__", "__slots__"})
-#: The attributes of a field of pydantic that decide what its model does. ``metadata`` has the constraints.
-_FIELD_SETTINGS = (
-    "default", "default_factory", "validation_alias", "serialization_alias", "exclude", "frozen", "discriminator",
-    "validate_default", "metadata",
-)  # fmt: skip
 #: Whether Python evaluates annotations only when they are read. It then keeps them in a class under these names.
 HAS_LAZY_ANNOTATIONS = sys.version_info >= (3, 14)
 OF_ANNOTATIONS = frozenset({"__annotations__", "__annotations_cache__", "__annotate_func__"})
@@ -143,7 +138,7 @@ def _method_identities(code: Any) -> tuple[int, ...]:
 
 def _compute_versions(root: Any) -> None:
     """Compute the versions of a class and of all classes that it uses. A class keeps a version that it already has."""
-    graph = _Graph(root, is_version=True)
+    graph = _Graph(root, follows_annotations=True)
     classes = {index: vertex for index, vertex in enumerate(graph.vertices) if type(vertex) is not FunctionType}
     ids = {
         index: _versions[cls].version.id if cls in _versions else graph.id_of(index) for index, cls in classes.items()
@@ -212,14 +207,13 @@ class _Graph:
     which the vertices were found, nor on how many copies of a function Ray has made.
     """
 
-    def __init__(self, root: Any, *, is_task: bool = False, is_version: bool = False) -> None:
+    def __init__(self, root: Any, *, is_task: bool = False, follows_annotations: bool = False) -> None:
         """A Ray task counts for the version, but is no vertex: replicas do not run it. It has a graph of its own.
 
-        Only with ``is_version`` does the graph follow annotations, and the fields of pydantic's models. The replicas
-        may never run the code that is found there, so the checks of code must not refuse it.
+        Only a version ``follows_annotations``. The replicas may never run the code of a class that is merely named
+        there, so the checks of code must not refuse it.
         """
         self._is_task = is_task
-        self._is_version = is_version
         self.vertices = [root]
         self.tokens: list[bytes] = []
         #: For each vertex, the vertices that it reaches, as the bits of an int.
@@ -231,9 +225,9 @@ class _Graph:
         for vertex in self.vertices:  # The loop appends to it.
             met: dict[int, Any] = {}
             instead = functools.partial(self._instead, met)
-            content = [*_content_of(vertex), *(_field_settings(vertex) if is_version else ())]
-            self.tokens.append(b"".join(digest(part, budget=_BUDGET, seed=0, instead=instead) for part in content))
-            if is_version:
+            parts = (digest(part, budget=_BUDGET, seed=0, instead=instead) for part in _content_of(vertex))
+            self.tokens.append(b"".join(parts))
+            if follows_annotations and type(vertex) is FunctionType:
                 met |= self._annotated_classes(vertex)
             for key, successor in met.items():
                 if key not in indexes:
@@ -264,22 +258,16 @@ class _Graph:
             function, options = task_parts(value)
             is_code = type(function) is FunctionType or (isinstance(function, type) and goes_by_value(function))
             is_whole = self._is_task or not is_code
-            if is_whole:
-                return [function, options]
-            return [sorted(_Graph(function, is_task=True, is_version=self._is_version).reached_by(0)), options]
+            return [function if is_whole else sorted(_Graph(function, is_task=True).reached_by(0)), options]
         if kind is ModuleType and not goes_by_value(value):
             self.installed.add(value.__name__)
         read_parts = _PARTS.get(identity(kind))
         return None if read_parts is None else read_parts(value)
 
-    def _annotated_classes(self, vertex: Any) -> dict[int, Any]:
-        """Return the classes in the annotations of a function or a model that are sent by value, by identity."""
+    def _annotated_classes(self, function: FunctionType) -> dict[int, Any]:
+        """Return the classes in a function's annotations that are sent by value, by their identities."""
         met: dict[int, Any] = {}
-        if type(vertex) is FunctionType:
-            annotations = list(annotations_of(vertex).values())
-        else:  # pydantic has evaluated those that were written as text.
-            annotations = [field.annotation for field in _model_fields(vertex).values()]
-        if annotations:
+        if annotations := list(annotations_of(function).values()):
             digest(annotations, budget=_BUDGET, seed=0, instead=functools.partial(self._instead, met))
         return {key: code for key, code in met.items() if issubclass(type(code), type)}
 
@@ -402,17 +390,6 @@ def _content_of(vertex: Any) -> list[Any]:
             members[name] = type(members[name])
     names = sorted(members)
     return [name_of(vertex), type(vertex), vertex.__bases__, names, *map(members.__getitem__, names)]
-
-
-def _model_fields(vertex: Any) -> dict[str, Any]:
-    return vertex.model_fields if issubclass(type(vertex), type) and is_model(vertex) else {}
-
-
-def _field_settings(vertex: Any) -> list[Any]:
-    """Return the defaults, aliases and constraints of a model of pydantic, which are not among its attributes."""
-    private = getattr(vertex, "__private_attributes__", {}) if type(vertex) is not FunctionType else {}
-    fields = {**_model_fields(vertex), **private}
-    return [[getattr(fields[name], setting, None) for setting in _FIELD_SETTINGS] for name in sorted(fields)]
 
 
 def _counted_members(cls: Any) -> dict[str, Any]:

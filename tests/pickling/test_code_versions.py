@@ -249,32 +249,6 @@ def test_edits_of_behaviour_change_the_version(load: Load, old: str, new: str) -
     assert version_of(load(CLASS.replace(old, new)).Account).id != before.id
 
 
-MODELS = """
-import pydantic
-class Seat(pydantic.BaseModel):
-    row: int
-class Booking(pydantic.BaseModel):
-    seat: "Seat"
-    hours: int = 24
-    guests: int = pydantic.Field(1, le=4, alias="people")
-    tags: list = pydantic.Field(default_factory=lambda: ["new"])
-    _tries: int = 3
-class Hotel:
-    def book(self, **given):
-        return Booking(**given)
-"""
-
-
-@pytest.mark.parametrize(
-    ("old", "new"),
-    [("24", "48"), ("le=4", "le=6"), ("people", "party"), ("new", "open"), ("= 3", "= 5"), ("row: int", "row: str")],
-)
-def test_edits_of_the_fields_of_a_model_change_the_version(load: Load, old: str, new: str) -> None:
-    before = version_of(load(MODELS).Hotel)
-    assert version_of(load(MODELS).Hotel) == before
-    assert version_of(load(MODELS.replace(old, new)).Hotel).id != before.id
-
-
 def test_replacing_a_method_changes_the_version(load: Load) -> None:
     account = load(CLASS).Account
     before = version_of(account)
