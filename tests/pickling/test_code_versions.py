@@ -265,7 +265,7 @@ def test_a_class_in_an_annotation_lengthens_the_version_that_the_last_release_ga
         source = CLASS.replace("n=1", f"n: {annotation} = 1")
         return version_of(load("class Unit: pass" + source, evaluates_annotations=True).Account).id
 
-    plain = version_of(load(CLASS).Account).id
+    plain = version_of(load(CLASS, evaluates_annotations=True).Account).id
     assert id_with("int") == id_with("Base") == plain  # The code uses Base anyway.
     assert id_with("Unit") != plain
     assert id_with("Unit").startswith(plain)
