@@ -9,9 +9,12 @@ To be equal in all those processes, the hash leaves out line numbers, file names
 and the name of the function in which a class was defined. Replicas treat two classes that are otherwise equal as one,
 for example two ``namedtuple("Point", "x y")`` of the same module.
 
-Release 0.6.0 overlooked the fields of pydantic's models, and objects still have the versions that it gave them. So a
-class that uses a model has a longer version, which begins with that of 0.6.0. ``is_same_version`` compares the two.
-Of two long versions only the second halves count, since the first may differ between processes.
+A class that an annotation refers to does count as used. It is sent with the function, so the replicas keep it as a part
+of the code, and only a new version can replace it.
+
+Release 0.6.0 overlooked such classes, and the fields of pydantic's models. Objects still have the versions that it gave
+them. So a class that uses either has a longer version, which begins with that of 0.6.0. ``is_same_version`` compares
+the two. Of two long versions only the second halves count, since the first may differ between processes.
 """
 
 from __future__ import annotations
@@ -147,7 +150,7 @@ def _method_identities(code: Any) -> tuple[int, ...]:
 
 def _compute_versions(root: Any) -> None:
     """Compute the versions of a class and of all classes that it uses. A class keeps a version that it already has."""
-    graph = _Graph(root)
+    graph = _Graph(root, follows_annotations=True)
     classes = {index: vertex for index, vertex in enumerate(graph.vertices) if type(vertex) is not FunctionType}
     ids = {index: _versions[cls].version.id for index, cls in classes.items() if cls in _versions}
     ids |= _new_ids(graph, [index for index in classes if index not in ids])
@@ -169,11 +172,12 @@ def _compute_versions(root: Any) -> None:
 
 
 def _new_ids(graph: _Graph, indexes: list[int]) -> dict[int, bytes]:
-    """Return the ``Version.id`` of some vertices. The module's docstring says why that is longer with a model."""
+    """Return the ``Version.id`` of some vertices. The module's docstring says why that may be longer than a hash."""
     ids = {index: graph.id_of(index) for index in indexes}
-    using_models = [index for index in indexes if graph.reach[index] & graph.with_pydantic]
-    former = _Graph(*(graph.vertices[index] for index in using_models), counts_fields=False)
-    return ids | {index: former.id_of(position) + ids[index] for position, index in enumerate(using_models)}
+    affected = [index for index in indexes if graph.reach[index] & (graph.with_pydantic | graph.annotated)]
+    former = _Graph(*(graph.vertices[index] for index in affected), counts_fields=False)
+    former_ids = {index: former.id_of(position) for position, index in enumerate(affected)}
+    return ids | {index: former_id + ids[index] for index, former_id in former_ids.items() if former_id != ids[index]}
 
 
 def fields_of(cls: Any) -> tuple[str, ...]:
@@ -237,14 +241,22 @@ class _Graph:
     which the vertices were found, nor on how many copies of a function Ray has made.
     """
 
-    def __init__(self, *roots: Any, is_task: bool = False, counts_fields: bool = True) -> None:
-        """A Ray task counts for the version, but is no vertex: replicas do not run it. It has a graph of its own."""
+    def __init__(
+        self, *roots: Any, is_task: bool = False, counts_fields: bool = True, follows_annotations: bool = False
+    ) -> None:
+        """A Ray task counts for the version, but is no vertex: replicas do not run it. It has a graph of its own.
+
+        Only a version ``follows_annotations``. The replicas may never run the code of a class that is merely named
+        there, so the checks of code must not refuse it.
+        """
         self._is_task = is_task
         self._counts_fields = counts_fields
         self.vertices = list(roots)
         self.tokens: list[bytes] = []
         #: For each vertex, the vertices that it reaches, as the bits of an int.
         self.reach: list[int] = []
+        #: The functions whose annotations have led to other vertices, as the bits of an int.
+        self.annotated = 0
         #: The modules that the vertices refer to by name, because they are not sent by value.
         self.installed: set[str] = set()
         #: The vertices whose tokens would be others without ``counts_fields``, as the bits of an int.
@@ -260,6 +272,9 @@ class _Graph:
                 content += declarations_of(vertex)
                 self._note_pydantic()
             parts = [digest(part, budget=_BUDGET, seed=0, instead=instead) for part in content]
+            if follows_annotations and type(vertex) is FunctionType and (classes := self._annotated_classes(vertex)):
+                met |= classes
+                self.annotated |= 1 << len(self.reach)
             self.tokens.append(b"".join(parts))
             for key, successor in met.items():
                 if key not in indexes:
@@ -307,6 +322,13 @@ class _Graph:
     def _note_pydantic(self) -> None:
         """Add the vertex that is being hashed to ``with_pydantic``."""
         self.with_pydantic |= 1 << len(self.tokens)
+
+    def _annotated_classes(self, function: FunctionType) -> dict[int, Any]:
+        """Return the classes in a function's annotations that are sent by value, by their identities."""
+        met: dict[int, Any] = {}
+        if annotations := list(annotations_of(function).values()):
+            digest(annotations, budget=_BUDGET, seed=0, instead=functools.partial(self._instead, met))
+        return {key: code for key, code in met.items() if issubclass(type(code), type)}
 
     def _extend_reach(self, successors: list[list[int]]) -> bool:
         """Add to each vertex's ``reach`` that of its successors. Return whether anything changed."""

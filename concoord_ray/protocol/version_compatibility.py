@@ -29,7 +29,7 @@ LAST_RELEASE = "0.6.0"
 OLDEST_CALLER = LAST_RELEASE
 #: The release of a peer or a record that names none. All later ones name theirs.
 UNNAMED = "0.3.0"
-#: The length of a class's id, unless the class uses a model of pydantic.
+#: The length of a class's id, unless the class uses something that release 0.6.0 left out of its version.
 _SHORT_ID_BYTES = 16
 
 
@@ -79,7 +79,7 @@ def _major_and_minor(release: str) -> list[int]:
 
 
 def is_same_version(class_id: bytes, other: bytes) -> bool:
-    """Return whether two ids stand for one version of a class. With a pydantic model, 0.6.0 gave only a prefix."""
+    """Return whether two ids stand for one version of a class. For some, release 0.6.0 gave only a prefix."""
     if min(len(class_id), len(other)) > _SHORT_ID_BYTES:  # The prefixes may differ between processes.
         return class_id[_SHORT_ID_BYTES:] == other[_SHORT_ID_BYTES:]
     return class_id[:_SHORT_ID_BYTES] == other[:_SHORT_ID_BYTES]
@@ -104,7 +104,9 @@ def refusal_of(command: msgspec.Struct, release: str) -> OtherVersion | None:
     if isinstance(command, Upgrade) and command.migrate and not command.force:
         # An ensemble of 0.6.0 would take a long id for a new version of an unedited class, and would migrate again.
         has_long_id = any(len(each) > _SHORT_ID_BYTES for each in (command.about.class_id, *command.classes))
-        added = Addition("0.7.0", "upgrade(migrate=...) of a class that uses pydantic")
+        added = Addition(
+            "0.7.0", "upgrade(migrate=...) of a class that uses pydantic, or has a class of yours as a type,"
+        )
         return _refusal_of_addition(added, release) if has_long_id else None
     return None
 

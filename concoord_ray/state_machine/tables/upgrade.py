@@ -93,7 +93,7 @@ def is_needed(record: Record, command: Upgrade) -> bool:
 
     An upgrade to a version that the object has, or has had, does nothing. There are two exceptions, in which an upgrade
     to the present version brings new copies of the classes. The object's group may have code for another version of
-    Python. Or the object has a short id of release 0.6.0, which would hide an edit of a pydantic model.
+    Python. Or the object has a short id of release 0.6.0, which would hide some edits (``code_versions``).
     """
     if not is_known(record, command):
         return True
