@@ -264,7 +264,9 @@ def test_shipped_objects_work_at_once_under_every_python(path: Path) -> None:
 
 
 @each_of([path for path in BACKUPS if path not in OURS])
-@pytest.mark.filterwarnings("ignore:Jobs.add changes", "ignore:The upgrade of (Kitchen|Theatre|Courier)")
+@pytest.mark.filterwarnings(
+    "ignore:Jobs.add changes", "ignore:The upgrade of (Kitchen|Theatre|Courier|LaterShop|Office)"
+)
 def test_objects_of_another_python_work_when_they_get_their_classes(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -290,6 +292,9 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
         assert visits[17].greet()[0] == "welcome 17"
         for cls in (app.Kitchen, app.Codes, app.Dice, app.Theatre, app.Courier):
             concoord.upgrade(here._handle(here.executor.objects.find(cls.__name__.lower())), cls)
+        if path in OF_THIS_RELEASE:
+            for name, later in (("shop", app.LaterShop), ("office", app.Office)):
+                concoord.upgrade(here._handle(here.executor.objects.find(name)), later)
         again = StateMachine(here.client.boot.ensemble)
         again.restore(here.executor.snapshot())
         assert len(again.objects.instances()) == len(again.objects)
