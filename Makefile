@@ -38,10 +38,11 @@ demo: $(RUNTIME)
 client server: $(RUNTIME)
 	@$(BIN)/concoord bundle $@ $(OBJECTS)
 
-# On a real Ray: calls, locks, and the deaths of members. Without Ray: Paxos, the state machine, the disk and the network.
+# On a real Ray: calls, locks, and the deaths of members. Without Ray: Paxos, the state machine and its objects.
 # To run others: make test TESTS=tests/coroutines
-TESTS := $(addprefix tests/integration/, calls/test_calls.py locks/test_locks.py failures/test_all_killed.py failures/test_quorum.py) \
-  $(addprefix tests/, paxos replication state_machine disk net) \
+TESTS := $(addprefix tests/integration/, calls/test_calls.py locks/test_locks.py locks/test_threading.py) \
+  $(addprefix tests/integration/failures/, test_failover.py test_all_killed.py test_quorum.py) \
+  $(addprefix tests/, paxos replication state_machine objects disk net) \
   tests/sim/test_seeds.py::test_consensus_keeps_all_invariants
 test: $(DEV)
 	$(LOOPBACK) CONCOORD_SIM_SEEDS=12 $(BIN)/python -m pytest -m "not weekly" -n 2 --dist loadgroup $(TESTS) $(ARGS)

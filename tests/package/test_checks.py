@@ -11,7 +11,7 @@ ROOT = Path(__file__).resolve().parents[2]
 #: The file with a scenario on Ray for each row of the README's "What survives what", by the row's first words.
 SCENARIOS = {
     "the leader": "integration/failures/test_failover.py",
-    "other replicas": "integration/failures/test_self_repair.py",
+    "the replicas that do not lead": "integration/failures/test_self_repair.py",
     "all members at once": "integration/failures/test_all_killed.py",
     "a whole node": "integration/failures/test_node_failure.py",
     "a method of yours": "integration/failures/test_crashing_methods.py",

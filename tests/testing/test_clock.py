@@ -127,6 +127,7 @@ def test_a_thread_that_the_test_joins_after_advance_does_not_hang(
         assert threads.submit(concoord.Event.remote().wait, 0.01).result(PATIENCE_S) is False
 
 
+@mock.patch.object(clock, "_POLLING_NS", 10**18)  # On a slow machine, the loop would count as one that polls.
 def test_a_deadline_that_is_renewed_during_a_wait_is_not_cut_short(concoord_local: LocalEnsemble) -> None:
     """The test plays the clock's thread, so that the outcome does not depend on the speed of the machine."""
     began, leases, its_clock = concoord_local.now, concoord.Map[str, int].remote(), concoord_local._clock

@@ -92,7 +92,6 @@ def test_a_restart_updates_the_ensemble_under_its_old_callers(tmp_path: Path, ha
         assert before <= old(sides.count) < total
 
 
-@pytest.mark.weekly
 def test_a_second_cluster_takes_over_and_never_hands_back(tmp_path: Path) -> None:
     settings = {"CONCOORD_ARCHIVE": (tmp_path / "archive").as_uri()}
     chain = Chain(settings["CONCOORD_ARCHIVE"], "default")

@@ -12,7 +12,7 @@ import concoord_ray as concoord
 from tests.integration.drivers import ROOT, Drivers
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.usefixtures("ensemble")]
+pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
 
 WAIT_S = 120.0
 

@@ -12,7 +12,7 @@ import concoord_ray as concoord
 from concoord_ray.cli.ps import uses_as_text
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.usefixtures("ensemble")]
+pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
 
 WAIT_S = 60.0
 

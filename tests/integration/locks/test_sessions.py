@@ -16,7 +16,7 @@ from tests.integration.drivers import Drivers
 from tests.integration.members import kill, paused
 from tests.integration.waiting import until
 
-pytestmark = [pytest.mark.ray, pytest.mark.weekly]
+pytestmark = pytest.mark.ray
 
 #: Long enough for a busy machine, short enough for a test.
 TTL_S = 3.0

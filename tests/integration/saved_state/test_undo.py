@@ -14,7 +14,7 @@ from concoord_ray.api import recovery_state
 from concoord_ray.cli import main, saved_state
 from tests.integration.conftest import MakeEnsemble
 
-pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.ray, pytest.mark.timeout(600)]
 
 
 def now() -> datetime:
