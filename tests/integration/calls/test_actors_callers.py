@@ -19,7 +19,7 @@ from tests.integration.conftest import MakeEnsemble
 from tests.integration.waiting import PATIENCE_S, until
 
 
-@pytest.fixture(params=["concoord_local", pytest.param("ensemble", marks=pytest.mark.ray)])
+@pytest.fixture(params=["concoord_local", pytest.param("ensemble", marks=[pytest.mark.ray, pytest.mark.weekly])])
 def shop(request: pytest.FixtureRequest) -> Any:
     request.getfixturevalue(request.param)
     return cast("Any", Shop).remote()
@@ -63,7 +63,6 @@ def get(refs: Any) -> Any:
     return ray.get(refs, timeout=PATIENCE_S)
 
 
-@pytest.mark.weekly
 @pytest.mark.usefixtures("shop")
 def test_an_unknown_and_a_taken_name_are_value_errors() -> None:
     for ensemble in (None, "never-started"):
@@ -78,7 +77,6 @@ def test_an_unknown_and_a_taken_name_are_value_errors() -> None:
     concoord.delete("mall/shop")
 
 
-@pytest.mark.weekly
 def test_an_object_terminates_after_earlier_calls_and_then_fails_like_a_dead_actor(shop: Any) -> None:
     waiting, _ = shop.pair.remote(1)
     earlier = [shop.__ray_ready__.remote(), *map(shop.echo.remote, range(20))]
@@ -93,7 +91,6 @@ def test_an_object_terminates_after_earlier_calls_and_then_fails_like_a_dead_act
     concoord.delete(shop, no_restart=True)
 
 
-@pytest.mark.weekly
 def test_num_returns_gives_a_ref_for_each_item(shop: Any) -> None:
     other: Any = cast("Any", Shop).remote()
     itself, large = other.pair.remote(shop.echo.remote(bytes(200_000)))
@@ -112,7 +109,6 @@ def test_num_returns_gives_a_ref_for_each_item(shop: Any) -> None:
         shop.echo.options(num_returns="streaming")
 
 
-@pytest.mark.weekly
 def test_cancelling_one_of_several_refs_cancels_the_call(shop: Any) -> None:
     first, second = shop.pair.remote(1)
     until(lambda: shop.waiting() == 1)
@@ -126,7 +122,6 @@ def test_cancelling_one_of_several_refs_cancels_the_call(shop: Any) -> None:
         get(second)
 
 
-@pytest.mark.weekly
 def test_a_read_saves_once_for_each_call(shop: Any, tmp_path: Path) -> None:
     path = tmp_path / "checkpoints"
     for _ in range(5):
@@ -140,7 +135,6 @@ class Guarded:
         self.local = threading.local()
 
 
-@pytest.mark.weekly
 def test_the_error_for_an_unpicklable_argument_names_copyreg(shop: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     for method in (shop.class_of, concoord.Queue.remote().put):
         with pytest.raises(TypeError, match=r"without ray\.util\.register_serializer.*copyreg"):
