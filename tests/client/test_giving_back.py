@@ -72,7 +72,9 @@ class Interrupt:
         return self._step(frame, event, None)
 
     def _step(self, frame: FrameType, event: str, _: object) -> Any:
-        if event in ("call", "opcode"):
+        # If a tracer raises as a coroutine resumes, Python 3.10 skips the coroutine's handlers. No signal can do that.
+        skips_handlers = sys.version_info < (3, 11) and event == "call" and frame.f_lasti >= 0
+        if event in ("call", "opcode") and not skips_handlers:
             self._left -= 1
             if self._left == 0:
                 self.place = f"{frame.f_code.co_name} {event}"
