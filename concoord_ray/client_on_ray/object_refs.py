@@ -288,6 +288,7 @@ def _deliver(
 
 def _is_unseen(error: BaseException | None) -> bool:
     """Return whether ``error``, to which a ref has resolved, hides from the ref's readers that the call got a grant."""
-    if isinstance(error, _UNSEEN):
+    # A future of Ray Client has a plain RayTaskError, which is no instance of its cause.
+    if isinstance(error, _UNSEEN) or isinstance(getattr(error, "cause", None), _UNSEEN):
         return True
     return isinstance(error, ray.exceptions.RayError) and not isinstance(error, _SEEN)
