@@ -40,6 +40,7 @@ def test_is_unseen_knows_each_error_of_a_cancelled_or_lost_call() -> None:
         ray.exceptions.ActorUnschedulableError("its node is gone"),
     ):
         assert _is_unseen(error), error
+    assert _is_unseen(ray.exceptions.RayTaskError("collect", "", ray.exceptions.TaskCancelledError()))  # Ray Client's.
     for seen in (None, raised(KeyError("x"))):
         assert not _is_unseen(seen), seen
 

@@ -172,7 +172,7 @@ def calls_go_on_when_the_leader_and_the_relay_die(head: Host) -> None:
         assert sorted(get(refs)) == list(range(1, 101))
 
         with concoord.lease(PATIENCE_S):  # A busy machine is slow to restart an actor.
-            orphaned = shelf.take.remote()
+            orphaned = shelf.take_for_caller.remote()  # The relay owns the ref of a call that takes something.
             until(lambda: waiting(shelf) == 1)
             head.run("pkill -9 -f '^ray::RelayActor'")
             values["key"] = counter.increment()

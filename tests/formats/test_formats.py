@@ -264,9 +264,7 @@ def test_shipped_objects_work_at_once_under_every_python(path: Path) -> None:
 
 
 @each_of([path for path in BACKUPS if path not in OURS])
-@pytest.mark.filterwarnings(
-    "ignore:Jobs.add changes", "ignore:The upgrade of .* has cancelled"
-)
+@pytest.mark.filterwarnings("ignore:Jobs.add changes", "ignore:The upgrade of .* has cancelled")
 def test_objects_of_another_python_work_when_they_get_their_classes(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -395,7 +395,7 @@ def _blames_one_more(original: Any, self: QuarantineProposer, fault: Any) -> Any
     return msgspec.structs.replace(record, objects=(*record.objects, 1))
 
 
-@mutant(QuarantineProposer, "_complete", Kind.FLAKY, "OnlyTheBugIsQuarantined", seeds=40, first_seed=70)
+@mutant(QuarantineProposer, "_complete", Kind.FLAKY, "OnlyTheBugIsQuarantined", seeds=60, first_seed=100)
 def _skips_answered_calls(original: Any, self: QuarantineProposer, fault: Any) -> Any:
     """A fault record skips answered calls, and neither keeps them nor says so."""
     return msgspec.structs.replace(original(self, fault), answered_below=0, keeps_calls=False)
