@@ -47,8 +47,10 @@ class FaultTolerance:
             if shell is None or not self.may_become(cluster.size, {index}):
                 return False
             return any(self._can_go_on(i, (shell.me,)) for i in cluster.replicas)
+        # A replica that is not in the view yet may be dropped again, with its disk, if its resize is undone.
+        in_view = cluster.watch.epochs.views[-1].replicas
         return host in cluster.replica_hosts and any(
-            self._can_go_on(i, ()) for i, shell in cluster.replicas.items() if shell.host is not host
+            self._can_go_on(i, ()) for i, shell in cluster.replicas.items() if shell.host is not host and i in in_view
         )
 
     def may_become(self, size: Size, lost: set[int]) -> bool:

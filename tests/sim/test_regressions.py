@@ -31,6 +31,11 @@ def test_a_run_that_a_checker_has_wrongly_refused_passes(kind: Kind, number: int
     assert run(number, kind).failure == ""
 
 
+def test_the_nemesis_leaves_the_state_on_a_replica_of_the_view() -> None:
+    """It once wiped both, and counted on a third replica whose resize was then undone."""
+    assert run(89, Kind.FULL).failure == ""
+
+
 def test_a_leader_does_not_wait_for_a_survivor_whose_state_is_wrong() -> None:
     """Two replicas stop at a fault. The third has passed it, but waits for their snapshot and may not lead."""
     assert run(11, Kind.FLAKY).failure == ""
