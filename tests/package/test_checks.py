@@ -1,4 +1,4 @@
-"""What the product is for stays in the check of each change, however long that check grows."""
+"""Each change is checked by a scenario on Ray for each main promise of the README."""
 
 from __future__ import annotations
 
