@@ -73,8 +73,10 @@ def test_recover_finds_the_calls_on_disk_when_all_acceptors_have_lost_their_last
         assert acceptor.pid is not None
         os.kill(acceptor.pid, signal.SIGSTOP)  # It would write its tail again.
         tail_of(directory, find_shared_memory()).unlink()
-    for member in (*status.replicas, *status.acceptors):
-        kill(member)
+    for replica in status.replicas:
+        kill_with_data(replica)  # After a few seconds, its snapshot would have all calls too.
+    for acceptor in status.acceptors:
+        kill(acceptor)
     with caplog.at_level(logging.WARNING):
         concoord.recover(name)
     assert re.search(r"temporary files, as it was at slot \d+ \(20", caplog.text)
