@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import logging
 import os
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
@@ -12,6 +14,9 @@ from typing import NamedTuple
 from concoord_ray.roles.wire import WatchProcess
 
 logger = logging.getLogger(__name__)
+
+#: The number of Linux's system call ``pidfd_open``, on both x86-64 and ARM.
+_PIDFD_OPEN = 434
 
 
 def start_time(pid: int) -> int | None:
@@ -23,6 +28,20 @@ def start_time(pid: int) -> int | None:
     # The start time is field 22. Field 2 is the name in brackets, which may have spaces, so count from field 3.
     _, _, after_name = stat.rpartition(")")
     return int(after_name.split()[22 - 3])
+
+
+def _open_pidfd(pid: int) -> int:
+    """Return a descriptor that becomes readable when a process ends. Raises OSError if the kernel gives none."""
+    if hasattr(os, "pidfd_open"):
+        return os.pidfd_open(pid)
+    if sys.platform != "linux":
+        raise OSError("only Linux has pidfds")
+    # Conda builds its Pythons for old kernels, and so without that function.
+    descriptor: int = ctypes.CDLL(None, use_errno=True).syscall(_PIDFD_OPEN, pid, 0)
+    if descriptor < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return descriptor
 
 
 class _Watched(NamedTuple):
@@ -56,10 +75,10 @@ class Watches:
         if known is not None and known.watch.started == watch.started:
             self._watched[watch.pid] = known._replace(watch=watch)
             return
-        if not hasattr(os, "pidfd_open") or (known is None and len(self._watched) >= self._limit):
+        if known is None and len(self._watched) >= self._limit:
             return
         try:
-            descriptor = os.pidfd_open(watch.pid)
+            descriptor = _open_pidfd(watch.pid)
         except OSError as error:
             logger.info("process %d cannot be watched (%s); its session ends with its TTL", watch.pid, error)
             return

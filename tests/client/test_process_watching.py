@@ -21,9 +21,16 @@ from concoord_ray.roles.member_directory import ProcessInfo
 from concoord_ray.roles.wire import WatchProcess
 from tests.support.roles import LEADER, NoDiscovery, Sent, boot
 
-pytestmark = pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="the kernel tells of no process here")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells of the end of any process")
 
 PATIENCE_S = 30.0
+
+
+@pytest.fixture(autouse=True, params=["this Python", "a Python of conda"])
+def python(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run each test also without ``os.pidfd_open``, which conda's builds lack."""
+    if request.param == "a Python of conda":
+        monkeypatch.delattr(os, "pidfd_open", raising=False)
 
 
 @pytest.fixture
