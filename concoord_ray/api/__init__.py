@@ -3,7 +3,6 @@
 An object's life: ``decorator`` checks its class (``determinism``, ``actor_compatibility``). ``creation`` sends the
 class (``class_encoding``, ``timed_reads``) and returns a ``handle``, which makes the calls. ``lookup`` finds the object
 again by its name (``names``); ``inspection``, ``upgrading``, ``resuming`` and ``deletion`` do the rest.
-``constructor_attributes`` tells an upgrade which attributes the new class expects.
 
 An ensemble's life: ``ensemble`` has ``init`` (its steps are in ``starting``), ``status`` (gathered by ``health``) and
 ``shutdown``. ``resizing``, ``draining`` and ``restart_members`` change its members. ``backups`` saves its state,

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from concoord_ray.api.actor_compatibility import with_call_order
 from concoord_ray.api.class_encoding import encode_for_ensemble
 from concoord_ray.api.class_warnings import EditedClassWarning, warn_caller
-from concoord_ray.api.constructor_attributes import constructed_attributes
 from concoord_ray.api.creation import ClassWithOptions, find_options
 from concoord_ray.api.decorator import check_class
 from concoord_ray.api.ensemble import advising_take_over
@@ -42,6 +41,7 @@ from concoord_ray.protocol.commands import EndWait, Lookup, ObjectInfo, Upgrade
 from concoord_ray.protocol.lineage import lineage_of
 from concoord_ray.protocol.reports import UpgradeReport, decode_upgrade_report
 from concoord_ray.protocol.version_compatibility import is_same_version
+from concoord_ray.runtime.constructor_attributes import constructed_attributes
 from concoord_ray.runtime.typed import Family, Typed
 
 _Target = str | Handle[Any] | Typed | Family[Any]
@@ -125,7 +125,9 @@ def upgrade(
     upgrade to another version of Python cancels them. Globals and class attributes are as the new source has them.
 
     Raises UpgradeRefused if the object would break: if it lacks an attribute that the new ``__init__`` assigns, if a
-    suspended call or a timer needs a method that is gone, or if a method has changed a variable that would start anew.
+    stored dataclass lacks a new field, if a suspended call or a timer needs a method that is gone, or if a method has
+    changed a variable that would start anew.
+
     ``check=False`` upgrades all the same. ``dry_run=True`` migrates and checks a copy, and changes nothing. It raises
     what the upgrade would, and otherwise returns an ``UpgradeReport`` in place of the handle.
 

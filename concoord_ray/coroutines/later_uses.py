@@ -71,10 +71,10 @@ def _uses_in(nodes: list[ast.AST], class_name: str) -> Iterator[LaterUse]:
                 optional.update(str(name.value) for name in call.args if isinstance(name, ast.Constant))
     for node in (node for node in attributes if node.attr not in optional):
         if isinstance(node.value, ast.Call) and ast.unparse(node.value) == "super()":
-            yield LaterUse("super", mangled(node.attr, class_name), None)
+            yield LaterUse("super", _mangled(node.attr, class_name), None)
         elif isinstance(node.value, ast.Name):
             arguments = _arguments_of(calls[node]) if node in calls else None
-            yield LaterUse(node.value.id, mangled(node.attr, class_name), arguments, calls.get(node) in awaited)
+            yield LaterUse(node.value.id, _mangled(node.attr, class_name), arguments, calls.get(node) in awaited)
 
 
 def _awaited_by(node: ast.AST) -> Iterator[ast.AST]:
@@ -86,7 +86,7 @@ def _awaited_by(node: ast.AST) -> Iterator[ast.AST]:
             yield getattr(argument.value, "elt", argument) if isinstance(argument, ast.Starred) else argument
 
 
-def mangled(name: str, class_name: str) -> str:
+def _mangled(name: str, class_name: str) -> str:
     """Return the name under which Python stores an attribute that a method of a class calls ``name``."""
     is_private = name.startswith("__") and not name.endswith("__")
     return f"_{class_name.lstrip('_')}{name}" if is_private and class_name.lstrip("_") else name

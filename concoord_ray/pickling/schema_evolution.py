@@ -7,6 +7,7 @@ class, and back. The new ``Key("tea", "us")`` does not convert, because the resu
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Iterable
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -62,7 +63,7 @@ def as_instance_of(cls: Any, value: Any) -> Any:
 
 def _are_at_defaults(names: list[str], given: dict[str, Any], defaults: dict[str, Any]) -> bool:
     """Return whether each of these fields has its default, or no value at all."""
-    return all(name in defaults and _is_same(given[name], defaults[name]) for name in names if name in given)
+    return all(name in defaults and is_same(given[name], defaults[name]) for name in names if name in given)
 
 
 def _recast(value: Any, cls: type, attributes: dict[str, Any]) -> Any:
@@ -76,20 +77,21 @@ def _recast(value: Any, cls: type, attributes: dict[str, Any]) -> Any:
     return value
 
 
-def _is_same(given: Any, default: Any) -> bool:
+def is_same(given: Any, default: Any) -> bool:
+    """Return whether a value equals a default, and has its type."""
     # The comparison of two arrays gives an array, and not True.
     return type(given) is type(default) and (given is default or (given == default) is True)
 
 
-def defaults_of(cls: Any) -> dict[str, Any]:
-    """Return the defaults of a class's fields.
+def defaults_of(cls: Any, names: Iterable[str] | None = None) -> dict[str, Any]:
+    """Return the defaults of a class's fields, or of the attributes with these ``names``.
 
     A ``default_factory`` is called only if it is a builtin container type, because other factories may be random.
     """
     if issubclass(cls, tuple):
         return dict(getattr(cls, "_field_defaults", {}))
     defaults = {}
-    for name in known_fields(cls):
+    for name in known_fields(cls) if names is None else names:
         default, factory = _declared_default(cls, name)
         if factory in _CONTAINERS:
             defaults[name] = factory()
@@ -101,7 +103,7 @@ def defaults_of(cls: Any) -> dict[str, Any]:
 
 def _declared_default(cls: Any, name: str) -> tuple[Any, Any]:
     """Return the default of a field, or ``MISSING``; and its factory, if it has one."""
-    if is_model(cls):
+    if is_model(cls) and name in cls.model_fields:
         field = cls.model_fields[name]
         has_constant = not field.is_required() and field.default_factory is None
         return field.get_default() if has_constant else dataclasses.MISSING, field.default_factory
@@ -128,6 +130,16 @@ def private_defaults_of(cls: type) -> dict[str, Any]:
 def declares_fields(cls: type) -> bool:
     """Return whether a class is a dataclass, a class of attrs, or a model of pydantic."""
     return hasattr(cls, "__dataclass_fields__") or hasattr(cls, "__attrs_attrs__") or is_model(cls)
+
+
+def constructor_fields(cls: Any) -> tuple[str, ...]:
+    """Return the fields that the constructor takes, if the class ``declares_fields``."""
+    if not issubclass(type(cls), type):
+        return ()
+    if is_model(cls):
+        return tuple(cls.model_fields)
+    fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else getattr(cls, "__attrs_attrs__", ())
+    return tuple(field.name for field in fields if field.init)
 
 
 def with_defaults(value: Any) -> Any:

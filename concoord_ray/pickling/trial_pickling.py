@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import io
 import pickle
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
@@ -28,6 +28,7 @@ from concoord_ray.pickling.state import (
 from concoord_ray.pickling.unpickling import Makers, Unpickler
 from concoord_ray.pickling.value_parts import PLAIN
 from concoord_ray.pickling.values import SENT_WITH_CLASS
+from concoord_ray.protocol.changes import Change
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.protocol.snapshots import SnapshotFailed
@@ -255,6 +256,18 @@ def pickle_contains(value: Any, is_wanted: Callable[[Any], bool]) -> bool:
     return any(is_wanted(pickled) for _, pickled in pickler.memo.copy().values())
 
 
+@without_collections()
+def instances_in(roots: Iterable[Any], classes: Container[type]) -> list[Any]:
+    """Return the instances of these classes in the pickle of each root, as far as that gets before it fails.
+
+    The past values that an object keeps for its watchers are skipped, since no code of the user can reach them there.
+    """
+    pickler = _Collector(classes)
+    for root in roots:
+        or_nothing(pickler.dump, root)
+    return pickler.found
+
+
 def is_too_deep(error: BaseException | None) -> bool:
     """Return whether pickling failed at Python's recursion limit."""
     return isinstance(error, pickle.PicklingError) and isinstance(error.__cause__, RecursionError)
@@ -301,6 +314,23 @@ class SingleObjectPickler(StatePickler):
         """Return an unpickler for what this pickler writes."""
         makers: Makers = {**ClassTable({}).makers(), pickled_name(_left_out): self.left_out.__getitem__}
         return Unpickler(file, makers)
+
+
+class _Collector(SingleObjectPickler):
+    """Collects the instances of some classes while it pickles."""
+
+    def __init__(self, classes: Container[type]) -> None:
+        super().__init__(ChunkedBytes(), None, {}, includes_ours=True)
+        self._wanted = classes
+        self.found: list[Any] = []
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        if type(obj) is Change:
+            return tuple, ()
+        if type(obj) in self._wanted:
+            self.found.append(obj)
+        return super().reducer_override(obj)
 
 
 def _left_out(index: int) -> Any:

@@ -340,8 +340,8 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     uses_asyncio: bool = False
     #: Whether that pair gets a third item, an encoded ``UpgradeReport``. Such a caller also knows ``UpgradeRefused``.
     wants_report: bool = False
-    #: The attributes that the new constructor always assigns, each with the text of its value.
-    constructed: dict[str, str] = {}
+    #: The attributes that the new constructor always assigns.
+    constructed: tuple[str, ...] = ()
     #: Whether to upgrade even if that would break the object; see ``tables.upgrade_checks``.
     skips_checks: bool = False
     #: Whether only to find out what would happen.

@@ -1,5 +1,7 @@
 """The things that a replicated method can use: its call, time, random numbers, wait queues, timers and decorators.
 
+``constructor_attributes`` tells an upgrade which attributes a class expects.
+
 A call that has to wait is parked in a queue of ``waiting``, and ``last_act`` keeps its method from going on meanwhile.
 ``former_guards`` has what is left of ``@when``, for classes and snapshots of release 0.6.0.
 

@@ -161,7 +161,11 @@ class Creation:
         """Return the object that has the wanted name if the command may share it, and a refusal otherwise."""
         if existing.is_family != command.is_family:
             kind = "a family, made by keyed()" if existing.is_family else "one object, not a family"
-            return refuse(ObjectExists(f"{command.name!r} exists, and is {kind}. Use another name."))
+            text = (
+                f"{command.name!r} exists, and is {kind}. Another name would start empty: to copy the data over, read "
+                f"them through concoord.get({command.name!r})."
+            )
+            return refuse(ObjectExists(text))
         if existing.is_closed:
             return refuse(ConfigurationError(f"{command.name!r} is partly deleted. Repeat concoord.delete() first."))
         if existing.ensembles != command.ensembles:
@@ -174,8 +178,11 @@ class Creation:
             return refuse(ObjectExists(text))
         record = self._state.objects[existing.object_id]
         if not record.may_be_of_class(command.origin):
-            other_origin = record.code.origin
-            text = f"The object called {command.name!r} is a {other_origin}, not a {command.origin}. Use another name."
+            text = (
+                f"The object called {command.name!r} is a {record.code.origin}, not a {command.origin}. If you have "
+                f"moved or renamed its class, call concoord.upgrade({command.name!r}, {command.class_name}) first, "
+                f"which keeps its data. Another name would give you a new, empty object."
+            )
             return refuse(ObjectExists(text))
         return value(existing)
 

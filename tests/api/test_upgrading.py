@@ -17,7 +17,6 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.cli.inspect import report_as_text
 from concoord_ray.cli.ps import uses_as_text
-from concoord_ray.cli.wording import for_shell
 from concoord_ray.testing import LocalEnsemble
 from tests.coroutines.restored import RebornLog
 from tests.pickling.releases import Load
@@ -269,20 +268,12 @@ def test_migrate_may_cancel_a_call_that_needs_what_is_gone(release: Release) -> 
         ray.get(order)
 
 
-def test_the_refusal_lists_all_reasons_and_prints_a_function_to_paste(
-    release: Release, concoord_local: LocalEnsemble
-) -> None:
+def test_the_refusal_lists_all_reasons(release: Release) -> None:
     shop = release(SHOP).Shop.remote()
     shop.order.remote("tea")
     edits: tuple[str, ...] = *NEW_ATTRIBUTES, "__init__(self)", "__init__(self, limit=5)", "_ship", "_send"
-    edits += "return self.events", "return self.__seen, self.notes"
-    with pytest.raises(concoord.UpgradeRefused, match=r"(?s)self\.notes.*_ship is gone.*check=False") as refusal:
+    with pytest.raises(concoord.UpgradeRefused, match=r"(?s)self\.notes.*_ship is gone.*check=False"):
         concoord.upgrade(shop, release(SHOP, *edits).Shop)
-    (pasted,) = re.findall(r"(?s)    def migrate.*?\n\n", str(refusal.value))
-    assert pasted in for_shell(str(refusal.value), None)
-    concoord_local.advance(60)
-    new = release(SHOP + pasted, *edits[2:], edits[0], edits[1])
-    assert concoord.upgrade(shop, new.Shop, new.migrate).show() == ({"limit": 5}, [])
 
 
 def test_an_attribute_that_the_class_supplies_is_not_missed(release: Release) -> None:
@@ -735,3 +726,154 @@ def test_the_error_for_a_handle_in_a_global_says_what_to_do(release: Release) ->
         module.Shop.remote()
     with pytest.raises(pickle.UnpicklingError, match="or migrate function uses the handle"):
         concoord.upgrade(concoord.Map.remote(), concoord.Map, lambda _: module.visits.increment(), force=True)
+
+
+# Refactors.
+
+BUDGET = """
+    import asyncio, attrs, pydantic, concoord_ray as concoord
+    from dataclasses import dataclass, field
+
+    @dataclass
+    class Account:
+        n_words: int
+
+    @concoord.replicated
+    class Budget:
+        def __init__(self):
+            self.n_words = 0
+            self.accounts = {}
+        def spend(self, n):
+            self.n_words += n
+            self.last = n
+            self.accounts["ann"] = Account(n_words=n)
+        async def spend_later(self, account: Account):
+            await asyncio.sleep(60)
+            self.accounts["ann"] = account
+        def remind(self, account):
+            concoord.call_later(60, self._ignore, account)
+        def _ignore(self, account): pass
+        def show(self):
+            return self.n_words, self.accounts["ann"].n_words
+"""
+NEW_FIELD = "n_words: int", "n_words: int\n    region: str"
+KINDS_OF_ACCOUNT = [
+    "@dataclass\nclass Account",
+    "@dataclass(eq=False)\nclass Account",
+    "@attrs.define(slots=False)\nclass Account",
+    "class Account(pydantic.BaseModel)",
+]
+
+
+def in_manual(text: str) -> str:
+    """Return the block of code that has this text, from the page on changing code."""
+    page = (Path(__file__).parents[2] / "docs/changing-code.md").read_text()
+    (block,) = (block for block in re.findall(r"(?s)```py\n(.*?)```", page) if text in block)
+    return str(block)
+
+
+@pytest.mark.parametrize("edits", [(), ("class Budget:", "class Budget:\n    spent = 0")])
+def test_the_refusal_of_a_renamed_attribute_has_both_names_and_no_code(
+    release: Release, edits: tuple[str, ...]
+) -> None:
+    budget = release(BUDGET).Budget.remote()
+    budget.spend(900)
+    with pytest.raises(concoord.UpgradeRefused, match=r"assigns self.spent, .* no longer assigns self.n_words\. ") as e:
+        concoord.upgrade(budget, release(BUDGET, "self.n_words", "self.spent", *edits).Budget)
+    assert "= 0" not in str(e.value)
+    assert budget.show() == (900, 900)
+
+
+@pytest.mark.parametrize("default", ["", " = 0"])
+@pytest.mark.parametrize("kind", KINDS_OF_ACCOUNT)
+def test_a_renamed_field_is_refused_until_migrate_moves_its_value(release: Release, kind: str, default: str) -> None:
+    edits = KINDS_OF_ACCOUNT[0], kind, ": int", f": int{default}"
+    budgets = release(BUDGET, *edits).Budget.options(name="budgets").keyed()
+    for n in (0, 900):
+        budgets[n].spend(n)
+    new = release(BUDGET, *edits, "n_words", "spent").Budget
+    with pytest.raises(concoord.UpgradeRefused, match=r"A stored Account lacks spent, .* no longer has n_words"):
+        concoord.upgrade(budgets, new)
+    concoord.upgrade(budgets, new, release(in_manual("def rename_n_words"), name="steps").rename_n_words)
+    assert [budgets[n].show() for n in (0, 900)] == [(0, 0), (900, 900)]
+
+
+@pytest.mark.parametrize(
+    "kind", [*KINDS_OF_ACCOUNT, "@dataclass(slots=True, frozen=True)\nclass Account", "@attrs.define\nclass Account"]
+)
+def test_an_added_field_needs_a_default(release: Release, concoord_local: LocalEnsemble, kind: str) -> None:
+    edits = KINDS_OF_ACCOUNT[0], kind
+    budget = release(BUDGET, *edits).Budget.remote()
+    budget.spend(900)
+    concoord_local.restart()
+    with pytest.raises(concoord.UpgradeRefused, match=r"A stored Account lacks region, .* default"):
+        concoord.upgrade(budget, release(BUDGET, *edits, *NEW_FIELD).Budget)
+    new = release(BUDGET, *edits, *NEW_FIELD, ": str", ": str = 'eu'", "].n_words", "].region").Budget
+    assert concoord.upgrade(budget, new).show() == (900, "eu")
+
+
+@pytest.mark.parametrize("kind", KINDS_OF_ACCOUNT[:2])
+def test_only_the_fields_that_this_upgrade_adds_to_the_constructor_are_missed(release: Release, kind: str) -> None:
+    edits = KINDS_OF_ACCOUNT[0], kind
+    budget = release(BUDGET, *edits).Budget.remote()
+    budget.spend(900)
+    concoord.upgrade(budget, release(BUDGET, *edits, *NEW_FIELD).Budget, check=False)
+    new = release(BUDGET, *edits, *NEW_FIELD, ": str", ": str\n    cached: int = field(init=False)").Budget
+    assert concoord.upgrade(budget, new).concoord_info().version == 3
+
+
+@pytest.mark.parametrize("method", ["spend_later", "remind"])
+def test_a_value_that_only_a_call_or_a_timer_has_needs_its_fields_too(
+    release: Release, concoord_local: LocalEnsemble, method: str
+) -> None:
+    old = release(BUDGET)
+    budget = old.Budget.remote()
+    getattr(budget, method).remote(old.Account(900))
+    new = release(BUDGET, *NEW_FIELD).Budget
+    with pytest.raises(concoord.UpgradeRefused, match=r"lacks region.*let that end first"):
+        concoord.upgrade(budget, new, lambda self: self.accounts.clear())
+    concoord_local.advance(60)
+    concoord.upgrade(budget, new, lambda self: self.accounts.clear())
+
+
+def test_a_value_in_a_map_is_checked_only_if_the_upgrade_opens_it(release: Release) -> None:
+    accounts = concoord.Map.remote({"ann": release(BUDGET).Account(900)})
+    new = release(BUDGET, *NEW_FIELD).Account
+    concoord.upgrade(accounts, concoord.Map, force=True)
+    with pytest.raises(concoord.UpgradeRefused, match="A stored Account lacks region"):
+        concoord.upgrade(accounts, concoord.Map, classes=[new])
+
+
+def test_migrate_need_not_reach_the_past_values_that_a_map_keeps_for_watchers(release: Release) -> None:
+    old = release(BUDGET).Account
+    accounts = concoord.Map.remote({"ann": old(1)})
+    accounts.changes(accounts.version(), timeout=0)  # From now on it keeps its changes.
+    for n_words in (2, 900):
+        accounts.set("ann", old(n_words))
+
+    def add_region(accounts: Any) -> None:
+        for account in accounts.values():
+            account.region = "eu"
+
+    new = release(BUDGET, *NEW_FIELD).Account
+    assert concoord.upgrade(accounts, concoord.Map, add_region, classes=[new]).get("ann") == new(900, "eu")
+
+
+@pytest.mark.filterwarnings("ignore::concoord_ray.EditedClassWarning")
+@pytest.mark.parametrize("follows", ["the error", "the manual"])
+@pytest.mark.parametrize(("module", "name"), [("billing", "Budget"), ("shop", "Register")])
+def test_a_class_moves_or_is_renamed_in_a_rolling_deploy(
+    release: Release, module: str, name: str, follows: str
+) -> None:
+    old = release(BUDGET).Budget
+    old.options(name="till").remote().spend(900)
+    new = getattr(release(BUDGET, "Budget", name, name=module), name)
+    with pytest.raises(concoord.ObjectExists) as refusal:
+        new.options(name="till", get_if_exists=True).remote()
+    (advised,) = re.findall(r"concoord\.upgrade\(.*?\)", str(refusal.value))
+    lines = advised if follows == "the error" else in_manual("suppress")
+    exec(f"import contextlib\n{lines}", {"concoord": concoord, "Budget": new, "Register": new})
+    for cls in (new, old):
+        cls.options(name="till", get_if_exists=True).remote()
+        till = concoord.upgrade("till", cls)
+        assert (till.show(), till.concoord_info().version) == ((900, 900), 2)

@@ -21,10 +21,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.api.constructor_attributes import constructed_attributes
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import DescribeObject, Outcome
 from concoord_ray.protocol.reports import decode_report
+from concoord_ray.runtime.constructor_attributes import constructed_attributes
 from tests.coroutines.restored import RebornLog
 from tests.pickling.releases import Load
 from tests.state_machine.log import calling, error, result, upgrading

@@ -125,6 +125,8 @@ class Rebuild(Reader):
         self._superseded: defaultdict[int, dict[bytes, str]] = defaultdict(dict)
         #: The old helpers that do something else than the new ones, by the identities of their globals and of the new.
         self._old_helpers: dict[tuple[int, int], Any] = {}
+        #: For each new class that the data refer to: the fields of the versions that it has replaced.
+        self.old_fields: defaultdict[type, set[tuple[str, ...]]] = defaultdict(set)
         #: Whether the slower unpickler is needed; see ``_NeedsDefaults``.
         self._fills_defaults = False
         self._resolved: dict[tuple[bytes, Reference], Any] = {}
@@ -261,6 +263,7 @@ class Rebuild(Reader):
         for version in opaque.versions():
             if version.full_name in self._names:
                 _check_fields(version.full_name, version.fields, self._names[version.full_name])
+                self.old_fields[self._names[version.full_name]].add(version.fields)
         table = GroupTable(self._by_id, [self._names, *(code.names for code in self._codes)], replaces=True)
 
         def load(data: bytes, resolve: Resolve) -> Any:
@@ -404,7 +407,9 @@ class Rebuild(Reader):
             self._resolved[key] = find(code_id, *rest)
         return self._resolved[key]
 
-    def _resolve_class(self, code_id: bytes, class_id: bytes, name: str, fields: tuple[str, ...]) -> Any:
+    def _resolve_class(
+        self, code_id: bytes, class_id: bytes, name: str, fields: tuple[str, ...], in_constructor: tuple[str, ...]
+    ) -> Any:
         """Return the new class in place of one that the data refer to; or else the old one, using the new classes."""
         code = self._library.codes[code_id]
         # The name of a class that was defined in a function is unique only within one code.
@@ -414,6 +419,7 @@ class Rebuild(Reader):
         if name in self._names and not may_be_namesake:
             cls = self._names[name]
             _check_fields(name, fields, cls)
+            self.old_fields[cls].add(in_constructor)
             if not self._fills_defaults and _needs_defaults(cls, fields):
                 raise _NeedsDefaults
             return self._use(cls)

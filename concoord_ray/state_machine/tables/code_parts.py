@@ -25,6 +25,7 @@ from concoord_ray.pickling.code_digests import digest
 from concoord_ray.pickling.code_versions import fields_of, is_dispatcher
 from concoord_ray.pickling.corrections import dict_getter
 from concoord_ray.pickling.function_caches import CommandCache, StateProperty
+from concoord_ray.pickling.schema_evolution import constructor_fields
 from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.value_parts import PLAIN, is_iterator
 from concoord_ray.pickling.values import is_generator_manager
@@ -384,7 +385,8 @@ class Exports(DeepParts):
             references[identity(cell)] = "cell", name
         name_of_class = {identity(cls): name for name, cls in self._names.items()}
         for class_id, cls in self._classes.items():
-            references[identity(cls)] = "class", class_id, name_of_class.get(identity(cls), ""), fields_of(cls)
+            name = name_of_class.get(identity(cls), "")
+            references[identity(cls)] = "class", class_id, name, fields_of(cls), constructor_fields(cls)
         return {address: (self._code_id, reference) for address, reference in references.items()}
 
     @cached_property

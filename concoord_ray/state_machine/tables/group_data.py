@@ -12,7 +12,7 @@ The data are a series of pickles that share one memo:
 Where the data refer to code, they contain (id of the ``Code``, reference). The things that can be referred to in this
 way are the **exports** of the ``Code``. A reference is one of:
 
-- ``("class", version id, "module:Class", fields)``
+- ``("class", version id, "module:Class", fields, fields of the constructor)``
 - ``("part", name)``: a function, the value of a variable, or a value inside one; see ``code_parts``
 - ``("cell", name)``: a variable of a closure itself, which a frame or a nested function shares with the code
 - ``("globals", name)``: the globals of a function that a method has created

@@ -16,6 +16,7 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from operator import attrgetter
 from typing import Any, NoReturn
 
@@ -151,7 +152,7 @@ def _upgrade(objects: ObjectTable, records: Sequence[Record], command: Upgrade, 
         with saving(objects.effects):
             preserved = [name for old in replaced.values() for name in checks.check_variables(old, codes[0])]
         if not command.skips_checks:
-            _refuse_for(checks.reasons(has_migrate=bool(command.migrate)), records[0], command)
+            _refuse_for(checks.reasons(), records[0], command)
         if not command.is_trial:
             codes[0].count_as_changed(preserved)
             for record in records:
@@ -242,31 +243,47 @@ def _migrate(copy: _Migrating, command: Upgrade, library: Library, checks: Check
                 findings.cancelled.update(coroutines.cancel_for_other_python(tasks))
 
     upgraded = {}
-    others = by_identity(loaded.instances.values())
     for record in copy.records:
         instance = loaded.instances[record.info.object_id]
         old_class = _class_of(record.code, library) if n_cancels else None
         upgraded[identity(instance)] = Before(old_class, own_attributes(instance))
         findings.n_migrated += _migrate_object(copy, record, command)
-        mark(record.info.object_id, "__getstate__", FaultKind.PICKLING)
-        check_picklable(instance, others)
 
     going_on = _not_cancelled(n_cancels)
     if group.frozen is not None:  # The callers have had an error, so the thaw cancels their calls.
         going_on = [task for task in going_on if not (isinstance(task, coroutines.CallTask) and task.waiters)]
     for task in going_on:
         findings.older.note(group.objects[task.owner.object_id].info, task)
+    _check_values(copy, command, checks, going_on)
     if command.skips_checks:
         return
     for record in copy.records:
         if not record.info.is_family:
             instance = loaded.instances[record.info.object_id]
-            checks.check_attributes(instance, upgraded[identity(instance)])
+            checks.check_attributes(instance, upgraded[identity(instance)], partial(_class_of, record.code, library))
     for task in going_on:
         mark(task.owner.object_id, "migrate")
         checks.check_task(task, upgraded)
     deleted = [loaded.instances.get(object_id) for object_id in group.deleted]
     checks.check_timers((*loaded.targets, *copy.alarms), deleted, upgraded)
+
+
+def _check_values(copy: _Migrating, command: Upgrade, checks: Checks, tasks: Sequence[Any]) -> None:
+    """Check that the values in a migrated copy have their new fields, and that a snapshot can hold them."""
+    loaded = copy.loaded
+    instances = [loaded.instances[record.info.object_id] for record in copy.records]
+    if not command.skips_checks:
+        targets = [
+            target for target in loaded.targets if not isinstance(target, Alarm) or target.deadline_ns is not None
+        ]
+        mark(command.object_id, "__getstate__", FaultKind.PICKLING)
+        with saving(copy):
+            if checks.check_fields(copy.rebuild, instances, [*tasks, *targets, *copy.alarms]):
+                return  # Pickling may fail for the lack of that field, with an error that says less.
+    others = by_identity(loaded.instances.values())
+    for record, instance in zip(copy.records, instances, strict=True):
+        mark(record.info.object_id, "__getstate__", FaultKind.PICKLING)
+        check_picklable(instance, others)
 
 
 def _class_of(code: Code, library: Library) -> type | None:

@@ -10,8 +10,8 @@ import decimal
 import dis
 import inspect
 from abc import ABCMeta
-from collections.abc import Iterable, Iterator, Mapping
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cache, partial
 from itertools import pairwise
 from types import FunctionType, MemberDescriptorType
 from typing import Any, NamedTuple
@@ -20,8 +20,11 @@ from concoord_ray import coroutines
 from concoord_ray.coroutines.source import OLDER
 from concoord_ray.pickling.bytecode import variables_of
 from concoord_ray.pickling.code_versions import sent_version
+from concoord_ray.pickling.schema_evolution import constructor_fields, defaults_of, is_same, known_fields
+from concoord_ray.pickling.trial_pickling import instances_in
 from concoord_ray.runtime.brief_repr import StateRepr
 from concoord_ray.runtime.class_members import find_definition, functions_in
+from concoord_ray.runtime.constructor_attributes import constructed_attributes
 from concoord_ray.runtime.context import Alarm
 from concoord_ray.runtime.safe_repr import identity, read_signature
 from concoord_ray.runtime.timer import Timer
@@ -38,6 +41,10 @@ from concoord_ray.state_machine.tables.user_code import Code
 
 _ABSENT: Any = object()
 _METHODS = FunctionType, staticmethod, classmethod
+_MOVE_VALUES = (
+    "In a migrate function, move the value of whatever you have renamed to its new name, or that value is lost. Then "
+    "set what is really new, and delete the old names."
+)
 
 
 class Before(NamedTuple):
@@ -48,28 +55,83 @@ class Before(NamedTuple):
     attributes: frozenset[str]
 
 
+class _EditedFields:
+    """The attributes that a new version of a class adds to its constructor, and those that it removes."""
+
+    def __init__(self, cls: type, old: Sequence[str], new: Sequence[str]) -> None:
+        self.cls = cls
+        self.added = [name for name in new if name not in old]
+        self.removed = [name for name in old if name not in new and name not in known_fields(cls)]
+        self._defaults = defaults_of(cls, self.added)
+
+    def missing_in(self, instance: Any) -> list[str]:
+        """Return the added attributes that an instance lacks."""
+        return [name for name in self.added if not _has(instance, name) or self._may_hide_value(instance, name)]
+
+    def _may_hide_value(self, instance: Any, name: str) -> bool:
+        """Return whether an attribute is at its default while a removed one has another value, as after a rename."""
+        if not self.removed or name not in self._defaults:
+            return False
+        default = self._defaults[name]
+        left = [vars(instance)[old] for old in self.removed if old in own_attributes(instance)]
+        return any(not is_same(value, default) for value in left) and is_same(getattr(instance, name), default)
+
+
 class Checks:
     """Collects the reasons to refuse one upgrade."""
 
-    def __init__(self, constructed: Mapping[str, str]) -> None:
+    def __init__(self, constructed: Sequence[str]) -> None:
         """``constructed`` is ``Upgrade.constructed``."""
         self._constructed = constructed
         #: The attributes among those that some object lacks.
         self._missing: set[str] = set()
+        #: The attributes that the old constructor of such an object has assigned, and the new one does not.
+        self._removed: set[str] = set()
+        #: All keys of a family have the same old class, whose bytecode is read once.
+        self._constructed_by = cache(constructed_attributes)
         #: The attributes that ``migrate`` has added to some object.
         self._added: set[str] = set()
         self._reasons: dict[str, None] = {}
 
-    def reasons(self, *, has_migrate: bool) -> list[str]:
+    def reasons(self) -> list[str]:
         """Return all reasons that were found."""
-        missing = {name: text for name, text in self._constructed.items() if name in self._missing}
-        first = [_explain_missing(missing, has_migrate=has_migrate)] if missing else []
+        missing = [name for name in self._constructed if name in self._missing]
+        first = [_explain_attributes(missing, sorted(self._removed))] if missing else []
         return [*first, *self._reasons]
 
-    def check_attributes(self, instance: Any, before: Before) -> None:
+    def check_attributes(self, instance: Any, before: Before, load_old_class: Callable[[], type | None]) -> None:
         """Note the attributes that the new constructor would have given to an object, and that it lacks."""
+        attributes = own_attributes(instance)
+        self._added |= attributes - before.attributes
+        if attributes.issuperset(self._constructed):
+            return
         self._missing.update(name for name in self._constructed if not _has(instance, name))
-        self._added |= own_attributes(instance) - before.attributes
+        change = _EditedFields(type(instance), self._constructed_by(load_old_class() or object), self._constructed)
+        self._missing.update(name for name in change.missing_in(instance) if name not in attributes)
+        self._removed.update(change.removed)
+
+    def check_fields(self, rebuild: Rebuild, instances: Sequence[Any], pending: Sequence[Any]) -> bool:
+        """Note the stored values that lack a new field of their class. Return whether there are any.
+
+        The values are in the objects' ``instances``, or in the ``pending`` tasks, timers and waiting calls.
+        """
+        changes = [
+            _EditedFields(cls, old, constructor_fields(cls))
+            for cls, versions in rebuild.old_fields.items()
+            for old in sorted(versions)
+        ]
+        changes = [change for change in changes if change.added]
+        if not changes:
+            return False
+        values = instances_in((*instances, *pending), {change.cls for change in changes})
+        reasons = []
+        for change in changes:
+            missing = {name for value in values if type(value) is change.cls for name in change.missing_in(value)}
+            if missing:
+                reasons.append(_explain_fields(change, sorted(missing), has_pending=bool(pending)))
+        for reason in sorted(reasons):
+            self._add(reason)
+        return bool(reasons)
 
     def check_task(self, task: Any, upgraded: Mapping[int, Before]) -> None:
         """Note what a suspended task will miss. ``upgraded`` has the upgraded objects by their identities."""
@@ -156,14 +218,23 @@ def _is_default(cls: type, variable: str) -> bool:
     return any(variable == f"{base.__module__}:{base.__qualname__}.{last_name(variable)}" for base in cls.__mro__)
 
 
-def _explain_missing(missing: Mapping[str, str], *, has_migrate: bool) -> str:
-    advice = "Add these lines to your migrate function" if has_migrate else "Pass this function as migrate"
+def _explain_attributes(missing: Sequence[str], removed: Sequence[str]) -> str:
     names = ", ".join(f"self.{name}" for name in missing)
-    reason = f"The new __init__ assigns {names}, which the object lacks, since an upgrade does not run __init__."
-    lines = [f"{reason} {advice}:", "", "    def migrate(self):"]
-    for name, text in missing.items():
-        lines += f'        if not hasattr(self, "{name}"):', f"            self.{name} = {text}"
-    return "\n".join(lines)
+    text = f"The new __init__ assigns {names}, which the object lacks, since an upgrade does not run __init__."
+    if not removed:
+        return f"{text} Set what is missing in a migrate function."
+    return f"{text} It no longer assigns {', '.join(f'self.{name}' for name in removed)}. {_MOVE_VALUES}"
+
+
+def _explain_fields(change: _EditedFields, missing: Sequence[str], *, has_pending: bool) -> str:
+    text = f"A stored {change.cls.__qualname__} lacks {', '.join(missing)}, which this upgrade adds to its fields."
+    if change.removed:
+        text += f" The class no longer has {', '.join(change.removed)}. {_MOVE_VALUES}"
+    else:
+        text += " Give each new field a constant default, or set it in a migrate function."
+    if has_pending:
+        text += " If only a call, a task or a timer has the value, let that end first."
+    return text
 
 
 def own_attributes(instance: Any) -> frozenset[str]:

@@ -1,11 +1,11 @@
-"""Which attributes a constructor always assigns, and with which values."""
+"""Which attributes a constructor always assigns."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 from typing import Any
 
-from concoord_ray.api.constructor_attributes import constructed_attributes
+from concoord_ray.runtime.constructor_attributes import constructed_attributes
 
 
 class Base:
@@ -53,16 +53,8 @@ class Mixed(Base, Named):
 
 
 def test_only_what_every_instance_gets_counts() -> None:
-    assert list(constructed_attributes(Mixed).items()) == [
-        ("of_base", "1"),
-        ("of_named", "2"),
-        ("sizes", "[n * size for n in range(5)]  # Write a value in place of size."),
-        ("_Mixed__private", "{}"),
-        ("later", "self._not_called"),
-        ("of_helper", "[]"),
-        ("either", "VALUE  # Write the value here."),
-        ("checked", "self._Mixed__private"),
-    ]
+    expected = "of_base", "of_named", "sizes", "_Mixed__private", "later", "of_helper", "either", "checked"
+    assert constructed_attributes(Mixed) == expected
 
 
 def test_the_fields_of_a_dataclass_count_though_its_constructor_has_no_source() -> None:
@@ -73,26 +65,7 @@ def test_the_fields_of_a_dataclass_count_though_its_constructor_has_no_source() 
         def __post_init__(self) -> None:
             self.total = 0
 
-    assert constructed_attributes(Till) == {"notes": "list()", "total": "0"}
-
-
-def test_a_default_is_not_offered_in_place_of_another_value() -> None:
-    class Audited:
-        def __init__(self, keep: int = 10) -> None:
-            self.keep = keep
-
-    class Till(Audited):
-        def __init__(self, rates: Any = None) -> None:
-            super().__init__(keep=1000)
-            if rates is None:
-                rates = {}
-            self.rates, self.total = rates, 0
-
-    assert constructed_attributes(Till) == {
-        "keep": "keep  # Write a value in place of keep.",
-        "rates": "rates  # Write a value in place of rates.",
-        "total": "0",
-    }
+    assert constructed_attributes(Till) == ("notes", "total")
 
 
 def test_what_the_setter_of_a_property_assigns_counts() -> None:
@@ -108,4 +81,4 @@ def test_what_the_setter_of_a_property_assigns_counts() -> None:
         def __init__(self) -> None:
             self.limit = 5
 
-    assert constructed_attributes(Till) == {"_limit": "euros  # Write a value in place of euros."}
+    assert constructed_attributes(Till) == ("_limit",)

@@ -1,34 +1,27 @@
 """Find the attributes that a class's constructor always assigns, so that an upgrade can miss them in an old object.
 
-The names come from the bytecode, since a class may have no source in this process. The source only supplies the
-expressions for the ``migrate`` function that the refusal prints.
+The names come from the bytecode, since a class may have no source in this process.
 """
 
 from __future__ import annotations
 
-import ast
-import dataclasses
 import dis
 import inspect
-import textwrap
 from collections.abc import Iterator
 from itertools import pairwise
 from types import FunctionType
 from typing import Any
 
-from concoord_ray.coroutines.later_uses import mangled
 from concoord_ray.runtime.class_members import find_definition, functions_in, nested_code
 from concoord_ray.runtime.methods import can_suspend
 
 _RETURNS = frozenset({"RETURN_VALUE", "RETURN_CONST"})
 #: The next instruction does not run after these.
 _ENDS = _RETURNS | {"RAISE_VARARGS", "RERAISE", "JUMP_ABSOLUTE", "JUMP_FORWARD", "JUMP_BACKWARD"}
-#: A pasted line that still has this name raises NameError, where ``...`` would be assigned silently.
-_UNKNOWN = "VALUE  # Write the value here."
 
 
-def constructed_attributes(cls: type) -> dict[str, str]:
-    """Return the attributes that each new instance has, in the order of assignment, each with the text of its value.
+def constructed_attributes(cls: type) -> tuple[str, ...]:
+    """Return the attributes that each new instance has, in the order of assignment.
 
     Assignments in a base's ``__init__``, and in methods and setters that the constructor always calls, count too. An
     attribute that any method deletes does not, since an instance may lack that.
@@ -37,7 +30,7 @@ def constructed_attributes(cls: type) -> dict[str, str]:
     steps = (step for each in functions for code in nested_code(each.__code__) for step in dis.get_instructions(code))
     deleted = {step.argval for step in steps if step.opname == "DELETE_ATTR"}
     assigned = _assigned_by(cls, cls.__mro__, "__init__", set())
-    return {name: text for name, text in assigned if name not in deleted}
+    return tuple(name for name in dict.fromkeys(assigned) if name not in deleted)
 
 
 def _plain(member: Any) -> list[FunctionType]:
@@ -45,15 +38,13 @@ def _plain(member: Any) -> list[FunctionType]:
     return list(functions_in(member)) if type(member) is FunctionType else []
 
 
-def _assigned_by(cls: type, bases: tuple[type, ...], method: str, seen: set[Any]) -> Iterator[tuple[str, str]]:
-    """Yield the attributes that a method always assigns, with their values. It is looked up in ``bases``."""
+def _assigned_by(cls: type, bases: tuple[type, ...], method: str, seen: set[Any]) -> Iterator[str]:
+    """Yield the attributes that a method always assigns. It is looked up in ``bases``."""
     owner, member = find_definition(bases, method)
     if isinstance(member, property):
         member = member.fset
     if owner is None or not _plain(member) or member in seen:
         return
-    # The other methods get their arguments from this one, so their defaults say nothing.
-    uses_defaults = not seen
     seen.add(member)
     function = _plain(member)[0]
     code = function.__code__
@@ -66,7 +57,7 @@ def _assigned_by(cls: type, bases: tuple[type, ...], method: str, seen: set[Any]
         kind, attribute = name
         is_property = isinstance(find_definition(cls.__mro__, attribute)[1], property)
         if kind == "assigns" and not is_property:
-            yield attribute, _text_of_value(owner, function, attribute, uses_defaults=uses_defaults)
+            yield attribute
         elif kind == ("assigns" if is_property else "calls"):
             yield from _assigned_by(cls, cls.__mro__, attribute, seen)
         elif kind == "super":
@@ -126,74 +117,3 @@ def _meaning_of(before: dis.Instruction, step: dis.Instruction, function: Functi
     # From Python 3.12 on, ``dis`` shows the look-up for a call as "NULL|self".
     is_called = step.opname == "LOAD_METHOD" or (step.opname == "LOAD_ATTR" and "NULL|self" in step.argrepr)
     return ("calls", step.argval) if is_called else None
-
-
-def _text_of_value(owner: type, function: FunctionType, attribute: str, *, uses_defaults: bool) -> str:
-    """Return the expression that a method assigns to an attribute, as ``def migrate(self)`` would write it."""
-    try:
-        definition: Any = ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
-    except (OSError, TypeError, SyntaxError):  # It was typed into an interpreter, or a dataclass has made it.
-        definition = None
-    if not isinstance(definition, ast.FunctionDef):
-        factory = getattr(getattr(owner, "__dataclass_fields__", {}).get(attribute), "default_factory", None)
-        name = "" if factory is dataclasses.MISSING else getattr(factory, "__name__", "")
-        return f"{name}()" if name.isidentifier() else _UNKNOWN
-    values = [
-        value
-        for node in ast.walk(definition)
-        if isinstance(node, (ast.Assign, ast.AnnAssign)) and node.value is not None
-        for targets in (node.targets if isinstance(node, ast.Assign) else [node.target])
-        for target, value in _unpacked(targets, node.value)
-        if isinstance(target, ast.Attribute) and mangled(target.attr, owner.__name__) == attribute
-    ]
-    if len(values) != 1:
-        return _UNKNOWN
-    rewriter = _ForMigrate(definition, function, owner, uses_defaults=uses_defaults)
-    text = ast.unparse(rewriter.visit(values[0]))
-    return f"{text}  # Write a value in place of {', '.join(rewriter.unknown)}." if rewriter.unknown else text
-
-
-def _unpacked(target: ast.expr, value: ast.expr) -> list[tuple[ast.expr, ast.expr]]:
-    """Return the targets of an assignment with their values, of which ``a, b = 1, 2`` has two."""
-    if isinstance(target, ast.Tuple) and isinstance(value, ast.Tuple) and len(target.elts) == len(value.elts):
-        return list(zip(target.elts, value.elts, strict=True))
-    return [(target, value)]
-
-
-class _ForMigrate(ast.NodeTransformer):
-    """Rewrites an expression of a method for a function outside of the class."""
-
-    def __init__(
-        self, definition: ast.FunctionDef, function: FunctionType, owner: type, *, uses_defaults: bool
-    ) -> None:
-        """With ``uses_defaults``, a parameter becomes its default, unless the method binds that name again."""
-        parameters = definition.args
-        positional = [*parameters.posonlyargs, *parameters.args]
-        pairs = [
-            *zip(reversed(positional), reversed(parameters.defaults), strict=False),
-            *zip(parameters.kwonlyargs, parameters.kw_defaults, strict=True),
-        ]
-        nodes = [node for statement in definition.body for node in ast.walk(statement)]
-        bound = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
-        bound |= {node.arg for node in nodes if isinstance(node, ast.arg)}
-        self._instead = {
-            parameter.arg: default
-            for parameter, default in pairs
-            if uses_defaults and default is not None and parameter.arg not in bound
-        }
-        self._instead[function.__code__.co_varnames[0]] = ast.Name("self")
-        self._locals = {*function.__code__.co_varnames, *function.__code__.co_cellvars}
-        for loop in ast.walk(definition):
-            if isinstance(loop, ast.comprehension):  # From Python 3.12 on, its variables are among the method's.
-                self._locals -= {node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)}
-        self._class_name = owner.__name__
-        #: The variables of the method that the expression still has.
-        self.unknown: dict[str, None] = {}
-
-    def visit_Name(self, node: ast.Name) -> ast.expr:
-        if node.id in self._locals and node.id not in self._instead:
-            self.unknown[node.id] = None
-        return self._instead.get(node.id, node)
-
-    def visit_Attribute(self, node: ast.Attribute) -> ast.expr:
-        return ast.Attribute(self.visit(node.value), mangled(node.attr, self._class_name))
