@@ -90,8 +90,9 @@ class Taking(NamedTuple):
         """Return the call that acquires for a new block, and that block."""
         wait_s = seconds_of(self.kwargs["timeout"]) if "timeout" in self.kwargs else None
         command = self.make(self.calls.enter, self.args, dict(self.kwargs))
-        is_exact = self.calls.grant == "token" or self.kwargs.get("ttl") is not None
-        context = BlockContext(self.client, self.objects, command.owner, is_exact=is_exact)
+        is_detached = bool(self.kwargs.get("detach"))
+        is_exact = is_detached or self.calls.grant == "token" or self.kwargs.get("ttl") is not None
+        context = BlockContext(self.client, self.objects, command.owner, is_exact=is_exact, is_detached=is_detached)
         command = replace(command, block=context.id)
         return PendingCall(command, flags=PARKS, wait_s=wait_s, about=self.objects[0]), context
 
@@ -361,8 +362,8 @@ class ContextManager:
             raise SessionExpired("This process was forked inside the block: only its parent can release the object.")
         assert type(release.command) is Call
         _, _, ray_task = release.command.owner.partition(IN_TASK)
-        if ray_task and ray_task not in client.tracker.tasks.idle_ticks:
-            block.acquire.needs_no_cancel = True  # The grant is back already. A release would add a permit.
+        if ray_task and ray_task not in client.tracker.tasks.idle_ticks and not block.context.id.is_detached:
+            block.acquire.needs_no_cancel = True  # The grant is back already.
             release.fail(GrantLost("The Ray task that entered the block has ended, and its grant was released then."))
         elif taking.calls.reports_errors:
             release.command = taking.release(block.context.id, block.grant, error)
@@ -397,16 +398,18 @@ class ContextManager:
             logger.warning("%r was not yet released when its with block ended: %s", self, late)
         except Exception as error:
             release_rest = None if block.release_each is None else partial(block.release_each, block.grant)
-            _raise_if_lost(error, f"{self!r} was no longer held at the end of its block: {error}", release_rest)
+            _raise_if_lost(
+                error, block.context.id, f"{self!r} was no longer held at the end of its block: {error}", release_rest
+            )
             raise
 
 
-def _raise_if_lost(error: Exception, text: str, release_rest: Callable[[], None] | None) -> None:
+def _raise_if_lost(error: Exception, grant: BlockId, text: str, release_rest: Callable[[], None] | None) -> None:
     """Raise GrantLost if a call's error shows that its grant is over.
 
     ``release_rest`` is given for a grant over several objects. It releases the others if one of them was deleted.
     """
-    if isinstance(error, SessionExpired):
+    if isinstance(error, SessionExpired) and not grant.is_detached:
         raise LOST_BY[SessionExpired](text) from None
     is_deleted = isinstance(error, NoSuchObject) and not isinstance(error, GrantLost)
     if is_deleted and (error.__cause__ is None or release_rest is not None):
@@ -479,7 +482,7 @@ class GrantValue(Acquisition):
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out the blocks. Another process may now release the grant, so the block's end must not be a signal."""
-        if self._block and self._id and (release := self._block.release):
+        if self._block and self._id and not self._id.is_detached and (release := self._block.release):
             release.command = replace(release.command, block=replace(self._id, session=0))
         return vars(self) | {"_block": None, "_blocks": {}}
 
@@ -517,6 +520,15 @@ class GrantValue(Acquisition):
         return taking, block
 
     @override
+    def concoord_taking(self) -> Taking:
+        if self._id is not None and self._id.is_detached and not self._is_released:
+            raise RuntimeError(
+                "This detached grant was acquired already, and 'with' would acquire another. To give it back after "
+                "the work, write 'try: ... finally: grant.release()'."
+            )
+        return super().concoord_taking()
+
+    @override
     def _finish_entry(self, taking: Taking, block: _BlockState) -> Any:
         result = super()._finish_entry(taking, block)
         self._is_reused = self._id is not None
@@ -524,6 +536,9 @@ class GrantValue(Acquisition):
             self._block = block
             self._result = result
             self._id = replace(block.context.id, is_exact=True, session=block.release.session)
+            if self._id.is_detached:  # It outlives this session, so the end of its block may come in the next.
+                block.release.command = taking.release(self._id, result, None)
+                block.release.session = 0
         return result
 
     @override
@@ -559,7 +574,7 @@ class GrantValue(Acquisition):
             raise RuntimeError("Acquire this grant first.")
         if self._is_reused:
             raise RuntimeError(f"This grant was entered twice. {_ONCE}")
-        if self._is_released:
+        if self._is_released and not self._id.is_detached:
             raise GrantLost(f"This grant of {self!r} was released already.")
         is_release = method == "release"
         release_rest = None
@@ -578,7 +593,7 @@ class GrantValue(Acquisition):
             yield taking, self._name_grant_in(self._id, taking.client, command, is_release=is_release)
             self._is_released |= is_release
         except Exception as error:
-            _raise_if_lost(error, f"{self!r} is no longer held: {error}", release_rest)
+            _raise_if_lost(error, self._id, f"{self!r} is no longer held: {error}", release_rest)
             raise
 
     def _name_grant_in(self, grant: BlockId, client: Client, command: Call, *, is_release: bool) -> Call:
@@ -590,6 +605,8 @@ class GrantValue(Acquisition):
             block.release.end(NO_RESULT)
             block.acquire.needs_no_cancel = self._is_released = True
             block.context.leave()
+        if grant.is_detached:
+            return replace(command, block=grant)
         if client.tracker.session_id not in (None, grant.session):
             raise SessionExpired("The session that held it has ended.")
         return replace(command, owner=grant.holder, block=replace(grant, session=0))

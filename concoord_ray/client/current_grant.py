@@ -52,8 +52,17 @@ if hasattr(os, "register_at_fork"):
 class BlockContext:
     """One block over some objects of a client, as the code in it sees it."""
 
-    def __init__(self, client: object, objects: Iterable[ObjectInfo], holder: str, *, is_exact: bool = False) -> None:
-        self.id = BlockId(holder, next(_numbers), is_exact=is_exact, job=job_of(holder, is_acquire=True), is_named=True)
+    def __init__(
+        self,
+        client: object,
+        objects: Iterable[ObjectInfo],
+        holder: str,
+        *,
+        is_exact: bool = False,
+        is_detached: bool = False,
+    ) -> None:
+        job = job_of(holder, is_acquire=True)
+        self.id = BlockId(holder, next(_numbers), is_exact=is_exact, job=job, is_named=True, is_detached=is_detached)
         self.objects = {_key(client, info) for info in objects}
 
     def enter(self) -> None:

@@ -5,6 +5,9 @@ A grant that ``force_release`` has taken from its holder counts as expired too.
 Anyone may release a lock or a permit. So a holder that wakes up after its grant has expired would release the next
 holder's grant. To prevent that, an expired grant is remembered until its holder has tried to release it, or has ended.
 ``grant_selection`` tells whether a release is for such a grant.
+
+The holder of a detached grant never ends, and its release may never come. So such a record keeps no key of a family
+alive. It only serves to tell the ``Grant`` that it was late: without the record, its release frees nothing either.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple, Protocol
 
+from msgspec.structs import replace
 from typing_extensions import override
 
 from concoord_ray.errors import GrantLost
@@ -85,8 +89,8 @@ class Expiries(Primitive):
 
     @property
     def is_empty(self) -> bool:
-        """Whether no ``ttl`` is running, and no expired grant is remembered."""
-        return not (self._alarms or self._expired)
+        """Whether no ``ttl`` is running, and no expired grant has to be remembered."""
+        return not self._alarms and self._expired.keys() <= {DETACHED.scope}
 
     def start(self, owner: Owner, number: int, ttl_s: float) -> None:
         """Let a grant expire after ``ttl_s``."""
@@ -157,8 +161,10 @@ class Expiries(Primitive):
 
     def remember(self, grant: UnreleasedGrant) -> None:
         """Record a grant that has ended, until its holder tries to release it."""
-        if grant.owner == DETACHED:  # It never ends, so the record would stay for ever. A token or a name needs none.
-            return
+        if grant.owner == DETACHED:
+            if grant.owner.block is None:  # A token or a name needs no record.
+                return
+            grant = grant._replace(owner=replace(grant.owner, label=None))  # A later grant may have the same name.
         grants = self._expired.setdefault(grant.owner.scope, {})
         grants[grant.number] = grant
         if len(grants) > _MOST_EXPIRED:

@@ -14,10 +14,11 @@ Otherwise the caller's ``with`` blocks and its job decide (``client.current_gran
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import chain
 
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects.expiries import NO_GRANT, Expiries, UnreleasedGrant, too_late
-from concoord_ray.protocol.callers import NO_BLOCK, NO_JOB, BlockId, Owner, Scope
+from concoord_ray.protocol.callers import DETACHED, NO_BLOCK, NO_JOB, BlockId, Owner, Scope
 from concoord_ray.runtime.context import current
 
 #: Returns live grants, among them all those of one caller; or of all callers, if it is given None.
@@ -44,7 +45,8 @@ def select_grants(
 ) -> list[UnreleasedGrant]:
     """Return the grants that the current call is for, the newest first.
 
-    Raises RuntimeError instead of guessing, and GrantLost for a release whose named or exact grant is gone.
+    Raises RuntimeError instead of guessing, and GrantLost for a release whose named or exact grant is gone. If that
+    grant is detached, the result is empty instead: each attempt of a retried task releases it.
     """
     caller = current().owner
     candidates = _Candidates(expiries, live, caller)
@@ -52,6 +54,8 @@ def select_grants(
         return _select_by_name(candidates, name, is_release=is_release)
     block = block_of(caller)
     in_blocks = candidates.of_open_blocks()
+    if is_release and block.names_detached_grant:
+        return in_blocks
     if block.is_exact and not in_blocks:
         raise too_late("call", "the grant was released, or its holder's session or Ray task has ended")
     if block.is_named and in_blocks:
@@ -92,10 +96,20 @@ class _Candidates:
         block = block_of(self._caller)
         if not block.holder or not block.is_open:
             return []
+        if block.is_detached and (detached := self._detached_by(block)):
+            return [detached]
         held = self.of_holder(Owner(self._caller.session, block.holder))
         numbers = block.number, *block.outer
         inside = [grant for grant in held if block_of(grant.owner).number in numbers]
         return [grant for grant in inside if block_of(grant.owner).is_named] or inside
+
+    def _detached_by(self, block: BlockId) -> UnreleasedGrant | None:
+        """Return the grant that a block has acquired with ``detach=True``."""
+        for grant in chain(self._live(DETACHED), self._expired(DETACHED.scope)):
+            origin = block_of(grant.owner)
+            if origin.number == block.number and origin.session == self._caller.session:
+                return grant
+        return None
 
     def _expired(self, scope: Scope | None) -> list[UnreleasedGrant]:
         return [] if self._expiries is None else self._expiries.of_scope(scope)

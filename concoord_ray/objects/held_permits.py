@@ -10,7 +10,8 @@ own ``ttl`` says. The permit of a block or a ``Grant`` is matched last, since it
 
 **Reclaimed permits.** Suppose that A ends first. Its permit is then *reclaimed*: it is free again, although B's release
 may still come. The same goes for a permit whose ``ttl`` is over. So a release that matches no grant first **settles** a
-reclaimed permit, and frees nothing. Only a release beyond those adds a permit.
+reclaimed permit, and frees nothing. Only a release beyond those adds a permit. The permit of a block or a ``Grant``
+comes back without being counted so: only that would have released it, and its release is known to be late.
 
 A busy semaphore always has some grant to match, and must get back under its limit all the same. So another's release
 settles a reclaimed permit instead of taking that of a block. It does take any other grant, which may be waiting for
@@ -253,17 +254,12 @@ class Holdings:
 
     def end(self, scope: Scope) -> int:
         """Take back all outstanding grants of a scope, and return their number of permits."""
-        before = self.total
-        for hold in list(self._by_key.get((scope,), {}).values()):
-            self._reduce(hold, hold.left)
-        return self._reclaim(before - self.total)
+        holds = list(self._by_key.get((scope,), {}).values())
+        return sum(self._reclaim(hold) for hold in holds)
 
     def expire(self, number: int) -> int:
         """Take back the grant with this number, and return how much of it was outstanding."""
-        hold = self._by_key[()][number]
-        left = hold.left
-        self._reduce(hold, left)
-        return self._reclaim(left)
+        return self._reclaim(self._by_key[()][number])
 
     def settle(self, amount: int) -> int:
         """Settle reclaimed permits with a release of ``amount`` that matches no grant. Return how many there were."""
@@ -275,9 +271,12 @@ class Holdings:
                 self._displaced.clear()
         return settled
 
-    def _reclaim(self, amount: int) -> int:
-        """Count permits that have come back without a release, and return their number."""
-        if self._by_anyone:  # Otherwise a release that matches no grant is refused.
+    def _reclaim(self, hold: OutstandingGrant) -> int:
+        """Take back a grant without a release, and return its number of permits."""
+        amount = hold.left
+        self._reduce(hold, amount)
+        # Without ``by_anyone``, a release that matches no grant is refused.
+        if self._by_anyone and awaits_release(hold.owner):
             self.reclaimed += amount
         return amount
 
@@ -306,6 +305,11 @@ class Holdings:
         if self._pin is not None and _OF_DETACHED not in self._by_key:
             current().effects.turn_off(self._pin)
             self._pin = None
+
+
+def awaits_release(holder: Owner) -> bool:
+    """Return whether a plain release may still come for this holder's grant, when that has come back by itself."""
+    return not block_of(holder).is_named
 
 
 def _keys(owner: Owner) -> tuple[GrantKey, ...]:

@@ -165,9 +165,9 @@ class Lock(ShippedPrimitive, Enterable[int]):
         another caller's lock.
 
         With ``detach``, the grant outlives the caller's process or Ray task, so that another one can release it. It
-        ends only by a release or by its ``ttl``; without a ``ttl``, a crash leaves the lock held. Give the releaser the
-        token of ``acquire_fenced``, or the ``name``, so that a late release cannot free the next holder's lock. An
-        RLock raises ValueError.
+        ends only by a release or by its ``ttl``; without a ``ttl``, a crash leaves the lock held. Prefer
+        ``holding(detach=True)``, whose late or repeated release cannot free the next holder's lock. An RLock raises
+        ValueError.
         """
         request = self._checked(_REQUEST, linger, ttl, detach=detach)
         return cast("bool", self._ask(lock_timeout_s(timeout, blocking=blocking), request, name))
@@ -191,7 +191,13 @@ class Lock(ShippedPrimitive, Enterable[int]):
     @method
     @with_block("acquire_fenced", "release", grant="token")
     def holding(
-        self, timeout: float | None = None, *, name: str | None = None, linger: float = 0.0, ttl: float | None = None
+        self,
+        timeout: float | None = None,
+        *,
+        name: str | None = None,
+        linger: float = 0.0,
+        ttl: float | None = None,
+        detach: bool = False,
     ) -> FencedGrant:
         """Return a ``Grant`` that is not acquired yet, for ``with lock.holding(...) as token:`` or ``grant.acquire()``.
 
@@ -209,6 +215,9 @@ class Lock(ShippedPrimitive, Enterable[int]):
         releases whichever is current, and raises RuntimeError if the lock is not held. But it raises GrantLost, and
         releases nothing, if it could be the late release of a grant that this process has lost.
         """
+        is_detached = block_of(current().owner).names_detached_grant
+        if is_detached and not self._select_grants(None, None, is_release=True):
+            return  # The grant is over, as when an earlier attempt of a retried task has released it.
         self._leave(token, name)
         self._admit()
 

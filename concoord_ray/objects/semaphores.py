@@ -18,7 +18,7 @@ from concoord_ray.objects.arguments import at_least_one, semaphore_timeout_s, ti
 from concoord_ray.objects.bases import Enterable, ShippedPrimitive
 from concoord_ray.objects.expiries import UnreleasedGrant, prepare_extension, too_late
 from concoord_ray.objects.grant_selection import block_of, select_grants
-from concoord_ray.objects.held_permits import GrantKey, Holdings
+from concoord_ray.objects.held_permits import GrantKey, Holdings, awaits_release
 from concoord_ray.protocol.callers import Owner, Scope, detached
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.tags import stored
@@ -31,8 +31,9 @@ from concoord_ray.runtime.waiting import Raised, WaitQueue
 _RELEASED_TOO_LATE = (
     "Warning: this release has freed nothing. Its permit had come back already, because the task or process that "
     "acquired it had ended, or its ttl was over. So more callers than the limit may have run at once. If one task "
-    "acquires and another releases, or if the semaphore counts signals, write acquire(detach=True). With a ttl, choose "
-    "one that is longer than the work.\n"
+    "acquires and another releases, write grant = semaphore.holding(detach=True, ttl=...) and grant.acquire(), and let "
+    "the other call grant.release(). Choose a ttl that is longer than the work. If the semaphore counts signals, write "
+    "acquire(detach=True).\n"
 )
 
 
@@ -56,7 +57,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     ```
 
     When a process or Ray task ends, its permits are returned: at once if the end is noticed, else within
-    ``session_ttl_s``. If one task acquires a permit and another releases it, write ``acquire(detach=True)``.
+    ``session_ttl_s``. If one task acquires a permit and another releases it, use ``holding(detach=True)``.
 
     As in ``threading``, any process may release. If the releasing process holds no permit, the release frees the permit
     that has been held longest, outside of a block if possible. That permit is not returned a second time when its
@@ -108,7 +109,8 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
 
         With ``detach``, the permits outlive the caller's process or Ray task, so that another one can release them.
         They come back only by a release or by their ``ttl``; without a ``ttl``, a crash loses them. A semaphore with
-        ``holders_only`` raises ValueError.
+        ``holders_only`` raises ValueError. If the releasing task may be retried, use ``holding(detach=True)``: each
+        plain ``release`` frees a permit.
         """
         call = current()
         call.name_caller(name)
@@ -132,7 +134,13 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     @method
     @with_block("acquire", "release", shared=("n",))
     def holding(
-        self, timeout: float | None = None, *, n: int = 1, name: str | None = None, ttl: float | None = None
+        self,
+        timeout: float | None = None,
+        *,
+        n: int = 1,
+        name: str | None = None,
+        ttl: float | None = None,
+        detach: bool = False,
     ) -> Grant[bool]:
         """Return a ``Grant`` that is not acquired yet, for ``with semaphore.holding(...):`` or ``grant.acquire()``.
 
@@ -158,14 +166,20 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         if expiries is not None or name is not None or block.holder:  # The usual release needs no search.
             try:
                 grants = select_grants(expiries, self._holdings.live_grants, name, is_release=True)
-            except GrantLost:  # The grant that it names has come back already, and gets no other release.
-                self._holdings.settle(n)
+            except GrantLost:
+                if name is not None:  # That grant has come back already, and gets no other release.
+                    self._holdings.settle(n)
                 raise
+        if block.names_detached_grant:  # It frees what is left of its grant, which may be nothing.
+            n = min(n, sum(grant.amount for grant in grants))
+        elif block.is_named and not grants and call.effects.has_task_ended(call.owner.scope):
+            raise too_late("release", "the Ray task that entered the block has ended")
         if name is not None and grants[0].amount < n:
             raise RuntimeError(f"cannot release {n} permits: the grant {name!r} has {grants[0].amount}")
         n_late = 0 if expiries is None else expiries.take_late(grants, n)
         if n_late:
-            self._holdings.settle(n_late)
+            n_reclaimed = sum(grant.amount for grant in grants if grant.has_expired and awaits_release(grant.owner))
+            self._holdings.settle(min(n_late, n_reclaimed))
         if block.is_named and block.is_exact:  # Others may have released a part of the grant.
             n_late += max(0, n - sum(grant.amount for grant in grants))
         if n > n_late:

@@ -99,6 +99,13 @@ class BlockId(msgspec.Struct, frozen=True, array_like=True, gc=False):
     outer: tuple[int, ...] = ()
     #: The holder's session, if the grant was passed to another process. The call then counts as the holder's.
     session: int = 0
+    #: Whether the block's grant outlives the caller that has acquired it.
+    is_detached: bool = False
+
+    @property
+    def names_detached_grant(self) -> bool:
+        """Whether the call is that of a ``holding(detach=True)`` itself."""
+        return self.is_named and self.is_detached
 
 
 #: The ``job`` of a caller that has acquired nothing in its present job.
@@ -149,4 +156,7 @@ DETACHED = Owner(0, "detached")
 
 def detached(caller: Owner) -> Owner:
     """Return ``DETACHED``, with the name and the line by which reports show the caller that has acquired."""
-    return Owner(DETACHED.session, DETACHED.name, caller.label, caller.site)
+    block = None
+    if caller.block is not None and caller.block.names_detached_grant:
+        block = msgspec.structs.replace(caller.block, session=caller.session)  # Its ``Grant`` finds it by this.
+    return Owner(DETACHED.session, DETACHED.name, caller.label, caller.site, block)

@@ -669,6 +669,9 @@ class Effects(Protocol):
     def holds_no_more(self, scope: Scope, primitive: Primitive) -> None:
         """Record that a scope no longer holds any grant of the primitive."""
 
+    def has_task_ended(self, scope: Scope) -> bool:
+        """Return whether a scope is a Ray task that has lately ended, in a session that goes on."""
+
     def released(self, since_ns: int) -> None:
         """Record for the metrics that a grant was released. ``since_ns`` is the ensemble time when it was granted."""
 

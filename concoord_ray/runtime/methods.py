@@ -327,6 +327,9 @@ class Grant(Block[_T_co], Protocol):
     Its methods mean this grant from any thread or task and, once it is acquired, from any process that it is passed to.
     They never touch another. The thread or task that acquires it stays its holder, so the grant still ends with that
     process or Ray task. Each method has an ``.aio`` form. For another grant, call ``holding`` again.
+
+    With ``detach=True``, the grant outlives its holder, and may be released again and again, as by a retried task. Once
+    it is over, ``release`` frees nothing, and raises GrantLost only if the grant's expiry is still on record.
     """
 
     #: Acquires, and returns True; or False after the ``timeout`` that was given to ``holding``. Then a retry is safe.
@@ -335,7 +338,7 @@ class Grant(Block[_T_co], Protocol):
     extend: DirectMethod[[float], bool]
     #: Waits until the grant ends, and returns False if it was released meanwhile. True if it is lost, or already over.
     lost: DirectMethod[[], bool]
-    #: Releases, also before the end of the ``with`` block. Raises GrantLost if the grant is over.
+    #: Releases, also before the end of the ``with`` block. Raises GrantLost if a grant that is not detached is over.
     release: DirectMethod[[], None]
 
 

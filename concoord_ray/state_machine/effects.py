@@ -183,6 +183,11 @@ class LogEffects:
         if session is not None:
             session.let_go(scope, primitive)
 
+    def has_task_ended(self, scope: Scope) -> bool:
+        """Return whether a scope is a Ray task that has lately ended, in a session that goes on."""
+        session = self.state.sessions.get(scope.session)
+        return session is not None and scope.task in session.ended_tasks
+
     def released(self, since_ns: int) -> None:
         """Record for the metrics how long a grant was held."""
         self.outbox.applied.held_s.append((self.state.clock.time_ns - since_ns) / 1e9)

@@ -268,6 +268,63 @@ def test_a_grant_releases_no_more_permits_than_it_has_left(thread: Callable[...,
     assert (permits.value(), [each.name for each in permits.inspect().holders]) == (2, ["another"])
 
 
+# Detached grants.
+
+
+@only("one permit", "Lock")
+@pytest.mark.parametrize("ttl", [None, 600])
+def test_only_the_first_release_of_a_detached_grant_frees_anything(held: Held, ttl: int | None) -> None:
+    first, second = (held.holding(timeout=0, detach=True, ttl=ttl) for _ in range(2))
+    assert first.acquire()
+    for _ in range(2):
+        passed_on(first).release()
+    assert second.acquire()
+    for again in (passed_on(first), first, first):
+        again.release()
+    assert (held.count(), held.handle.locked(), first.lost()) == (1, True, True)
+
+
+@only("one permit", "Lock")
+@pytest.mark.parametrize("releaser", ["block", "grant", "pickle"])
+def test_a_detached_grant_outlives_its_session(concoord_local: LocalEnsemble, held: Held, releaser: str) -> None:
+    with (grant := held.holding(detach=True, ttl=10)):
+        assert held.extend(20)
+        concoord.Lock.options(name="of the session").remote().acquire()
+        concoord_local.expire_session()
+        with pytest.raises(concoord.SessionExpired) as caught:
+            grant.extend(20)
+        assert not isinstance(caught.value, GrantLost)
+        concoord_local.restart()
+        concoord_local.advance(19)
+        assert grant.extend(10) is passed_on(grant).extend(10) is True
+        if releaser != "block":
+            (grant if releaser == "grant" else passed_on(grant)).release()
+            assert held.count() == 0
+    assert [held.acquire(blocking=False) for _ in range(2)] == [True, False]
+
+
+@only("one permit", "Lock")
+def test_a_detached_grant_is_told_of_its_expiry_once(concoord_local: LocalEnsemble, held: Held) -> None:
+    late, following = (held.holding(detach=True, ttl=10, name="shard") for _ in range(2))
+    late.acquire()
+    concoord_local.advance(10)
+    following.acquire()
+    assert held.extend(10, name="shard")
+    with pytest.raises(GrantLost, match="ttl was over"):
+        passed_on(late).release()
+    passed_on(late).release()
+    assert (held.count(), held.handle.locked()) == (1, True)
+
+
+def test_a_detached_grant_that_was_passed_on_is_not_acquired_again_by_with() -> None:
+    permits = concoord.Semaphore.remote(2)
+    grant = permits.holding(detach=True)
+    grant.acquire()
+    with pytest.raises(RuntimeError, match=r"finally: grant\.release"), passed_on(grant):
+        pass
+    assert permits.value() == 1
+
+
 # Releases that name no grant.
 
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray.objects import Event, Map, Queue, RateLimiter, Semaphore, Set
-from concoord_ray.protocol.commands import Acknowledge
+from concoord_ray.protocol.callers import BlockId
+from concoord_ray.protocol.commands import Acknowledge, CloseSession
 from tests.state_machine.log import Log
 from tests.state_machine.test_families import ask, family, names, of_key
 
@@ -39,6 +41,20 @@ def test_a_key_stays_while_it_differs(cls: type, args: Any, staying: list[Any], 
         client.log.pass_time(1.5)
         assert names(client.log) == (["all"] if call is going else ["all", "all[1]"])
     assert not list(client.log.machines[0].state.timers.live()), "a timer would keep the object in memory"
+
+
+@pytest.mark.parametrize("options", [{}, {"ttl": 1}, {"ttl": 1, "detach": True}], ids=["dies", "hangs", "detached"])
+def test_a_key_goes_when_a_process_has_died_in_its_block(options: dict[str, Any]) -> None:
+    log = Log()
+    semaphores = family(log.open(), Semaphore, 2)
+    holder = log.open()
+    block = BlockId("main", 10, is_exact=bool(options), is_named=True, is_detached="detach" in options)
+    holder.send(replace(of_key(semaphores, 1, "acquire", **options), block=block))
+    assert names(log) == ["all", "all[1]"]
+    log.pass_time(1.5)
+    holder.send(CloseSession())
+    log.pass_time(1.5)
+    assert names(log) == ["all"]
 
 
 def test_a_watched_map_stays_until_it_is_idle_and_the_next_has_later_versions() -> None:

@@ -68,6 +68,39 @@ def test_a_semaphore_that_stays_busy_gets_back_under_its_limit(
     assert (n_inside, story.read("value")) == (2, 0)
 
 
+@EACH_STORY
+def test_the_end_of_a_block_adds_no_permit_after_the_end_of_its_ray_task(tell: type[Story]) -> None:
+    story = tell(Semaphore, 1)
+    block = BlockId("2@task", 10, is_named=True)
+    story.does("worker:2@task", "acquire", within=block)
+    story.end("worker", task="task")
+    assert story.does("worker:2@task", "release", within=block) == {"worker:2@task": GrantLost}
+    assert story.read("value") == 1
+
+
+def test_the_late_end_of_a_block_does_not_count_for_the_release_of_another_permit() -> None:
+    story = Story(Semaphore, 2)
+    block = BlockId("main", 10, is_exact=True, is_named=True)
+    story.does("submitter", "acquire")
+    story.end("submitter")
+    story.does("slow", "acquire", ttl=1, within=block)
+    story.waits_for(2)
+    for _ in range(2):
+        assert story.does("slow", "release", within=block) == {"slow": GrantLost}
+    story.does("child", "release")
+    assert story.read("value") == 2
+
+
+def test_the_detached_grants_of_two_processes_differ_even_if_their_numbers_are_equal() -> None:
+    story = Story(Semaphore, 2)
+    block = BlockId("main", 10, is_exact=True, is_named=True, is_detached=True)
+    for who in "ab":
+        story.does(who, "acquire", detach=True, name=who, within=block)
+    for _ in range(2):
+        story.does("b", "release", within=block)
+    assert [holder.name for holder in used(story)[0].holders] == ["a"]
+
+
 def test_an_earlier_crash_does_not_keep_a_release_from_freeing_the_permit_that_it_is_for() -> None:
     story = Story(Semaphore, 1)
     story.does("crashed", "acquire")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from typing import Any
 
 import pytest
@@ -42,6 +43,41 @@ def test_a_submitter_that_ends_before_its_children_makes_no_permit(*, detach: bo
         may_end.set()
         ray.get(children, timeout=WAIT_S)
         assert semaphore.value() == 2
+
+
+def test_tasks_that_ray_retries_release_their_detached_grants_once() -> None:
+    @ray.remote(num_cpus=0, max_retries=1, retry_exceptions=True)
+    def work(grant: Any, tried: Any, shard: int) -> int:
+        try:
+            if shard not in tried:
+                tried.add(shard)
+                raise ConnectionError
+            return shard
+        finally:
+            grant.release()
+
+    slots = concoord.Semaphore.remote(2)
+    tried: Any = concoord.Set.remote()
+    refs = []
+    for shard in range(6):
+        grant = slots.holding(WAIT_S, detach=True, ttl=600)
+        assert grant.acquire()
+        refs.append(work.remote(grant, tried, shard))
+    assert ray.get(refs, timeout=WAIT_S) == list(range(6))
+    assert slots.value() == 2
+
+
+def test_the_key_of_a_semaphore_goes_when_a_process_dies_in_its_block() -> None:
+    @ray.remote(num_cpus=0, max_retries=0)
+    def die(semaphores: Any) -> None:
+        with semaphores["tenant"]:
+            os._exit(1)
+
+    semaphores = concoord.Semaphore.options(name="of tenants").keyed(2)
+    with pytest.raises(ray.exceptions.WorkerCrashedError):
+        ray.get(die.remote(semaphores), timeout=WAIT_S)
+    until(lambda: "tenant" not in semaphores)
+    concoord.delete(semaphores)
 
 
 def test_the_ref_of_an_acquire_is_an_ordinary_ref_to_ray() -> None:
