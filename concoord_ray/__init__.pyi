@@ -99,7 +99,6 @@ from concoord_ray.runtime.methods import blocking as blocking
 from concoord_ray.runtime.methods import gives_back as gives_back
 from concoord_ray.runtime.methods import readonly as readonly
 from concoord_ray.runtime.methods import takes as takes
-from concoord_ray.runtime.methods import when as when
 from concoord_ray.runtime.timer import Timer as Timer
 from concoord_ray.runtime.timer import call_later as call_later
 from concoord_ray.runtime.typed import Family as Family

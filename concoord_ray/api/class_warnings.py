@@ -16,7 +16,6 @@ from concoord_ray.pickling.code_versions import required_packages
 from concoord_ray.pickling.constructor_arguments import differing_fields, is_field, texts_differ
 from concoord_ray.protocol.commands import Create, ObjectInfo
 from concoord_ray.protocol.family_keys import IDLE_TTL
-from concoord_ray.protocol.version_compatibility import is_same_version
 
 
 class EditedClassWarning(UserWarning):
@@ -54,7 +53,7 @@ def is_shipped(cls: type) -> bool:
 
 def warn_of_edit(cls: type, creation: Create, info: ObjectInfo) -> None:
     """Warn, once for each class, if the object that ``creation`` has found runs another version of the class."""
-    if is_same_version(info.about.class_id, creation.about.class_id) or cls in _warned or is_shipped(cls):
+    if info.about.class_id == creation.about.class_id or cls in _warned or is_shipped(cls):
         return
     _warned.add(cls)
     theirs, ours = (

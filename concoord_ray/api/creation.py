@@ -53,13 +53,6 @@ P = ParamSpec("P")
 H_co = TypeVar("H_co", covariant=True)
 
 
-class _Copying(NamedTuple):
-    """Nothing uses this. The classes that release 0.6.0 has pickled contain one, and must still load."""
-
-    by_state: bool = False
-    suspicion: str = ""
-
-
 class ReplicatedClass(Generic[P, H_co]):
     """A decorated class with its options. ``.remote(...)`` creates an object of it in an ensemble.
 

@@ -34,7 +34,6 @@ from concoord_ray.errors import (
     ConfigurationError,
     NotDeterministic,
 )
-from concoord_ray.former_modules import find_moved
 from concoord_ray.pickling.function_caches import make_replicable
 from concoord_ray.pickling.pinned_packages import pin
 from concoord_ray.pickling.sent_by_value import goes_by_value
@@ -50,13 +49,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 P = ParamSpec("P")
 C = TypeVar("C", bound=type[Typed])
-
-_REPLICATE_IS_REMOVED = (
-    "replicate= was removed in 0.7.0: write @concoord.replicated without it. Sets, clocks and random numbers are the "
-    "same on all replicas. Compute any other value that cannot be repeated in the caller and pass it as an argument, "
-    "or in a Ray task: value = await compute.remote(). If an object differs anyway, the leader's state counts, and "
-    "concoord.status() warns of it."
-)
 
 
 class _Attribute(OnClass):
@@ -200,10 +192,6 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
     warning (NondeterminismWarning); see ``concoord_ray.api.determinism``. ``determinism="warn"`` only warns, and
     ``determinism="ignore"`` does not check.
     """
-    if "replicate" in options:
-        if executing() is None:  # Otherwise an executor is importing the module of an object that 0.6.0 has created.
-            raise ConfigurationError(_REPLICATE_IS_REMOVED)
-        del options["replicate"]
 
     def decorate(decorated: Any) -> type:
         if isinstance(decorated, ray.actor.ActorClass):
@@ -271,9 +259,3 @@ def _check_async(cls: type, determinism: Determinism, skipped: list[FunctionType
         reasons = [*shared_primitives(cls, async_code), *refusals(async_code, uses_asyncio=needs_asyncio(cls))]
         if reasons:
             raise NotDeterministic("\n".join(reasons))
-
-
-if not TYPE_CHECKING:  # Type checkers would otherwise accept any name of this module.
-
-    def __getattr__(name: str) -> object:
-        return find_moved(__name__, name)

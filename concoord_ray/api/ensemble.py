@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import ray
 
@@ -38,7 +38,6 @@ from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.settings import check_implicit_start, config_of, with_environment
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.former_modules import find_moved
 from concoord_ray.handover import desired_state
 from concoord_ray.handover.flush import await_archive
 from concoord_ray.ray_private.worker import is_forked
@@ -397,9 +396,3 @@ def current_run(plan: Plan) -> Run:
     if (run := gcs.find_current(plan)) is None:
         raise shut_down_error(plan.name)
     return run
-
-
-if not TYPE_CHECKING:  # Type checkers would otherwise accept any name of this module.
-
-    def __getattr__(name: str) -> object:
-        return find_moved(__name__, name)

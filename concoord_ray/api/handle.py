@@ -6,7 +6,7 @@ pickled as names and ids, and uses the connection of the process that it is unpi
 
 ``Method`` makes the calls, and ``Handle`` gives a ``Method`` for each attribute. ``_FamilyHandle`` is the handle of a
 family, and ``SpreadHandle`` that of a family in several ensembles. ``received`` makes a handle that has arrived from
-elsewhere. Pickles of earlier releases name these by this module.
+elsewhere. Pickles name these by this module.
 
 A Ray worker imports this module in its first call, when it unpickles a handle. So what a call with plain arguments does
 not need is imported by the method that does.
@@ -160,7 +160,6 @@ class Method(Generic[P, R]):
         "_key",
         "_name",
         "_object_id",
-        "_owner",  # Unused. Methods that earlier releases have pickled have it.
         "_stored",
         "_timeout_s",
     )

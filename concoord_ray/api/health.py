@@ -26,7 +26,6 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.protocol.commands import Lookup, Quarantine
 from concoord_ray.protocol.executor_results import ExecutorLoad, Sizes
-from concoord_ray.protocol.reports import with_defaults_for_old_pickles
 from concoord_ray.roles.limit_warnings import limit_warnings
 from concoord_ray.roles.member_directory import MemberReport, gateway_index
 
@@ -71,7 +70,6 @@ class MemberStatus:
     fault: str | None = None
 
 
-@with_defaults_for_old_pickles
 @dataclass(frozen=True, slots=True)
 class EnsembleStatus:
     """The state of an ensemble at one moment, as reported by its members.

@@ -14,7 +14,7 @@ import msgspec
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, connection_to, in_cluster, stand_in
 from concoord_ray.cluster import dispatchers, gcs
 from concoord_ray.cluster.run_plan import Plan
-from concoord_ray.errors import ConcoordError, NoSuchObject, OtherVersion
+from concoord_ray.errors import ConcoordError, NoSuchObject
 from concoord_ray.protocol.callers import JobEnvironment, job_id_of
 from concoord_ray.protocol.commands import ClaimCalls, DescribeOutgoing, Enlist
 from concoord_ray.protocol.outgoing import Grounds, OutgoingSummary
@@ -70,10 +70,7 @@ def _prepare_claim(connection: EnsembleConnection, object_id: int, grounds: Grou
         return None
     run = in_cluster(gcs.find_current, connection.plan)
     command = ClaimCalls(object_id, grounds, own_job(), environment, is_guest=run is not None and run.is_guest)
-    try:
-        job = connection.client.call(msgspec.structs.replace(command, is_trial=True))
-    except OtherVersion:  # In an ensemble of the last release, calls neither wait nor move.
-        return None
+    job = connection.client.call(msgspec.structs.replace(command, is_trial=True))
     if not job:
         return None
     _start(connection, [job])

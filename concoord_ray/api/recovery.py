@@ -15,7 +15,7 @@ import time
 from collections.abc import Mapping
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 import ray
@@ -47,7 +47,6 @@ from concoord_ray.errors import (
     ConcoordError,
     ConfigurationError,
 )
-from concoord_ray.former_modules import find_moved
 from concoord_ray.handover.controller import Controller, wake_controller
 from concoord_ray.handover.driver_exit import watch_exit
 from concoord_ray.handover.new_runs import recovery_run
@@ -268,9 +267,3 @@ def _describe_loss(old: Plan, saved: SavedState) -> str:
     if saved.ensemble != old.ensemble:
         return f"; the ensemble that it replaces, which is not the one of the source, was at slot {reached}"
     return f"; the ensemble that it replaces was {max(0, reached - saved.next_slot)} slots further, at slot {reached}"
-
-
-if not TYPE_CHECKING:  # Type checkers would otherwise accept any name of this module.
-
-    def __getattr__(name: str) -> object:
-        return find_moved(__name__, name)

@@ -53,7 +53,6 @@ from concoord_ray.cluster import (
 from concoord_ray.cluster.gcs import Phase, Run
 from concoord_ray.cluster.initial_snapshot import (
     check_kept_calls,
-    check_no_guards,
     open_snapshot,
     replay_log,
     retry_missing_code,
@@ -265,7 +264,6 @@ def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
         raise QuorumLost("No replica answers.")
     saved = _recent_state(old, replicas, until_s)
     check_kept_calls(saved, f"the ensemble {old.name!r}")
-    check_no_guards(saved)
     quarantined_before = {quarantine.object_id for quarantine in open_snapshot(saved).quarantined}
     with_empty_slot = replace(
         saved, values=(encode_slot_of_records(()),)

@@ -40,7 +40,6 @@ from concoord_ray.pickling.values import encode
 from concoord_ray.protocol.commands import EndWait, Lookup, ObjectInfo, Upgrade
 from concoord_ray.protocol.lineage import lineage_of
 from concoord_ray.protocol.reports import UpgradeReport, decode_upgrade_report
-from concoord_ray.protocol.version_compatibility import is_same_version
 from concoord_ray.runtime.constructor_attributes import constructed_attributes
 from concoord_ray.runtime.typed import Family, Typed
 
@@ -196,9 +195,7 @@ def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Itera
         migrate=b"" if migrate is None else encode(migrate),
         classes=stored_classes,
         site=own_site(),
-        lists_cancelled=True,
         uses_asyncio=new_class.uses_asyncio,
-        wants_report=True,
         constructed=constructed_attributes(cls),
         migration_id=b"" if migrate is None else _version_of_migration(migrate),
     )
@@ -233,7 +230,7 @@ def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
     info, cancelled, report = _send_upgrade(handle, command)
     confirm_upgrade(handle.concoord_connection().client, info)
     handle.concoord_update(info)
-    if not is_same_version(info.about.class_id, command.about.class_id):
+    if info.about.class_id != command.about.class_id:
         text = (
             f"{handle!r} has had this version of {command.class_name} before, and keeps its later one (version "
             f"{info.version}). To go back, upgrade with force=True."
@@ -316,10 +313,8 @@ def _send_upgrade(handle: Handle[Any], command: Upgrade) -> _UpgradeAnswer:
     """Send an upgrade for one object or shard."""
     with advising_take_over(handle.concoord_connection()):
         answer = _send_with_spares(handle, replace(command, object_id=handle.concoord_info().object_id))
-    info, cancelled, *encoded = answer
-    # An ensemble of release 0.6.0 sends no report.
-    report = decode_upgrade_report(encoded[0]) if encoded else UpgradeReport(info.version, info.version)
-    return _UpgradeAnswer(info, cancelled, report)
+    info, cancelled, report = answer
+    return _UpgradeAnswer(info, cancelled, decode_upgrade_report(report))
 
 
 def _send_with_spares(handle: Handle[Any], command: Upgrade) -> Any:

@@ -26,7 +26,7 @@ from Cryptodome.PublicKey import ECC
 
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.manifest import Successor
-from concoord_ray.protocol.version_compatibility import RELEASE, UNNAMED, is_older
+from concoord_ray.protocol.version_compatibility import RELEASE, is_older
 
 logger = logging.getLogger(__name__)
 
@@ -42,11 +42,11 @@ class _OwnerRequest(msgspec.Struct, frozen=True):
     run_id: str
     public_key: bytes = b""
     successor: Successor | None = None
-    release: str = UNNAMED
+    release: str = ""
 
 
 class _Offer(Successor, frozen=True):
-    release: str = UNNAMED
+    release: str = ""
 
 
 class _SealedSecret(msgspec.Struct, frozen=True):

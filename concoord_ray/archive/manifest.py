@@ -19,7 +19,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.messages import Member
 from concoord_ray.protocol.log_segments import Segment, decode_segments
-from concoord_ray.protocol.version_compatibility import LAST_RELEASE, UNNAMED, is_older
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, is_older
 
 _MAGIC = b"CCLK"
 _CHECKSUM_BYTES = 16
@@ -56,7 +56,7 @@ class RunInfo(msgspec.Struct, frozen=True):
     #: The URL at which it has the archive, by which a copy is recognized.
     url: str = ""
     #: Its release of this package. An earlier release cannot read what it writes.
-    release: str = UNNAMED
+    release: str = ""
 
     @property
     def config(self) -> Config:
@@ -67,7 +67,7 @@ class RunInfo(msgspec.Struct, frozen=True):
     @property
     def can_hand_over(self) -> bool:
         """Whether this release can go on from the state that the run would leave."""
-        return not is_older(self.release, LAST_RELEASE)
+        return not is_older(self.release, OLDEST_RELEASE)
 
     @property
     def retention_s(self) -> float:

@@ -67,7 +67,7 @@ def details_as_text(objects: list[ListedObject]) -> str:
     """Return a table with a row for each object."""
     rows = [("ID", "NAME", "CLASS", "AGE", "JOB", "CREATED AT")]
     for listed in objects:
-        age = "" if listed.created_s is None else duration(time.time() - listed.created_s)
+        age = duration(time.time() - listed.created_s)
         line = f"{PurePath(listed.file).name}:{listed.line}" if listed.file else ""
         rows.append((str(listed.object_id), listed.name or "", listed.class_name, age, listed.job, line))
     return "\n".join(columns(rows))

@@ -18,7 +18,7 @@ from concoord_ray.cli.inspect import report_as_text, report_on
 from concoord_ray.client.pagination import list_all
 from concoord_ray.errors import NoSuchObject
 from concoord_ray.protocol.commands import DescribeObject, ListObjects
-from concoord_ray.protocol.reports import MOST_BYTES, ListedObject, ObjectReport, decode_report, has_text
+from concoord_ray.protocol.reports import MOST_BYTES, ListedObject, ObjectReport, decode_report
 
 PAGE_ROWS = 20
 _HIDDEN = "hidden"
@@ -39,8 +39,7 @@ class ObjectBrowser:
         with self._turn:
             rows = list_all(self._read, ListObjects(unnamed=True, after=after, details=True, containing=wanted))
             objects = (msgspec.convert(row, ListedObject) for _, row in rows)
-            matching = (each for each in objects if has_text(each, wanted))  # An ensemble of 0.6.0 sends all.
-            found = list(islice(matching, PAGE_ROWS + 1))
+            found = list(islice(objects, PAGE_ROWS + 1))
             shown = found[:PAGE_ROWS]
             return {
                 "rows": [row for each in shown if (row := self._row_of(each)) is not None],

@@ -103,7 +103,7 @@ class _WatchByCalls(Watch[K, V]):
 
 
 def _new_reader(**only: Any) -> dict[str, Any]:
-    """Return the keywords for the calls of a new watch. Those that are None are left out, for older ensembles."""
+    """Return the keywords for the calls of a new watch. Those that are None are left out."""
     return {"reader": secrets.token_hex(8), **{name: value for name, value in only.items() if value is not None}}
 
 

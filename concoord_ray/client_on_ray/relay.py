@@ -106,14 +106,8 @@ class RelayActor:
         except Exception as error:
             return None, error
 
-    async def collect(
-        self, gateway: Any, is_unseen: Callable[[BaseException | None], bool], *, has_receipts: bool = False
-    ) -> list[Any]:
-        """Start a gateway's ``collect``, and return its ref, in a list. ``next_event`` says what becomes of it.
-
-        ``has_receipts`` is ignored. Callers of the last release pass it.
-        """
-        del has_receipts
+    async def collect(self, gateway: Any, is_unseen: Callable[[BaseException | None], bool]) -> list[Any]:
+        """Start a gateway's ``collect``, and return its ref, in a list. ``next_event`` says what becomes of it."""
         loop = asyncio.get_running_loop()
         events: asyncio.Queue[bool | None] = asyncio.Queue()
 

@@ -41,7 +41,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, OtherVersion
 from concoord_ray.net.handshake import PROTOCOL_VERSION
 from concoord_ray.paxos.messages import Member, Role, View, ordinal_of
-from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE, UNNAMED, is_older
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE, is_older
 from concoord_ray.ray_private.key_value_store import records
 from concoord_ray.roles.member_directory import Directory, MemberReport
 
@@ -188,7 +188,7 @@ class _AnyRun(msgspec.Struct):
     """The part of a ``Run`` that every release can read."""
 
     protocol: int = 0
-    writer: str = UNNAMED
+    writer: str = ""
 
 
 class _Origin(msgspec.Struct):
@@ -216,7 +216,7 @@ def find_record(name: str, prefix: str = _CURRENT) -> NameRecord:
     run = msgspec.msgpack.decode(value, type=Run)
     if header.writer != RELEASE:
         run = _with_origin(run)
-    if is_older(run.release, LAST_RELEASE):
+    if is_older(run.release, OLDEST_RELEASE):
         raise _too_far_apart(name)
     return NameRecord(name, number, run, prefix)
 
@@ -224,15 +224,15 @@ def find_record(name: str, prefix: str = _CURRENT) -> NameRecord:
 def _too_far_apart(name: str) -> OtherVersion:
     return OtherVersion(
         f"The ensemble {name!r} has a release of concoord_ray that {RELEASE} can neither call, stop nor update. "
-        f"Nothing was changed. Use its release here too. If that is before {LAST_RELEASE}, first update the ensemble "
-        f"with {LAST_RELEASE}: updates go one release at a time."
+        f"Nothing was changed. Use its release here too. If that is before {OLDEST_RELEASE}, first update the ensemble "
+        f"with {OLDEST_RELEASE}: updates go one release at a time."
     )
 
 
 def _with_origin(run: Run) -> Run:
     """Return a run that another release has stored, with the fields that this may have dropped."""
     stored = records().get(_origin_key(run.plan))
-    origin = _Origin(UNNAMED, run.plan.config) if stored is None else msgspec.msgpack.decode(stored, type=_Origin)
+    origin = _Origin("", run.plan.config) if stored is None else msgspec.msgpack.decode(stored, type=_Origin)
     return replace(run, plan=replace(run.plan, config=origin.config), release=origin.release, writer=RELEASE)
 
 

@@ -20,12 +20,10 @@ from concoord_ray.cluster.progress import OnProgress, ignore_progress
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, NoSuchObject, OtherVersion, Quarantined
 from concoord_ray.paxos.messages import Role
-from concoord_ray.pickling.state import named
 from concoord_ray.protocol.commands import ListMissingCode, Resume
 from concoord_ray.protocol.saved_state import EarlierState, SavedState
 from concoord_ray.protocol.snapshots import STATE_FORMAT, format_of
-from concoord_ray.protocol.version_compatibility import LAST_RELEASE
-from concoord_ray.runtime.former_guards import HAS_A_GUARD, REPLACEMENT, guarded_method
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE
 
 if TYPE_CHECKING:
     from concoord_ray.client.client_thread import Client
@@ -34,8 +32,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _LOOK_AGAIN_S = 0.2
-#: An error lists at most this many objects.
-_MOST_NAMED = 50
 
 
 class Restored(NamedTuple):
@@ -116,27 +112,9 @@ def check_kept_calls(saved: SavedState, origin: str) -> None:
     cases = machine.state.quarantines.cases
     if waiting := [quarantine for quarantine in machine.quarantined if cases[quarantine.object_id].incident]:
         raise OtherVersion(
-            f"The state in {origin} has answered calls that only concoord_ray {LAST_RELEASE} can replay, since "
-            f"{waiting[0]} Nothing was changed. First resume, upgrade or delete each such object with {LAST_RELEASE}."
+            f"The state in {origin} has answered calls that only concoord_ray {OLDEST_RELEASE} can replay, since "
+            f"{waiting[0]} Nothing was changed. First resume, upgrade or delete each such object with {OLDEST_RELEASE}."
         )
-
-
-def check_no_guards(saved: SavedState) -> None:
-    """Raise ConfigurationError if the last release's snapshot has objects with a guard, which would be quarantined."""
-    if format_of(saved.snapshot) == STATE_FORMAT:
-        return
-    guarded = open_snapshot(saved).guarded
-    # A family is upgraded as a whole, so it stands for its keys.
-    infos = [record.info for record in guarded if not record.info.key_text]
-    if not infos:
-        return
-    lines = "".join(f"\n  {named(info)}, in its method {guarded_method(info.methods)}" for info in infos[:_MOST_NAMED])
-    if len(infos) > _MOST_NAMED:
-        lines += f"\n  and {len(infos) - _MOST_NAMED} more"
-    raise ConfigurationError(
-        f"Each of these objects {HAS_A_GUARD}:{lines}\nFirst delete them, or give them classes without guards by "
-        f"concoord.upgrade, which works with {LAST_RELEASE} too. {REPLACEMENT}"
-    )
 
 
 def replay_log(

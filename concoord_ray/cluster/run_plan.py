@@ -64,7 +64,7 @@ class Plan(msgspec.Struct, frozen=True):
     replaced: tuple[str, ...] = ()
     #: The name of the data directories, if that is not the ensemble's id. A run that starts from an archive may keep
     #: the id. It then needs another name, so that it does not mistake an earlier run's data for its own.
-    data_name: str = msgspec.field(default="", name="history")
+    data_name: str = ""
     #: The first of the runs that have followed one another in this cluster since ``init``; by default this one.
     first_run_id: str = ""
     #: Whether the ensemble has begun without a state, and not by a recovery or from an archive.

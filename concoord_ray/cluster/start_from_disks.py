@@ -37,7 +37,7 @@ from concoord_ray.disk.acceptor_state import EnsembleMetadata
 from concoord_ray.disk.data_directories import directory_of
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.snapshots import STATE_FORMAT
-from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
 
 logger = logging.getLogger(__name__)
 
@@ -228,4 +228,4 @@ def _plan_of(storage: str, name: str, directory_name: str, metadata: EnsembleMet
 def _release_of(disks: Iterable[NodeData]) -> str:
     """Return the latest release that has opened an acceptor's data. Only the last two can be read."""
     newest = max(votes.format for votes in all_votes(disks))
-    return RELEASE if newest == STATE_FORMAT else LAST_RELEASE
+    return RELEASE if newest == STATE_FORMAT else OLDEST_RELEASE

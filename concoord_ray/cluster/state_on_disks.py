@@ -35,7 +35,7 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.paxos.messages import Accepted, Joined, Role, is_stop_sign
 from concoord_ray.protocol.older_saved_state import older_log_error
 from concoord_ray.protocol.saved_state import SavedState
-from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
 from concoord_ray.ray_private.cluster import session_directory
 
 logger = logging.getLogger(__name__)
@@ -129,7 +129,7 @@ def find_last_snapshot(plan: Plan) -> FoundState:
         raise ConfigurationError(
             f"A node with data in {root} has an earlier release, and cannot tell whether {RELEASE} can start from "
             f"them. Nothing was changed. Install concoord_ray {RELEASE} on every node. Or start the ensemble with "
-            f"{LAST_RELEASE}, and then call concoord.restart({plan.name!r}) here."
+            f"{OLDEST_RELEASE}, and then call concoord.restart({plan.name!r}) here."
         )
     snapshots = [(slot, node) for node, data in scan.finds for slot in data.replicas.values()]
     slot, node = max(snapshots, default=(NO_SNAPSHOT, ""))

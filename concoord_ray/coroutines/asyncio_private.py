@@ -57,8 +57,8 @@ class FutureState(NamedTuple):
     is_unretrieved: bool
     cancel_message: Any
     callbacks: list[Any]
-    #: The context of each callback, or None if it needs none. Release 0.5.0 stored no contexts.
-    contexts: Sequence[Any] = ()
+    #: The context of each callback, or None if it needs none.
+    contexts: Sequence[Any]
 
 
 def state_of(future: Any) -> FutureState:

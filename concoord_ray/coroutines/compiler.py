@@ -22,7 +22,7 @@ exception that is being handled. A statement without an await is left as it is.
 A generator is compiled in the same way. Each ``yield`` counts as an await, here and in ``syntax``.
 
 Snapshots have the numbers of awaits and of saved values, and the names of the variables. So a release that gives them
-differently must cancel the tasks of the last one. ``tests/coroutines/test_former_frames.py`` checks that.
+differently must cancel the tasks of the last one. The golden files of ``tests/formats`` have such tasks.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.methods import can_suspend
 from concoord_ray.runtime.safe_repr import identity
 
-NO_SOURCE = "has no source text, as when it was typed into an interpreter or sent by concoord_ray 0.4.0"
+NO_SOURCE = "has no source text, as when it was typed into an interpreter"
 NO_SOURCE_ADVICE = "Define it in a file or a notebook"
 
 

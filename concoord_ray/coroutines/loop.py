@@ -22,7 +22,7 @@ from concoord_ray.runtime.context import Alarm, Primitive, current
 from concoord_ray.runtime.timer import LONGEST_DELAY_S
 
 
-@stored("Callback", version=2)
+@stored("Callback")
 class Callback(Primitive):
     """A function that the loop will call. Users get it as the handle from ``call_soon`` and ``call_later``."""
 

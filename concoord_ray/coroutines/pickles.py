@@ -11,7 +11,6 @@ import functools
 import importlib
 from collections.abc import Callable
 from contextvars import Context
-from itertools import zip_longest
 from types import CellType, CodeType, CoroutineType, FunctionType, TracebackType
 from typing import Any
 
@@ -72,7 +71,7 @@ def _new_future(cls: Any, number: Any) -> Any:
 @stored("fill_future")
 def _fill_future(future: Any, saved: tuple[Any, ...]) -> None:
     """Give a new future its state and its attributes. It uses the base's methods: a task refuses ``set_result``."""
-    fields, attributes, *_ = saved  # Release 0.6.0 has added what libraries knew of a task.
+    fields, attributes = saved
     state = asyncio_private.FutureState(*fields)
     asyncio_private.attributes_of(future).update(attributes)
     if state.state == "CANCELLED":
@@ -83,7 +82,7 @@ def _fill_future(future: Any, saved: tuple[Any, ...]) -> None:
             asyncio.Future.exception(future)
     elif state.state == "FINISHED":
         asyncio.Future.set_result(future, state.result)
-    for callback, context in zip_longest(state.callbacks, state.contexts):  # Only a future that is pending has any.
+    for callback, context in zip(state.callbacks, state.contexts, strict=True):  # Only a pending future has any.
         asyncio.Future.add_done_callback(future, callback, context=Context() if context is None else context)
 
 

@@ -318,7 +318,7 @@ class CallTask(Task):
 _REMAINS = "What it did before remains in effect."
 
 
-@stored("Tasks", version=2)
+@stored("Tasks")
 class Tasks(Primitive):
     """The tasks of one object, and the calls that wait for them."""
 

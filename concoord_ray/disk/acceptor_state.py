@@ -41,7 +41,7 @@ class EnsembleMetadata(msgspec.Struct, frozen=True, array_like=True, tag_field="
     replaced: tuple[str, ...]
     #: The minor version of the Python (11 of 3.11) whose compiled code is in the log.
     python: int
-    #: ``Plan.is_first``. Such an ensemble replaces no other, whatever its generation. Earlier releases gave it 0.
+    #: ``Plan.is_first``. Such an ensemble replaces no other, whatever its generation.
     is_first: bool = False
 
     def __repr__(self) -> str:

@@ -25,7 +25,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 #: The first bytes of snapshot files and watermarks. Development versions wrote a different magic, so their format
 #: numbers cannot be mistaken for those of releases.
 MAGIC = b"CONCOORD"
-#: The layout is that of format 1. Earlier releases must refuse these files: they would execute an acceptor's log
+#: Earlier releases must refuse these files: they would execute an acceptor's log
 #: by their own rules.
 FILE_FORMAT = RULES_VERSION
 #: A snapshot file begins with the magic, the format, and the length of the header. Next come a checksum, which covers

@@ -28,7 +28,7 @@ from concoord_ray.net.probe import check_tls
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.commands import ListUses
 from concoord_ray.protocol.reports import Uses, decode_uses
-from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE, is_older
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE, is_older
 from concoord_ray.ray_private.cluster import draining_nodes
 from concoord_ray.roles.member_directory import ArchiveReport
 from concoord_ray.thread_pool import ThreadPool
@@ -305,8 +305,8 @@ class Observation(Facts):
             return f"{text}. Call concoord.shutdown({name!r}) there first, or give another archive=."
         if not self.last.owner.can_hand_over:
             return (
-                f"{text}, with a release of concoord_ray before {LAST_RELEASE}, which this cluster can neither call "
-                f"nor follow. Nothing was changed. First update that ensemble to {LAST_RELEASE}."
+                f"{text}, with a release of concoord_ray before {OLDEST_RELEASE}, which this cluster can neither call "
+                f"nor follow. Nothing was changed. First update that ensemble to {OLDEST_RELEASE}."
             )
         return (
             f"{text}, with {self.other_version}. So this cluster cannot call it. To take over now, call "

@@ -39,9 +39,9 @@ from concoord_ray.paxos.messages import Member, Role
 
 #: The protocol that callers and gateways speak. It stays, since their messages only grow
 #: (``protocol.version_compatibility``).
-PROTOCOL_VERSION = 3
+PROTOCOL_VERSION = 4
 #: The protocol that members speak among themselves. Each release has a new one, so members of two releases never mix.
-MEMBER_PROTOCOL = 7
+MEMBER_PROTOCOL = 8
 #: Part of every proof. Development versions lacked this string, so they cannot pass for a release with the same
 #: protocol version.
 _PROOF_DOMAIN = "concoord_ray release"

@@ -38,7 +38,7 @@ def too_late(action: str, why: str) -> GrantLost:
     return GrantLost(f"This {action} is too late, and another caller may have had the grant since: {why}.")
 
 
-@stored("Claim", version=2)
+@stored("Claim")
 class UnreleasedGrant(NamedTuple):
     """A grant that its holder has not released yet, whether or not it has expired."""
 

@@ -106,7 +106,7 @@ GrantKey = tuple[Any, ...]
 _OF_DETACHED: GrantKey = (DETACHED.scope,)
 
 
-@stored("Holdings", version=2)
+@stored("Holdings")
 class Holdings:
     """The outstanding grants of one semaphore. Iterates over them, the oldest first."""
 

@@ -63,7 +63,7 @@ from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
 
 
-@stored("LockRequest", version=2)
+@stored("LockRequest")
 class _LockRequest(NamedTuple):
     """The options with which a call asks for a lock. While the call is parked, they are its ``Waiter.note``."""
 

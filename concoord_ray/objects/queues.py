@@ -436,7 +436,7 @@ class LifoQueue(Queue[T]):
         return item
 
 
-@stored("PriorityQueue", version=2)
+@stored("PriorityQueue")
 @stores(item=Shape.AFTER_FIRST, items=Shape.EACH_AFTER_FIRST)
 class PriorityQueue(Queue[T]):
     """Like ``Queue``, but the smallest item is taken first, and equal items in the order in which they were put.
@@ -453,14 +453,13 @@ class PriorityQueue(Queue[T]):
     """
 
     #: Whether an item has ever had an opaque field. Until then Python can compare the items by itself.
-    #: Snapshots store it under this name.
-    _has_sealed = False
+    _has_opaque = False
 
     @override
     def _index(self, item: _QueueItem) -> int:
         if _is_partly_opaque(item.value):
-            self._has_sealed = True
-        key: Any = self._rank if self._has_sealed else _value
+            self._has_opaque = True
+        key: Any = self._rank if self._has_opaque else _value
         # Among the items that are equal to this one, the order is that of their numbers.
         first = bisect_left(self._items, key(item), key=key)
         last = bisect_right(self._items, key(item), first, key=key)

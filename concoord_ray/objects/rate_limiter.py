@@ -19,7 +19,6 @@ from typing_extensions import override
 
 from concoord_ray.objects.arguments import at_least_one, duration_s, semaphore_timeout_s, whole_number
 from concoord_ray.objects.bases import Enterable, ShippedPrimitive
-from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, KeepsTimes, Waiter, current
 from concoord_ray.runtime.last_act import check_may_acquire
@@ -189,8 +188,8 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         self._serve()
 
     @override
-    def _shift_times(self, by: Clocks) -> None:
-        self._left_ns += by.time_ns
+    def _shift_times(self, by_ns: int) -> None:
+        self._left_ns += by_ns
 
     @override
     def _is_as_new(self, new: Any) -> bool:

@@ -86,16 +86,10 @@ class RWLock(ShippedPrimitive):
         self._queue = WaitQueue()
         #: The callers in the queue, and the mode that each waits for.
         self._waiting: dict[Owner, _RWMode] = {}
-        #: Calls of ``lost``, each with the holder that it watches. Release 0.6.0 stored None for the call's own caller.
+        #: Calls of ``lost``, each with the holder that it watches.
         self._watchers = WaitQueue()
         self._expiries: Expiries | None = None
         self._grants = 0
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        """Accept the state of release 0.6.0 too, whose holds had their owners as keys."""
-        vars(self).update(state)
-        if any(type(holder) is Owner for holder in state["_holds"]):
-            self._holds = {_RWHolder(owner, None): hold for owner, hold in state["_holds"].items()}
 
     def __repr__(self) -> str:
         readers = sum(hold.mode is _RWMode.READ for hold in self._holds.values())
@@ -334,7 +328,7 @@ class RWLock(ShippedPrimitive):
 
     def _tell_watchers(self, is_over: Callable[[Owner], bool], *, taken: bool) -> None:
         """Answer the calls of ``lost`` that watch a holder whose grant ``is_over``."""
-        for watcher in self._watchers.take_if(lambda waiter: is_over(waiter.note or waiter.owner)):
+        for watcher in self._watchers.take_if(lambda waiter: is_over(waiter.note)):
             self._watchers.wake(watcher, taken)
 
     def _drop(self, holder: _RWHolder, *, taken: bool = False) -> None:

@@ -37,7 +37,7 @@ _RELEASED_TOO_LATE = (
 )
 
 
-@stored("PermitRequest", version=2)
+@stored("PermitRequest")
 class _PermitRequest(NamedTuple):
     """The number of permits that a parked ``acquire`` asks for, and its options. Kept in ``Waiter.note``."""
 

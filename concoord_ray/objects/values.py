@@ -22,7 +22,6 @@ from concoord_ray.objects.watch_history import Watchable
 from concoord_ray.pickling.opaque_values import for_reader, opened
 from concoord_ray.pickling.values import builtin_pickle
 from concoord_ray.protocol.callers import Scope
-from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import KeepsTimes, Primitive, current
@@ -598,8 +597,8 @@ class Map(Watchable[K, V], KeepsTimes):
         return self._items.items()
 
     @override
-    def _shift_times(self, by: Clocks) -> None:
-        by_s = by.expiry_time_ns / 1e9
+    def _shift_times(self, by_ns: int) -> None:
+        by_s = by_ns / 1e9
         self._expiry = OrderedDict((key, until + by_s) for key, until in self._expiry.items())
         self._sweep_at += by_s
 
@@ -686,7 +685,7 @@ class Set(ShippedContainer, Generic[K]):
 
 def _now() -> float:
     """Return the time in seconds on the clock by which items expire."""
-    return current().effects.expiry_time_ns / 1e9
+    return current().effects.time_ns / 1e9
 
 
 def _copy(value: Any) -> Any:

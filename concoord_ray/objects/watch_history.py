@@ -123,7 +123,7 @@ class _Wakeups(Primitive):
             del self.due[queue]
 
 
-@stored("History", version=2)
+@stored("History")
 class History(Primitive):
     """The changes of the last ``max_writes`` writes of one object, and those that active readers need."""
 

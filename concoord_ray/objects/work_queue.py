@@ -25,7 +25,7 @@ from queue import Empty, Full
 from types import EllipsisType
 from typing import Any, Generic, Literal, NamedTuple, cast
 
-from typing_extensions import Self, TypeVar, override
+from typing_extensions import TypeVar, override
 
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects.arguments import at_least_one, duration_s, queue_timeout_s, time_limit_s, whole_number
@@ -70,25 +70,18 @@ _JITTER = 1.5
 _FREE_INTERRUPTIONS = 10
 
 
-@stored("WorkItem", version=2)
+@stored("WorkItem")
 class _WorkItem:
     """An item that is ready, delayed or in flight."""
 
     __slots__ = ("alarm", "attempts", "held", "id", "interruptions", "priority", "value")
-    interruptions: int
-    priority: int
-
-    def __new__(cls, *_: Any) -> Self:
-        """Set the attributes that a pickle of version 1 lacks."""
-        item = object.__new__(cls)
-        item.interruptions = item.priority = 0
-        return item
 
     def __init__(self, item_id: int, value: Any, priority: int) -> None:
         self.id = item_id
         self.value = value
         self.priority = priority
         self.attempts = 0
+        self.interruptions = 0
         #: While the item is in flight: its receiver, with the time and the token of the delivery. Otherwise None.
         self.held: Held | None = None
         #: The end of the item's delay, or of its visibility timeout.
@@ -107,12 +100,11 @@ class _ReadyItems:
 
     __slots__ = ("_lines", "_priorities", "_priority_of")
 
-    def __init__(self, line: OrderedDict[int, _WorkItem] | None = None) -> None:
-        """Start with ``line`` as the items of priority 0."""
+    def __init__(self) -> None:
         #: Each line has its items by id, in the order in which they will be delivered. No line is empty.
-        self._lines = {0: line} if line else {}
+        self._lines: dict[int, OrderedDict[int, _WorkItem]] = {}
         #: The keys of ``_lines``, the highest last.
-        self._priorities = list(self._lines)
+        self._priorities: list[int] = []
         #: The priorities by id, except for those that are 0.
         self._priority_of: dict[int, int] = {}
 
@@ -166,13 +158,13 @@ class _Detached(NamedTuple):
 
 
 class _PutArguments(NamedTuple):
-    """The arguments of a put. Its ``Waiter.note`` is a plain tuple of them, and older ones lack the last two."""
+    """The arguments of a put. Its ``Waiter.note`` is a plain tuple of them."""
 
     values: tuple[Any, ...]
     delay_s: float
-    priority: int = 0
+    priority: int
     #: Whether the result is a list of ids, as for ``put_many``.
-    is_many: bool = False
+    is_many: bool
 
 
 def _arguments_of(putter: Waiter) -> _PutArguments:
@@ -224,7 +216,7 @@ def _token_of(receipt: str) -> int:
     return int(receipt.rpartition("/")[2])
 
 
-@stored("WorkQueue", version=3)
+@stored("WorkQueue")
 @stores(item=Shape.WHOLE, items=Shape.EACH)
 class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     """A queue that keeps each item until a consumer acknowledges it.
@@ -263,8 +255,6 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         max_retry_delay: float = _MAX_RETRY_DELAY_S,
     ) -> None:
         self._set_limits(max_attempts, visibility_timeout, maxsize, retry_delay, max_retry_delay)
-        #: Unused. The attributes of a shipped class stay as its callers know them (``protocol.tags``).
-        self._last_id = 0
         self._acknowledged = 0
         self._ready = _ReadyItems()
         self._delayed: dict[int, _WorkItem] = {}
@@ -286,19 +276,6 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         #: Waiting puts, each with the fields of its ``_PutArguments``.
         self._putters = WaitQueue()
         self._joiners = WaitQueue()
-
-    def __setstate__(self, state: Any) -> None:
-        attributes, slots = state if isinstance(state, tuple) else (state, {})  # A subclass may have slots.
-        vars(self).update(attributes)
-        for name, value in slots.items():
-            setattr(self, name, value)
-        if isinstance(attributes["_ready"], OrderedDict):  # Version 1.
-            self._ready = _ReadyItems(attributes["_ready"])
-            self._acknowledged = 0
-            self._retry_delay_s = _RETRY_DELAY_S
-            self._max_retry_delay_s = _MAX_RETRY_DELAY_S
-        if "_receipts" not in attributes:  # Versions 1 and 2. Their items may not be unpickled yet.
-            self._receipts = {int(receipt.partition("/")[0]): receipt for receipt in self._in_flight}
 
     def __repr__(self) -> str:
         return (

@@ -17,7 +17,6 @@ from concoord_ray.pickling.actor_handles import OwnedHandle
 from concoord_ray.pickling.ray_tasks import RemoteTask
 from concoord_ray.pickling.references import mentions_objects
 from concoord_ray.pickling.values import Objects, ValuePickler, encode
-from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
 from concoord_ray.protocol.outgoing import (
     ACTOR_ARGUMENT,
@@ -42,7 +41,7 @@ _MACHINERY = f"{PACKAGE}.", "asyncio."
 _DELETED = "The replicated object that has made the call is deleted."
 
 
-@stored("OutboxCall", version=2)
+@stored("OutboxCall")
 @dataclass(slots=True, eq=False)
 class OutboxCall(KeepsTimes):
     """One unfinished call. Without a ``target`` it only fetches a value from the object store."""
@@ -70,12 +69,6 @@ class OutboxCall(KeepsTimes):
     n_losses: int = 0
     n_fruitless_losses: int = 0
     copies: dict[int, CopiedObject] | None = None
-
-    def __getattr__(self, name: str) -> Any:
-        """Return the default of a field that a call from a snapshot of an earlier release lacks."""
-        if name in ("n_fruitless_losses", "copies"):
-            return self.__dataclass_fields__[name].default
-        raise AttributeError(name)
 
     @property
     def label(self) -> str:
@@ -137,8 +130,8 @@ class OutboxCall(KeepsTimes):
         """Take note that a ref has got its result. Only the call that creates an actor has anything to do."""
 
     @override
-    def _shift_times(self, by: Clocks) -> None:
-        self.made_ns += by.time_ns
+    def _shift_times(self, by_ns: int) -> None:
+        self.made_ns += by_ns
 
 
 class _ArgumentPickler(ValuePickler):
@@ -166,7 +159,7 @@ class _LeftCalls:
     actors: dict[bytes, None]
 
 
-@stored("CallOutbox", version=2)
+@stored("CallOutbox")
 class CallOutbox(Primitive):
     """The unfinished calls of one object, in the order in which they were made."""
 

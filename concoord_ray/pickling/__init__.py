@@ -9,5 +9,5 @@
   ``corrections``, ``dropped_attributes``, ``library_sentinels``, ``set_layouts`` and ``weak_references`` keep what
   pickle would lose. ``trial_pickling`` finds what cannot be kept.
 - **Hashes** tell whether values in different processes are equal. ``value_parts`` takes a value apart for
-  ``state_digests``, ``result_digests`` and ``fingerprints``. ``code_digests`` keeps an older rule, which is stored.
+  ``state_digests``, ``result_digests`` and ``fingerprints``. ``code_digests`` has a fixed rule, for versions.
 """

@@ -320,12 +320,6 @@ def _without_graph(make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
         return torch._C._functions.DelayedError(_NO_GRAPH, 1)(make(*args))
 
 
-@stored("set_grad")
-def _set_grad(tensor: Any, grad: Any) -> None:
-    """Only the snapshots of release 0.2.0 and earlier call this."""
-    tensor.grad = grad
-
-
 def _reduce_typed_storage(storage: Any) -> Any:
     """Reduce a PyTorch ``TypedStorage`` to the ``UntypedStorage`` inside it.
 

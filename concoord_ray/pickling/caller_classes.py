@@ -32,10 +32,8 @@ from concoord_ray.pickling.code_versions import (
     version_of,
 )
 from concoord_ray.pickling.enums import fill_enum, make_enum
-from concoord_ray.pickling.pydantic_models import is_model
 from concoord_ray.pickling.schema_evolution import as_instance_of, known_fields
 from concoord_ray.pickling.unpickling import KNOWN, Finder, Makers, Unpickler, version_from
-from concoord_ray.protocol.version_compatibility import is_same_version
 
 #: Returns some classes and functions.
 _GetCode = Callable[[], Container[Any]]
@@ -103,9 +101,6 @@ class OwnTypes:
         Otherwise record the class in ``_edited``, and return None.
         """
         if own is None or version.fields == known_fields(own) or issubclass(own, BaseException):
-            return own
-        # Release 0.6.0 has recorded no fields for a model of pydantic.
-        if not version.fields and is_model(own) and is_same_version(version.id, version_of(own).id):
             return own
         if version.full_name:
             self._edited[version.full_name] = own
@@ -193,7 +188,7 @@ def _own_class(version: Version, module: object, qualname: str, bases: Any, pref
     for cls in namesakes:
         # A class defined in a function is not the one that the module defines under the same name.
         is_another = "<locals>" in qualname and cls.__qualname__ == name and found_at(module, name) is cls
-        if is_same_version(version_of(cls).id, version.id) and not is_another:
+        if version_of(cls).id == version.id and not is_another:
             return cls
     if named is not None or not version.full_name:
         return named

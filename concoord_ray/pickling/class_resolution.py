@@ -42,7 +42,6 @@ from concoord_ray.pickling.schema_evolution import as_instance_of, known_fields
 from concoord_ray.pickling.set_layouts import order_constants
 from concoord_ray.pickling.unpickling import IMPORTED, KNOWN, Finder, Makers, Unpickler, import_name, version_from
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.protocol.version_compatibility import is_same_version
 from concoord_ray.runtime.context import unpickling_user_code
 from concoord_ray.runtime.hash_numbers import make_numbered_class
 
@@ -83,21 +82,18 @@ class ClassTable:
         by_id: Mapping[Any, Any],
         names: Sequence[Names] = (),
         installed: Container[str] = (),
-        held: Sequence[Mapping[bytes, Any]] = (),
         *,
         replaces: bool = False,
     ) -> None:
         """``by_id`` has all loaded classes of the state machine, by the id of their version.
 
         ``names`` has the group's classes, in order of preference; the first mapping is for the called object's own
-        code. ``installed`` lists the packages from which the group has imported classes. ``held`` has the group's
-        classes by id. With ``replaces``, as in an upgrade, the preferred class of a name is used whatever its fields
-        are.
+        code. ``installed`` lists the packages from which the group has imported classes. With ``replaces``, as in an
+        upgrade, the preferred class of a name is used whatever its fields are.
         """
         self._by_id = by_id
         self._names = names
         self._installed = installed
-        self._held = held
         self._replaces = replaces
         #: The group's classes that were used in place of a class that the pickle would have imported by name.
         self.replacements: list[type] = []
@@ -182,9 +178,7 @@ class ClassTable:
         """Return the existing class to use for a version, or None if the class has to be created."""
         unpickling_user_code()
         named = self._named(version.full_name)
-        known = next((cls for cls in named if self._replaces or _has_same_fields(cls, version)), None)
-        if not version.full_name:
-            known = self._nameless(version.id)
+        known = next((cls for cls in named if self._replaces or version.fields == known_fields(cls)), None)
         if named and known is not named[0]:
             self._edited[version.full_name] = named
         if known is None:
@@ -193,13 +187,6 @@ class ClassTable:
             if known is not None:
                 self.received[id_] = known
         return known
-
-    def _nameless(self, sent_id: bytes) -> Any:
-        """Return the group's class without a full name that has this version under another id, as from 0.6.0."""
-        if type(sent_id) is not bytes or any(sent_id in classes for classes in self._held):
-            return None
-        held = (pair for classes in self._held for pair in classes.items())
-        return next((cls for id_, cls in held if is_same_version(id_, sent_id)), None)
 
     def _in_group(self, version: Version) -> Version:
         """Return the version that an arriving class has in this group.
@@ -269,14 +256,6 @@ class ClassTable:
                 f"executed. If the caller's code is newer, give it to the object first, with concoord.upgrade."
             )
         return value
-
-
-def _has_same_fields(cls: type, version: Version) -> bool:
-    """Return whether a class has the fields of a version. Release 0.6.0 has recorded none for a model of pydantic."""
-    if version.fields == known_fields(cls):
-        return True
-    own = sent_version(cls)
-    return own is not None and is_same_version(own.id, version.id)
 
 
 def _function_with_ordered_sets(code: CodeType, *arguments: Any) -> FunctionType:

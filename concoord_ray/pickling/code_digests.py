@@ -1,15 +1,13 @@
 """Digest a piece of a user's code, or a constant or variable of it: for a class's version, and to notice a change.
 
-Snapshots store these digests, and callers of the last release send them. If one changed, an unedited class would count
-as another version, and an untouched global as changed by a method. So they keep the first rule for the parts of an
-object, which is coarser than ``value_parts.parts_of``: it overlooks the ``maxlen`` of a deque, for example. Use that
-function for anything new.
+Snapshots store these digests, and callers send them. If a release changed one, an unedited class would count as another
+version, and an untouched global as changed by a method. So they have a fixed rule for the parts of an object, which is
+coarser than ``value_parts.parts_of``: it overlooks the ``maxlen`` of a deque, for example.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from types import FunctionType
 from typing import Any, cast
 
 from typing_extensions import override
@@ -27,13 +25,6 @@ from concoord_ray.pickling.value_parts import (
 from concoord_ray.runtime.safe_repr import type_name
 from concoord_ray.runtime.stack_and_memory_limits import or_nothing
 
-#: A digest has the names of our own classes and functions that a user's code refers to. Those that have moved to
-#: another module are listed here, with the names that they had when digests of them were stored.
-_FORMER_NAMES = {
-    "concoord_ray.pickling.function_caches.CommandCache": "concoord_ray.pickling.code_versions.CommandCache",
-    "concoord_ray.pickling.function_caches.StateProperty": "concoord_ray.pickling.code_versions.StateProperty",
-    "concoord_ray.pickling.function_caches._new_cache": "concoord_ray.pickling.code_versions._new_cache",
-}
 #: For each array type, a function that returns the array's items as a flat sequence.
 _FLAT_ITEMS: dict[str, Callable[[Any], Any]] = {
     "numpy.ndarray": lambda array: array.flat,
@@ -52,7 +43,7 @@ def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: N
     """
 
     def describe(cls: type) -> TypeInfo:
-        (name,) = instead(cls) or (_stored_name(type_name(cls)),)
+        (name,) = instead(cls) or (type_name(cls),)
         return describe_type(cls, str(name))
 
     return _CodeWalk(seed, describe, instead).digest(value, budget)
@@ -70,9 +61,7 @@ class _CodeWalk(SampledWalk):
 
     def _read_parts(self, value: Any, info: TypeInfo, budget: int) -> list[Any]:
         if issubclass(type(value), type):
-            return [_stored_name(type_name(value))]
-        if type(value) is FunctionType and (former := _FORMER_NAMES.get(f"{value.__module__}.{value.__qualname__}")):
-            return former.rsplit(".", 1)
+            return [type_name(value)]
         name = name_parts(value)
         if name is not None:
             return name
@@ -89,10 +78,6 @@ class _CodeWalk(SampledWalk):
             return [reduced]
         arguments, state, *iterators = split_reduction(reduced)
         return [*arguments, *_state_parts(state, info), *(list(items) for items in iterators if items is not None)]
-
-
-def _stored_name(name: str) -> str:
-    return _FORMER_NAMES.get(name, name)
 
 
 def _state_parts(state: Any, info: TypeInfo) -> list[Any]:

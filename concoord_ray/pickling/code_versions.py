@@ -11,10 +11,6 @@ for example two ``namedtuple("Point", "x y")`` of the same module.
 
 A class that an annotation refers to does count as used. It is sent with the function, so the replicas keep it as a part
 of the code, and only a new version can replace it.
-
-Release 0.6.0 overlooked such classes, and the fields of pydantic's models. Objects still have the versions that it gave
-them. So a class that uses either has a longer version, which begins with that of 0.6.0. ``is_same_version`` compares
-the two. Of two long versions only the second halves count, since the first may differ between processes.
 """
 
 from __future__ import annotations
@@ -37,11 +33,10 @@ from types import (
     MemberDescriptorType,
     ModuleType,
 )
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from concoord_ray.coroutines.contexts import default_of
-from concoord_ray.former_modules import find_moved
 from concoord_ray.pickling.bytecode import changed_by, imported_by, variables_of
 from concoord_ray.pickling.class_names import full_name_of, name_of
 from concoord_ray.pickling.cloudpickle_private import global_names
@@ -89,17 +84,10 @@ class Version(NamedTuple):
     id: bytes
     #: "module:Outer.Inner". Empty if the class cannot be found under that name, as when a function has defined it.
     full_name: str
-    #: (full name, id) of each class that this class uses. A model of pydantic ends with ("", its fields).
+    #: (full name, id) of each class that this class uses.
     uses: tuple[tuple[str, bytes], ...] = ()
-    #: The ``fields`` as release 0.6.0 finds them. Given those of a model, it would convert the values and break them.
-    former_fields: tuple[str, ...] = ()
-
-    @property
-    def fields(self) -> tuple[str, ...]:
-        """See ``fields_of``. Those of a model are in ``uses``, since release 0.6.0 cannot read a longer tuple."""
-        if self.uses and not self.uses[-1][0]:
-            return tuple(self.uses[-1][1].decode().splitlines())
-        return self.former_fields
+    #: See ``fields_of``.
+    fields: tuple[str, ...] = ()
 
 
 class _KnownVersion(NamedTuple):
@@ -153,7 +141,7 @@ def _compute_versions(root: Any) -> None:
     graph = _Graph(root, follows_annotations=True)
     classes = {index: vertex for index, vertex in enumerate(graph.vertices) if type(vertex) is not FunctionType}
     ids = {index: _versions[cls].version.id for index, cls in classes.items() if cls in _versions}
-    ids |= _new_ids(graph, [index for index in classes if index not in ids])
+    ids |= {index: graph.id_of(index) for index in classes if index not in ids}
     full_names = {index: full_name_of(cls) for index, cls in classes.items()}
     # Classes that reach one another share one tuple, which a pickle then has only once.
     uses_by_reach: dict[int, tuple[tuple[str, bytes], ...]] = {}
@@ -164,20 +152,8 @@ def _compute_versions(root: Any) -> None:
         if reach not in uses_by_reach:
             used = (other for other in classes if full_names[other] and reach >> other & 1)
             uses_by_reach[reach] = tuple(sorted((full_names[other], ids[other]) for other in used))
-        uses = uses_by_reach[reach]
-        if has_schema(cls) and is_model(cls):
-            uses += (("", "\n".join(fields_of(cls)).encode()),)
-        version = Version(ids[index], full_names[index], uses, _former_fields_of(cls))
+        version = Version(ids[index], full_names[index], uses_by_reach[reach], fields_of(cls))
         _versions[cls] = _KnownVersion(version, _method_identities(cls))
-
-
-def _new_ids(graph: _Graph, indexes: list[int]) -> dict[int, bytes]:
-    """Return the ``Version.id`` of some vertices. The module's docstring says why that may be longer than a hash."""
-    ids = {index: graph.id_of(index) for index in indexes}
-    affected = [index for index in indexes if graph.reach[index] & (graph.with_pydantic | graph.annotated)]
-    former = _Graph(*(graph.vertices[index] for index in affected), counts_fields=False)
-    former_ids = {index: former.id_of(position) for position, index in enumerate(affected)}
-    return ids | {index: former_id + ids[index] for index, former_id in former_ids.items() if former_id != ids[index]}
 
 
 def fields_of(cls: Any) -> tuple[str, ...]:
@@ -186,13 +162,10 @@ def fields_of(cls: Any) -> tuple[str, ...]:
     These are the fields of a named tuple or a model, the names in ``__slots__``, or the attributes that the class's own
     ``__eq__`` is likely to compare. A class without ``__slots__`` that compares by identity has no fields.
     """
-    return tuple(cls.model_fields) if issubclass(type(cls), type) and is_model(cls) else _former_fields_of(cls)
-
-
-def _former_fields_of(cls: Any) -> tuple[str, ...]:
-    """Return ``fields_of`` a class by the rules of release 0.6.0, which has none for a model."""
     if not issubclass(type(cls), type) or issubclass(cls, enum.Enum):
         return ()
+    if is_model(cls):
+        return tuple(cls.model_fields)
     if issubclass(cls, tuple):
         return tuple(getattr(cls, "_fields", ()))
     members: dict[str, Any] = {}
@@ -241,40 +214,34 @@ class _Graph:
     which the vertices were found, nor on how many copies of a function Ray has made.
     """
 
-    def __init__(
-        self, *roots: Any, is_task: bool = False, counts_fields: bool = True, follows_annotations: bool = False
-    ) -> None:
+    def __init__(self, root: Any, *, is_task: bool = False, follows_annotations: bool = False) -> None:
         """A Ray task counts for the version, but is no vertex: replicas do not run it. It has a graph of its own.
 
         Only a version ``follows_annotations``. The replicas may never run the code of a class that is merely named
         there, so the checks of code must not refuse it.
         """
         self._is_task = is_task
-        self._counts_fields = counts_fields
-        self.vertices = list(roots)
+        self.vertices = [root]
         self.tokens: list[bytes] = []
         #: For each vertex, the vertices that it reaches, as the bits of an int.
         self.reach: list[int] = []
-        #: The functions whose annotations have led to other vertices, as the bits of an int.
-        self.annotated = 0
         #: The modules that the vertices refer to by name, because they are not sent by value.
         self.installed: set[str] = set()
-        #: The vertices whose tokens would be others without ``counts_fields``, as the bits of an int.
-        self.with_pydantic = 0
-        indexes = {identity(root): index for index, root in enumerate(roots)}
+        #: Whether the vertex that is being hashed is a model of pydantic, or has led to a ``TypeAdapter``.
+        self._uses_pydantic = False
+        indexes = {identity(root): 0}
         successors: list[list[int]] = []
         for vertex in self.vertices:  # The loop appends to it.
             met: dict[int, Any] = {}
             instead = functools.partial(self._instead, met)
             content = _content_of(vertex)
-            if counts_fields and has_schema(vertex):
+            self._uses_pydantic = has_schema(vertex)
+            if self._uses_pydantic:
                 complete_model(vertex)  # Only then do quoted annotations have their classes.
                 content += declarations_of(vertex)
-                self._note_pydantic()
             parts = [digest(part, budget=_BUDGET, seed=0, instead=instead) for part in content]
-            if follows_annotations and type(vertex) is FunctionType and (classes := self._annotated_classes(vertex)):
-                met |= classes
-                self.annotated |= 1 << len(self.reach)
+            if follows_annotations and type(vertex) is FunctionType:
+                met |= self._annotated_classes(vertex)
             self.tokens.append(b"".join(parts))
             for key, successor in met.items():
                 if key not in indexes:
@@ -306,22 +273,15 @@ class _Graph:
             is_code = type(function) is FunctionType or (isinstance(function, type) and goes_by_value(function))
             if self._is_task or not is_code:
                 return [function, options]
-            of_task = _Graph(function, is_task=True, counts_fields=self._counts_fields)
-            if of_task.with_pydantic:
-                self._note_pydantic()
-            return [sorted(of_task.reached_by(0)), options]
-        if self._counts_fields and is_adapter(kind):
-            self._note_pydantic()
-        if self.with_pydantic >> len(self.tokens) and (written := as_written(value)) is not None:
+            return [sorted(_Graph(function, is_task=True).reached_by(0)), options]
+        if is_adapter(kind):
+            self._uses_pydantic = True
+        if self._uses_pydantic and (written := as_written(value)) is not None:
             return written
         if kind is ModuleType and not goes_by_value(value):
             self.installed.add(value.__name__)
         read_parts = _PARTS.get(identity(kind))
         return None if read_parts is None else read_parts(value)
-
-    def _note_pydantic(self) -> None:
-        """Add the vertex that is being hashed to ``with_pydantic``."""
-        self.with_pydantic |= 1 << len(self.tokens)
 
     def _annotated_classes(self, function: FunctionType) -> dict[int, Any]:
         """Return the classes in a function's annotations that are sent by value, by their identities."""
@@ -596,9 +556,3 @@ class OtherPython(LookupError):
             f"give the object its class again, with concoord.upgrade, in a process that has imported that code"
         )
         self.full_name = full_name
-
-
-if not TYPE_CHECKING:  # Type checkers would otherwise accept any name of this module.
-
-    def __getattr__(name: str) -> object:
-        return find_moved(__name__, name)

@@ -39,8 +39,8 @@ _MOST_FIELDS = 64
 _INCOMPLETE = "{}..."
 #: The packages whose values count as one field.
 _OF_SIMPLE_VALUES = ("datetime", "decimal", "pathlib", "uuid")
-#: A comparison leaves out all before a hash, the end of a whole float, and the ensemble in an old handle.
-_NOT_COMPARED = re.compile(r"^.* (?=\(hash \w+\)$)|\.0$| in '[^']*'(?=>$)", re.DOTALL)
+#: A comparison leaves out all before a hash, and the end of a whole float.
+_NOT_COMPARED = re.compile(r"^.* (?=\(hash \w+\)$)|\.0$", re.DOTALL)
 
 #: Returns the description of a handle's object, or of a replicated object; None for any other value.
 InfoOf = Callable[[Any], "ObjectInfo | None"]
@@ -73,9 +73,7 @@ def default_texts(cls: type) -> dict[str, str]:
 
 
 def texts_differ(stored: str, text: str) -> bool:
-    """Return whether two texts are of different values. Release 0.2.0 hashed long strings otherwise: those pass."""
-    if "... (SHA-256 " in stored:
-        return False
+    """Return whether two texts are of different values."""
     return _NOT_COMPARED.sub("", stored) != _NOT_COMPARED.sub("", text)
 
 

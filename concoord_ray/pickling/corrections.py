@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import array
 import ctypes
-import pickletools
 import sys
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator
@@ -262,25 +261,3 @@ def _tables_among(values: Collection[Any]) -> Iterator[tuple[Any, Iterable[Any]]
         derived = {kind for kind in set(kinds) if issubclass(kind, base)}
         tables = list(compress(values, map(derived.__contains__, kinds))) if derived else []
         yield base, dict(zip(map(id, tables), tables, strict=True)).values()
-
-
-# Release 0.5.0 wrote no corrections.
-
-
-def recover_corrections(file: Any, memo: dict[int, Any]) -> Iterator[Correction]:
-    """Yield the corrections of the indexes for pickles that have none. ``memo`` is that of their unpickler.
-
-    The pickles in ``file`` still have each true index: it follows the opcode that puts its iterator into the memo.
-    """
-    wanted = {key for key, value in memo.items() if type(value) in _INDEXED and len(value.__reduce__()) > 2}
-    key = -1
-    while wanted:
-        for opcode, argument, _ in pickletools.genops(file):
-            if key in wanted and opcode.name != "FRAME":
-                wanted.remove(key)
-                if opcode.name.startswith("BININT"):
-                    yield _set_index, memo[key], argument
-                if not wanted:
-                    return
-            if opcode.name == "MEMOIZE":
-                key += 1

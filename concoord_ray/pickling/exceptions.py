@@ -243,7 +243,7 @@ def _rebuilt(cls: Any, args: Any, state: dict[str, Any], *, members: list[BaseEx
         if name in slots:
             with contextlib.suppress(AttributeError, TypeError):  # A read-only attribute, already set from ``args``.
                 slots[name].__set__(error, value)
-        elif not (_is_group(error) and name in vars(_GROUP)):  # Release 0.1.0 sent a group's members twice.
+        else:
             _DICT.__get__(error)[name] = value
     return error
 

@@ -28,7 +28,7 @@ from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 _MISSING = object()
 #: The entry in place of a result that no snapshot could hold.
 _UNSTORABLE = NotImplemented
-#: The ``CommandCache.version`` of a cache that release 0.2.0 or earlier has sent.
+#: The ``CommandCache.version`` of a cache around another callable than a plain function.
 _UNVERSIONED = b""
 
 

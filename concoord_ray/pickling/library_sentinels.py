@@ -85,12 +85,6 @@ def _fill_copy(value: Any, saved: tuple[Path, Any]) -> None:
         getattr(type(value), "__setstate__", fill)(value, state)
 
 
-@stored("library_collection")
-def _library_collection(_path: Path, copy: Any) -> Any:
-    """Load a library's list, dict or set that release 0.6.0 has stored. It is a copy from now on, as any other."""
-    return copy
-
-
 # Searching. An import makes a result stale.
 
 

@@ -77,16 +77,9 @@ def load_layouts(unpickler: Any) -> None:
     """Read what ``dump_layouts`` has written, and give the sets that ``unpickler`` has made their layouts."""
     if not _can_read_tables():
         return
-    try:
-        layouts = unpickler.load()
-    except EOFError:
-        # Release 0.4.0 wrote no layouts. Each replica had its own seed, and pickled the members in its own order.
-        for a_set in _sets_among(list(unpickler.memo.copy().values())):
-            _rebuild(a_set, hash)
-    else:
-        for a_set, layout in layouts:
-            if issubclass(type(a_set), (set, frozenset)):  # A subclass may be pickled as something else.
-                _arrange(a_set, layout)
+    for a_set, layout in unpickler.load():
+        if issubclass(type(a_set), (set, frozenset)):  # A subclass may be pickled as something else.
+            _arrange(a_set, layout)
 
 
 def order_constants(code: CodeType) -> None:
@@ -98,7 +91,7 @@ def order_constants(code: CodeType) -> None:
         if type(constant) is CodeType:
             order_constants(constant)
         elif type(constant) is frozenset and _can_read_tables():
-            _rebuild(constant, repr)
+            _rebuild(constant)
 
 
 def _sets_among(objects: list[Any]) -> list[Any]:
@@ -145,9 +138,9 @@ def _layout_of(a_set: Any) -> _Layout:
     return list(_base_of(a_set).__iter__(a_set)), slots, table.finger
 
 
-def _rebuild(a_set: Any, sort_key: Callable[[Any], Any]) -> None:
-    """Give a set the layout that it would have if its members had been added in sorted order."""
-    members = sorted(_base_of(a_set).__iter__(a_set), key=sort_key)
+def _rebuild(a_set: Any) -> None:
+    """Give a set the layout that it would have if its members had been added in the order of their ``repr``."""
+    members = sorted(_base_of(a_set).__iter__(a_set), key=repr)
     _arrange(a_set, _layout_of(set(members)))
 
 

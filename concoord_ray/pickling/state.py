@@ -154,7 +154,7 @@ class StatePickler(CodePickler):
 
         A class that a method has created did not arrive with one. It is unique, so its id is the random id ``drawn``.
         """
-        return tuple(sent_version(obj) or Version(id=drawn, full_name="", former_fields=fields_of(obj)))
+        return tuple(sent_version(obj) or Version(id=drawn, full_name="", fields=fields_of(obj)))
 
 
 class DroppingPickler(StatePickler):

@@ -24,14 +24,6 @@ from concoord_ray.protocol.chunks import ChunkedReader
 from concoord_ray.protocol.tags import tagged
 from concoord_ray.runtime.safe_repr import text_of
 
-#: The classes of a ``status()`` have no tags, and users may have stored one. Their modules now, by their earlier names.
-_MOVED = {
-    ("concoord_ray.cluster.members", "EnsembleStatus"): "concoord_ray.api.health",
-    ("concoord_ray.cluster.members", "MemberStatus"): "concoord_ray.api.health",
-    ("concoord_ray.protocol.results", "ExecutorLoad"): "concoord_ray.protocol.executor_results",
-    ("concoord_ray.protocol.results", "MethodTime"): "concoord_ray.protocol.executor_results",
-}
-
 
 def import_name(module: str, name: str = "") -> Any:
     """Import a module and return it, or its attribute with the qualified ``name``. Raises MissingCode."""
@@ -92,7 +84,7 @@ class Finder:
 
     def persistent_load(self, pid: Any) -> Any:
         """Decode a ``pid`` from a pickler's ``persistent_id``: a tuple of ids to ``resolve``, or the value itself."""
-        if type(pid) is not tuple:  # An array's bytes, or a library's collection that release 0.6.0 has stored.
+        if type(pid) is not tuple:  # An array's bytes.
             return pid
         if self._resolve is None:
             raise pickle.UnpicklingError(_HANDLE_IN_CODE)
@@ -108,8 +100,7 @@ class Finder:
         if replacement is not None:
             return replacement
         importer: Any = self._makers.get(IMPORTED, import_name)
-        present_module = _MOVED.get((module, name), module)
-        return importer(present_module, name)
+        return importer(module, name)
 
     def _tagged(self, tag: str, version: int) -> Any:
         """Return our class or function with this tag, or its replacement."""

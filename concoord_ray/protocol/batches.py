@@ -8,7 +8,6 @@ for ``concoord.now()`` and for restores to a moment (``protocol.clocks``).
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
 import msgspec
 
@@ -17,7 +16,7 @@ from concoord_ray.protocol.user_code_faults import FaultRecord, may_follow_from_
 
 #: The version of the rules by which commands are executed. Each release has the next one, and executes no slot of
 #: another (``protocol.older_saved_state``). It is also the number of the format of all that a release stores.
-RULES_VERSION = 7
+RULES_VERSION = 8
 #: The size of ``Batch.entropy``.
 ENTROPY_BYTES = 32
 
@@ -72,10 +71,6 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: The reports of objects that differ between replicas (Rule R26). A fault of the kind ``STATE`` names the
     #: attribute, and any other names a method whose answers differ.
     differences: tuple[FaultRecord, ...] = ()
-    #: Release 0.6.0 had copies of states in these three places. They are kept free, so that its batches can be read.
-    unused_1: Any = None
-    unused_2: Any = None
-    unused_3: Any = None
     #: The repeated timers that fire in this slot: each id stands for its object's earliest (Rule R28). With None all
     #: fire that are due, as in a local ensemble, whose time stands still meanwhile. A batch without a stamp has none.
     turn: tuple[int, ...] | None = None

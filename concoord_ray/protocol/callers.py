@@ -80,7 +80,7 @@ def without_further(job: str) -> str:
     return job.partition(":")[0]
 
 
-@stored("BlockId", version=2)
+@stored("BlockId")
 class BlockId(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The grant that a call names, or else the block and the job that it comes from (``client.current_grant``)."""
 
@@ -114,7 +114,7 @@ NO_JOB = 1
 NO_BLOCK = BlockId("", 0, job=NO_JOB)
 
 
-@stored("Owner", version=3)
+@stored("Owner")
 class Owner(msgspec.Struct, frozen=True, gc=False):
     """The caller of a method: one thread or asyncio task of one session, as ``threading`` tells callers apart.
 

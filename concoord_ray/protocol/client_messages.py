@@ -7,7 +7,7 @@ from typing import Union
 import msgspec
 
 from concoord_ray.protocol.commands import Entry, Outcome
-from concoord_ray.protocol.version_compatibility import UNNAMED
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
 
 
 class _ServiceMessage(msgspec.Struct, frozen=True, array_like=True, tag_field="type", gc=False):
@@ -35,7 +35,7 @@ class KeepAlive(_ServiceMessage, frozen=True, array_like=True, tag=22):
     session: int
     sent_ns: int
     #: The client's release, for the status.
-    release: str = UNNAMED
+    release: str = RELEASE
     #: The shares that are in use of the limits on the client's calls in flight, for the status.
     limits: dict[str, float] = {}
 
@@ -79,8 +79,8 @@ class Leading(_ServiceMessage, frozen=True, array_like=True, tag=25):
     """Replica to client: this replica leads. Send it every unanswered call."""
 
     #: The replica's release, and the oldest one whose callers it serves.
-    release: str = UNNAMED
-    oldest_caller: str = UNNAMED
+    release: str = RELEASE
+    oldest_caller: str = OLDEST_RELEASE
 
 
 class Busy(_ServiceMessage, frozen=True, array_like=True, tag=26):

@@ -11,21 +11,12 @@ a **lead** over the batch's stamps. Each entry adds ``TICK_NS`` to it, and the t
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 #: Clocks that differ by no more than this count as the same clock.
 SKEW_NS = 1_000_000_000
 #: The least time between two calls: the resolution of ``datetime``.
 TICK_NS = 1000
 #: Ensemble time begins at 0, but programs expect a monotonic clock to be far from 0, as in ``self.last_sent = 0``.
 UPTIME_NS = 10**15
-
-
-class Clocks(NamedTuple):
-    """A reading of ``Effects.time_ns`` and ``Effects.expiry_time_ns``, or the difference between two readings."""
-
-    time_ns: int
-    expiry_time_ns: int
 
 
 def jump_text(jump_ns: int) -> str:

@@ -15,7 +15,6 @@ from typing import NamedTuple, Union
 import msgspec
 
 from concoord_ray.protocol.callers import BlockId, CallSite, Creator, JobEnvironment
-from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.protocol.outgoing import CallNews, Grounds, TaskHistory
 from concoord_ray.protocol.tags import stored
@@ -70,8 +69,6 @@ class MethodFlag(IntFlag):
     AWAITS_LOSS = 8
     #: Runs in the caller's process, and calls other methods from there. ``About.in_caller`` says which.
     IN_CALLER = 16
-    #: Has a ``@when`` guard of release 0.6.0, and so cannot run (``runtime.former_guards``).
-    GUARDED = 32
     #: Gives a grant back, as ``release`` does. The call is executed even if the caller is cancelled or times out.
     GIVES_BACK = 64
     #: Acquires a grant, as ``acquire`` does. The call is cancelled when nobody can receive its result any more.
@@ -234,7 +231,7 @@ class WatchLoop(msgspec.Struct, frozen=True, array_like=True, tag=3):
 InCaller = Union[BlockCalls, WaitLoop, WatchLoop]
 
 
-@stored("About", version=2)
+@stored("About")
 class About(msgspec.Struct, frozen=True, array_like=True):
     """A class's description for processes outside the ensemble."""
 
@@ -294,10 +291,6 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     ends_with: str | None = None
     #: Whether the ensemble has no archive, so that the processes of all other clusters are known to have ended.
     is_only_cluster: bool = False
-    #: Only callers of 0.6.0 set it, for ``replicate="state"``. The status then warns that the object may differ.
-    by_state: bool = False
-    #: Ignored. Callers of the last release send it, so the position is taken.
-    suspicion: str = ""
     #: Whether the class needs an event loop.
     uses_asyncio: bool = False
 
@@ -310,9 +303,10 @@ class LinkShards(_Command, frozen=True, array_like=True, tag=43):
 
 
 class Upgrade(_Command, frozen=True, array_like=True, tag=18):
-    """Give an object another class; see ``tables.upgrade``. The result is its ``ObjectInfo``.
+    """Give an object another class; see ``tables.upgrade``.
 
-    ``class_name``, ``cls``, ``methods``, ``about``, ``by_state`` and ``suspicion`` are as in ``Create``.
+    The result is its ``ObjectInfo``, the number of cancelled tasks by their await, and an encoded ``UpgradeReport``.
+    ``class_name``, ``cls``, ``methods``, ``about`` and ``uses_asyncio`` are as in ``Create``.
     """
 
     object_id: int
@@ -333,20 +327,14 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     upgrade_id: bytes = b""
     #: For the leader's log, as in the other commands that ``state_machine.audit`` knows.
     site: CallSite | None = None
-    by_state: bool = False
-    suspicion: str = ""
-    #: Whether the result is a pair instead: the ``ObjectInfo``, and the number of cancelled tasks by their await.
-    lists_cancelled: bool = False
     uses_asyncio: bool = False
-    #: Whether that pair gets a third item, an encoded ``UpgradeReport``. Such a caller also knows ``UpgradeRefused``.
-    wants_report: bool = False
     #: The attributes that the new constructor always assigns.
     constructed: tuple[str, ...] = ()
     #: Whether to upgrade even if that would break the object; see ``tables.upgrade_checks``.
     skips_checks: bool = False
     #: Whether only to find out what would happen.
     is_trial: bool = False
-    #: The version of ``migrate``, which is equal in all processes. Empty if the caller does not say.
+    #: The version of ``migrate``, which is equal in all processes.
     migration_id: bytes = b""
     #: It is made for this object in the same step, so that no new task runs with the old modules.
     claim: ClaimCalls | None = None
@@ -372,12 +360,9 @@ class CallKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     text: str
     #: A hash of the call's arguments, which is the same for equal arguments in every process.
     fingerprint: bytes
-    #: Unused. The records of callers only grow (``protocol.version_compatibility``).
-    former: bytes | None = None
-    second_former: bytes | None = None
 
 
-@stored("Call", version=4)
+@stored("Call")
 class Call(_Command, frozen=True, array_like=True, tag=6):
     """Call a method. ``owner`` names the thread or task within the session; ``args`` is the encoded (args, kwargs).
 
@@ -402,8 +387,6 @@ class Call(_Command, frozen=True, array_like=True, tag=6):
     #: The key in ``version_compatibility.ADDITIONS`` of a keyword in ``args`` that older ensembles lack. Only the
     #: caller reads it.
     addition: str = ""
-    #: Ignored. Callers of the last release send it, so the position is taken.
-    knows_jobs: bool = True
 
 
 class Cancel(_Command, frozen=True, array_like=True, tag=7):
@@ -461,7 +444,7 @@ class ListObjects(_Command, frozen=True, array_like=True, tag=10):
     family: int = 0
     #: Whether to return a ``reports.ListedObject`` in place of each name.
     details: bool = False
-    #: The page has only the objects that ``reports.has_text`` finds this in. An ensemble of 0.6.0 ignores it.
+    #: The page has only the objects that ``reports.has_text`` finds this in.
     containing: str = ""
 
 
@@ -638,11 +621,9 @@ class Reinstate(_Command, frozen=True, array_like=True, tag=40):
     object_id: int
     #: The encoded group, as made by ``StateMachine.reinstatement``.
     group: bytes
-    #: The clocks of that state if it is another ensemble's. The copy's deadlines are then moved to this one's clocks.
-    clocks: Clocks | None = None
+    #: The ensemble time of that state if it is another ensemble's. The copy's deadlines then move to this one's clock.
+    time_ns: int | None = None
     site: CallSite | None = None
-    #: Ignored. Callers of the last release send it, so the position is taken.
-    modes: dict[int, int] = {}
     #: The objects that may call Ray, by their ids in that state.
     enlisted: tuple[int, ...] = ()
     #: The job and the history of the object, if it is enlisted.
@@ -757,7 +738,7 @@ Command = Union[
 ]
 
 
-@stored("ObjectInfo", version=3)
+@stored("ObjectInfo")
 class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
     """An object's description for its handles."""
 

@@ -39,7 +39,7 @@ class Delivery(NamedByReceipt, Generic[T_co]):
     receipt: str
 
 
-@stored("DeadLetter", version=2)
+@stored("DeadLetter")
 @has_payload("item")
 @dataclass(frozen=True)
 class DeadLetter(NamedById, Generic[T_co]):
@@ -67,7 +67,6 @@ class DeadLetter(NamedById, Generic[T_co]):
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)  # In this order, a replica that has loaded a snapshot pickles the same bytes.
-        vars(self).setdefault("priority", 0)  # Version 1 has none.
 
 
 @stored("QueueStats")

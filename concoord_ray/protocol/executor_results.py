@@ -23,8 +23,6 @@ class Divergence(msgspec.Struct, frozen=True, array_like=True, tag=30, tag_field
     slot: int
     subject: str
     text: str
-    #: False only in a report of release 0.6.0, for an object that it replicates by state.
-    is_warning: bool = True
     #: Whether the replicas have also given different answers.
     answers_differ: bool = False
 

@@ -4,9 +4,6 @@ Tokens count up from the run's **generation**: the time in microseconds at which
 taken from an archive. So they have 16 digits from the first grant on, and stay below 2**53, where a double is exact. No
 ensemble draws a million tokens a second, so the clock runs ahead of them. That orders even runs that know nothing of
 each other, such as two recoveries from one backup.
-
-Releases up to 0.2.0 counted generations in seconds, with 2**31 tokens for each, and gave a first run generation 0. A
-lineage that has such large tokens keeps that scale.
 """
 
 from __future__ import annotations
@@ -15,21 +12,11 @@ from collections.abc import Iterable
 
 #: A recovered state lacks the tokens of the calls that were lost. So many are skipped, whatever the clock says.
 LOST_TOKENS = 10**6
-#: Generations below this one are seconds of an earlier release.
-_SECONDS_BELOW = 2**33
-_TOKENS_PER_OLD_SECOND = 2**31
 #: A clock that is far off counts as the year 2001 or 2223.
 _EARLIEST_US = 10**15
 _LATEST_US = 8 * 10**15
-#: A lineage whose tokens have reached this is on the scale of those earlier releases.
-_OLD_SCALE_FROM = 2**53
 #: More tokens than a run is assumed to have drawn, if the clock cannot tell.
 _LEAP = 2**31
-
-
-def token_floor(generation: int) -> int:
-    """Return the number from which the fencing tokens of a generation count up."""
-    return generation * _TOKENS_PER_OLD_SECOND if generation < _SECONDS_BELOW else generation
 
 
 def next_generation(wall_s: float, known: Iterable[int] = (), last_token: int = 0) -> int:
@@ -38,11 +25,8 @@ def next_generation(wall_s: float, known: Iterable[int] = (), last_token: int = 
     A clock that is behind these does not say how long the last run has lasted, so the generation leaps. The clock still
     has a part in the leap, which sets two recoveries from one backup apart.
     """
-    highest = max([last_token, *map(token_floor, known)])
-    if highest < _OLD_SCALE_FROM:
-        by_clock = min(max(int(wall_s * 10**6), _EARLIEST_US), _LATEST_US)
-    else:
-        by_clock = int(wall_s * _TOKENS_PER_OLD_SECOND)
+    highest = max([last_token, *known])
+    by_clock = min(max(int(wall_s * 10**6), _EARLIEST_US), _LATEST_US)
     if by_clock > highest:
         return max(by_clock, highest + LOST_TOKENS)
     return highest + _LEAP + by_clock % _LEAP

@@ -16,7 +16,7 @@ import msgspec
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.protocol.batches import RULES_VERSION
 
-#: The layout is that of format 1. Earlier releases must refuse these segments, since they know only earlier rules.
+#: Earlier releases must refuse these segments, since they know only earlier rules.
 SEGMENT_FORMAT = RULES_VERSION
 _MAGIC = b"CCLG"
 #: Magic, format, and length of the body in bytes.

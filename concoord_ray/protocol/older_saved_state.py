@@ -14,7 +14,7 @@ from __future__ import annotations
 from concoord_ray.errors import OtherVersion
 from concoord_ray.protocol.commands import ExpireSession
 from concoord_ray.protocol.decoding import command_of, decode_batch
-from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
 
 #: A shutdown waits at most so long for the last snapshots. Timers that have gone on for longer show a crash.
 _LONGEST_STOP_NS = 60 * 10**9
@@ -53,11 +53,11 @@ def older_log_error(origin: str) -> OtherVersion:
 
 def too_old_error(origin: str) -> OtherVersion:
     """Return the error for saved state of a release before the last."""
-    return _refusal(f"{origin} was written by a release before {LAST_RELEASE}, whose state {RELEASE} does not read")
+    return _refusal(f"{origin} was written by a release before {OLDEST_RELEASE}, whose state {RELEASE} does not read")
 
 
 def _refusal(finding: str) -> OtherVersion:
     return OtherVersion(
-        f"{finding}. Nothing was changed. First start an ensemble from this state with concoord_ray {LAST_RELEASE}, "
+        f"{finding}. Nothing was changed. First start an ensemble from this state with concoord_ray {OLDEST_RELEASE}, "
         f"and stop it there with concoord.shutdown(), or take a concoord.backup(). {RELEASE} reads what either leaves."
     )

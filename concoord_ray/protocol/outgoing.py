@@ -111,7 +111,7 @@ class Grounds(IntEnum):
 class TaskHistory(msgspec.Struct, frozen=True, array_like=True):
     """The environments and the tasks that an object, or a family with its keys, has had."""
 
-    #: Those of its creator and of its upgrades, the present one last. Empty if the last release has created it.
+    #: Those of its creator and of its upgrades, the present one last.
     environments: tuple[JobEnvironment, ...] = ()
     #: Whether its calls wait for a dispatcher that has files.
     needs_files: bool = False

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, TypeVar
 
 import msgspec
 
@@ -13,21 +12,8 @@ from concoord_ray.protocol.tags import stored
 #: An object's size in a snapshot is measured only up to this.
 MOST_BYTES = 1 << 20
 
-_Report = TypeVar("_Report", bound=type)
 
-
-def with_defaults_for_old_pickles(report: _Report) -> _Report:
-    """Let a dataclass with slots load a pickle that lacks its last fields. A user's object may have stored one."""
-
-    def set_state(self: Any, state: list[Any]) -> None:
-        self.__init__(*state)
-
-    report.__setstate__ = set_state  # type: ignore[attr-defined]
-    return report
-
-
-@stored("Holder", version=2)
-@with_defaults_for_old_pickles
+@stored("Holder")
 @dataclass(frozen=True, slots=True)
 class Holder:
     """A holder of a lock or a permit.
@@ -67,8 +53,7 @@ class Holder:
     in_block: bool = False
 
 
-@stored("Waiting", version=2)
-@with_defaults_for_old_pickles
+@stored("Waiting")
 @dataclass(frozen=True, slots=True)
 class Waiting:
     """One waiting call, and for how many seconds it has waited. The fields that ``Holder`` has too mean the same.
@@ -324,8 +309,8 @@ class ListedObject:
     object_id: int
     name: str | None
     class_name: str
-    #: The Unix time of its creation; None if a release before 0.4.0 has created it.
-    created_s: float | None
+    #: The Unix time of its creation.
+    created_s: float
     #: Ray's id of the job that has created it, and the line. These are empty if unknown, and for the object of a key.
     job: str
     file: str
@@ -366,7 +351,6 @@ class StateEntry:
     pickled: bytes = b""
 
 
-@with_defaults_for_old_pickles
 @dataclass(frozen=True, slots=True)
 class ObjectReport:
     """A description of one object: its class, its state as text, its size, and who holds or waits for it.
@@ -396,7 +380,7 @@ class ObjectReport:
     #: The number of unfinished calls of Ray tasks and actors, and the oldest of them.
     n_outgoing: int = 0
     outgoing: tuple[OutgoingCall, ...] = ()
-    #: The first attributes or entries of the object, and the number of all. An ensemble of 0.6.0 reports none.
+    #: The first attributes or entries of the object, and the number of all.
     state: tuple[StateEntry, ...] = ()
     n_state: int = 0
     #: The calls and tasks that run an older version of the class; ``limit`` places at most.

@@ -18,7 +18,7 @@ from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.older_saved_state import OlderLog, older_log_error, too_old_error
-from concoord_ray.protocol.snapshots import LAST_FORMAT, format_of, header
+from concoord_ray.protocol.snapshots import OLDEST_FORMAT, format_of, header
 from concoord_ray.protocol.user_code_faults import FaultRecord
 
 #: These bytes occur in every pickle of a function, or of a class that is sent by value.
@@ -79,7 +79,7 @@ class SavedState(msgspec.Struct, frozen=True):
 
         Raises OtherVersion if it is older than the last release, or needs the log of an earlier release.
         """
-        if self.snapshot and format_of(self.snapshot) < LAST_FORMAT:
+        if self.snapshot and format_of(self.snapshot) < OLDEST_FORMAT:
             raise too_old_error(origin)
         if all(decode_outline(value).rules_version == RULES_VERSION for value in self.values):
             return self

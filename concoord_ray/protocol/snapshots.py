@@ -33,8 +33,8 @@ class SnapshotFailed(ConcoordError):
 
 #: Each release has a new format, since an earlier one would silently drop the fields that it does not know.
 STATE_FORMAT = RULES_VERSION
-#: The format of the last release.
-LAST_FORMAT = STATE_FORMAT - 1
+#: The format of ``OLDEST_RELEASE``.
+OLDEST_FORMAT = 8
 _MAGIC = b"CCST"
 #: Magic, format, and length of the header in bytes.
 _PREFIX = struct.Struct(">4sHI")

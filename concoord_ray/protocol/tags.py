@@ -7,7 +7,6 @@ tag instead, as in ``@stored("Lock")``. They can then be moved and renamed freel
 - If a class gets other attributes, raise its ``version``. The class must still accept the older attributes, through
   defaults on the class or through ``__setstate__``. A release refuses versions that it does not know. Keep that even
   for releases whose snapshots are no longer read: a quarantined object or an item passes through later ones as it is.
-  For the same reason the readers of a group's data and of a stored class keep their cases for old releases.
 - So the version must stay if callers send the class, as they do a shipped one, to ensembles of the last release. The
   ``STATE_FORMAT`` keeps new attributes of such a class from that release.
 
@@ -34,7 +33,6 @@ _IMPORTED_ON_DEMAND = (
     "coroutines.tasks",
     "coroutines.lost_values",
     "outgoing.actors",
-    "runtime.former_guards",
 )
 
 

@@ -20,7 +20,6 @@ from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.applied import Applied, CallRaised, Crowded, DeadlineBurst, TurnWanted
 from concoord_ray.protocol.batches import ENTROPY_BYTES, Batch
 from concoord_ray.protocol.commands import Entry, encode_message
-from concoord_ray.protocol.fencing_tokens import token_floor
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.backlog_and_batch_sizes import Backlog
@@ -69,7 +68,7 @@ class Batcher:
         self._fault_records = fault_records
         self._stall = stall
         self._entropy = entropy
-        self._least_token = token_floor(generation)
+        self._least_token = generation
 
         # The executor's last results, which go into the next batch. ``Batch`` explains them.
         self.last_token = 0

@@ -22,7 +22,6 @@ from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View, ordinal_of
 from concoord_ray.protocol.commands import Quarantine
 from concoord_ray.protocol.executor_results import Divergence, ExecutorLoad, Sizes
-from concoord_ray.protocol.version_compatibility import UNNAMED
 
 #: An archive that lags by more than this is late.
 _LATE_S = 10.0
@@ -47,7 +46,7 @@ class Boot(msgspec.Struct, frozen=True):
     #: The ids of the ensembles that a recovery has replaced by this one.
     replaced: tuple[str, ...] = ()
     #: The name of the data directories, if that is not the ensemble's id (``Plan.data_name``).
-    data_name: str = msgspec.field(default="", name="history")
+    data_name: str = ""
     #: The first of the runs that have followed one another in this cluster (``Plan.first_run_id``).
     first_run_id: str = ""
     #: Whether the ensemble has begun without a state (``Plan.is_first``).
@@ -208,7 +207,7 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     pickling_warnings: tuple[str, ...] = ()
     #: Replicas: what they have measured as the leader, if their link was slow then and still is; else empty.
     slow_link: str = ""
-    release: str = UNNAMED
+    release: str = ""
     #: The leader: the number of sessions, by the release of their processes.
     callers: dict[str, int] = {}
     #: The members whose ports have not answered this one, and for how many seconds (``Peers.unreached``). Reports to

@@ -105,8 +105,6 @@ class Serving(msgspec.Struct, frozen=True, array_like=True, tag=46, tag_field="t
     leader: Member | None = None
     #: That replica's announcement.
     leading: Leading | None = None
-    #: Ignored. Gateways of the last release send it, so the position is taken.
-    has_receipts: bool = False
 
 
 class ShuttingDown(msgspec.Struct, frozen=True, array_like=True, tag=47, tag_field="type"):

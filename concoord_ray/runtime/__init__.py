@@ -3,7 +3,6 @@
 ``constructor_attributes`` tells an upgrade which attributes a class expects.
 
 A call that has to wait is parked in a queue of ``waiting``, and ``last_act`` keeps its method from going on meanwhile.
-``former_guards`` has what is left of ``@when``, for classes and snapshots of release 0.6.0.
 
 **Time** comes from the log:
 

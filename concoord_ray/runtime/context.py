@@ -19,7 +19,6 @@ from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
 from typing_extensions import override
 
 from concoord_ray.protocol.callers import Owner, Scope
-from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import Call, CallKey
 from concoord_ray.protocol.family_keys import key_of
 from concoord_ray.protocol.printed_text import TextKind
@@ -492,8 +491,8 @@ class KeepsTimes:
 
     __slots__ = ()
 
-    def _shift_times(self, by: Clocks) -> None:
-        """Add ``by`` to the stored times, because ``restore`` has copied this object from another ensemble."""
+    def _shift_times(self, by_ns: int) -> None:
+        """Add ``by_ns`` to the stored times, because ``restore`` has copied this object from another ensemble."""
         raise NotImplementedError
 
 
@@ -511,9 +510,9 @@ class Alarm(KeepsTimes):
         self.deadline_ns = deadline_ns
 
     @override
-    def _shift_times(self, by: Clocks) -> None:
+    def _shift_times(self, by_ns: int) -> None:
         if self.deadline_ns is not None:
-            self.deadline_ns += by.time_ns
+            self.deadline_ns += by_ns
 
 
 @stored("RepeatedAlarm")
@@ -544,7 +543,7 @@ class Pin(Alarm):
         super().__init__(primitive, _NEVER_NS)
 
     @override
-    def _shift_times(self, by: Clocks) -> None:
+    def _shift_times(self, by_ns: int) -> None:
         """Do nothing: never is the same in every ensemble."""
 
 
@@ -561,10 +560,6 @@ class Effects(Protocol):
     @property
     def wall_ns(self) -> int:
         """The Unix time, which is the same on every replica. It may jump either way, so it measures no duration."""
-
-    @property
-    def expiry_time_ns(self) -> int:
-        """The clock by which the items of a ``Map`` expire: ensemble time plus a constant."""
 
     #: Whether every replica runs the present code.
     is_in_log: bool = True

@@ -89,7 +89,7 @@ class numbering:  # noqa: N801  # Used as a function, like ``entered``.
     """Take the numbers from a named series for a ``with`` block, and not from the log.
 
     This is for loading, which replicas do at different times. A class that arrives has no numbers for the objects in
-    its globals, and a snapshot of release 0.5.0 has none at all. All replicas that load the same bytes draw the same.
+    its globals. All replicas that load the same bytes draw the same.
     """
 
     def __init__(self, name: str) -> None:

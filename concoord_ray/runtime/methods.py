@@ -16,7 +16,6 @@ from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.accepted_calls import OPERATORS
 from concoord_ray.runtime.class_members import functions_in, getter_of, own_attribute
 from concoord_ray.runtime.context import executing
-from concoord_ray.runtime.former_guards import REPLACEMENT
 from concoord_ray.runtime.last_act import WHAT_TO_WRITE
 from concoord_ray.runtime.safe_repr import read_signature
 from concoord_ray.runtime.typed import DirectMethod
@@ -26,8 +25,6 @@ _C = TypeVar("_C", bound=type)
 _T_co = TypeVar("_T_co", covariant=True)
 _READONLY = "__concoord_readonly__"
 _BLOCKING = "__concoord_blocking__"
-#: Only release 0.6.0 sets this, in a class that it may send here. The flag then has the class refused.
-_GUARD = "__concoord_guard__"
 _AWAITS_LOSS = "__concoord_awaits_loss__"
 _IN_CALLER = "__concoord_in_caller__"
 _GIVES_BACK = "__concoord_gives_back__"
@@ -40,7 +37,6 @@ _STORES = "__concoord_stores__"
 _FLAGS = {
     _READONLY: MethodFlag.READONLY,
     _BLOCKING: MethodFlag.PARKS,
-    _GUARD: MethodFlag.GUARDED,
     _AWAITS_LOSS: MethodFlag.AWAITS_LOSS,
     _IN_CALLER: MethodFlag.IN_CALLER,
     _GIVES_BACK: MethodFlag.GIVES_BACK,
@@ -354,11 +350,6 @@ class FencedGrant(Grant[int], Protocol):
 
     #: The fencing token, once the grant is acquired.
     token: int
-
-
-def when(guard: Callable[..., Any]) -> NoReturn:
-    """Raise ConfigurationError, since release 0.7.0 has removed guards. The error shows what to write instead."""
-    raise ConfigurationError(f"Release 0.7.0 has removed @concoord.when. {REPLACEMENT}")
 
 
 def positional_names(parameters: Iterable[Parameter]) -> tuple[str, ...]:

@@ -59,7 +59,7 @@ class ReadOnlyEffects(Effects):
     granted = _refusal("be granted anything")
     holds = pin = _refusal("hold anything")
     holds_no_more = has_task_ended = released = _refusal("release anything")
-    time_ns, wall_ns, expiry_time_ns = map(_noted_clock, ("time_ns", "wall_ns", "expiry_time_ns"))
+    time_ns, wall_ns = map(_noted_clock, ("time_ns", "wall_ns"))
     lead_ns, caches, can_snapshot = map(_passed_on, ("lead_ns", "caches", "can_snapshot"))
     keeps_variable, may_write = map(_passed_on, ("keeps_variable", "may_write"))
     describe, is_deleted, is_object = map(_passed_on, ("describe", "is_deleted", "is_object"))

@@ -17,7 +17,7 @@ from concoord_ray.runtime.methods import run_to_completion
 LONGEST_DELAY_S = 1e9
 
 
-@stored("Timer", version=2)
+@stored("Timer")
 class Timer(Primitive):
     """A callback scheduled by ``concoord.call_later``. Store the timer in an attribute if you may need to cancel it.
 

@@ -103,11 +103,6 @@ class LogEffects:
         """The Unix time."""
         return self.state.clock.wall_ns
 
-    @property
-    def expiry_time_ns(self) -> int:
-        """The clock by which the items of a ``Map`` expire."""
-        return self.state.clock.time_ns + self.state.clock.expiry_offset_ns
-
     def lead_ns(self, object_id: int) -> int:
         """Return how far the clocks of an object's code are ahead."""
         return self.state.clock.lead_ns_of(object_id)

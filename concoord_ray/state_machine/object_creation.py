@@ -10,7 +10,6 @@ from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.family_keys import LONGEST_NAME, other_ensembles_error, split_name
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import CallContext
-from concoord_ray.runtime.former_guards import guard_error
 from concoord_ray.state_machine.cancellation import Cancellation
 from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
@@ -50,9 +49,6 @@ class Creation:
         answer = self._create_or_get(session, seq, command)
         # A failed creation uses up its id too. So if a replay has another outcome, later objects still get their ids.
         objects.skip_ids_below(new_id + 1)
-        if command.by_state:
-            self._state.differing.presume(new_id)
-            self._effects.report_differences()
         self._notes.note_run(new_id, "__init__")
         self._notes.note_if_raised(new_id, method, answer, FaultKind.CONSTRUCTOR)
         return answer
@@ -141,8 +137,6 @@ class Creation:
         if family is not None and family.is_family:
             text = f"The name {command.name!r} belongs to the family {family_name!r}: write family[{key_text}]."
             return refuse(ObjectExists(text))
-        if (has_guard := guard_error(command.class_name, command.methods)) is not None:
-            return refuse(has_guard)
         refusal = self.refuse_if_no_room() or refuse_if_too_long("name", command.name or "")
         if refusal is not None:
             return refusal

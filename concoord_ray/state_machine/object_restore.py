@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from concoord_ray.errors import ObjectExists, ProtocolViolation
-from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import ObjectInfo, Reinstate
 from concoord_ray.protocol.family_keys import split_name
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
@@ -56,14 +55,13 @@ class ObjectRestore:
         }
         for object_id in one_per_group.values():  # Freezing moves the alarms and grants into the group.
             self._quarantine_modes.freeze(object_id, value(None))
-        clocks = None if ensemble == state.ensemble else Clocks(state.clock.time_ns, self._effects.expiry_time_ns)
         exported = snapshot.export_groups(list(one_per_group), state.objects, self._effects)
         member_ids = {object_id for group in one_per_group for object_id in group.objects}
         return Reinstate(
             name=name,
             object_id=info.object_id,
             group=exported,
-            clocks=clocks,
+            time_ns=None if ensemble == state.ensemble else state.clock.time_ns,
             enlisted=self._effects.outgoing.enlisted_among(member_ids),
             served_as=self._effects.outgoing.served_as(info),
         )
@@ -83,7 +81,7 @@ class ObjectRestore:
         if (refusal := self._creation.refuse_if_no_room(len(by_name))) is not None:
             return refusal
 
-        self._add_groups(groups, command.clocks)
+        self._add_groups(groups, command.time_ns)
         copy = by_name[command.name]
         self._join_family(copy, command.name)
         enlisted = set(command.enlisted)
@@ -99,16 +97,12 @@ class ObjectRestore:
         self._quarantines.freeze_together(named_ids, fault)
         return value(copy.info)
 
-    def _add_groups(self, groups: Sequence[Group], their_clocks: Clocks | None) -> None:
+    def _add_groups(self, groups: Sequence[Group], their_time_ns: int | None) -> None:
         """Add frozen groups. If they have another ensemble's clocks, their deadlines are shifted when they load."""
         state = self._state
         for group in groups:
-            if their_clocks is not None and group.frozen is not None:
-                shift = Clocks(
-                    time_ns=state.clock.time_ns - their_clocks.time_ns,
-                    expiry_time_ns=self._effects.expiry_time_ns - their_clocks.expiry_time_ns,
-                )
-                group.frozen.shift_clocks(shift)
+            if their_time_ns is not None and group.frozen is not None:
+                group.frozen.shift_clocks(state.clock.time_ns - their_time_ns)
             state.objects.add_group(group)
         state.frozen_holders.review(groups)
 

@@ -11,7 +11,7 @@ slot that may have been answered. The objects that kept calls connect form a **c
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -20,10 +20,8 @@ from concoord_ray.protocol.applied import QuarantinesChanged
 from concoord_ray.protocol.commands import Call, Command, Quarantine
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
-from concoord_ray.runtime.former_guards import HAS_A_GUARD, guarded_method
-from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.state_machine.outbox import SlotOutbox
-from concoord_ray.state_machine.quarantine_errors import describe_quarantine, refuse_guarded, refuse_quarantined
+from concoord_ray.state_machine.quarantine_errors import describe_quarantine, refuse_quarantined
 from concoord_ray.state_machine.quarantine_modes import QuarantineModes
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.groups import Record
@@ -91,17 +89,6 @@ class Quarantines:
         self._state.quarantines.open_cases((object_id,), fault, component=object_id)
         self._modes.suspend(record, refuse_quarantined(record.info, fault, n_others=0), runs_releases=runs_releases)
 
-    def suspend_guarded(self, records: Iterable[Record]) -> None:
-        """Suspend those of these objects that have a guard of release 0.6.0, and would otherwise run without it."""
-        usable = [record for record in find_guarded(records) if record.is_usable]
-        for record in usable:
-            info = record.info
-            fault = FaultRecord((info.object_id,), f"{info.class_name}.{guarded_method(info.methods)}", HAS_A_GUARD)
-            self._state.quarantines.open_cases(fault.objects, fault, component=info.object_id)
-            self._modes.suspend(record, refuse_guarded(info, fault), runs_releases=True)
-        if usable:
-            self.report()
-
     def freeze(self, object_id: int, fault: FaultRecord) -> None:
         """Freeze the group of an object, which may be deleted.
 
@@ -133,20 +120,6 @@ class Quarantines:
         state.quarantines.forget(ended_ids, state.next_slot)
         if ended_ids:
             self.report()
-
-
-def find_guarded(records: Iterable[Record]) -> list[Record]:
-    """Return those of these objects whose class has a guard of release 0.6.0."""
-    # The objects of a class share one table of methods, and there may be a million of them.
-    has_guard: dict[int, bool] = {}
-    guarded = []
-    for record in records:
-        key = identity(record.info.methods)
-        if key not in has_guard:
-            has_guard[key] = bool(guarded_method(record.info.methods))
-        if has_guard[key]:
-            guarded.append(record)
-    return guarded
 
 
 def cannot_execute(object_id: int, kind: FaultKind, method: str, cause: str) -> CannotExecute:

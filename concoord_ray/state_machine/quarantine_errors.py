@@ -6,7 +6,6 @@ from concoord_ray.errors import OutcomeUnknown, Quarantined
 from concoord_ray.protocol.commands import Command, ObjectInfo, Quarantine, Resume
 from concoord_ray.protocol.family_keys import split_name
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
-from concoord_ray.runtime.former_guards import REPLACEMENT
 from concoord_ray.state_machine.snapshot import REFUSED_BY_PICKLE
 from concoord_ray.state_machine.tables.answers import Answer, raised, refuse
 
@@ -40,16 +39,6 @@ def refuse_quarantined(info: ObjectInfo, fault: FaultRecord, n_others: int) -> A
         f"{describe_quarantine(info, fault)}{sharing} This call was not executed, or is no longer waiting."
         f"{_explain_losses(fault)} Give it fixed code with concoord.upgrade({_to_upgrade(info)}, NewClass), continue "
         f"from its last good state with concoord.resume({target}), or concoord.delete({target})."
-    )
-    return refuse(Quarantined(text))
-
-
-def refuse_guarded(info: ObjectInfo, fault: FaultRecord) -> Answer:
-    """Return the answer to the calls of an object that has a guard of release 0.6.0."""
-    text = (
-        f"{describe_quarantine(info, fault)} This call was not executed, or is no longer waiting. The object's data "
-        f"are kept. Give it a class without guards, with concoord.upgrade({_to_upgrade(info)}, NewClass, migrate), "
-        f"where migrate adds the new attributes. {REPLACEMENT}"
     )
     return refuse(Quarantined(text))
 

@@ -31,7 +31,7 @@ from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, refuse, value
 from concoord_ray.state_machine.tables.group_picklers import saving
 from concoord_ray.state_machine.tables.groups import Record
-from concoord_ray.state_machine.tables.object_table import ObjectTable, refuse_unusable
+from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.quarantine_cases import QuarantineCase
 from concoord_ray.state_machine.tables.upgrade import Findings, upgrade_objects
 
@@ -83,8 +83,6 @@ class Resumption:
         self._thaw(component, blamed_id=object_id)
         for member_id in component:  # Each replica has replayed the kept calls by itself, and may differ now.
             self._notes.note_run(member_id, "resume")
-        if self._state.is_suspended(object_id):  # It has a guard, so only an upgrade helps.
-            return refuse_unusable(object_id, self._state.objects[object_id])
         if command.releases_calls:
             self._effects.outgoing.release(object_id)
         return value(None)
@@ -152,8 +150,6 @@ class Resumption:
             except Exception as error:  # Whatever unpickling raises.
                 cause = f"failed: {summary_of(error)}"
                 raise cannot_execute(blamed_id, FaultKind.UNPICKLING, "unpickling", cause) from error
-        groups = dict.fromkeys(filter(None, map(self._state.objects.group, object_ids)))
-        self._quarantines.suspend_guarded(record for group in groups for record in group.objects.values())
         self._quarantines.forget_ended()
 
     def _replay_kept_calls(self, object_id: int, upgrade: Upgrade | None, findings: Findings) -> Answer | None:

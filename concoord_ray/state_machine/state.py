@@ -22,7 +22,7 @@ import msgspec
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.commands import HandleRef
-from concoord_ray.protocol.fencing_tokens import LOST_TOKENS, token_floor
+from concoord_ray.protocol.fencing_tokens import LOST_TOKENS
 from concoord_ray.protocol.intervals import Ranges
 from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.runtime.context import Alarm, Primitive
@@ -52,8 +52,6 @@ from concoord_ray.state_machine.token_counter import TokenCounter
 
 #: How many recoveries the state remembers.
 _RECOVERIES_KEPT = 100
-#: In ``StoredState.modes``: the object has differed once, which a single copy has repaired.
-_DIFFERED_ONCE = 1
 
 
 class StoredState(msgspec.Struct, kw_only=True):
@@ -69,7 +67,6 @@ class StoredState(msgspec.Struct, kw_only=True):
 
     time_ns: int = 0
     wall_ns: int = 0
-    expiry_offset_ns: int = 0
     lead_ns: int = 0
     group_leads_ns: dict[int, int] = {}
     horizon_ns: int | None = None
@@ -85,10 +82,6 @@ class StoredState(msgspec.Struct, kw_only=True):
     upgrade_slots: dict[int, int] = {}
     given_up_checks: dict[int, FaultRecord] = {}
     differing: dict[int, Difference] = {}
-    #: Only release 0.6.0 has written these two: how it has replicated each object that differed, and which of those
-    #: were not repaired yet.
-    modes: dict[int, int] = {}
-    unrepaired: dict[int, int] = {}
 
     last_token: int = 0
     quarantines: QuarantineState = msgspec.field(default_factory=QuarantineState)
@@ -211,7 +204,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
                 session.set_lease(0)
             self.keepers.keep_all()
             gap = zlib.crc32(ensemble.encode()) % (LOST_TOKENS // 2)
-            self.objects.skip_ids_below(token_floor(generation))
+            self.objects.skip_ids_below(generation)
             self.objects.take_ids(gap)
             self.tokens.skip(LOST_TOKENS)
             recoveries = [*self.kept_until_ns.items(), (self.ensemble, self.clock.wall_ns)]
@@ -317,7 +310,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
         keepers = Keepers()
         keepers.restore(*stored.keepers, stored.keepers_jobs)
         clock = LogClock(objects=objects, **_stored_fields(LogClock, stored))
-        differing = _restore_differing(stored, objects)
+        differing = DifferingObjects(objects, stored.differing)
         given_up = GivenUpChecks(objects, stored.given_up_checks)
         keyed_objects = KeyedObjects(objects)
         arguments = ArgumentDecoder(objects, keyed_objects)
@@ -367,15 +360,6 @@ def _stored_fields(owner: type[msgspec.Struct], source: msgspec.Struct) -> dict[
     others = ReplicatedState.__struct_fields__
     names = (name for name in owner.__struct_fields__ if name not in others and not name.startswith("_"))
     return {name: getattr(source, name) for name in names}
-
-
-def _restore_differing(stored: StoredState, objects: ObjectTable) -> DifferingObjects:
-    """Return the reported objects, with those that release 0.6.0 has kept equal by copies of their states."""
-    differing = DifferingObjects(objects, stored.differing)
-    for object_id, mode in stored.modes.items():
-        if mode != _DIFFERED_ONCE or object_id in stored.unrepaired:
-            differing.presume(object_id)
-    return differing
 
 
 def _restore_inbound(stored: StoredState) -> InboundReferences:

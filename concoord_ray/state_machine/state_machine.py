@@ -110,14 +110,13 @@ from concoord_ray.state_machine.object_creation import Creation
 from concoord_ray.state_machine.object_deletion import Deletion
 from concoord_ray.state_machine.object_restore import ObjectRestore
 from concoord_ray.state_machine.outbox import as_reply
-from concoord_ray.state_machine.quarantine import CannotExecute, Quarantines, cannot_execute_unreadable, find_guarded
+from concoord_ray.state_machine.quarantine import CannotExecute, Quarantines, cannot_execute_unreadable
 from concoord_ray.state_machine.quarantine_modes import QuarantineModes, keep_release
 from concoord_ray.state_machine.quarantine_resume import Resumption
 from concoord_ray.state_machine.session_lifecycle import SessionLifecycle
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, raised, refuse, run, value
 from concoord_ray.state_machine.tables.group_picklers import saving
-from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.sessions import Session
 from concoord_ray.state_machine.timers import Timers
@@ -155,8 +154,6 @@ class StateMachine:
         self._crowded: tuple[int, ...] = ()
         #: The last slot that this process has executed whose batch had the leader's time.
         self._stamped_slot = -1
-        #: The objects with a guard of release 0.6.0 that a snapshot has brought. The next slot suspends them.
-        self.guarded: list[Record] = []
 
         self.effects = effects = LogEffects(ensemble, config, on_user_code, marker)
         self.state: ReplicatedState = effects.state
@@ -275,7 +272,7 @@ class StateMachine:
         self._begin_slot(slot, batch)
         recursion_limit = even_stack()
         try:
-            if fault_records or batch.fault_records or state.quarantines.pending or state.unreadable or self.guarded:
+            if fault_records or batch.fault_records or state.quarantines.pending or state.unreadable:
                 self._apply_with_fault_records(batch, fault_records)
             else:
                 if state.timers.may_be_due and self._timers.fire_due(batch):
@@ -331,10 +328,6 @@ class StateMachine:
         faults.enforce(by_entry.get(BEFORE_ENTRIES, ()), None)
         if state.unreadable:
             raise cannot_execute_unreadable(state)
-        if self.guarded:  # Only now do all replicas agree on which groups are frozen.
-            self._quarantines.suspend_guarded(self.guarded)
-            self.guarded = []
-            self._run_ready()
         if self._timers.fire_due(batch) or in_slot:  # A suspension withdraws calls, which may wake tasks.
             self._run_ready()
 
@@ -668,7 +661,6 @@ class StateMachine:
         self._callbacks.ready = []
         if load:  # Only now, so that a user's ``__setstate__`` sees the snapshot's time.
             snapshot.load(state, self.effects, skip)
-        self.guarded = find_guarded(state.objects.by_id.values())
         applied = self.outbox.applied
         self._quarantines.report()
         applied.digests = [own.digests for own in state.checks.unchecked.values()]

@@ -11,15 +11,12 @@ from concoord_ray.protocol.commands import Upgrade, encode_message
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.reports import UpgradeReport
 from concoord_ray.protocol.user_code_faults import THE_UPGRADE
-from concoord_ray.protocol.version_compatibility import is_same_version
-from concoord_ray.runtime.former_guards import guard_error
 from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.object_deletion import Deletion
-from concoord_ray.state_machine.quarantine import find_guarded
 from concoord_ray.state_machine.quarantine_resume import Resumption
 from concoord_ray.state_machine.state import ReplicatedState
-from concoord_ray.state_machine.tables.answers import Answer, no_such_id, refuse, value
+from concoord_ray.state_machine.tables.answers import Answer, no_such_id, value
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.upgrade import Findings, is_needed, next_version, skips_migration
 
@@ -50,11 +47,7 @@ class Upgrades:
         records = self._state.keyed_objects.with_members(command.object_id)
         if not records:
             return no_such_id(command.object_id)
-        # An object with a guard can only go on with another class, even if that is one which it has had before.
-        guarded_ids = {record.info.object_id for record in find_guarded(records)}
-        outdated = [record for record in records if is_needed(record, command) or record.info.object_id in guarded_ids]
-        if outdated and (has_guard := guard_error(command.class_name, command.methods)) is not None:
-            return refuse(has_guard)
+        outdated = [record for record in records if is_needed(record, command)]
         old_version = records[0].info.version
         new_version = next_version(records[0], command) if records[0] in outdated else old_version
         skips_migrate = skips_migration(records[0], command)
@@ -79,24 +72,19 @@ class Upgrades:
         )
         if not command.is_trial:
             self._finish(command, records, outdated)
-        if command.wants_report:
-            return value((info, dict(findings.cancelled), encode_message(report)))
-        return value((info, dict(findings.cancelled)) if command.lists_cancelled else info)
+        return value((info, dict(findings.cancelled), encode_message(report)))
 
     def _finish(self, command: Upgrade, records: list[Record], outdated: list[Record]) -> None:
         """Have the upgraded objects compared, move their calls, and delete the keys that are now as new."""
         # A replay of kept calls replaces records and groups, so they are looked up again by id.
         upgraded_ids = [record.info.object_id for record in outdated]
         self._state.given_up_checks.forget(upgraded_ids, self._state.next_slot)
-        # A class keeps its version when it only loses ``replicate="state"``, so that upgrade changes no object.
-        is_present = is_same_version(command.about.class_id, records[0].info.about.class_id)
-        ends_presumption = is_present and self._state.differing.is_presumed(command.object_id)
-        if (outdated or ends_presumption) and not command.by_state:
+        if outdated:
             self._state.checks.note_upgrade(command.object_id, self._state.next_slot, self._effects.outbox.applied)
         for record in records[:_COMPARED_KEYS]:
             self._notes.note_run(record.info.object_id, "migrate")
         info = self._state.objects.info(command.object_id)
-        has_this_class = info is not None and is_same_version(info.about.class_id, command.about.class_id)
+        has_this_class = info is not None and info.about.class_id == command.about.class_id
         if command.claim is not None and has_this_class:
             self._effects.outgoing.claim(replace(command.claim, object_id=command.object_id))
         self._deletion.drop_as_new(record.info.object_id for record in records)

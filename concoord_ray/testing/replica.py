@@ -20,7 +20,7 @@ from concoord_ray.protocol.client_messages import Burst, KeepAlive, Kept, Leadin
 from concoord_ray.protocol.commands import Acknowledge, Entry
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.snapshots import SnapshotFailed
-from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
 from concoord_ray.roles.wire import WireMessage
 from concoord_ray.state_machine.outbox import as_reply
 from concoord_ray.state_machine.state_machine import StateMachine
@@ -70,7 +70,7 @@ class InProcessReplica:
         client.tracker.messenger.send = self.receive  # type: ignore[method-assign]
         client.start()
         client.on_loop(client.tracker.connected, LEADER)
-        self.send(Leading(RELEASE, OLDEST_CALLER))
+        self.send(Leading(RELEASE, OLDEST_RELEASE))
 
     def receive(self, to: Member, message: WireMessage) -> None:
         """Handle a message of the client."""

@@ -706,9 +706,3 @@ def test_an_unknown_option_is_refused() -> None:
     policy: Determinism = wrong
     with pytest.raises(concoord.ConfigurationError, match="determinism='maybe'"):
         concoord.replicated(determinism=policy)(Clock)
-
-
-def test_replication_by_state_is_refused_with_what_takes_its_place() -> None:
-    options: dict[str, Any] = {"replicate": "state"}
-    with pytest.raises(concoord.ConfigurationError, match=r"removed in 0\.7\.0.*await compute\.remote"):
-        concoord.replicated(**options)

@@ -31,6 +31,7 @@ from concoord_ray.archive.ownership import (
     WithdrawRequest,
     Writing,
 )
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE
 from tests.archive.clusters import REGISTRY, Breach, search
 
 CALL, STAND_BY, OWN, RECOVER, LEAVE = DesiredState
@@ -104,7 +105,7 @@ RESERVED = replace(RELEASED, successor=GREEN)
 LEVEL = replace(LOG, owner=replace(THEIRS, generation=6))
 USUAL = dict.fromkeys(("is_silent", "owner_answers", "is_drained", "has_asked", "has_disks", "holds_here"), False)
 DRAINED = {"is_drained": True, "delays_drain": True, "writing": Writing.WORKING, "asked_by": None, "ready_guest": None}
-OTHER_PROTOCOL = replace(LOG, owner=replace(THEIRS, protocol=2, secret_id="theirs", release="0.6.0"))
+OTHER_PROTOCOL = replace(LOG, owner=replace(THEIRS, protocol=2, secret_id="theirs", release=OLDEST_RELEASE))
 INCOMPATIBLE = {"last": OTHER_PROTOCOL, "owner_answers": True, "can_call_owner": False}
 LATER, CALLING = replace(LOG, owner=replace(THEIRS, release="99.0.0")), Begin(CLIENT, "id", Secret.ASKED, 5, DAY_S)
 RECOVERY = Begin(CLAIMING, "", Secret.NEW, 5, source=Source.RECOVERY)

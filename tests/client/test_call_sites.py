@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import pickle
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -185,8 +184,3 @@ def test_ps_and_inspect_show_a_deadlock_whatever_the_limit(here: LocalEnsemble) 
     for thread in threads:
         thread.join(60)
     del refs
-
-
-def test_a_report_that_an_earlier_release_has_pickled_gets_the_new_fields(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Holder, "__getstate__", lambda _: ["a test", 1, "main", 2.0, 7, 1, None])
-    assert pickle.loads(pickle.dumps(Holder("", 0, "", 0))) == Holder("a test", 1, "main", 2.0, 7)

@@ -10,18 +10,14 @@ import uuid
 from dataclasses import dataclass
 from typing import Any
 
-import msgspec
-import numpy as np
 import pydantic
 import pytest
 import ray
 
 import concoord_ray as concoord
 from concoord_ray.client.idempotency_keys import call_key
-from concoord_ray.objects import Map
 from concoord_ray.pickling import fingerprints
-from concoord_ray.protocol.commands import CallKey, ObjectInfo
-from tests.state_machine.log import Log, calling
+from concoord_ray.protocol.commands import ObjectInfo
 
 MAP = ObjectInfo(1, None, "Map", {})
 
@@ -87,30 +83,6 @@ class Closed:
 def test_an_argument_that_cannot_be_read_is_refused_and_not_skipped() -> None:
     with pytest.raises(concoord.IdempotencyError, match=r"Closed has raised ValueError: it is closed"):
         fingerprint([Closed()])
-
-
-@pytest.mark.parametrize(
-    ("value", "stored"),
-    [
-        (["tea", {"size": 1}], "c12370d6db1d3e3b147bbf0b523b4bd422b1"),
-        (Item("tea"), "65da36160940b9381adf28d7518c6576"),
-        (np.arange(3.0), "fc9991abdf015692c681794dfa15183b"),
-        (PAYMENT, "b4a646ef6b9daa558e827383ac1b73d3"),
-    ],
-)
-def test_a_key_that_the_last_release_has_stored_still_knows_its_call(value: Any, stored: str) -> None:
-    client = Log().open()
-    orders = client.create(Map)
-
-    def put(argument: Any, key: CallKey | None = None) -> bytes:
-        key = key or call_key("a key", MAP, "set", ("k", argument), {})
-        return client.ask(msgspec.structs.replace(calling(orders, "set", "k", 1), key=key)).payload
-
-    answer = put(value, CallKey("a key", bytes.fromhex(stored)))
-    client.call(orders, "set", "k", 2)
-    assert put(value) == answer
-    assert b"other arguments" in put([value])
-    assert client.call(orders, "get", "k") == 2
 
 
 def test_another_process_computes_the_same_fingerprint() -> None:

@@ -7,17 +7,19 @@ import pytest
 from concoord_ray.client.pending_call import GIVES_BACK, PendingCall
 from concoord_ray.errors import OtherVersion, OutcomeUnknown
 from concoord_ray.protocol import version_compatibility
+from concoord_ray.protocol.callers import BlockId
 from concoord_ray.protocol.client_messages import Leading, NotLeader
-from concoord_ray.protocol.commands import About, Call, CallKey, Command, Delete, Flush, Help, ObjectInfo
-from concoord_ray.protocol.version_compatibility import OLDEST_CALLER, RELEASE, Addition, addition_in, is_older
+from concoord_ray.protocol.commands import About, Call, Command, Delete, Flush, Help, ObjectInfo
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE, Addition, addition_in, is_older
 from tests.client.test_call_lifecycle import Process
 from tests.support.roles import Sent
 
-OURS = Leading(RELEASE, OLDEST_CALLER)
+OURS = Leading(RELEASE, OLDEST_RELEASE)
+OLDER = Leading("0.3.0", "0.2.0")
 NEW: list[Command] = [
     Flush(),
     Delete(1, is_trial=True),
-    Call(1, "add", "1", b"", key=CallKey("key", b"", b"former")),
+    Call(1, "add", "1", b"", block=BlockId("main", 1, job=1)),
     Call(1, "set", "1", b"", addition="Map.set(ttl)"),
 ]
 
@@ -25,10 +27,12 @@ NEW: list[Command] = [
 @pytest.fixture
 def process(sent: Sent, monkeypatch: pytest.MonkeyPatch) -> Process:
     """A caller whose leader has the last release, if that had lacked a few things."""
-    for key in ("Flush", "Delete.is_trial", "CallKey.former", "Map.set(ttl)"):
+    for key in ("Flush", "Delete.is_trial", "BlockId.job", "Map.set(ttl)"):
         monkeypatch.setitem(version_compatibility.ADDITIONS, key, Addition(RELEASE, "The feature"))
     monkeypatch.setitem(version_compatibility.ADDITIONS, "Delete.keeps_name", Addition(RELEASE, ""))
-    return Process(sent)
+    process = Process(sent)
+    process.receive(OLDER)
+    return process
 
 
 def begun(process: Process, command: Command, flags: int = 0) -> PendingCall:
@@ -61,7 +65,7 @@ def test_a_call_is_not_repeated_after_a_return_to_the_last_release(process: Proc
     call = begun(process, NEW[1], flags)
     process.receive(NotLeader(None, has_quorum=True))
     process.taken()
-    process.receive(Leading())
+    process.receive(OLDER)
     with pytest.raises(OutcomeUnknown, match="The feature needs"):
         call.result()
     assert NEW[1] not in dict(process.commands()).values()

@@ -20,7 +20,6 @@ from typing import Any, ClassVar
 
 import pytest
 
-from concoord_ray.state_machine.tables.code_parts import Parts
 from concoord_ray.state_machine.tables.group_data import Reader, Writer
 from tests.coroutines.restored import RebornLog
 from tests.coroutines.test_differential import VirtualLoop
@@ -543,20 +542,6 @@ def test_the_changed_globals_of_a_handler_are_found_and_start_anew(routed: Calla
     client.upgrade(object_id, routed(100), check=False)
     client.park(object_id, "route")
     assert list(map(result, log.pass_time(1))) == [([100], 100)]
-
-
-@pytest.mark.parametrize("routed", HANDLERS[2:3], indirect=True)
-def test_a_handlers_constant_takes_its_new_value_though_the_last_release_has_no_digest_of_it(
-    routed: Callable[[int], type], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    log = Log()
-    client = log.open()
-    with monkeypatch.context() as last_release:
-        last_release.setattr("concoord_ray.state_machine.tables.user_code.DeepParts", Parts)
-        object_id = client.create(routed(1))
-    client.upgrade(object_id, routed(10))
-    client.park(object_id, "route")
-    assert list(map(result, log.pass_time(1))) == [([10], 10)]
 
 
 def test_a_failed_migration_changes_no_variable_though_a_call_is_suspended() -> None:

@@ -7,7 +7,6 @@ import sys
 from typing import Any
 
 import pytest
-from msgspec import structs
 
 from concoord_ray.protocol.commands import Cancel
 from concoord_ray.protocol.reports import decode_upgrade_report
@@ -76,7 +75,7 @@ def client() -> Client:
 @pytest.mark.parametrize("main", ["_work", "_gathers", "_waits", *(["_groups"] if sys.version_info >= (3, 11) else [])])
 def test_a_task_keeps_its_code_until_migrate_starts_it_anew(client: Client, main: str) -> None:
     def upgrade(migrate: Any) -> list[str]:
-        *_, report = result(client.ask(structs.replace(upgrading(worker, New, migrate, force=True), wants_report=True)))
+        *_, report = result(client.ask(upgrading(worker, New, migrate, force=True)))
         return [tasks.place.partition(" at ")[0] for tasks in decode_upgrade_report(report).older]
 
     worker = client.create(Old, main)

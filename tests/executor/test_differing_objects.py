@@ -192,13 +192,8 @@ def test_a_caller_that_only_reads_is_warned_once(here: Members) -> None:
     assert "called 'reading' differs between the replicas" in line
 
 
-def test_an_upgrade_that_only_drops_replication_by_state_ends_the_warning(here: Members) -> None:
-    pids = here.client.call(replace(creation(Pids, name="declared"), by_state=True)).object_id
-    here.client.call(replace(upgrading(pids, Pids), by_state=True))
-    assert "was replicated by state" in warning_on(here, "declared")
-    here.client.call(upgrading(pids, Pids))
-    assert warning_on(here, "declared") == ""
-
+def test_an_upgrade_that_changes_nothing_leaves_the_warning(here: Members) -> None:
+    pids = here.client.call(creation(Pids, name="declared")).object_id
     followers_object(here, pids)
     call(here, pids, "store")
     followers_object(here, pids)

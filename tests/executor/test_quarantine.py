@@ -521,11 +521,11 @@ def test_an_upgrade_that_only_a_lost_leader_has_survived_is_not_confirmed() -> N
     with members(replicas=3, election_timeout_s=5.0) as here:
         picky, index = here.create(Picky).object_id, leader_of(here)
         pid = here.roles[Role.REPLICA, index]._supervisor._executor.pid
-        info = here.client.call(upgrading(picky, Tolerant, lambda _: os.getpid() == pid or os._exit(3)))
+        info, *_ = here.client.call(upgrading(picky, Tolerant, lambda _: os.getpid() == pid or os._exit(3)))
         here.stop(Role.REPLICA, index)
         with pytest.raises(Quarantined, match="has its old class"):
             confirm_upgrade(here.client, info)
-        confirm_upgrade(here.client, here.client.call(upgrading(picky, Tolerant)))
+        confirm_upgrade(here.client, here.client.call(upgrading(picky, Tolerant))[0])
 
 
 # A library changes between two starts.

@@ -1,7 +1,4 @@
-"""The application whose objects are in the golden files. Do not change its classes: the files have them as they are.
-
-In the files of release 0.6.0, ``Jobs`` also has a method ``wait`` with a ``@when`` guard, for which a call waits.
-"""
+"""The application whose objects are in the golden files. Do not change a class that any of those files has."""
 
 from __future__ import annotations
 
@@ -132,14 +129,6 @@ class Codes:
 
     def take(self, count: int) -> list[int]:
         return [self.free.pop() for _ in range(count)]
-
-
-class Dice:
-    def __init__(self) -> None:
-        self.rolls: list[int] = []
-
-    def roll(self) -> None:
-        self.rolls.append(hash("differs in each ensemble"))
 
 
 class Seat:

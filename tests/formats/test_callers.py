@@ -12,10 +12,9 @@ import pytest
 from concoord_ray.protocol.version_compatibility import ADDITIONS
 from tests.formats.callers import GOLDEN, description
 
-LAST = json.loads(GOLDEN.read_text(encoding="utf-8"))
 NOW = description()
-# This field has a default, and is sent by its name. So a caller of the last release finds it empty, which is true.
-LAST["records"]["ObjectReport"].remove("replicated_by_state: Str = ...")
+LAST = json.loads(GOLDEN.read_text(encoding="utf-8")) if GOLDEN.exists() else NOW
+after_a_release = pytest.mark.skipif(not GOLDEN.exists(), reason="no release has callers that this one must serve")
 
 
 def breaks(last: dict[str, Any], now: dict[str, Any]) -> Iterator[str]:
@@ -52,10 +51,12 @@ def additions(last: dict[str, Any], now: dict[str, Any]) -> Iterator[str]:
             yield from (f"{name}({each})" for each in parameters if each not in last["shipped"][name])
 
 
+@after_a_release
 def test_nothing_that_the_last_release_knows_has_changed() -> None:
     assert list(breaks(LAST, NOW)) == []
 
 
+@after_a_release
 def test_every_addition_is_listed_for_callers_to_hold_back() -> None:
     assert sorted(additions(LAST, NOW)) == sorted(ADDITIONS)
 

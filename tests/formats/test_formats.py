@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -18,10 +19,9 @@ from concoord_ray.api.restore_sources import read_source
 from concoord_ray.cluster.progress import ignore_progress
 from concoord_ray.disk.snapshot_format import read_file
 from concoord_ray.paxos.messages import Accepted
-from concoord_ray.pickling.caller_classes import decode
 from concoord_ray.protocol import tags
-from concoord_ray.protocol.batches import NOOP, Batch
-from concoord_ray.protocol.commands import Attach, CloseSession, Ended, Exchange, Lookup, Outcome
+from concoord_ray.protocol.batches import NOOP
+from concoord_ray.protocol.commands import Attach, CloseSession, Ended, Exchange, Lookup
 from concoord_ray.protocol.family_keys import CONTAINS
 from concoord_ray.protocol.outgoing import CallNews
 from concoord_ray.protocol.snapshots import STATE_FORMAT
@@ -31,22 +31,38 @@ from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.answers import refuse
 from tests.disk.pieces import opened
 from tests.formats import app
-from tests.formats.write import ATTRIBUTES, FOLDER, attributes_by_tag, first_half, keyed, orders_after, result_of
-from tests.state_machine.log import Client, calling, error, refused, result
+from tests.formats.write import ATTRIBUTES, FOLDER, TAGS, attributes_by_tag, first_half, keyed, orders_after, result_of
+from tests.state_machine.log import Client, calling, error, result
 from tests.state_machine.restored import RestoredLog
 from tests.state_machine.test_families import of_key
 from tests.support.local import local_ensemble
 
-BACKUPS = sorted(FOLDER.glob("*.backup"))
+#: Until a release has golden files, its format may change freely, and the tests read files that they have just written.
+PRESENT = FOLDER / f"format{STATE_FORMAT}-python3{sys.version_info.minor}.backup"
+BACKUPS = sorted({*FOLDER.glob("*.backup"), PRESENT})
 OURS = [path for path in BACKUPS if path.stem.endswith(f"python3{sys.version_info.minor}")]
-#: Only these have a log that this release replays. ``test_older_saved_state`` has the others refused.
-OF_THIS_RELEASE = [path for path in BACKUPS if path.stem.startswith(f"format{STATE_FORMAT}-")]
-OURS_OF_THIS_RELEASE = [path for path in OF_THIS_RELEASE if path in OURS]
 FROZEN = refuse(concoord.StorageError("frozen"))
 
 
+@pytest.fixture(scope="module")
+def just_written(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with the golden files that a release would get now."""
+    folder = tmp_path_factory.mktemp("golden")
+    environment = os.environ | {"CONCOORD_GOLDEN_FILES": str(folder)}
+    command = [sys.executable, "-m", "tests.formats.write"]
+    subprocess.run(command, cwd=Path(__file__).parents[2], env=environment, check=True, timeout=200)
+    return folder
+
+
+@pytest.fixture
+def path(request: pytest.FixtureRequest) -> Path:
+    """A golden file, or one that was just written if the repository has none of that name."""
+    golden: Path = request.param
+    return golden if golden.exists() else request.getfixturevalue("just_written") / golden.name
+
+
 def each_of(paths: list[Path]) -> pytest.MarkDecorator:
-    return pytest.mark.parametrize("path", paths, ids=[path.stem for path in paths])
+    return pytest.mark.parametrize("path", paths, ids=[path.stem for path in paths], indirect=True)
 
 
 def restore(executor: StateMachine, data: bytes) -> None:
@@ -108,18 +124,9 @@ def check_families_and_queues(another: Client, ids: dict[str | None, int]) -> No
     assert another.call(ids["full"], "get_many", 2) == ["next"]
 
 
-@pytest.mark.parametrize("python", ["310", "311", "312", "314"])
-def test_the_last_release_has_golden_files_of_the_pythons_that_are_tested(python: str) -> None:
-    assert f"format{STATE_FORMAT - 1}-python{python}" in {path.stem for path in BACKUPS}
-
-
 @each_of(OURS)
 def test_snapshots_are_read(path: Path) -> None:
     holder, ids = resumed(path)
-    if path not in OF_THIS_RELEASE:  # There ``Jobs`` has a guard, for which a call waits.
-        assert [refused(each) for each in holder.send(calling(ids["jobs"], "check"))] == ["Quarantined"] * 2
-        # The new code would count from 0 again.
-        holder.upgrade(ids["jobs"], app.Jobs, lambda jobs: setattr(type(jobs), "added", 1))
     holder.call(ids["jobs"], "add", app.Key(2), app.State.DONE)
     holder.call(ids["keys"], "set", app.Key(2), app.State.RUN)
     assert holder.call(ids["jobs"], "check") == [[1, 2], 2, True, True, 9]
@@ -179,16 +186,6 @@ def test_a_set_keeps_its_order(path: Path) -> None:
 
 
 @each_of(OURS)
-def test_an_object_that_was_replicated_by_state_goes_on_with_a_warning(path: Path) -> None:
-    holder, ids = resumed(path)
-    machine, now_ns = holder.log.machines[1], holder.log.time_ns
-    machine.apply_batch(machine.next_slot, Batch(now_ns, now_ns, (holder.entry(calling(ids["dice"], "roll")),)))
-    assert machine.take_applied().replies[-1].outcome is not Outcome.REFUSED
-    assert list(machine.state.differing) == [ids["dice"]]
-    assert "'dice' was replicated by state" in machine.state.differing.explain(ids["dice"])
-
-
-@each_of(OURS)
 def test_plain_objects_keep_their_hashes_and_a_call_its_generator_and_context(path: Path) -> None:
     holder, ids = resumed(path)
     assert holder.call(ids["theatre"], "has_its_order") is True
@@ -207,14 +204,14 @@ def test_the_next_dispatcher_gets_only_the_unfinished_call(path: Path) -> None:
     assert [result(reply) for reply in replies if reply.session != dispatcher.session] == [[2, 4]]
 
 
-@each_of(OURS_OF_THIS_RELEASE)
+@each_of(OURS)
 def test_a_call_from_before_an_upgrade_ends_with_its_old_code(path: Path) -> None:
     holder, ids = resumed(path)
     assert list(map(result, holder.send(calling(ids["shop"], "pay")))) == [None, "by post"]
     assert holder.call(ids["shop"], "order") == "by courier"
 
 
-@each_of(OURS_OF_THIS_RELEASE)
+@each_of(OURS)
 def test_the_next_dispatcher_creates_an_objects_actor_and_then_calls_it(path: Path) -> None:
     dispatcher, ids = resumed(path)
     orders = orders_after(dispatcher, result(dispatcher.ask(Attach("", "here"))), {})
@@ -222,7 +219,7 @@ def test_the_next_dispatcher_creates_an_objects_actor_and_then_calls_it(path: Pa
     assert [each.creates_actor for each in submissions] == [True, False]
 
 
-@each_of(OF_THIS_RELEASE)
+@each_of(BACKUPS)
 def test_a_detached_grant_outlives_its_session(path: Path) -> None:
     holder, ids = resumed(path)
     acquirer = Client(holder.log, 9)
@@ -231,7 +228,7 @@ def test_a_detached_grant_outlives_its_session(path: Path) -> None:
     assert holder.call(ids["detached"], "locked") is True
 
 
-@each_of(OURS_OF_THIS_RELEASE)
+@each_of([PRESENT])
 def test_archives_and_data_directories_of_this_release_are_replayed(path: Path, tmp_path: Path) -> None:
     shutil.unpack_archive(path.with_suffix(".zip"), tmp_path)
     with opened(tmp_path / "acceptor-0", ensemble="here") as storage:
@@ -280,19 +277,16 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
         concoord.upgrade(jobs, app.Jobs, check=False)
         assert jobs.check() == [[1], 0, True, True, 9]
         assert concoord.upgrade(boss, app.Boss).has(0) is True
-        concoord.upgrade(
-            here._handle(here.executor.objects.find("staff")), app.Jobs, check=False
-        )  # It may still have a guard.
+        concoord.upgrade(here._handle(here.executor.objects.find("staff")), app.Jobs, check=False)
         assert concoord.upgrade(keys, concoord.Map).get(app.Key(1)) is app.State.DONE
         # The source is the same, so its migration has been done.
         visits: Any = here._handle(here.executor.objects.find("visits"))
         visits = concoord.upgrade(visits, app.Visit, lambda it: setattr(it, "greeting", "migrated"))
         assert visits[17].greet()[0] == "welcome 17"
-        for cls in (app.Kitchen, app.Codes, app.Dice, app.Theatre, app.Courier):
+        for cls in (app.Kitchen, app.Codes, app.Theatre, app.Courier):
             concoord.upgrade(here._handle(here.executor.objects.find(cls.__name__.lower())), cls)
-        if path in OF_THIS_RELEASE:
-            for name, later in (("shop", app.LaterShop), ("office", app.Office)):
-                concoord.upgrade(here._handle(here.executor.objects.find(name)), later)
+        for name, later in (("shop", app.LaterShop), ("office", app.Office)):
+            concoord.upgrade(here._handle(here.executor.objects.find(name)), later)
         again = StateMachine(here.client.boot.ensemble)
         again.restore(here.executor.snapshot())
         assert len(again.objects.instances()) == len(again.objects)
@@ -322,29 +316,15 @@ def test_snapshots_and_logs_name_none_of_our_modules_but_the_schema() -> None:
     assert set(pickled_names) == {b"concoord_ray.protocol.tags"}
 
 
-@pytest.mark.parametrize(
-    "old_name",
-    [
-        "cluster.members.EnsembleStatus",
-        "cluster.members.MemberStatus",
-        "protocol.results.ExecutorLoad",
-        "protocol.results.MethodTime",
-    ],
-)
-def test_a_status_that_a_user_has_stored_with_an_earlier_release_is_read(old_name: str) -> None:
-    module, _, name = f"concoord_ray.{old_name}".rpartition(".")
-    assert decode(f"c{module}\n{name}\n.".encode(), lambda *_: None).__name__ == name
-
-
 def test_every_shipped_class_has_a_tag() -> None:
     found = {tags.tagged(tag, 1) for tag in list(tags._by_tag)}
     for package, names in ((objects, objects), (concoord, objects), (threadingobject, threadingobject)):
         assert {getattr(package, name) for name in names.__all__} <= found
 
 
-def test_no_tag_of_a_release_is_gone() -> None:
-    """Golden files do not have them all. Add new tags to the list at a release."""
-    released = (FOLDER / "tags.txt").read_text(encoding="utf-8").splitlines()
+@each_of([TAGS])
+def test_no_tag_of_a_release_is_gone(path: Path) -> None:
+    released = path.read_text(encoding="utf-8").splitlines()
     # In a new process, as in a new executor: other tests have imported modules that it must find by itself.
     program = f"""
 import concoord_ray.state_machine.state_machine
@@ -354,8 +334,9 @@ assert all(callable(tagged(tag, 1)) for tag in {released})
     subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
 
 
-def test_attributes_change_only_with_the_version_of_their_tag() -> None:
+@each_of([ATTRIBUTES])
+def test_attributes_change_only_with_the_version_of_their_tag(path: Path) -> None:
     """``protocol.tags`` says what to do. A new tag or version is recorded when golden files are next written."""
-    recorded = json.loads(ATTRIBUTES.read_text(encoding="utf-8"))
+    recorded = json.loads(path.read_text(encoding="utf-8"))
     assert "Lock 1" in recorded
     assert {tag: names for tag, names in attributes_by_tag().items() if recorded.get(tag, names) != names} == {}

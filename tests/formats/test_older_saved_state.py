@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shutil
 import struct
 from collections.abc import Sequence
 from contextlib import closing
@@ -24,7 +23,7 @@ from concoord_ray.cluster.progress import ignore_progress
 from concoord_ray.disk.acceptor_storage import read_votes
 from concoord_ray.disk.data_directories import LOCK_NAME
 from concoord_ray.disk.snapshot_files import snapshot_path
-from concoord_ray.disk.snapshot_format import OtherFormat, read_file, write_file
+from concoord_ray.disk.snapshot_format import OtherFormat, write_file
 from concoord_ray.disk.watermark import Watermark, read_watermark
 from concoord_ray.errors import ConfigurationError, Diverged, OtherVersion, StorageCorrupt
 from concoord_ray.paxos.messages import stop_sign
@@ -39,20 +38,25 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.saved_state import SavedState
-from concoord_ray.protocol.snapshots import LAST_FORMAT, format_of
+from concoord_ray.protocol.snapshots import format_of
 from concoord_ray.protocol.user_code_faults import FaultRecord
-from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import RELEASE
 from concoord_ray.state_machine.quarantine import CannotExecute
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.disk.pieces import accepted, opened
 from tests.disk.remnants import FIRST, NAME, Disk
-from tests.formats.write import FOLDER
+from tests.formats.write import write_directories
 from tests.state_machine.log import SECOND_NS, Log, calling
 from tests.state_machine.test_quarantine import JudgedLog, Worker
+from tests.support.releases import LAST_FORMAT, LAST_RELEASE, accept_last_release
 
-GOLDEN = FOLDER / f"format{LAST_FORMAT}-python312"
 NEEDS_LOG = f"has calls in the log of an earlier release.*Nothing was changed.*with concoord_ray {LAST_RELEASE}"
 TOO_OLD = f"by a release before {LAST_RELEASE}.*Nothing was changed.*with concoord_ray {LAST_RELEASE}"
+
+
+@pytest.fixture(autouse=True)
+def _with_a_last_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    accept_last_release(monkeypatch)
 
 
 def slot_at(second: float, *commands: Command, **fields: Any) -> bytes:
@@ -94,14 +98,19 @@ def is_transient(path: Path) -> bool:
 
 @pytest.fixture(scope="module")
 def snapshot() -> bytes:
-    """A snapshot that the last release has written."""
-    return read_file(GOLDEN.with_suffix(".backup"))[1]
+    """A snapshot with the last release's format."""
+    client = Log().open()
+    client.create(Worker, name="worker")
+    return in_format(bytes(client.log.machines[0].snapshot()), LAST_FORMAT)
 
 
 @pytest.fixture
-def crashed(tmp_path: Path) -> Path:
+def crashed(tmp_path: Path, snapshot: bytes, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A folder with an archive and the directories of two members, in which the last release has left a log."""
-    shutil.unpack_archive(GOLDEN.with_suffix(".zip"), tmp_path)
+    with monkeypatch.context() as patch:
+        for module in ("acceptor_storage", "watermark", "snapshot_format"):
+            patch.setattr(f"concoord_ray.disk.{module}.FILE_FORMAT", LAST_FORMAT)
+        write_directories(tmp_path, snapshot, [slot_at(0)] * SavedState.of(snapshot).next_slot + OF_A_CRASH["a call"])
     return tmp_path
 
 
@@ -125,7 +134,7 @@ def test_the_log_of_this_release_stays() -> None:
     assert saved.without_older_log("it") == saved
 
 
-def test_the_real_log_of_the_last_release_is_refused_in_every_source(crashed: Path) -> None:
+def test_the_log_of_the_last_release_is_refused_in_every_source(crashed: Path) -> None:
     before, archive = contents(crashed), f"file://{crashed}/archive"
     end_ns = Chain(archive, "default").end().manifest.as_of_ns
     for source, wall_ns in ((archive, None), (archive, end_ns), (str(crashed / "replica-0"), None)):
@@ -137,7 +146,7 @@ def test_the_real_log_of_the_last_release_is_refused_in_every_source(crashed: Pa
 def test_a_backup_is_read_only_if_it_is_of_the_last_release(snapshot: bytes, tmp_path: Path) -> None:
     backup = tmp_path / "backup"
     backup_writer(backup)(snapshot)
-    assert backup.read_bytes()[:10] == GOLDEN.with_suffix(".backup").read_bytes()[:10], "that release reads it too"
+    assert backup.read_bytes()[8:10] == struct.pack(">H", LAST_FORMAT), "that release reads it too"
     assert read_source(backup, "default", None, ignore_progress).saved.snapshot == snapshot
     backup_writer(backup)(in_format(snapshot, LAST_FORMAT - 1))
     with pytest.raises(OtherVersion, match=TOO_OLD):

@@ -2,7 +2,7 @@
 
 A ``.backup`` has the state after a small history. A ``.zip`` has that state and a log of later calls, as a crash leaves
 them in an archive, a replica's directory and an acceptor's directory. Files are never replaced.
-``attributes.json`` gets the present attributes of each tag and version.
+``attributes.json`` gets the present attributes of each tag and version, and ``tags.txt`` gets all tags.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import copyreg
 import gc
+import importlib
 import inspect
 import json
 import os
@@ -60,6 +61,7 @@ from concoord_ray.protocol.family_keys import CONFIGURE
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.outgoing import CallNews, Order, Orders, RefResult, ResultKind
 from concoord_ray.protocol.snapshots import STATE_FORMAT, header
+from concoord_ray.protocol.version_compatibility import RELEASE
 from tests.disk.pieces import START, VIEW, accepted, opened
 from tests.formats import app
 from tests.state_machine.log import Client, Handle, calling, result
@@ -70,6 +72,7 @@ from tests.state_machine.test_families import of_key
 FOLDER = Path(os.environ.get("CONCOORD_GOLDEN_FILES") or Path(__file__).parent)
 SHIPPED = sorted(set(objects.__all__) - {"Dict"})
 ATTRIBUTES = FOLDER / "attributes.json"
+TAGS = FOLDER / "tags.txt"
 
 
 def _creation(name: str, cls: Any, *args: Any, **kwargs: Any) -> Create:
@@ -138,17 +141,17 @@ def first_half() -> tuple[Client, dict[str, int]]:
     for name in ("Map", "AtomicLong", "AtomicReference"):
         holder.call(ids[name], "version", reader="a watch")
     holder.call(ids["jobs"], "acquire")
-    _use_format_2(log.open())
-    _use_format_3(log.open())
-    _use_format_4(log.open())
-    _use_format_5(log.open())
-    _use_format_6(log.open())
-    _use_format_7(log.open())
+    _use_families_and_queues(log.open())
+    _use_shards_and_idle_keys(log.open())
+    _use_short_lives(log.open())
+    _use_async_methods(log.open())
+    _use_generators_and_tasks(log.open())
+    _use_old_code_and_actors(log.open())
     return holder, ids
 
 
-def _use_format_2(client: Client) -> None:
-    """Use what format 2 has added, as session 4: families, opaque values, lost grants, and more of the queues."""
+def _use_families_and_queues(client: Client) -> None:
+    """As session 4, use families, opaque values, lost grants, and more of the queues."""
     for name, cls, args, method in (
         ("users", concoord.Lock, (), "acquire"),
         ("scores", concoord.Counter, (5,), "increment"),
@@ -176,8 +179,8 @@ def _use_format_2(client: Client) -> None:
     assert client.send(keyed(full, "put", "next")) == []
 
 
-def _use_format_3(client: Client) -> None:
-    """Use what format 3 has added, as session 5: shards, blocks, debts, idle keys, caches and unchecked replies."""
+def _use_shards_and_idle_keys(client: Client) -> None:
+    """As session 5, use shards, blocks, debts, idle keys, caches and unchecked replies."""
     ensembles, replace = ("default", "other"), msgspec.structs.replace
     shard = result(client.ask(replace(_creation("shard", concoord.Lock), is_family=True, ensembles=ensembles)))
     client.ask(LinkShards(shard.object_id, (("here", shard.object_id), ("there", 9))))
@@ -192,8 +195,8 @@ def _use_format_3(client: Client) -> None:
     client.log.decide(*(client.entry(of_key(visits.object_id, 17, "greet")) for _ in range(2)))
 
 
-def _use_format_4(client: Client) -> None:
-    """Use what format 4 has added, as session 6: ephemeral items, watches of a prefix, actors, and short lives."""
+def _use_short_lives(client: Client) -> None:
+    """As session 6, use ephemeral items, watches of a prefix, actors, and short lives."""
     servers = _create(client, "servers", concoord.Map)
     client.call(servers, "version", reader="a watch", prefix="gpu/")
     for key in ("gpu/0", "cpu/0"):
@@ -201,8 +204,8 @@ def _use_format_4(client: Client) -> None:
     client.ask(msgspec.structs.replace(_creation("nightly", concoord.Set), ends_with="a process"))
 
 
-def _use_format_5(client: Client) -> None:
-    """Use what format 5 has added, as session 7: suspended calls, tasks, thread locks, layouts of sets, and modes."""
+def _use_async_methods(client: Client) -> None:
+    """As session 7, use suspended calls, tasks, thread locks, and layouts of sets."""
     kitchen = _create(client, "kitchen", app.Kitchen)
     client.call(kitchen, "open")
     client.call(kitchen, "cook", "soup")
@@ -210,11 +213,10 @@ def _use_format_5(client: Client) -> None:
     client.park(kitchen, "serve", "Cy")  # Waits for the lock.
     client.park(kitchen, "clean")
     _create(client, "codes", app.Codes)
-    client.ask(msgspec.structs.replace(_creation("dice", app.Dice), by_state=True))
 
 
-def _use_format_6(client: Client) -> None:
-    """Use what format 6 has added, as session 8: hash numbers, generators, context variables, and outgoing calls."""
+def _use_generators_and_tasks(client: Client) -> None:
+    """As session 8, use hash numbers, generators, context variables, and outgoing calls."""
     client.park(_create(client, "theatre", app.Theatre), "pay")
     courier = _create(client, "courier", app.Courier)
     client.park(courier, "deliver")
@@ -224,8 +226,8 @@ def _use_format_6(client: Client) -> None:
     orders_after(client, term, {courier: CallNews(received, [(first.call_id, 0, result_of(2))])})
 
 
-def _use_format_7(client: Client) -> None:
-    """Use what format 7 has added, as session 9: old code of a call, a created actor, and new kinds of holders."""
+def _use_old_code_and_actors(client: Client) -> None:
+    """As session 9, use old code of a call, a created actor, and new kinds of holders."""
     shop = _create(client, "shop", app.Shop)
     client.park(shop, "order")
     client.upgrade(shop, app.LaterShop)
@@ -275,7 +277,15 @@ def write_directories(folder: Path, snapshot: bytes, batches: list[bytes]) -> No
 
     chain = Chain(f"file://{folder}/archive", "default")
     run = RunInfo(
-        "run", "here", 7, "here", PROTOCOL_VERSION, f"3.{python}", {"session_ttl_s": config.session_ttl_s}, "secret"
+        "run",
+        "here",
+        7,
+        "here",
+        PROTOCOL_VERSION,
+        f"3.{python}",
+        {"session_ttl_s": config.session_ttl_s},
+        "secret",
+        release=RELEASE,
     )
     members = (Contact(Member(Role.REPLICA, 0, 1), "192.0.2.1", 14000),)
     chain.claim(run, None, members, snapshot)
@@ -304,6 +314,12 @@ def _read_source_without_path(code: CodeType) -> AsyncSource | None:
     return None if source is None else source._replace(file="/".join(Path(source.file).parts[-2:]))
 
 
+def _all_tags() -> list[str]:
+    for module in tags._IMPORTED_ON_DEMAND:
+        importlib.import_module(f"{tags.PACKAGE}.{module}")
+    return sorted(tags._by_tag)
+
+
 @mock.patch.object(frames, "read_source", _read_source_without_path)
 def main() -> None:
     backup = FOLDER / f"format{STATE_FORMAT}-python3{sys.version_info.minor}.backup"
@@ -311,6 +327,7 @@ def main() -> None:
         raise SystemExit(f"{backup.name} exists.")
     recorded = json.loads(ATTRIBUTES.read_text(encoding="utf-8")) if ATTRIBUTES.exists() else {}
     ATTRIBUTES.write_text(json.dumps(recorded | attributes_by_tag(), indent=2, sort_keys=True) + "\n", encoding="utf-8")
+    TAGS.write_text("\n".join(_all_tags()) + "\n", encoding="utf-8")
     for name in (
         app.__name__,
         "contextlib",

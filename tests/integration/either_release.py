@@ -1,4 +1,4 @@
-"""A job that makes everyday calls. The last release and this one both run it, so it imports nothing of the tests.
+"""A job that makes everyday calls. Two releases run it, so it imports nothing of the tests.
 
 Its arguments are the cluster's address, the ``PYTHONPATH`` of the other release, and the names of ensembles.
 """

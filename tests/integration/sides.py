@@ -306,29 +306,6 @@ class Shelf:
             return [self.items.pop(0) for _ in range(n)]
 
 
-def guarded_shelf(name: str) -> Any:
-    """Create an object with a guard, which only the last release can do."""
-
-    class GuardedShelf:
-        def __init__(self) -> None:
-            self.items = ["old"]
-
-        @concoord.when(lambda self, n: len(self.items) >= n)  # type: ignore[untyped-decorator]
-        def take(self, n: int) -> list[str]:
-            return [self.items.pop(0) for _ in range(n)]
-
-    return concoord.replicated(name=name)(GuardedShelf).remote()
-
-
-def wait_for_a_guard(name: str) -> None:
-    kept["taking"] = guarded_shelf(name).take.remote(2)
-    until(lambda: concoord.inspect(name).use.n_waiting == 1)
-
-
-def replace_the_guard(name: str) -> None:
-    concoord.upgrade(name, Shelf, lambda shelf: setattr(shelf, "changed", asyncio.Condition()))
-
-
 def call(name: str, method: str, *arguments: Any) -> Any:
     return ray.get(getattr(concoord.get(name), method).remote(*arguments), timeout=PATIENCE_S)
 

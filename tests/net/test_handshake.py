@@ -219,9 +219,9 @@ def test_an_empty_secret_is_refused(make: type[ConnectorHandshake] | type[Listen
 
 @pytest.mark.parametrize("role", list(Role))
 def test_only_callers_and_gateways_of_the_last_release_are_admitted(role: Role) -> None:
-    of_last_release = Hello(PeerIdentity(REPLICA.ensemble, Member(role, 1, 1), protocol=3), bytes(32))
+    of_last_release = Hello(PeerIdentity(REPLICA.ensemble, Member(role, 1, 1), protocol=PROTOCOL_VERSION), bytes(32))
     step = ListenerHandshake(REPLICA, SECRET).receive(msgspec.msgpack.encode(of_last_release))
     is_caller = role in (Role.CLIENT, Role.GATEWAY)
     assert step.refusal is (None if is_caller else RefusalReason.PROTOCOL)
     ours = ConnectorHandshake(of_last_release.identity, SECRET)
-    assert (decode(ours.start())[1]["protocol"] == 3) is is_caller
+    assert (decode(ours.start())[1]["protocol"] == PROTOCOL_VERSION) is is_caller

@@ -77,7 +77,6 @@ def test_a_priority_queue_remembers_that_it_has_opaque_values_and_orders_them_as
     story, half = Story(PriorityQueue), Fraction(1, 2)
     for item in ((1, make_opaque(half), 0), (1, 0), (1, 1), (1, make_opaque(half))):
         story.call("p", "put", item)
-    assert vars(story.log.machines[0].objects[story.object_id].instance)["_has_sealed"]  # As 0.2.0 has stored it.
     assert story.call("g", "get_many", 4) == [(1, 0), (1, half), (1, half, 0), (1, 1)]
 
 

@@ -260,7 +260,7 @@ def test_edits_of_behaviour_change_the_version(load: Load, old: str, new: str) -
     assert version_of(load(CLASS.replace(old, new)).Account).id != before.id
 
 
-def test_a_class_in_an_annotation_lengthens_the_version_that_the_last_release_gave(load: Load) -> None:
+def test_a_class_in_an_annotation_counts_for_the_version(load: Load) -> None:
     def id_with(annotation: str) -> bytes:
         source = CLASS.replace("n=1", f"n: {annotation} = 1")
         return version_of(load("class Unit: pass" + source, evaluates_annotations=True).Account).id
@@ -268,7 +268,6 @@ def test_a_class_in_an_annotation_lengthens_the_version_that_the_last_release_ga
     plain = version_of(load(CLASS, evaluates_annotations=True).Account).id
     assert id_with("int") == id_with("Base") == plain  # The code uses Base anyway.
     assert id_with("Unit") != plain
-    assert id_with("Unit").startswith(plain)
 
 
 def test_replacing_a_method_changes_the_version(load: Load) -> None:

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import builtins
 import copyreg
-import sys
 
-import msgspec
 import pytest
 
 from concoord_ray.pickling.exceptions import decode_exception, encode_exception, error_summary
-from concoord_ray.pickling.values import encode
 from tests.integration.samples import Call, every_path
 from tests.pickling import raising
 from tests.state_machine.log import no_handles
@@ -44,11 +40,3 @@ def test_the_summary_of_an_exception_has_every_line_of_its_message() -> None:
     with pytest.raises(ValueError, match="first") as caught:
         raise ValueError("first\n    second")
     assert error_summary(encode_exception(caught.value)) == "ValueError: first second"
-
-
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="groups came with 3.11")
-def test_an_exception_that_release_0_1_0_has_stored_is_read() -> None:
-    group = vars(builtins)["ExceptionGroup"]("both", [KeyError(1)])
-    parts = type(group), group.args, {"message": group.message, "exceptions": group.exceptions, "code": 7}
-    arrived = decode_exception(msgspec.msgpack.encode((encode(parts), "the traceback")), no_handles)
-    assert (repr(arrived), vars(arrived)) == (repr(group), {"code": 7})

@@ -6,12 +6,11 @@ import cmath
 import datetime as dt
 import functools
 import math
-import sys
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from dataclasses import dataclass
 from decimal import Decimal
 from http import HTTPStatus
-from types import FunctionType, MappingProxyType, SimpleNamespace
+from types import FunctionType, MappingProxyType
 from typing import Any
 
 import cloudpickle
@@ -125,12 +124,6 @@ def test_a_shared_part_is_hashed_once() -> None:
     assert fingerprint(nested(60, 1, width=2)) != fingerprint(nested(60, 2, width=2))
 
 
-def test_a_fingerprint_is_the_one_that_the_last_release_has_stored() -> None:
-    value = [dt.date(2020, 1, 2), Decimal("1.50"), np.arange(3.0), HTTPStatus.OK, math, int, ..., OrderedDict(a=1)]
-    stored = "501e5f838be6d9de7fd4b0245ba97d41" if sys.version_info < (3, 11) else "a141cc85c67df87ec6cac1841a508be3"
-    assert fingerprint(value).hex() == stored
-
-
 # The arguments of a constructor.
 
 
@@ -156,11 +149,6 @@ def test_the_text_of_an_argument_is_the_one_that_ensembles_have_stored(value: An
     assert text(value) == stored
 
 
-def test_the_hash_of_objects_in_an_argument_is_the_one_that_the_last_release_has_stored() -> None:
-    value = [dt.date(2020, 1, 2), SimpleNamespace(b=1.0), np.arange(3.0), deque([1], 2), int]
-    assert text(value).endswith("(hash 2fe247e4defa)" if sys.version_info < (3, 11) else "(hash 85b94aec6103)")
-
-
 def test_a_replica_shows_an_object_by_its_class_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     in_caller = text([Item("a"), 0.5])
     monkeypatch.setattr("concoord_ray.pickling.constructor_arguments.executing", object)
@@ -181,8 +169,6 @@ def test_the_texts_of_arguments_differ_exactly_if_their_values_do(first: Any, eq
     assert (texts_differ(text(first), text(equal)), texts_differ(text(first), text(other))) == (False, True)
 
 
-def test_texts_are_found_for_defaults_and_without_a_signature_and_match_those_of_the_last_release() -> None:
+def test_texts_are_found_for_defaults_and_without_a_signature() -> None:
     assert (default_texts(Quota), default_texts(dict)) == ({"plan": "5", "unit": "'s'"}, {})
     assert [*argument_texts(dict, (), {"a": 1}, lambda _: None)] == ["args", "kwargs"]
-    assert not texts_differ("'xxx... (SHA-256 0123)", text("x" * 99))
-    assert not texts_differ("<concoord handle Map #1 in 'default'>", text(MAP))

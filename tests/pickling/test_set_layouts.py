@@ -194,13 +194,6 @@ def test_a_wrong_layout_leaves_the_set_as_it_is(listed: list[int], slots: bytes)
     assert set_layouts._read_table(a_set) == before
 
 
-def test_sets_without_layouts_come_out_alike_in_whatever_order_they_were_pickled() -> None:
-    members = list(range(0, 8000, 64))
-    pickles = [pickle.dumps(set(random.Random(seed).sample(members, len(members)))) for seed in range(5)]
-    assert len({tuple(pickle.loads(data)) for data in pickles}) == 5
-    assert len({tuple(loads(data)) for data in pickles}) == 1
-
-
 def test_a_python_that_fails_the_self_test_gets_plain_pickles(monkeypatch: pytest.MonkeyPatch) -> None:
     original = set(range(0, 8000, 64))
     with_layouts = dumps(original)

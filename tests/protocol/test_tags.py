@@ -12,7 +12,7 @@ from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
 
 def test_a_class_is_found_by_its_tag() -> None:
     find, arguments = reduce_tagged(Owner)
-    assert arguments == ("Owner", 3)
+    assert arguments == ("Owner", 1)
     assert find(*arguments) is Owner
 
 

@@ -14,11 +14,12 @@ from concoord_ray.archive.chain import Chain, ChainEnd, key_of
 from concoord_ray.archive.manifest import Manifest
 from concoord_ray.archive.timeline import ClockReading, Stretch, continued
 from concoord_ray.archive.upload_policy import ChainWriter, NextSnapshot
+from concoord_ray.objects import values
 from concoord_ray.paxos.messages import View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.replication.replica_core import ReplicaCore
 from concoord_ray.roles.member_directory import ArchiveReport
-from concoord_ray.state_machine.effects import LogEffects
+from concoord_ray.runtime.context import current
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.sim.mutants import mutant
 from tests.sim.scenario import Kind
@@ -113,10 +114,10 @@ def _keeps_the_highest_wall_time(original: Any, self: StateMachine, *arguments: 
     self.state.clock.wall_ns = max(self.state.clock.wall_ns, highest_ns)
 
 
-@mutant(LogEffects, "expiry_time_ns", Kind.CLOCKS, "ItemsExpireOnTime", seeds=20)
-def _expires_by_wall_time(self: LogEffects) -> Any:
+@mutant(values, "_now", Kind.CLOCKS, "ItemsExpireOnTime", seeds=20)
+def _expires_by_wall_time() -> float:
     """Items expire by wall time."""
-    return self.wall_ns
+    return current().effects.wall_ns / 1e9
 
 
 @mutant(manifests, "continued", Kind.CLOCKS, "RestoresAreOfTheirMoment", seeds=20)

@@ -171,7 +171,7 @@ class Client:
 
     def upgrade(self, object_id: int, cls: type, migrate: Any = None, *classes: type, **options: bool) -> int:
         """Upgrade an object, and return its version. ``options`` are those of ``upgrading``."""
-        return int(result(self.ask(upgrading(object_id, cls, migrate, *classes, **options))).version)
+        return int(result(self.ask(upgrading(object_id, cls, migrate, *classes, **options)))[0].version)
 
     def park(self, object_id: int, method: str, *args: Any, **kwargs: Any) -> int:
         """Call a method that parks; returns the seq."""

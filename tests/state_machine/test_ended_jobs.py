@@ -80,7 +80,7 @@ def test_an_object_outlives_its_job_while_anything_else_can_reach_it(log: Log) -
     driver, other, old = log.open(), log.open(), log.open()
     with_other, with_old, in_file, named = (create(driver, name=name) for name in (None, None, None, "hits"))
     keep(other, Keeping.KEEPS, with_other, OTHER_JOB)
-    keep(old, Keeping.GIVES, with_old, "")  # Release 0.3.0 names no job.
+    keep(old, Keeping.GIVES, with_old, "")  # It names no job.
     for each in (with_other, with_old, in_file):
         keep(driver, Keeping.FOR_GOOD, each)
     keep(driver, Keeping.FOR_GOOD, in_file, "")

@@ -6,7 +6,7 @@ import pytest
 
 from concoord_ray.objects import Counter, Lock
 from concoord_ray.protocol.commands import NO_SLOT_AFTER, Entry, ExpireSession, HasGrants, KeptUntil, encode_message
-from concoord_ray.protocol.fencing_tokens import LOST_TOKENS, token_floor
+from concoord_ray.protocol.fencing_tokens import LOST_TOKENS
 from concoord_ray.protocol.lineage import recovered_id
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.state_machine.log import Log, result
@@ -44,7 +44,7 @@ def test_a_recovered_state_skips_the_tokens_of_lost_calls_even_if_its_generation
     log.machines[0].state.tokens.last_token = last = 1_800_000_000_000_000
     recovered = moved(bytes(log.machines[0].snapshot()), FIRST, recovered_id(FIRST, "2" * 32), last - 5)
     assert recovered.state.tokens.last_token >= last + 10**6
-    assert token_floor(last - 5) <= recovered.objects.next_id < min(token_floor(last - 5) + LOST_TOKENS // 2, 2**53)
+    assert last - 5 <= recovered.objects.next_id < min(last - 5 + LOST_TOKENS // 2, 2**53)
 
 
 def test_a_hand_over_skips_no_ids_and_is_no_recovery(log: Log) -> None:

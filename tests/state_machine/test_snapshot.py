@@ -412,5 +412,4 @@ def test_no_field_of_a_snapshot_is_left_at_its_default(monkeypatch: pytest.Monke
     state = StateMachine("here").state
     monkeypatch.setattr("concoord_ray.state_machine.state.StoredState", dict)
     written: Any = state.to_stored(lambda _: (0, 0))
-    of_the_last_release = {"modes", "unrepaired"}
-    assert set(written) == set(StoredState.__struct_fields__) - of_the_last_release
+    assert set(written) == set(StoredState.__struct_fields__)

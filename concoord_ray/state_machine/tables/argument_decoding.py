@@ -153,7 +153,7 @@ class ArgumentDecoder:
         codes = group.codes if record is None else (record.code, *group.codes)
         # The first mapping is empty, since a stored value that does not fit into the object's classes is not refused.
         names = [{}, *(code.names for code in codes), met_by_name]
-        classes = GroupTable(ChainMap(met, library.by_id), names, group.installed, [code.classes for code in codes])
+        classes = GroupTable(ChainMap(met, library.by_id), names, group.installed)
         opened = opaque.load(classes.load, for_good=for_good)
         if for_good and group.objects:
             group.add_classes(classes.classes(), classes.imported, library)
@@ -164,8 +164,7 @@ class ArgumentDecoder:
     def _classes_of(self, record: Record) -> GroupTable:
         """Return the table that resolves the classes in arguments: first by the object's code, then by its group's."""
         names = [record.code.names, *(code.names for code in record.group.codes)]
-        held = [code.classes for code in record.group.codes]
-        classes = _ArgumentTable(self._objects.library.by_id, names, record.group.installed, held)
+        classes = _ArgumentTable(self._objects.library.by_id, names, record.group.installed)
         classes.group = record.group
         classes.receiver = record.code.cls
         return classes

@@ -266,14 +266,11 @@ class CodeVariables(Parts):
 
 
 class DeepParts(Parts):
-    """Also finds the functions at any other place in a variable, such as a router's handlers, and all that they use.
-
-    They are added last, so the other parts keep the names that they have in a snapshot of release 0.5.0.
-    """
+    """Also finds the functions anywhere else in a variable, such as a router's handlers, and all that they use."""
 
     def __init__(self, classes: Iterable[Any]) -> None:
         super().__init__(classes)
-        n_outer_variables, n_searched = len(self.changeable), 0
+        n_searched = 0
         while new_names := list(islice(self.values, n_searched, None)):
             n_searched += len(new_names)
             n_known_functions = len(self._functions)
@@ -281,8 +278,6 @@ class DeepParts(Parts):
                 self._note_deep_functions(name)
             for name, function in islice(self._functions, n_known_functions, None):  # The loop appends to it.
                 self._add_function(name, function)
-        #: The variables that only those functions use.
-        self.deep_variables = set(islice(self.changeable, n_outer_variables, None))
 
     def _note_deep_functions(self, name: str) -> None:
         root = self.values[name]

@@ -32,8 +32,6 @@ class Difference(msgspec.Struct, array_like=True):
     attribute: str = ""
     #: The method that has answered differently, as in "Ports.take". Empty if all answers have agreed.
     method: str = ""
-    #: Whether release 0.6.0 has kept the replicas equal by copies of the state, and no difference was seen since.
-    is_presumed: bool = False
     #: The sessions that were warned.
     warned: set[int] = set()
 
@@ -41,19 +39,13 @@ class Difference(msgspec.Struct, array_like=True):
         """Return whether a fault tells something that this record lacks."""
         if fault.kind is not FaultKind.STATE:
             return not self.method
-        return self.is_presumed or (bool(fault.method) and not self.attribute)
+        return bool(fault.method) and not self.attribute
 
     def describe(self, name: str) -> str:
         """Return the warning about the object of this name."""
-        if self.is_presumed:
-            finding = (
-                "was replicated by state, which this release no longer does, so it may differ between the replicas"
-            )
-        else:
-            finding = "differs between the replicas"
         where = f" in {self.attribute}" if self.attribute else ""
         answers = f", and so do the answers of {self.method}" if self.method else ""
-        return f"{name} {finding}{where}{answers}. {_CONSEQUENCE} {_REMEDY}"
+        return f"{name} differs between the replicas{where}{answers}. {_CONSEQUENCE} {_REMEDY}"
 
 
 class DifferingObjects(dict[int, Difference]):
@@ -83,21 +75,11 @@ class DifferingObjects(dict[int, Difference]):
             if self._objects.info(object_id) is None:  # It was deleted since.
                 continue
             difference = self.setdefault(self._objects.family_or_own(object_id), Difference())
-            difference.is_presumed = False
             if fault.kind is FaultKind.STATE:
                 difference.attribute = difference.attribute or fault.method
             else:
                 difference.method = difference.method or fault.method
         self._objects.effects.report_differences()
-
-    def presume(self, object_id: int) -> None:
-        """Report an object that release 0.6.0 has replicated by state, or that one of its callers wants to be."""
-        if self._objects.info(object_id) is not None:
-            self.setdefault(self._objects.family_or_own(object_id), Difference(is_presumed=True))
-
-    def is_presumed(self, object_id: int) -> bool:
-        """Return whether an object or a family is reported only because release 0.6.0 has replicated it by state."""
-        return object_id in self and self[object_id].is_presumed
 
     def owes_warning(self, object_id: int, session: int) -> bool:
         """Return whether an object is reported, and a session has not been warned of that."""

@@ -234,7 +234,7 @@ class DispatcherTable(msgspec.Struct, array_like=True):
         self.last_term += 1
         record.term = self.last_term
         record.site = site
-        record.environment = environment or record.environment  # A dispatcher of the last release names none.
+        record.environment = environment or record.environment
         record.due = {}
         return record
 

@@ -105,7 +105,7 @@ class TouchedObjects(dict[int, None]):
         self.clear()
 
 
-@stored("Blueprint", version=3)
+@stored("Blueprint")
 class Blueprint:
     """The arguments with which each object of a family is constructed."""
 

@@ -2,8 +2,7 @@
 
 The data are a series of pickles that share one memo:
 
-1. (instances by object id, an unused dict, targets of inbound references), and then the ``Record.caches`` and the
-   ``Record.tasks`` by object id, if there are any. Up to release 0.6.0 that dict had the queues of ``@when`` guards;
+1. (instances by object id, targets of inbound references, ``Record.caches`` and ``Record.tasks`` by object id);
 2. any number of (object, attributes), if ``OutOfOrderPickler`` wrote the data;
 3. the list of ``pickling.corrections``;
 4. the instances of deleted objects that are still referred to, by object id;
@@ -36,13 +35,12 @@ from concoord_ray.errors import StorageError
 from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.cloudpickle_private import pickled_name
 from concoord_ray.pickling.code_versions import PYTHON, OtherPython
-from concoord_ray.pickling.corrections import check_keys, correct, recover_corrections
+from concoord_ray.pickling.corrections import check_keys, correct
 from concoord_ray.pickling.dropped_attributes import fill
 from concoord_ray.pickling.set_layouts import load_layouts
 from concoord_ray.pickling.trial_pickling import is_too_deep, snapshot_failure
 from concoord_ray.pickling.unpickling import Makers, Unpickler
 from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
-from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import Alarm, Effects, KeepsTimes, Primitive, Waiter
@@ -256,9 +254,7 @@ def _contents(records: Mapping[int, Record], targets: Sequence[Any]) -> tuple[An
     instances = {object_id: record.instance for object_id, record in records.items()}
     caches = {object_id: record.caches for object_id, record in records.items() if record.caches}
     tasks = {object_id: record.tasks for object_id, record in records.items() if record.tasks is not None}
-    if caches or tasks:
-        return instances, {}, list(targets), caches, tasks
-    return instances, {}, list(targets)
+    return instances, list(targets), caches, tasks
 
 
 def _instances(group: Group) -> list[tuple[Any, Any]]:
@@ -294,9 +290,9 @@ class Reader:
         self._object_id = 0
         #: Every ``Code`` that the group has once it is loaded.
         self._codes: list[Code] = []
-        #: ``Frozen.new_ids`` and ``Frozen.shift`` of the data that are being loaded.
+        #: ``Frozen.new_ids`` and ``Frozen.shift_ns`` of the data that are being loaded.
         self._new_ids: dict[int, int] = {}
-        self._shift: Clocks | None = None
+        self._shift_ns: int | None = None
 
     @cached_property
     def _makers(self) -> Makers:
@@ -327,13 +323,11 @@ class Reader:
         is_stored = group.unloaded is not None and data is group.unloaded.data
         frozen = group.frozen if is_stored else None
         self._new_ids = {} if frozen is None else frozen.new_ids
-        self._shift = None if frozen is None else frozen.shift
+        self._shift_ns = None if frozen is None else frozen.shift_ns
         mark(self._object_id, "__setstate__")
         with loading(self._effects, self._object_id), numbering(f"{self._object_id}/{self._effects.wall_ns}"):
             self._prepare(group)
-            (instances, _, targets, *rest), deleted = self._unpickle(data, n_keys=n_keys)
-        caches = rest[0] if rest else {}
-        tasks = rest[1] if len(rest) > 1 else {}  # Release 0.4.0 has written none.
+            (instances, targets, caches, tasks), deleted = self._unpickle(data, n_keys=n_keys)
         return Loaded(
             instances=self._by_new_id({**instances, **deleted}),
             targets=targets,
@@ -377,17 +371,14 @@ class Reader:
         value = unpickler.load()
         while type(following := unpickler.load()) is tuple:
             fill(*following)
-        if type(following) is list:
-            correct(following)
-            following = unpickler.load()
-        else:
-            correct(recover_corrections(self._input(data), unpickler.memo.copy()))
+        correct(following)
+        deleted = unpickler.load()
         if n_keys:  # This is a trial, and that is ``DataPickler.n_keys``.
             check_keys(unpickler.memo.copy().values(), n_keys)
         load_layouts(unpickler)
         if self._new_ids:
             self._renumber(_made_by(unpickler))
-        return value, following
+        return value, deleted
 
     def _input(self, data: ChunkedBytes) -> _Input:
         file = _Input(data, 0)
@@ -404,8 +395,8 @@ class Reader:
         for obj in loaded:
             if issubclass(type(obj), (Primitive, Waiter)):
                 object.__setattr__(obj, "object_id", self._new_ids.get(obj.object_id, self._object_id))
-            if self._shift is not None and issubclass(type(obj), KeepsTimes):
-                obj._shift_times(self._shift)
+            if self._shift_ns is not None and issubclass(type(obj), KeepsTimes):
+                obj._shift_times(self._shift_ns)
 
     def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:
         return Unpickler(file, makers, self._resolve)

@@ -35,7 +35,6 @@ from concoord_ray import coroutines
 from concoord_ray.pickling.code_versions import version_of
 from concoord_ray.protocol.callers import Creator, Scope
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.clocks import Clocks
 from concoord_ray.protocol.commands import Call, ObjectInfo, Outcome
 from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.runtime.context import Alarm, Primitive
@@ -120,7 +119,7 @@ class Frozen(msgspec.Struct):
     new_ids: dict[int, int] = {}
     releases: list[KeptRelease] = []
     #: For a group that was copied from another ensemble: how far this ensemble's clocks are ahead of those in its data.
-    shift: Clocks | None = None
+    shift_ns: int | None = None
 
     @property
     def answer(self) -> Answer:
@@ -155,9 +154,9 @@ class Frozen(msgspec.Struct):
         self.void_grants += void
         return bool(void)
 
-    def shift_clocks(self, by: Clocks) -> None:
+    def shift_clocks(self, by_ns: int) -> None:
         """Have the times in a group from another ensemble moved to this one's clocks, when its data are loaded."""
-        self.shift = by
+        self.shift_ns = by_ns
 
     def renumbered(self, new_ids: dict[int, int]) -> Frozen:
         """Return a stored record, whose targets are ``TargetKey``s, for a copy of its group with other object ids."""

@@ -16,8 +16,6 @@ class LogClock(msgspec.Struct, kw_only=True):
     #: Ensemble time, and the wall time of ``concoord.now()``.
     time_ns: int
     wall_ns: int
-    #: ``Effects.expiry_time_ns`` minus ensemble time. It is 0 unless the state dates from release 0.1.0.
-    expiry_offset_ns: int
     #: The lead of the clocks that users' code reads (``protocol.clocks``). Timers and tasks have no entry. They
     #: add to a further lead of their own group, so that no call's time depends on whether other groups are quarantined.
     lead_ns: int

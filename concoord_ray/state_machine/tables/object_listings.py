@@ -58,7 +58,7 @@ def _details_of(record: Record) -> ListedObject:
         object_id=record.info.object_id,
         name=record.info.name,
         class_name=record.info.class_name,
-        created_s=record.created_ns / 1e9 or None,
+        created_s=record.created_ns / 1e9,
         job=job_id_of(creator.job),
         file=creator.file,
         line=creator.line,

@@ -31,7 +31,6 @@ from concoord_ray.pickling.trial_pickling import by_identity, check_picklable
 from concoord_ray.protocol.commands import Upgrade
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
-from concoord_ray.protocol.version_compatibility import is_same_version
 from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, entered
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.runtime.safe_repr import identity
@@ -64,45 +63,24 @@ def is_known(record: Record, command: Upgrade) -> bool:
 
     For a forced upgrade the result is False, unless the object has had one with this ``upgrade_id`` and this class.
     """
-    known = _known_ids(record)
+    known = {record.info.about.class_id, *(class_id for class_id, _ in record.past_classes)}
     if command.force:
         has_had_it = bool(command.upgrade_id) and command.upgrade_id in known
         if not has_had_it or command.about.class_id != record.info.about.class_id:
             return False
-    return all(_is_among(sent, known) for sent in (command.about.class_id, *command.classes))
-
-
-def _known_ids(record: Record) -> set[bytes]:
-    return {record.info.about.class_id, *(class_id for class_id, _ in record.past_classes)}
-
-
-def _is_fully_among(class_id: bytes, known: set[bytes]) -> bool:
-    """Return whether a version is known, and not just by the short id of release 0.6.0."""
-    return any(len(each) >= len(class_id) and is_same_version(class_id, each) for each in known)
-
-
-def _is_among(class_id: bytes, known: set[bytes]) -> bool:
-    """Return whether a version is known. A short id of release 0.6.0 stands only for the first long one that came."""
-    if _is_fully_among(class_id, known):
-        return True
-    shorts = (each for each in known if is_same_version(class_id, each))
-    return any(not any(other != short and other.startswith(short) for other in known) for short in shorts)
+    return known.issuperset((command.about.class_id, *command.classes))
 
 
 def is_needed(record: Record, command: Upgrade) -> bool:
     """Return whether an upgrade changes an object.
 
-    An upgrade to a version that the object has, or has had, does nothing. There are two exceptions, in which an upgrade
-    to the present version brings new copies of the classes. The object's group may have code for another version of
-    Python. Or the object has a short id of release 0.6.0, which would hide some edits (``code_versions``).
+    An upgrade to a version that the object has, or has had, does nothing. But if the object's group has code for
+    another version of Python, an upgrade to the present version brings new copies of the classes.
     """
     if not is_known(record, command):
         return True
-    sent_id, present_id = command.about.class_id, record.info.about.class_id
-    known = _known_ids(record)
-    has_short_id = len(present_id) < len(sent_id) or not all(_is_fully_among(each, known) for each in command.classes)
-    is_outdated = has_short_id or not all(code.is_runnable for code in record.group.codes)
-    return is_outdated and is_same_version(sent_id, present_id)
+    is_present = command.about.class_id == record.info.about.class_id
+    return is_present and not all(code.is_runnable for code in record.group.codes)
 
 
 def skips_migration(record: Record, command: Upgrade) -> bool:
@@ -176,8 +154,7 @@ def _refuse_for(reasons: Sequence[str], record: Record, command: Upgrade) -> Non
         *reasons,
         "To upgrade all the same, pass check=False.",
     ]
-    # A caller of release 0.6.0 could not unpickle the subclass.
-    raise (UpgradeRefused if command.wants_report else TypeError)("\n\n".join(paragraphs))
+    raise UpgradeRefused("\n\n".join(paragraphs))
 
 
 def _load_copies(
@@ -338,8 +315,8 @@ def _describe_anew(record: Record, command: Upgrade, code: Code) -> None:
 
 def _migrations_after(record: Record, command: Upgrade) -> tuple[bytes, ...] | None:
     """Return the ``Record.migrations`` of an object after an upgrade."""
-    # Another Python gives a function another version, and a caller of release 0.6.0 sends none.
-    if not _migrates(record, command) or (command.migrate and not command.migration_id):
+    # Another Python gives a function another version.
+    if not _migrates(record, command):
         return None
     # Other versions of stored classes are an upgrade too. A forced repeat says nothing of earlier functions.
     if record.migrations is None and command.force and command.about.class_id == record.info.about.class_id:

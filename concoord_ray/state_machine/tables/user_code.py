@@ -27,7 +27,6 @@ from concoord_ray.pickling.ray_tasks import RemoteTask
 from concoord_ray.pickling.set_layouts import load_layouts
 from concoord_ray.pickling.state import StatePickler
 from concoord_ray.pickling.unpickling import Unpickler
-from concoord_ray.pickling.value_parts import is_iterator
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About
 from concoord_ray.protocol.tags import PACKAGE
@@ -59,7 +58,7 @@ class StoredCode(msgspec.Struct, frozen=True):
     #: "module:Class".
     full_name: str
     #: The pickle of (the class, the list of all classes in ``Code.classes``, ``Code.unnamed``, corrections), and that
-    #: of the layouts of their sets. Release 0.5.0 wrote only the first two values. Empty until a snapshot is taken.
+    #: of the layouts of their sets. Empty until a snapshot is taken.
     pickled: bytes = b""
     #: The only version of Python that can load the pickle; None if the class was sent by name, not by value.
     python: tuple[int, int] | None = None
@@ -72,20 +71,13 @@ class StoredCode(msgspec.Struct, frozen=True):
     copies: dict[str, bytes] = {}
     #: The installed packages whose classes the code uses.
     installed: tuple[str, ...] = ()
-    #: The ``whole_digest`` of all ``Parts.changeable`` when the code arrived. None if release 0.2.0 has received it.
-    initial_whole: dict[str, bytes] | None = None
+    #: The ``whole_digest`` of all ``Parts.changeable`` when the code arrived.
+    initial_whole: dict[str, bytes] = {}
 
     def find_changed(self, parts: DeepParts) -> tuple[str, ...]:
         """Return the names of the variables that have changed since the code arrived. ``parts`` are those of now."""
-        if (initial := self.initial_whole) is not None:
-            changed = [name for name in parts.changeable if whole_digest(parts.values[name]) != initial.get(name)]
-        else:
-            changed = [name for name in parts.variables if parts.digest(name) != self.initial.get(name)]
-            # ``initial`` does not show where an iterator was.
-            changed += (name for name in parts.changeable if is_iterator(type(parts.values[name])))
-        # Release 0.5.0 kept no digests of these. If they counted as changed, every upgrade would be refused.
-        unknown = parts.deep_variables.difference(initial or ())
-        return tuple(name for name in dict.fromkeys(changed) if name not in unknown)
+        initial = self.initial_whole
+        return tuple(name for name in parts.changeable if whole_digest(parts.values[name]) != initial.get(name))
 
 
 class Code:
@@ -181,9 +173,8 @@ class Code:
 
     def count_as_changed(self, names: Collection[str]) -> None:
         """Record that these variables had been changed by methods already when the code arrived."""
-        if self.stored.initial_whole is not None:
-            initial = self.stored.initial_whole | dict.fromkeys(names, b"")  # No value has an empty digest.
-            self.stored = msgspec.structs.replace(self.stored, initial_whole=initial)
+        initial = self.stored.initial_whole | dict.fromkeys(names, b"")  # No value has an empty digest.
+        self.stored = msgspec.structs.replace(self.stored, initial_whole=initial)
 
     def all_names(self) -> dict[str, Any]:
         """Return ``names``, plus the classes that were defined inside functions and whose names are unique."""
@@ -348,10 +339,10 @@ class Library:
                 raise OtherPython(code.origin, stored.python or (), stored.full_name)
             unpickler = Unpickler(io.BytesIO(stored.pickled), ClassTable(self.by_id).makers)
             with numbering(code.id.hex()):
-                cls, classes, *more = unpickler.load()
+                cls, classes, unnamed, _ = unpickler.load()
                 load_layouts(unpickler)
             code.set(cls, classes)
-            code.unnamed = more[0] if more else {}
+            code.unnamed = unnamed
             self._add_classes(code)
         return code
 

@@ -21,10 +21,15 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, OtherVersion
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role, View
-from concoord_ray.protocol.version_compatibility import LAST_RELEASE
 from tests.api.lifecycle.conftest import Cluster
+from tests.support.releases import LAST_RELEASE, accept_last_release
 
 pytestmark = pytest.mark.usefixtures("cluster")
+
+
+@pytest.fixture(autouse=True)
+def _with_a_last_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    accept_last_release(monkeypatch)
 
 
 def plan_of(ensemble: str = "e" * 32) -> Plan:

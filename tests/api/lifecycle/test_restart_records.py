@@ -14,8 +14,9 @@ from concoord_ray.cluster import gcs, member_requests, members, named_actors
 from concoord_ray.cluster.gcs import Phase, Run
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import RELEASE
 from tests.api.lifecycle.conftest import Cluster, holder, state
+from tests.support.releases import LAST_RELEASE, accept_last_release
 
 
 @pytest.fixture
@@ -58,6 +59,7 @@ def test_the_new_run_wins_only_if_it_has_a_view(cluster: Cluster, runs: tuple[Pl
 def test_the_last_release_can_read_both_records_throughout_an_update(
     cluster: Cluster, runs: tuple[Plan, Plan], monkeypatch: pytest.MonkeyPatch, *, is_undone: bool
 ) -> None:
+    accept_last_release(monkeypatch)
     old, new = runs
     view = gcs.find_view(old)
     assert view is not None

@@ -1,4 +1,4 @@
-"""Callers of the last release and of this one work with the ensembles of both. The nodes have the last release."""
+"""Callers of this release and of the next work with the ensembles of both. The nodes have this release."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from concoord_ray.protocol.version_compatibility import RELEASE
 from tests.integration.drivers import ROOT, Driver
 from tests.integration.waiting import until
-from tests.support.last_release import LAST_RELEASE, unpack_last_release
+from tests.support.releases import NEXT_RELEASE, make_next_release
 
 pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(900)]
 
@@ -24,28 +24,12 @@ ray.init(address="local", num_cpus=2, include_dashboard=False, log_to_driver=Fal
 print(ray.get_runtime_context().gcs_address)
 time.sleep(900)
 """
-WITH_THE_OLD_ENSEMBLE = """
+WITH_THE_OLD_ENSEMBLE = f"""
 import sys, pytest, ray, concoord_ray as concoord
 ray.init(sys.argv[1], log_to_driver=False)
 for refused in (concoord.shutdown, concoord.recover):
-    with pytest.raises(concoord.OtherVersion, match="'old' has 0.6.0"):
+    with pytest.raises(concoord.OtherVersion, match="'old' has {RELEASE}"):
         refused("old")
-"""
-BY_STATE = """
-import sys, ray, concoord_ray as concoord
-ray.init(sys.argv[1], log_to_driver=False)
-class Names:
-    def __init__(self): self.free = set("abcdef")
-    def take(self): return self.free.pop()
-declared = concoord.replicated(name="names", replicate="state")(type("Declared", (Names,), {}))
-declared.options(ensemble="new").remote()
-"""
-CALL_BY_STATE = """
-import sys, ray, concoord_ray as concoord
-ray.init(sys.argv[1], log_to_driver=False)
-names = concoord.get("names", ensemble="new")
-assert sorted(names.take() for _ in range(6)) == list("abcdef")
-assert concoord.inspect("names", ensemble="new").difference.count("was replicated by state") == 1
 """
 STAYING = """
 import sys, time, ray, concoord_ray as concoord
@@ -62,10 +46,10 @@ concoord.shutdown("own")
 
 
 class Releases:
-    """A cluster whose nodes have the last release, and programs of either release in an empty directory."""
+    """A cluster whose nodes have this release, and programs of either release in an empty directory."""
 
     def __init__(self, folder: Path) -> None:
-        self.old, self.new, self._folder = unpack_last_release(folder / "old"), str(ROOT), folder
+        self.old, self.new, self._folder = str(ROOT), make_next_release(folder / "new"), folder
         self.head = Driver("-c", HEAD, cwd=folder, PYTHONPATH=self.old)
         self.address = self.head.line(PATIENCE_S)
 
@@ -95,19 +79,17 @@ def test_callers_of_both_releases_use_the_ensembles_of_both(releases: Releases) 
     releases.run(new, JOB, address, old, "old", "new")
     releases.run(old, JOB, address, new, "new")
     releases.run(new, "-c", WITH_THE_OLD_ENSEMBLE, address)
-    releases.run(old, "-c", BY_STATE, address)
-    releases.run(new, "-c", CALL_BY_STATE, address)
     for release, name in ((old, "new"), (new, "old")):
         assert "account of" in releases.command(release, "ls", "--name", name)
         assert "Objects in use: 0 of" in releases.command(release, "ps", "--name", name)
-    assert f"Release {LAST_RELEASE}." in releases.command(new, "status", "--wait-ready", "--name", "old")
+    assert f"Release {RELEASE}." in releases.command(new, "status", "--wait-ready", "--name", "old")
     with contextlib.closing(releases.start(old, "-c", STAYING, address)) as staying:
         assert staying.line(PATIENCE_S) == "new"
-        shown = re.compile(f"Release {RELEASE}; callers: [0-9]+ of {LAST_RELEASE}")
+        shown = re.compile(f"Release {NEXT_RELEASE}; callers: [0-9]+ of {RELEASE}")
         until(lambda: shown.search(releases.command(new, "status", "--wait-ready", "--name", "new")))
     releases.command(old, "shutdown", "--name", "old")
     releases.command(new, "shutdown", "--name", "new", "--yes")
 
 
 def test_members_have_the_release_that_their_job_brings(releases: Releases) -> None:
-    assert releases.run(releases.new, "-c", OWN_PACKAGE, releases.address) == RELEASE
+    assert releases.run(releases.new, "-c", OWN_PACKAGE, releases.address) == NEXT_RELEASE

@@ -1,4 +1,4 @@
-"""The real last release is updated to this one: while its callers go on, and from what it has left when it stopped."""
+"""This release is updated to the next: while its callers go on, and from what it has left when it stopped."""
 
 from __future__ import annotations
 
@@ -17,23 +17,28 @@ from concoord_ray.archive.join_requests import find_offers
 from concoord_ray.archive.manifest import ManifestKind
 from concoord_ray.handover.claiming import members_answer
 from concoord_ray.protocol.version_compatibility import RELEASE
-from tests.formats.test_older_saved_state import NEEDS_LOG, contents
+from tests.formats.test_older_saved_state import contents
 from tests.integration import sides
 from tests.integration.drivers import Driver
 from tests.integration.saved_state.test_two_clusters import await_progress, check_counts
 from tests.integration.sides import Side
 from tests.integration.waiting import until
-from tests.support.last_release import unpack_last_release
+from tests.support.releases import NEXT_RELEASE, make_next_release
 
 pytestmark = [pytest.mark.ray, pytest.mark.timeout(900)]
 
 SIZE = {"CONCOORD_ACCEPTORS": "1", "CONCOORD_REPLICAS": "2"}
 
 
+@pytest.fixture(scope="module")
+def next_release(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return make_next_release(tmp_path_factory.mktemp("next"))
+
+
 @contextlib.contextmanager
 def busy_old_cluster(folder: Path, **settings: str) -> Iterator[Side]:
-    """Yield a cluster of the last release with a counter under load, a holder in its block, waiters and tasks."""
-    with contextlib.closing(Side(release=unpack_last_release(folder / "old"), **SIZE, **settings)) as old:
+    """Yield a cluster of this release with a counter under load, a holder in its block, waiters and tasks."""
+    with contextlib.closing(Side(**SIZE, **settings)) as old:
         assert old(sides.count) == 0
         old(sides.hold, "block")
         old(sides.hold_and_wait)
@@ -70,32 +75,39 @@ def complaints_about_the_release(side: Side) -> list[str]:
     return [line for log in logs for line in log.splitlines() if "can neither call, stop nor update" in line]
 
 
-def command(side: Side, folder: Path, *arguments: str) -> str:
-    """Run a command of this release in a side's cluster, and return all that it prints."""
-    driver = Driver("-m", "concoord_ray", *arguments, "--address", side(sides.address), cwd=folder)
+def command(side: Side, release: str, *arguments: str) -> str:
+    """Run a command of the next release in a side's cluster, and return all that it prints."""
+    driver = Driver(
+        "-m", "concoord_ray", *arguments, "--address", side(sides.address), cwd=Path(release), PYTHONPATH=release
+    )
     with contextlib.closing(driver):
         return "\n".join([*driver.finish(400), driver.stderr()])
 
 
 @pytest.mark.parametrize("has_archive", [False, pytest.param(True, marks=pytest.mark.weekly)])
-def test_a_restart_updates_the_ensemble_under_its_old_callers(tmp_path: Path, has_archive: bool) -> None:
+def test_a_restart_updates_the_ensemble_under_its_old_callers(
+    tmp_path: Path, next_release: str, has_archive: bool
+) -> None:
     archive = (tmp_path / "archive").as_uri() if has_archive else ""
     with busy_old_cluster(tmp_path, CONCOORD_ARCHIVE=archive) as old:
         before = old(sides.count)
-        way_back = way_back_in(command(old, tmp_path, "restart", "--method-timeout-s", "40"))
+        way_back = way_back_in(command(old, next_release, "restart", "--method-timeout-s", "40"))
         total = check_noticed_nothing(old)
-        assert f"Release {RELEASE}" in command(old, tmp_path, "status", "--wait-ready")
+        assert f"Release {NEXT_RELEASE}" in command(old, next_release, "status", "--wait-ready")
         assert complaints_about_the_release(old) == []
 
-        command(old, tmp_path, "shutdown", "--yes")
+        command(old, next_release, "shutdown", "--yes")
         old(sides.go_back, way_back)
         assert before <= old(sides.count) < total
 
 
-def test_a_second_cluster_takes_over_and_never_hands_back(tmp_path: Path) -> None:
+def test_a_second_cluster_takes_over_and_never_hands_back(tmp_path: Path, next_release: str) -> None:
     settings = {"CONCOORD_ARCHIVE": (tmp_path / "archive").as_uri()}
     chain = Chain(settings["CONCOORD_ARCHIVE"], "default")
-    with busy_old_cluster(tmp_path, **settings) as old, contextlib.closing(Side(**SIZE, **settings)) as new:
+    with (
+        busy_old_cluster(tmp_path, **settings) as old,
+        contextlib.closing(Side(release=next_release, **SIZE, **settings)) as new,
+    ):
         # An update is rolled back while the new cluster is a guest.
         new(concoord.init)
         assert new(sides.is_held, "block")
@@ -119,54 +131,27 @@ def test_a_second_cluster_takes_over_and_never_hands_back(tmp_path: Path) -> Non
         until(lambda: new(sides.is_owner))
         new(concoord.shutdown)
         last = chain.end().manifest
-        assert (last.kind, last.owner.release, last.successor) == (ManifestKind.RELEASE, RELEASE, None)
+        assert (last.kind, last.owner.release, last.successor) == (ManifestKind.RELEASE, NEXT_RELEASE, None)
 
 
 @pytest.mark.weekly
-def test_a_restart_is_refused_until_no_object_has_a_guard(tmp_path: Path) -> None:
-    with contextlib.closing(Side(release=unpack_last_release(tmp_path / "old"), **SIZE)) as old:
-        old(sides.wait_for_a_guard, "shelf")
-        with pytest.raises(AssertionError, match=r"(?s)has its old members.*called 'shelf', in its method take"):
-            command(old, tmp_path, "restart")
-        assert old(sides.call, "shelf", "take", 0) == []
-
-        old(sides.replace_the_guard, "shelf")
-        way_back_in(command(old, tmp_path, "restart"))
-        old(sides.call, "shelf", "put", "new")
-        assert old(sides.taken) == ["old", "new"]
-        with pytest.raises(AssertionError, match=r"ConfigurationError: GuardedShelf.take has a @concoord.when guard"):
-            old(sides.guarded_shelf, "another")
-
-
-@pytest.mark.weekly
-def test_an_object_with_a_guard_is_taken_over_in_quarantine(tmp_path: Path) -> None:
-    settings = {**SIZE, "CONCOORD_ARCHIVE": (tmp_path / "archive").as_uri()}
-    with contextlib.closing(Side(release=unpack_last_release(tmp_path / "old"), **settings)) as old:
-        old(sides.wait_for_a_guard, "shelf")
-        with contextlib.closing(Side(**settings)) as new:
-            new(concoord.init)
-            until(lambda: has_ready_guest(Chain(settings["CONCOORD_ARCHIVE"], "default")))
-            old(sides.drain, 600)
-            with pytest.raises(AssertionError, match=r"(?s)Quarantined.*GuardedShelf.take has a @concoord.when"):
-                old(sides.taken)
-            new(sides.replace_the_guard, "shelf")
-            assert old(sides.call, "shelf", "take", 1) == ["old"]
-
-
-@pytest.mark.weekly
-def test_a_shutdown_leaves_what_this_release_starts_from_and_a_crash_does_not(tmp_path: Path) -> None:
+def test_a_shutdown_leaves_what_the_next_release_starts_from_and_a_crash_does_not(
+    tmp_path: Path, next_release: str
+) -> None:
     saved: dict[str, dict[str, Any]] = {
         name: {"storage": str(tmp_path / "storage"), "archive": (tmp_path / name).as_uri() if "both" in name else ""}
         for name in ("disks", "both", "crashed-disks", "crashed-both")
     }
-    with contextlib.closing(Side(release=unpack_last_release(tmp_path / "old"), **SIZE)) as old:
+    with contextlib.closing(Side(**SIZE)) as old:
         answered = {name: old(sides.work_and_end, name, settings) for name, settings in saved.items()}
         old.process.kill()  # At its exit it would try to release the archive.
-    with contextlib.closing(Side(**SIZE)) as new:
+    with contextlib.closing(Side(release=next_release, **SIZE)) as new:
         for name in ("crashed-disks", "crashed-both"):
             before = contents(tmp_path)
             for start in (concoord.init, partial(concoord.recover, force=True)):
-                with pytest.raises(AssertionError, match=NEEDS_LOG):
+                with pytest.raises(
+                    AssertionError, match=f"in the log of an earlier release.*with concoord_ray {RELEASE}"
+                ):
                     new(partial(start, name, **saved[name]))
             assert contents(tmp_path) == before
         for name in ("disks", "both", "disks"):  # The second time, the old directories lie beside the new ones.

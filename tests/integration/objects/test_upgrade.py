@@ -167,9 +167,11 @@ def test_stored_handles_keep_their_objects_alive() -> None:
 
 @pytest.mark.weekly
 def test_a_backup_of_another_python_is_recovered(cluster: str) -> None:
-    backup = next(
-        each for each in sorted(FOLDER.glob("format6-*.backup")) if f"3{sys.version_info.minor}" not in each.name
+    backup = max(
+        (each for each in FOLDER.glob("*.backup") if f"3{sys.version_info.minor}" not in each.name), default=None
     )
+    if backup is None:
+        pytest.skip("the golden files are written at a release")
     try:
         concoord.recover("moved", source=backup, replicas=2, acceptors=1)
         assert concoord.get("Counter", ensemble="moved").increment() == 42

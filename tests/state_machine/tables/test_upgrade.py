@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from concoord_ray.objects import AtomicReference, Map
 from concoord_ray.pickling.opaque_values import make_opaque
 from concoord_ray.protocol.commands import Cancel, CloseSession, Construct, Delete
-from concoord_ray.state_machine.tables.code_parts import DeepParts, Parts, whole_digest
+from concoord_ray.state_machine.tables.code_parts import Parts, whole_digest
 from tests.pickling.releases import Load
 from tests.state_machine.log import Client, Handle, calling, error, refused, result, upgrading
 from tests.state_machine.restored import AlwaysRestoredLog
@@ -148,7 +148,7 @@ def test_repeated_and_outdated_upgrades_do_nothing_unless_they_are_forced(client
     assert client.upgrade(account, load(FIRST).Account, force=True) == 4
     assert client.call(account, "add") == 1005
     forced = upgrading(account, load(FIRST).Account, double, force=True)
-    assert [result(client.ask(replace(forced, upgrade_id=each))).version for each in (b"a", b"a", b"b")] == [5, 5, 6]
+    assert [result(client.ask(replace(forced, upgrade_id=each)))[0].version for each in (b"a", b"a", b"b")] == [5, 5, 6]
     assert client.call(account, "add") == 4021
 
 
@@ -261,16 +261,6 @@ def test_a_large_variable_has_the_digest_that_earlier_snapshots_have_of_it() -> 
     parts = Parts([type("Table", (), {"ROWS": [[n] for n in range(30_000)]})])
     assert [parts.digest(name).hex() for name in parts.variables] == ["9603888c6066076c72dd11acfb946bdc"]
     assert whole_digest([iter([1, 2]), list(range(30_000))], 100).hex() == "bf70c7c5d3467a72c056b238729648ce"
-
-
-def test_in_code_that_release_0_2_0_has_received_each_iterator_counts_as_changed(client: Client) -> None:
-    made = client.create(type("Ids", (), {"IDS": iter([1, 2]), "SEEN": [], "SIZES": [1]}))
-    code: Any = client.log.machines[0].objects[made].code
-    code.cls.SEEN.append(1)
-    found = replace(code.stored, initial_whole=None).find_changed(DeepParts([code.cls]))
-    assert [name.rpartition(".")[2] for name in found] == ["SEEN", "IDS"]
-    next(code.cls.IDS)
-    assert set(code.stored.find_changed(DeepParts([code.cls]))) == set(found)
 
 
 def test_an_opaque_value_is_opened_only_for_its_upgraded_class_or_for_migrate(client: Client, load: Load) -> None:
