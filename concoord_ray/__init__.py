@@ -2,12 +2,10 @@
 
 ``import concoord_ray as concoord``; the README begins with an example.
 
-``__init__.pyi`` lists the public names. Each is imported when it is first used (PEP 562), so a process that only uses a
-proxy never imports Ray, which need not be installed there.
+Each public name is imported when it is first used (PEP 562), so a process that only uses a proxy never imports Ray,
+which need not be installed there.
 """
 
-import pkgutil
-import re
 import sys
 from importlib import import_module
 from types import FunctionType
@@ -16,10 +14,111 @@ from typing import Any
 from concoord_ray import exit_hook
 from concoord_ray.aliases import AliasFinder
 
-_STUB = (pkgutil.get_data(__name__, "__init__.pyi") or b"").decode()
-#: The module of each public name.
+#: The module of each public name. ``__init__.pyi`` repeats them for type checkers.
 _MODULES = {
-    name: module for module, name in re.findall(r"^from (\w+\.\S+) import \(?\s*(\w+) as ", _STUB, re.MULTILINE)
+    "backup": "api.backups",
+    "ArgumentsIgnored": "api.class_warnings",
+    "EditedClassWarning": "api.class_warnings",
+    "LibraryMismatch": "api.class_warnings",
+    "ReplicatedClass": "api.creation",
+    "replicated": "api.decorator",
+    "delete": "api.deletion",
+    "NondeterminismWarning": "api.determinism",
+    "durable_map": "api.durable_maps",
+    "Ensemble": "api.ensemble",
+    "flush": "api.ensemble",
+    "init": "api.ensemble",
+    "shutdown": "api.ensemble",
+    "status": "api.ensemble",
+    "take_over": "api.ensemble",
+    "Handle": "api.handle",
+    "Method": "api.handle",
+    "EnsembleStatus": "api.health",
+    "MemberStatus": "api.health",
+    "inspect": "api.inspection",
+    "ps": "api.inspection",
+    "get": "api.lookup",
+    "list_objects": "api.lookup",
+    "recover": "api.recovery",
+    "restart": "api.restart_members",
+    "restore": "api.restoring",
+    "resume": "api.resuming",
+    "kill_session": "api.sessions",
+    "lease": "api.sessions",
+    "AtomicLong": "api.shipped",
+    "AtomicReference": "api.shipped",
+    "Barrier": "api.shipped",
+    "BoundedSemaphore": "api.shipped",
+    "Condition": "api.shipped",
+    "CountDownLatch": "api.shipped",
+    "Counter": "api.shipped",
+    "Dict": "api.shipped",
+    "Election": "api.shipped",
+    "Event": "api.shipped",
+    "LifoQueue": "api.shipped",
+    "Lock": "api.shipped",
+    "Map": "api.shipped",
+    "MultiLock": "api.shipped",
+    "PriorityQueue": "api.shipped",
+    "Queue": "api.shipped",
+    "RLock": "api.shipped",
+    "RWLock": "api.shipped",
+    "RateLimiter": "api.shipped",
+    "Semaphore": "api.shipped",
+    "Set": "api.shipped",
+    "WorkQueue": "api.shipped",
+    "upgrade": "api.upgrading",
+    "ArchiveUnavailable": "errors",
+    "CallCancelled": "errors",
+    "CallTimeout": "errors",
+    "ConcoordError": "errors",
+    "ConfigurationError": "errors",
+    "Diverged": "errors",
+    "FrameTooLarge": "errors",
+    "GrantLost": "errors",
+    "HistoryLost": "errors",
+    "IdempotencyError": "errors",
+    "ItemsFailed": "errors",
+    "NoSuchObject": "errors",
+    "NotDeterministic": "errors",
+    "ObjectExists": "errors",
+    "ObjectHeld": "errors",
+    "OtherVersion": "errors",
+    "OutcomeUnknown": "errors",
+    "Overloaded": "errors",
+    "ProtocolViolation": "errors",
+    "Quarantined": "errors",
+    "QuorumLost": "errors",
+    "ResultTooLarge": "errors",
+    "SessionExpired": "errors",
+    "ShutDown": "errors",
+    "StorageCorrupt": "errors",
+    "StorageError": "errors",
+    "StorageFailed": "errors",
+    "Unauthorized": "errors",
+    "UnreadableValue": "errors",
+    "UpgradeRefused": "errors",
+    "Change": "protocol.changes",
+    "Watch": "protocol.changes",
+    "DeadLetter": "protocol.deliveries",
+    "Delivery": "protocol.deliveries",
+    "QueueStats": "protocol.deliveries",
+    "SnapshotFailed": "protocol.snapshots",
+    "SnapshotUnusable": "protocol.snapshots",
+    "key": "runtime.context",
+    "now": "runtime.context",
+    "random": "runtime.context",
+    "FencedGrant": "runtime.methods",
+    "Grant": "runtime.methods",
+    "blocking": "runtime.methods",
+    "gives_back": "runtime.methods",
+    "readonly": "runtime.methods",
+    "takes": "runtime.methods",
+    "Timer": "runtime.timer",
+    "call_later": "runtime.timer",
+    "Family": "runtime.typed",
+    "Typed": "runtime.typed",
+    "method": "runtime.typed",
 }
 
 __all__ = sorted(_MODULES)  # noqa: PLE0605
@@ -30,10 +129,8 @@ def __getattr__(name: str) -> Any:
         return import_module(f"{__name__}.testing")
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    public = getattr(import_module(_MODULES[name]), name)
-    if _MODULES[name].startswith(f"{__name__}.objects."):  # Users get a shipped class with ``@replicated``.
-        public = getattr(import_module(f"{__name__}.api.shipped"), name, public)
-    elif _MODULES[name].startswith(f"{__name__}.api.") and type(public) is FunctionType:
+    public = getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+    if _MODULES[name].startswith("api.") and type(public) is FunctionType:
         public.__module__ = __name__  # Pickles then name it in a way that every release can read, wherever it moves.
     globals()[name] = public
     return public

@@ -1,4 +1,4 @@
-# The public names: the only list of them. ``__init__.py`` reads this file, and imports each name on its first use.
+# The public names, for type checkers and editors. ``__init__.py`` has the same ones, and imports each on its first use.
 # No module of the package may have the name of a public object: importing the module would replace that object.
 
 from concoord_ray.api.backups import backup as backup
@@ -108,5 +108,3 @@ from concoord_ray.runtime.typed import method as method
 from . import testing as testing
 
 __all__: list[str]
-
-_MODULES: dict[str, str]

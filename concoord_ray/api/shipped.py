@@ -8,20 +8,43 @@ from typing import Any, Generic, TypeVar
 
 from typing_extensions import override
 
+from concoord_ray import objects
 from concoord_ray.api.decorator import replicated
 from concoord_ray.api.handle import Handle, Method
 from concoord_ray.client.context_managers import ContextManager, ForWith, Taking
 from concoord_ray.client.pending_call import GIVES_BACK
 from concoord_ray.errors import NoSuchObject
-from concoord_ray.objects import PLAIN, SUBCLASSES
-from concoord_ray.objects.locks import Lock as PlainLock
 from concoord_ray.protocol.commands import BlockCalls
 from concoord_ray.runtime.methods import FencedGrant
 
 R = TypeVar("R")
 
-_DECORATED: dict[type, Any] = {plain: replicated(subclass) for plain, subclass in SUBCLASSES.items()}
-globals().update({name: _DECORATED[plain] for name, plain in PLAIN.items()})
+
+def _decorated(plain: type) -> Any:
+    return replicated(objects.SUBCLASSES[plain])
+
+
+AtomicLong = _decorated(objects.AtomicLong)
+AtomicReference = _decorated(objects.AtomicReference)
+Barrier = _decorated(objects.Barrier)
+BoundedSemaphore = _decorated(objects.BoundedSemaphore)
+Condition = _decorated(objects.Condition)
+CountDownLatch = _decorated(objects.CountDownLatch)
+Counter = _decorated(objects.Counter)
+Election = _decorated(objects.Election)
+Event = _decorated(objects.Event)
+LifoQueue = _decorated(objects.LifoQueue)
+Lock = _decorated(objects.Lock)
+Map = _decorated(objects.Map)
+PriorityQueue = _decorated(objects.PriorityQueue)
+Queue = _decorated(objects.Queue)
+RLock = _decorated(objects.RLock)
+RWLock = _decorated(objects.RWLock)
+RateLimiter = _decorated(objects.RateLimiter)
+Semaphore = _decorated(objects.Semaphore)
+Set = _decorated(objects.Set)
+WorkQueue = _decorated(objects.WorkQueue)
+Dict = Map
 
 _ALL_LOCKS = BlockCalls("acquire_all", "release_all", "token", parameters=("timeout", "name", "ttl"))
 
@@ -48,7 +71,7 @@ class _Given(Generic[R]):
 
 def _lock_called(name: str, ensemble: str | None) -> Any:
     """Return the handle of the Lock with this name, which is created if it does not exist."""
-    return _DECORATED[PlainLock].options(name=name, ensemble=ensemble, get_if_exists=True).remote()
+    return Lock.options(name=name, ensemble=ensemble, get_if_exists=True).remote()
 
 
 class MultiLock(ContextManager):
@@ -71,7 +94,7 @@ class MultiLock(ContextManager):
     Methods are called like those of a handle: ``acquire()``, ``await acquire.aio()``, ``acquire.remote()``.
     """
 
-    def __init__(self, locks: Iterable[Handle[Any] | PlainLock | str], *, ensemble: str | None = None) -> None:
+    def __init__(self, locks: Iterable[Handle[Any] | objects.Lock | str], *, ensemble: str | None = None) -> None:
         super().__init__()
         if isinstance(locks, str):
             raise TypeError(f"MultiLock({locks!r}): give a list of locks or names")

@@ -14,7 +14,6 @@ from typing import Any
 
 from concoord_ray.api.determinism_scan import findings
 from concoord_ray.classic import user_classes
-from concoord_ray.classic.harm_check import check_harmless
 from concoord_ray.classic.proxy_source import proxy_source
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.runtime.methods import check_names, method_flags
@@ -50,13 +49,7 @@ def add_parser(subparsers: Any, _: argparse.ArgumentParser) -> None:
         help="accepted as ConCoord did, but not written into the file, which people commit: a proxy takes the security "
         "token from the environment variable CONCOORD_TOKEN, or from token=",
     )
-    parser.add_argument(
-        "-s",
-        "--safe",
-        action="store_true",
-        help="refuse a class whose source could do harm, before any of it runs. This is a lint and no sandbox: a "
-        "deliberate attack can bypass it",
-    )
+    parser.add_argument("-s", "--safe", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("-v", "--verbose", action="store_true", help="say what is done, and what may be wrong")
     parser.add_argument("--force", action="store_true", help="replace the file also if it was edited, or is another's")
     parser.set_defaults(run=run)
@@ -69,11 +62,13 @@ def run(options: argparse.Namespace) -> int:
         if always or options.verbose:
             print(f"concoord object: {text}", file=sys.stderr)
 
+    if options.safe:  # ConCoord had this flag. To ignore it would run code that the user wanted checked first.
+        raise ConfigurationError(
+            "--safe (-s) is not supported, since no scan can tell whether code does harm. Nothing was run. If you "
+            "trust the class, leave the flag out. SECURITY.md says who is trusted."
+        )
     location = user_classes.locate(options.objectname)
     say(f"{location.name} is in {location.source or location.module}.")
-    if options.safe:
-        check_harmless(location)
-        say("nothing in its source is known to do harm.")
     cls = user_classes.load(location)
     try:
         methods = method_flags(cls)
@@ -85,8 +80,6 @@ def run(options: argparse.Namespace) -> int:
         ) from error
     check_names(cls, methods)
     for finding in nondeterministic:
-        if finding.rule.is_sure and options.safe:
-            raise ConfigurationError(str(finding))
         say(f"warning: {finding}", always=finding.rule.is_sure)
     command = f"concoord object -o {location.name} -p {options.proxytype}"
     _write(location.proxy, f"# Written by: {command}\n", text, force=options.force)

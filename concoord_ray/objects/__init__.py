@@ -1,7 +1,7 @@
 """The shipped objects: locks, queues, maps and the like. Each is one plain class in a module of this folder.
 
-A class is shipped if it derives from ``bases.Shipped`` and ``concoord_ray/__init__.pyi`` lists it. There is no other
-list. ``objects.Lock`` is the plain class, and ``concoord.Lock`` is a subclass of it with ``@replicated``.
+``objects.Lock`` is the plain class, which derives from ``bases.Shipped``. ``concoord.Lock`` is a subclass of it with
+``@replicated``, from ``api.shipped``. ``tests/package/test_public_names.py`` checks that a class has all its names.
 
 To add a primitive, copy ``CountDownLatch`` in ``events``, or a semaphore if callers *hold* what it grants, and give the
 copy its own tag in ``@stored``. A method calls ``effects.changing()`` before it changes anything, which refuses that in
@@ -15,19 +15,40 @@ covers the module of each class that it uses, so an unchanged class would count 
 Executors load these modules, so they must not import Ray: that takes half a second and starts threads.
 """
 
-from importlib import import_module
-from typing import Any
-
-from concoord_ray import _MODULES
 from concoord_ray.aliases import name_modules_by_class
-from concoord_ray.objects.bases import Shipped
+from concoord_ray.objects.events import Barrier, CountDownLatch, Event
+from concoord_ray.objects.locks import Condition, Election, Lock, RLock
+from concoord_ray.objects.queues import LifoQueue, PriorityQueue, Queue
+from concoord_ray.objects.rate_limiter import RateLimiter
+from concoord_ray.objects.rwlock import RWLock
+from concoord_ray.objects.semaphores import BoundedSemaphore, Semaphore
+from concoord_ray.objects.values import AtomicLong, AtomicReference, Counter, Dict, Map, Set
+from concoord_ray.objects.work_queue import WorkQueue
 from concoord_ray.protocol.tags import PACKAGE, reduce_tagged, stored
 
-
-def _find_shipped() -> dict[str, type]:
-    names = (name for name, module in _MODULES.items() if module.startswith(f"{__name__}."))
-    public = {name: getattr(import_module(_MODULES[name]), name) for name in names}
-    return {name: cls for name, cls in public.items() if isinstance(cls, type) and issubclass(cls, Shipped)}
+__all__ = [
+    "AtomicLong",
+    "AtomicReference",
+    "Barrier",
+    "BoundedSemaphore",
+    "Condition",
+    "CountDownLatch",
+    "Counter",
+    "Dict",
+    "Election",
+    "Event",
+    "LifoQueue",
+    "Lock",
+    "Map",
+    "PriorityQueue",
+    "Queue",
+    "RLock",
+    "RWLock",
+    "RateLimiter",
+    "Semaphore",
+    "Set",
+    "WorkQueue",
+]
 
 
 def _subclass(plain: type) -> type:
@@ -48,18 +69,10 @@ def _subclass(plain: type) -> type:
 
 
 #: The plain classes, by their public names.
-PLAIN = _find_shipped()
+PLAIN: dict[str, type] = {name: globals()[name] for name in __all__}
 #: For each plain class, the subclass that ``api.shipped`` decorates with ``@replicated``. The subclasses are made here,
 #: and not in ``api``, because executors need them too.
 SUBCLASSES = {plain: _subclass(plain) for plain in dict.fromkeys(PLAIN.values())}
-
-__all__ = sorted(PLAIN)  # noqa: PLE0605
-
-
-def __getattr__(name: str) -> Any:
-    if name not in PLAIN:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return PLAIN[name]
 
 
 name_modules_by_class(__name__)

@@ -4,14 +4,59 @@ A replicated object holds a primitive in an attribute. A method that may wait en
 method returns, as in ``return self.lock.acquire()``.
 """
 
+from typing import TYPE_CHECKING
+
+from concoord_ray import objects
 from concoord_ray.aliases import name_modules_by_class
-from concoord_ray.objects import PLAIN
-from concoord_ray.objects.bases import ShippedPrimitive
 from concoord_ray.objects.locks import DMultiLock
 
-_CLASSES = {f"D{name}": cls for name, cls in PLAIN.items() if issubclass(cls, ShippedPrimitive)}
-globals().update(_CLASSES)
+__all__ = [
+    "DBarrier",
+    "DBoundedSemaphore",
+    "DCondition",
+    "DCountDownLatch",
+    "DEvent",
+    "DLifoQueue",
+    "DLock",
+    "DMultiLock",
+    "DPriorityQueue",
+    "DQueue",
+    "DRLock",
+    "DRWLock",
+    "DRateLimiter",
+    "DSemaphore",
+    "DWorkQueue",
+]
 
-__all__ = sorted([*_CLASSES, DMultiLock.__name__])  # noqa: PLE0605
+DBoundedSemaphore = objects.BoundedSemaphore
+DCondition = objects.Condition
+DEvent = objects.Event
+DLifoQueue = objects.LifoQueue
+DLock = objects.Lock
+DPriorityQueue = objects.PriorityQueue
+DQueue = objects.Queue
+DRLock = objects.RLock
+DRWLock = objects.RWLock
+DRateLimiter = objects.RateLimiter
+DSemaphore = objects.Semaphore
+DWorkQueue = objects.WorkQueue
+
+if TYPE_CHECKING:  # These attributes are methods only on handles.
+
+    class DBarrier(objects.Barrier):
+        """A ``Barrier`` in an attribute of a replicated object."""
+
+        parties: int  # type: ignore[assignment]
+        n_waiting: int  # type: ignore[assignment]
+        broken: bool  # type: ignore[assignment]
+
+    class DCountDownLatch(objects.CountDownLatch):
+        """A ``CountDownLatch`` in an attribute of a replicated object."""
+
+        count: int  # type: ignore[assignment]
+
+else:
+    DBarrier = objects.Barrier
+    DCountDownLatch = objects.CountDownLatch
 
 name_modules_by_class(__name__)

@@ -1,4 +1,4 @@
-"""``concoord object``: the proxies that it writes, the harmful code that it finds, and its errors."""
+"""``concoord object``: the proxies that it writes, and its errors."""
 
 from __future__ import annotations
 
@@ -16,10 +16,9 @@ import pytest
 
 from concoord_ray import objects
 from concoord_ray.classic import samples
-from concoord_ray.classic.harm_check import check_harmless, find_harm
 from concoord_ray.classic.proxy import OWN_DEFAULT, Proxy
 from concoord_ray.classic.proxy_source import literal, proxy_source
-from concoord_ray.classic.user_classes import load_class, locate
+from concoord_ray.classic.user_classes import load_class
 from concoord_ray.cli import main
 from concoord_ray.runtime.class_members import getter_of
 from concoord_ray.runtime.methods import method_flags
@@ -112,7 +111,7 @@ def test_two_classes_of_a_module_have_proxies_of_their_own(folder: Path) -> None
 
 
 def test_a_token_is_neither_written_nor_printed(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    proxy("lock.Lock", "-t", "open-sesame", "-v", "-s")
+    proxy("lock.Lock", "-t", "open-sesame", "-v")
     said = capsys.readouterr()
     assert "open-sesame" not in said.out + said.err + (folder / "lockproxy.py").read_text()
     assert "set CONCOORD_TOKEN" in said.err
@@ -139,11 +138,10 @@ LONG = "m" * 249
     [
         (["-o", "nowhere.X"], "There is no module 'nowhere'"),
         (["-o", "user.X", "-p", "4"], "invalid choice"),
-        (["-o", "user.Clock", "-s"], "reads a clock"),
         (["-o", "user.Named"], "'name' is an attribute of every handle"),
         (["-o", "user.Odd"], "user.Odd cannot be inspected: RuntimeError: no dir"),
-        (["-o", "harm.X", "-s"], "harm.X may do harm: "),
-        (["-o", "syntax.X", "-s"], "The source of syntax.X cannot be read: "),
+        (["-o", "harm.X", "-s"], "--safe (-s) is not supported"),
+        (["-o", "syntax.X"], "SyntaxError"),
         (["-o", "folder.X"], "Is a directory"),
         (["-o", "folder.X", "--force"], "Is a directory"),
         (["-o", f"{LONG}.X"], "cannot be written: File name too long"),
@@ -153,7 +151,6 @@ def test_errors_have_one_line_and_write_no_file(
     arguments: list[str], said: str, folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (folder / "user.py").write_text(
-        "import time\nclass Clock:\n  def f(self): return time.process_time()\n"
         "class Named:\n  def name(self): return 1\n"
         "class Meta(type):\n  def __dir__(cls): raise RuntimeError('no dir')\n"
         "class Odd(metaclass=Meta): pass\n"
@@ -168,128 +165,6 @@ def test_errors_have_one_line_and_write_no_file(
     assert said in told
     assert len(told.splitlines()) == 1 or "usage" in told
     assert [path for path in sorted(folder.iterdir()) if path.name != "__pycache__"] == before
-
-
-# Harmful code is found before any of it runs; code that replicated classes need is accepted.
-
-
-HARMFUL = [
-    "open('x')",
-    "__import__('os')",
-    "[eval][0]('1')",
-    "().__class__.__bases__",
-    "getattr((), '__class__').__bases__",
-    "getattr((), '__ba' + 'ses__')",
-    "find = getattr",
-    "setattr(x, 'a', open)",
-    "'{0.__globals__}'.format(f)",
-    "(i for i in ()).gi_frame.f_back",
-    "int.mro()",
-    "globals()",
-    "vars()",
-    "breakpoint()",
-    "__builtins__",
-    "type.__subclasses__(object)",
-    "object.__getattribute__(x, 'y')",
-    "x.__reduce__()",
-    "import os",
-    "import os.path",
-    "import subprocess as s",
-    "import ctypes",
-    "import pickle",
-    "import ray",
-    "import somewhere",
-    "from socket import socket",
-    "from importlib import import_module",
-    "from operator import attrgetter",
-    "from random import _os",
-    "import random; random._os.system('x')",
-    "import typing; typing.sys",
-    "x.sys.modules",
-    "import concoord_ray.api.ensemble",
-    "from concoord_ray.api import ensemble",
-    "from concoord_ray import backup",
-    "from dataclasses import _create_fn",
-    "from . import somewhere",
-    "import dataclasses; dataclasses.inspect.sys",
-    "from dataclasses import inspect",
-    "import enum; getattr(enum, 'bltns')",
-    "import typing; typing.get_type_hints(f)",
-    "from functools import singledispatch",
-    "from string import Formatter",
-    "'{0.f_globals}'.format(x)",
-    "match x:\n case object(__globals__=y): pass",
-    "def f(self): return self.gi_frame",
-    "async def f(): (await x).cr_await",
-    "print.__self__",
-    "__loader__",
-    "class A:\n def f(self): return super().__getattribute__('x')",
-    "from operator import *; attrgetter",
-    "@eval\ndef f(): pass",
-    "def f(x=open): pass",
-    "class A(metaclass=exec): pass",
-    "lambda: exec",
-    "f'{open}'",
-]
-HARMLESS = [
-    TUTORIAL,
-    "class Bank:\n  def open(self): return self.open\n  def os(self): return self.os",
-    "class A:\n  'An __import__ in words.'\n  def f(self): return type(self).__name__, super().__init__, self.__dict__",
-    "import concoord_ray as c\n@c.replicated\nclass A:\n @c.readonly\n def f(self): return c.now()",
-    "from collections.abc import Mapping\nimport typing as t\nx: t.Any = getattr(t, 'Any')",
-    "lock.inspect(); job.types; job.platform",
-    "import collections.abc as c, re\nx: c.Mapping = {'a.b': re.compile('.')}\ny = [re for re in x]",
-    "from concoord_ray import Counter, OutcomeUnknown, Timer, Typed, key, method, now, replicated, takes",
-]
-
-
-@pytest.mark.parametrize("text", HARMFUL)
-def test_harmful_code_is_found(text: str, tmp_path: Path) -> None:
-    source = tmp_path / "user.py"
-    source.write_text(f"x = 1\n{text}")
-    found = find_harm(source, tmp_path)
-    assert {harm.line for harm in found} in ({2}, {3})
-
-
-@pytest.mark.parametrize("text", HARMLESS)
-def test_harmless_code_is_accepted(text: str, tmp_path: Path) -> None:
-    source = tmp_path / "user.py"
-    source.write_text(text)
-    assert find_harm(source, tmp_path) == []
-
-
-@pytest.mark.parametrize("name", [*objects.__all__, *samples.__all__])
-def test_every_shipped_class_is_accepted(name: str) -> None:
-    check_harmless(locate(f"{name.lower()}.{name}"))
-
-
-def test_modules_that_a_packages_init_imports_are_checked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "shop").mkdir()
-    (tmp_path / "shop" / "__init__.py").write_text("from shop import tax")
-    (tmp_path / "shop" / "tax.py").write_text("open")
-    monkeypatch.chdir(tmp_path)
-    place = locate("shop.Shop")
-    assert place.source is not None
-    assert [harm.file.name for harm in find_harm(place.source, place.root)] == ["tax.py"]
-
-
-def test_modules_that_run_with_a_class_are_checked(tmp_path: Path) -> None:
-    files = {
-        "shop/__init__.py": "exec",
-        "shop/prices.py": "from .money import A\nfrom . import tax\nimport rates, colorsys\nfrom store import shelf",
-        "shop/money.py": "import shop.prices",
-        "shop/tax.py": "open",
-        "rates.py": "exec",
-        "store/__init__.py": "",
-        "store/shelf.py": "vars",
-        "colorsys.py": "import os",
-        "unused.py": "open",
-    }
-    for name, text in files.items():
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text(text)
-    found = find_harm(tmp_path / "shop" / "prices.py", tmp_path)
-    assert sorted(harm.file.name for harm in found) == ["__init__.py", "colorsys.py", "rates.py", "shelf.py", "tax.py"]
 
 
 # The source of proxies: calls, signatures, formatting and types.

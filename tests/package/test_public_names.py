@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 
 import concoord_ray as concoord
+from concoord_ray import objects, threadingobject
+from concoord_ray.objects.bases import ShippedPrimitive
 
 
 def run(script: str) -> str:
@@ -25,6 +27,15 @@ def test_the_public_names_are_those_that_type_checkers_see() -> None:
     exported.remove("testing")  # A module, which ``import *`` should not load.
     assert sorted(exported, key=str) == concoord.__all__
     assert all(getattr(concoord, name) is not None for name in concoord.__all__)
+
+
+@pytest.mark.parametrize("name", objects.__all__)
+def test_a_shipped_class_is_public_and_a_primitive_has_concoords_name_too(name: str) -> None:
+    plain = objects.PLAIN[name]
+    assert getattr(concoord, name).__bases__ == (plain,)
+    if issubclass(plain, ShippedPrimitive):
+        assert f"D{name}" in threadingobject.__all__
+        assert getattr(threadingobject, f"D{name}") is plain
 
 
 def test_no_module_hides_a_public_name() -> None:
