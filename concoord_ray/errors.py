@@ -34,6 +34,7 @@ class OtherVersion(ConfigurationError):
     """This process and the ensemble have different releases of this package, or different versions of Python.
 
     The request needs more than they have in common, and was not sent. The message names both, and says which to update.
+    It is also raised for saved state that needs another release. That state is left as it was.
     """
 
 

@@ -19,7 +19,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.messages import Member
 from concoord_ray.protocol.log_segments import Segment, decode_segments
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, is_older
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, is_older, too_old_error
 
 _MAGIC = b"CCLK"
 _CHECKSUM_BYTES = 16
@@ -46,7 +46,7 @@ class RunInfo(msgspec.Struct, frozen=True):
     ensemble: str
     generation: int
     #: The name of its data directories. Runs that go on from the same disks have the same one.
-    data_name: str = msgspec.field(name="history")
+    data_name: str
     protocol: int
     python: str
     #: Its numeric settings that differ from the defaults. Non-numeric settings are left out: they may contain secrets.
@@ -195,6 +195,12 @@ class Manifest(msgspec.Struct, frozen=True):
         return list(decode_segments(self.log, origin))
 
 
+class _AnyManifest(msgspec.Struct):
+    """The part of a ``Manifest`` that every release can read."""
+
+    owner: dict[str, Any] = {}
+
+
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Manifest).decode
 
@@ -214,6 +220,9 @@ def decode_manifest(data: bytes, number: int, origin: str) -> Manifest:
     try:
         manifest = _decode(checked[len(_MAGIC) :])
     except msgspec.MsgspecError as error:
+        owner = msgspec.msgpack.decode(checked[len(_MAGIC) :], type=_AnyManifest).owner
+        if is_older(owner.get("release", ""), OLDEST_RELEASE):
+            raise too_old_error(origin) from None
         raise StorageError(f"{origin} is of another format ({error}): use the version that wrote it.") from error
     if manifest.number != number:
         raise StorageCorrupt(f"{origin} is damaged: it holds manifest {manifest.number}.")

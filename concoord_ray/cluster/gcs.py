@@ -41,7 +41,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, OtherVersion
 from concoord_ray.net.handshake import PROTOCOL_VERSION
 from concoord_ray.paxos.messages import Member, Role, View, ordinal_of
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE, is_older
+from concoord_ray.protocol.version_compatibility import CARRY_OVER, OLDEST_RELEASE, RELEASE, is_older
 from concoord_ray.ray_private.key_value_store import records
 from concoord_ray.roles.member_directory import Directory, MemberReport
 
@@ -204,7 +204,7 @@ _NO_RUN = msgspec.msgpack.encode(None)
 def find_record(name: str, prefix: str = _CURRENT) -> NameRecord:
     """Read the record of an ensemble name.
 
-    Raises OtherVersion if a release before the last runs the ensemble, or one with another protocol. This one would
+    Raises OtherVersion if the ensemble has a release that is too old, or another protocol. This one would
     misread its record, and could stop it without saving its last calls.
     """
     number, value = Register(prefix, name).read()
@@ -224,8 +224,7 @@ def find_record(name: str, prefix: str = _CURRENT) -> NameRecord:
 def _too_far_apart(name: str) -> OtherVersion:
     return OtherVersion(
         f"The ensemble {name!r} has a release of concoord_ray that {RELEASE} can neither call, stop nor update. "
-        f"Nothing was changed. Use its release here too. If that is before {OLDEST_RELEASE}, first update the ensemble "
-        f"with {OLDEST_RELEASE}: updates go one release at a time."
+        f"Nothing was changed. Use its release here too. {CARRY_OVER}"
     )
 
 

@@ -19,7 +19,7 @@ from concoord_ray.disk.data_directories import StaleCopy, directories_of, is_loc
 from concoord_ray.disk.durable_writes import machine_faults
 from concoord_ray.disk.snapshot_files import HAS_BEGUN, is_seed, newest_first, slot_of, verify_snapshot
 from concoord_ray.disk.snapshot_format import OtherFormat, read_file
-from concoord_ray.errors import StorageCorrupt, StorageError
+from concoord_ray.errors import OtherVersion, StorageCorrupt, StorageError
 from concoord_ray.paxos.messages import Role
 
 #: The name of a member's directory. Its groups are the role and the index.
@@ -99,7 +99,7 @@ class _DataReader:
         """Return the ensemble's data on this node."""
         try:
             self._read_members()
-        except OtherFormat as error:
+        except (OtherFormat, OtherVersion) as error:
             return NodeData(self._directory.name, {}, {}, may_have_begun=True, other_format=str(error))
         return NodeData(
             ensemble=self._directory.name,

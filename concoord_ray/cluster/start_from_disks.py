@@ -35,9 +35,9 @@ from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import Config
 from concoord_ray.disk.acceptor_state import EnsembleMetadata
 from concoord_ray.disk.data_directories import directory_of
-from concoord_ray.errors import ConfigurationError
-from concoord_ray.protocol.snapshots import STATE_FORMAT
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
+from concoord_ray.errors import ConfigurationError, OtherVersion
+from concoord_ray.protocol.snapshots import OLDEST_FORMAT, STATE_FORMAT
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE, too_old_error
 
 logger = logging.getLogger(__name__)
 
@@ -146,7 +146,7 @@ def choose_run(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
     are missing, or "" if the data suffice. Raises ConfigurationError for data that waiting would not help.
     """
     metadata_by_id = {data.ensemble: data.metadata for _, data in finds if data.metadata is not None}
-    _check_formats(storage, name, finds)
+    check_formats(storage, name, finds)
     _check_directories(storage, name, metadata_by_id)
     lack = ""
     unknown = {data.ensemble for _, data in finds if data.may_have_begun} - metadata_by_id.keys()
@@ -175,13 +175,17 @@ def choose_run(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
     return run, lack or restart.lack
 
 
-def _check_formats(storage: str, name: str, finds: Finds) -> None:
+def check_formats(storage: str, name: str, finds: Finds) -> None:
+    """Raise OtherVersion if a scan has found data that this release does not read."""
     for _, data in finds:
-        if data.other_format:
-            raise ConfigurationError(
-                f"The ensemble {name!r} does not start: {data.other_format} Nothing was changed. To begin without "
-                f"them, move {directory_of(storage, name, data.ensemble)} out of {Path(storage, name)} on every node, "
-                f"or give another storage=."
+        directory = directory_of(storage, name, data.ensemble)
+        # A node that has the old release installed finds nothing wrong with its data.
+        is_too_old = any(votes.format < OLDEST_FORMAT for votes in all_votes([data]))
+        if is_too_old or data.other_format:
+            raise OtherVersion(
+                f"The ensemble {name!r} does not start: {data.other_format or too_old_error(directory)} To begin "
+                f"without these data, move {directory} out of {Path(storage, name)} on every node, or give another "
+                f"storage directory."
             )
 
 

@@ -26,7 +26,7 @@ from concoord_ray.cluster.node_disk import (
 from concoord_ray.cluster.ray_nodes import alive_nodes
 from concoord_ray.cluster.restart import _in_temp_dirs, _reaches
 from concoord_ray.cluster.run_plan import Plan
-from concoord_ray.cluster.start_from_disks import choose_run, refusal_text
+from concoord_ray.cluster.start_from_disks import check_formats, choose_run, refusal_text
 from concoord_ray.config import Config
 from concoord_ray.disk.acceptor_state import Stored
 from concoord_ray.disk.data_directories import directory_of
@@ -44,9 +44,10 @@ logger = logging.getLogger(__name__)
 def find_replaced(storage: str, name: str) -> tuple[int, tuple[str, ...]]:
     """Scan the disks for the ensembles that a recovery under this name would replace.
 
-    Return their highest ``Plan.generation`` (0 if there are none), and their ids.
+    Return their highest ``Plan.generation`` (0 if there are none), and their ids. Raises OtherVersion.
     """
     finds = disk_scan.scan_nodes(storage, name).finds
+    check_formats(storage, name, finds)
     generations = (data.metadata.generation for _, data in finds if data.metadata is not None)
     return max(generations, default=0), tuple(sorted({data.ensemble for _, data in finds}))
 
@@ -78,6 +79,7 @@ def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | No
         else:
             finds = [(node, data) for node, data in finds if data.ensemble == own_name]
             config = current.config
+    check_formats(storage, name, finds)
     furthest = _find_furthest_replica(storage, name, DiskScan(finds, scan.silent))
     if furthest is None:
         return None

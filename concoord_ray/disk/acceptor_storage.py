@@ -38,8 +38,6 @@ from concoord_ray.disk.watermark import (
 from concoord_ray.errors import StorageCorrupt, StorageError, StorageFailed
 from concoord_ray.paxos.messages import Ballot, Record, Role, Truncated, View, following_view
 from concoord_ray.protocol.older_saved_state import OlderLog
-from concoord_ray.protocol.snapshots import OLDEST_FORMAT
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE
 
 #: A truncation begins a new segment, and so deletes old ones, if the log is larger than this.
 _GROWTH_BYTES = 1 << 20
@@ -236,11 +234,6 @@ def read_votes(directory: Path) -> Votes | None:
         mark = _served_mark(directory)
         if mark is None:
             return None
-        if mark.format < OLDEST_FORMAT:
-            raise OtherFormat(
-                f"{directory} was written by a release before {OLDEST_RELEASE}. First start the ensemble with "
-                f"concoord_ray {OLDEST_RELEASE}, and shut it down."
-            )
         _, state, end = _read_sound_log(directory)
         _check_mark(directory, state.identity, end, mark)
         refuse_stale_copy(directory, end, partial(_known_end, mark.identity.incarnation))

@@ -21,12 +21,12 @@ from concoord_ray.disk.durable_writes import machine_faults, replace_file
 from concoord_ray.errors import ConfigurationError, StorageCorrupt, StorageError
 from concoord_ray.protocol.batches import RULES_VERSION
 from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.snapshots import OLDEST_FORMAT
+from concoord_ray.protocol.version_compatibility import too_old_error
 
-#: The first bytes of snapshot files and watermarks. Development versions wrote a different magic, so their format
-#: numbers cannot be mistaken for those of releases.
+#: The first bytes of snapshot files and watermarks.
 MAGIC = b"CONCOORD"
-#: Earlier releases must refuse these files: they would execute an acceptor's log
-#: by their own rules.
+#: Earlier releases must refuse these files: they would execute an acceptor's log by their own rules.
 FILE_FORMAT = RULES_VERSION
 #: A snapshot file begins with the magic, the format, and the length of the header. Next come a checksum, which covers
 #: this preamble and the header, and then the header.
@@ -41,13 +41,11 @@ class OtherFormat(StorageError):
 
 
 def check_format(path: Path | str, magic: bytes, version: int) -> None:
-    """Raise ``OtherFormat`` unless this version reads the file. The caller has verified the checksum of both fields."""
-    if magic != MAGIC:
-        raise OtherFormat(f"{path} was written by a development version of concoord_ray, whose data no release reads.")
-    if not 1 <= version <= FILE_FORMAT:
-        raise OtherFormat(
-            f"{path} is of format {version}, not 1 to {FILE_FORMAT}: read it with the version that wrote it."
-        )
+    """Raise OtherVersion if the file is too old, and ``OtherFormat`` if it is too new. Both fields are undamaged."""
+    if magic != MAGIC or version < OLDEST_FORMAT:
+        raise too_old_error(path)
+    if version > FILE_FORMAT:
+        raise OtherFormat(f"{path} is of format {version}: read it with the later release that wrote it.")
 
 
 class FileHeader(msgspec.Struct, frozen=True, array_like=True):
@@ -116,8 +114,8 @@ def checked_target(path: str | Path) -> Path:
 def read_file(path: Path) -> tuple[FileHeader, bytes]:
     """Read a snapshot.
 
-    Raises ``StorageCorrupt`` unless every byte is as written, ``StorageError`` if another version of concoord_ray wrote
-    it, ``StorageFailed`` if it cannot be read.
+    Raises ``StorageCorrupt`` unless every byte is as written, ``StorageFailed`` if it cannot be read, and the errors of
+    ``check_format``.
     """
     with machine_faults(path), path.open("rb") as file:
         return _read(path, file)
@@ -149,7 +147,7 @@ def _read(path: Path | str, file: BinaryIO) -> tuple[FileHeader, bytes]:
 def _read_header(path: Path | str, file: BinaryIO) -> FileHeader:
     """Read and check the header, and check the file's length. The file is then at the start of the snapshot."""
     preamble = file.read(_PREAMBLE.size)
-    if len(preamble) < _PREAMBLE.size or not preamble.upper().startswith(MAGIC):
+    if len(preamble) < _PREAMBLE.size or not preamble.startswith(MAGIC):
         raise corrupt_file(path, "it does not start with a snapshot header")
     magic, version, header_bytes = _PREAMBLE.unpack(preamble)
     checksum = file.read(_CHECKSUM_BYTES)

@@ -38,7 +38,7 @@ class WatermarkRecord(NamedTuple):
 
 
 def read_watermark(directory: Path) -> WatermarkRecord | None:
-    """Read the directory's watermark file; None if there is none. Raises ``StorageCorrupt`` or ``OtherFormat``."""
+    """Read the directory's watermark; None if there is none. Raises ``StorageCorrupt``, or as ``check_format``."""
     path = directory / WATERMARK_FILE
     try:
         data = path.read_bytes()

@@ -42,8 +42,7 @@ from concoord_ray.paxos.messages import Member, Role
 PROTOCOL_VERSION = 4
 #: The protocol that members speak among themselves. Each release has a new one, so members of two releases never mix.
 MEMBER_PROTOCOL = 8
-#: Part of every proof. Development versions lacked this string, so they cannot pass for a release with the same
-#: protocol version.
+#: Part of every proof, so that no other use of the secret can yield one.
 _PROOF_DOMAIN = "concoord_ray release"
 
 #: For example "3.11": pickled code and values cannot be exchanged between Python minor versions.

@@ -15,6 +15,8 @@ import msgspec
 
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.protocol.batches import RULES_VERSION
+from concoord_ray.protocol.snapshots import OLDEST_FORMAT
+from concoord_ray.protocol.version_compatibility import too_old_error
 
 #: Earlier releases must refuse these segments, since they know only earlier rules.
 SEGMENT_FORMAT = RULES_VERSION
@@ -54,7 +56,7 @@ def decode_segments(data: bytes, origin: str) -> Iterator[Segment]:
     """Yield the segments that were appended to form ``data``. ``origin`` is the file or URL that errors name.
 
     Raises StorageCorrupt at the first segment that is damaged or incomplete, after yielding those before it.
-    Raises StorageError if a segment is intact, but of a format that this release does not read.
+    Raises StorageError if a segment is intact, but of a later release; and OtherVersion if it is too old.
     """
     view = memoryview(data)
     begin = 0
@@ -66,10 +68,10 @@ def decode_segments(data: bytes, origin: str) -> Iterator[Segment]:
         end = body_begin + body_bytes
         if magic != _MAGIC or view[end : end + _CHECKSUM_BYTES] != _checksum(view[begin:end]):
             raise StorageCorrupt(f"{origin}: the segment at byte {begin} is incomplete or does not match its checksum.")
-        if not 1 <= version <= SEGMENT_FORMAT:
-            raise StorageError(
-                f"{origin} is of format {version}, not 1 to {SEGMENT_FORMAT}: read it with the version that wrote it."
-            )
+        if version < OLDEST_FORMAT:
+            raise too_old_error(origin)
+        if version > SEGMENT_FORMAT:
+            raise StorageError(f"{origin} is of format {version}: read it with the later release that wrote it.")
         yield _decode(view[body_begin:end])
         begin = end + _CHECKSUM_BYTES
 

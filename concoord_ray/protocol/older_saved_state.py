@@ -48,16 +48,8 @@ class OlderLog:
 
 def older_log_error(origin: str) -> OtherVersion:
     """Return the error for saved state that has calls in an earlier release's log, and in no snapshot."""
-    return _refusal(f"{origin} has calls in the log of an earlier release, which {RELEASE} does not replay")
-
-
-def too_old_error(origin: str) -> OtherVersion:
-    """Return the error for saved state of a release before the last."""
-    return _refusal(f"{origin} was written by a release before {OLDEST_RELEASE}, whose state {RELEASE} does not read")
-
-
-def _refusal(finding: str) -> OtherVersion:
     return OtherVersion(
-        f"{finding}. Nothing was changed. First start an ensemble from this state with concoord_ray {OLDEST_RELEASE}, "
-        f"and stop it there with concoord.shutdown(), or take a concoord.backup(). {RELEASE} reads what either leaves."
+        f"{origin} has calls in the log of an earlier release, which {RELEASE} does not replay. Nothing was changed. "
+        f"First start an ensemble from this state with concoord_ray {OLDEST_RELEASE}, and shut that ensemble down or "
+        f"take a backup of it. {RELEASE} reads what either leaves."
     )

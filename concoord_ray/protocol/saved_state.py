@@ -17,9 +17,10 @@ from concoord_ray.protocol.batches import RULES_VERSION, Batch, SlotDigests
 from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.decoding import decode_outline
 from concoord_ray.protocol.log_segments import Segment
-from concoord_ray.protocol.older_saved_state import OlderLog, older_log_error, too_old_error
+from concoord_ray.protocol.older_saved_state import OlderLog, older_log_error
 from concoord_ray.protocol.snapshots import OLDEST_FORMAT, format_of, header
 from concoord_ray.protocol.user_code_faults import FaultRecord
+from concoord_ray.protocol.version_compatibility import too_old_error
 
 #: These bytes occur in every pickle of a function, or of a class that is sent by value.
 _COMPILED_CODE = b"CodeType"
@@ -77,7 +78,7 @@ class SavedState(msgspec.Struct, frozen=True):
     def without_older_log(self, origin: str) -> SavedState:
         """Return this state as this release can start from it. ``origin`` names it in errors.
 
-        Raises OtherVersion if it is older than the last release, or needs the log of an earlier release.
+        Raises OtherVersion if it is older than ``OLDEST_RELEASE``, or needs the log of an earlier release.
         """
         if self.snapshot and format_of(self.snapshot) < OLDEST_FORMAT:
             raise too_old_error(origin)

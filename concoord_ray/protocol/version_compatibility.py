@@ -26,6 +26,11 @@ from concoord_ray.protocol.commands import Create, ObjectInfo
 RELEASE = "0.8.0"
 #: The oldest release whose snapshots this one reads, and whose callers it serves. As a rule that is the one before it.
 OLDEST_RELEASE = "0.8.0"
+#: The advice for the state, or the ensemble, of a release before that.
+CARRY_OVER = (
+    "To carry your values over, read them with the old release, and write them with this one into a new ensemble, "
+    "with a storage directory or an archive of its own. The manual's page Upgrading has an example."
+)
 
 
 class Addition(NamedTuple):
@@ -50,6 +55,14 @@ def is_older(release: str, other: str) -> bool:
 
 def _major_and_minor(release: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", release)[:2]]
+
+
+def too_old_error(origin: object) -> OtherVersion:
+    """Return the error for saved state of a release before ``OLDEST_RELEASE``."""
+    return OtherVersion(
+        f"{origin} was written by a release before {OLDEST_RELEASE}, whose state concoord_ray {RELEASE} does not read. "
+        f"Nothing was changed. {CARRY_OVER}"
+    )
 
 
 def addition_in(info: ObjectInfo | Create, method: str, keywords: Mapping[str, Any]) -> str:

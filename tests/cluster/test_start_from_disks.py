@@ -24,10 +24,11 @@ from concoord_ray.cluster.state_on_disks import decided_values
 from concoord_ray.config import Config
 from concoord_ray.disk.acceptor_state import Stored
 from concoord_ray.disk.snapshot_files import HAS_BEGUN
-from concoord_ray.errors import ConfigurationError, StorageFailed
+from concoord_ray.errors import ConfigurationError, OtherVersion, StorageFailed
 from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Joined, Member, Record, Role, View
+from concoord_ray.protocol.snapshots import OLDEST_FORMAT
 from concoord_ray.roles.acceptor import metadata_of
 from concoord_ray.roles.member_directory import Boot, MemberReport
 from tests.disk.pieces import HIGH, accepted, flip, last_segment, opened
@@ -93,18 +94,18 @@ def test_judge_reports_a_replica_whose_acceptor_was_deleted(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("role", [Role.ACCEPTOR, Role.REPLICA])
-def test_data_of_a_development_version_are_refused_and_left_alone(
+def test_data_of_too_old_a_release_are_refused_and_left_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answers: Scans, role: Role
 ) -> None:
     disk = Disk(tmp_path)
     with monkeypatch.context() as earlier:
-        for module in ("snapshot_format", "watermark"):
-            earlier.setattr(f"concoord_ray.disk.{module}.MAGIC", b"concoord")
+        for module in ("snapshot_format", "watermark", "acceptor_storage"):
+            earlier.setattr(f"concoord_ray.disk.{module}.FILE_FORMAT", OLDEST_FORMAT - 1)
         earlier.setattr("concoord_ray.disk.watermark.check_format", lambda *_: None)
         directory = disk.vote(0, FIRST) if role is Role.ACCEPTOR else disk.save(0, 50)
     before = {path: path.read_bytes() for path in directory.iterdir()}
     answers.left += [scan(disk)]
-    with pytest.raises(ConfigurationError, match=r"a development version .* no release reads"):
+    with pytest.raises(OtherVersion, match="read them with the old release"):
         find_data(str(tmp_path), NAME, until_s=math.inf)
     assert {path: path.read_bytes() for path in directory.iterdir()} == before
 

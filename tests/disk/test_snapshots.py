@@ -215,7 +215,7 @@ def test_another_format_is_refused_and_its_file_left_alone(tmp_path: Path, monke
         with monkeypatch.context() as patched:
             patched.setattr(snapshot_format, "FILE_FORMAT", 99)
             files.write(1, b"of tomorrow")
-        with pytest.raises(StorageError, match="is of format 99, not 1 to"):
+        with pytest.raises(StorageError, match="is of format 99: read it"):
             files.newest()
     assert names(tmp_path) == [name(1)]
 

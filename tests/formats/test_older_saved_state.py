@@ -20,6 +20,7 @@ from concoord_ray.archive.manifest import RunInfo
 from concoord_ray.cluster import disk_scan, gcs, members, node_disk, start_from_disks
 from concoord_ray.cluster.initial_snapshot import check_kept_calls
 from concoord_ray.cluster.progress import ignore_progress
+from concoord_ray.cluster.state_on_disks import find_replaced, find_saved
 from concoord_ray.disk.acceptor_storage import read_votes
 from concoord_ray.disk.data_directories import LOCK_NAME
 from concoord_ray.disk.snapshot_files import snapshot_path
@@ -51,7 +52,7 @@ from tests.state_machine.test_quarantine import JudgedLog, Worker
 from tests.support.releases import LAST_FORMAT, LAST_RELEASE, accept_last_release
 
 NEEDS_LOG = f"has calls in the log of an earlier release.*Nothing was changed.*with concoord_ray {LAST_RELEASE}"
-TOO_OLD = f"by a release before {LAST_RELEASE}.*Nothing was changed.*with concoord_ray {LAST_RELEASE}"
+TOO_OLD = f"by a release before {LAST_RELEASE}.*Nothing was changed.*read them with the old release"
 
 
 @pytest.fixture(autouse=True)
@@ -248,6 +249,7 @@ class Stopped:
         with self._monkeypatch.context() as patch:
             patch.setattr("concoord_ray.disk.acceptor_storage.FILE_FORMAT", version)
             patch.setattr("concoord_ray.disk.watermark.FILE_FORMAT", version)
+            patch.setattr("concoord_ray.disk.snapshot_format.OLDEST_FORMAT", version)
             for index in range(3):
                 self._disk.vote(index, FIRST, earlier, *(later if index else ()))
 
@@ -285,10 +287,19 @@ def test_after_a_crash_the_disks_are_refused(stopped: Stopped, case: str) -> Non
         stopped.update()
 
 
-def test_the_disks_of_a_release_before_the_last_are_refused(stopped: Stopped) -> None:
+@pytest.mark.parametrize("is_node_old", [False, True])
+def test_the_disks_of_a_release_before_the_last_are_refused(
+    stopped: Stopped, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_node_old: bool
+) -> None:
     stopped.write([], LAST_FORMAT - 1)
-    with pytest.raises(ConfigurationError, match=f"by a release before {LAST_RELEASE}.*Nothing was changed"):
+    if is_node_old:
+        monkeypatch.setattr("concoord_ray.disk.snapshot_format.OLDEST_FORMAT", LAST_FORMAT - 1)
+    with pytest.raises(OtherVersion, match=TOO_OLD):
         stopped.update()
+    with pytest.raises(OtherVersion, match=TOO_OLD):
+        find_saved(str(tmp_path), NAME, None)
+    with pytest.raises(OtherVersion, match=TOO_OLD):
+        find_replaced(str(tmp_path), NAME)
 
 
 def test_a_node_with_the_last_release_cannot_vouch_for_its_votes(

@@ -288,32 +288,6 @@ def check_the_loop_goes_on() -> None:
     assert topic.all_heard() == ["first", "second"]
 
 
-class Shelf:
-    """The class that replaces the one of ``guarded_shelf``."""
-
-    items: list[str]
-    changed: asyncio.Condition
-
-    async def put(self, item: str) -> None:
-        async with self.changed:
-            self.items.append(item)
-            self.changed.notify_all()
-
-    @concoord.takes
-    async def take(self, n: int) -> list[str]:
-        async with self.changed:
-            await self.changed.wait_for(lambda: len(self.items) >= n)
-            return [self.items.pop(0) for _ in range(n)]
-
-
-def call(name: str, method: str, *arguments: Any) -> Any:
-    return ray.get(getattr(concoord.get(name), method).remote(*arguments), timeout=PATIENCE_S)
-
-
-def taken() -> Any:
-    return ray.get(kept.pop("taking"), timeout=PATIENCE_S)
-
-
 def take_token() -> int:
     """Enter the lock, and stay in it."""
     kept["fenced"] = named(concoord.Lock, "fenced")

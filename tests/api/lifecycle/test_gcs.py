@@ -76,7 +76,7 @@ def test_an_ensemble_that_the_first_release_runs_is_left_alone(cluster: Cluster,
     cluster.store.records["plan:old:3"] = msgspec.msgpack.encode({"plan": plan, "phase": "running"})
     ours = begun(plan_of())
     before = dict(cluster.store.records)
-    with pytest.raises(ConfigurationError, match=f"first update the ensemble with {LAST_RELEASE}"):
+    with pytest.raises(ConfigurationError, match="read them with the old release"):
         use("old")
     assert (gcs.plan_names(), gcs.find_plans()) == (["here", "old"], [ours])
     assert cluster.store.records == before
@@ -219,9 +219,9 @@ def test_a_run_of_a_release_before_the_last_is_left_alone(cluster: Cluster, refu
     assert gcs.propose(Run(plan), gcs.find_record("here"))
     (key,) = cluster.store.keys("plan:")
     value = msgspec.msgpack.decode(cluster.store.records[key])
-    del value["release"], value["writer"], cluster.store.records[gcs._origin_key(plan)]  # As 0.3.0 has stored it.
+    del value["release"], value["writer"], cluster.store.records[gcs._origin_key(plan)]
     cluster.store.records[key] = msgspec.msgpack.encode(value)
     before = dict(cluster.store.records)
-    with pytest.raises(OtherVersion, match=f"first update the ensemble with {LAST_RELEASE}"):
+    with pytest.raises(OtherVersion, match="read them with the old release"):
         refused("here")
     assert (cluster.store.records, cluster.running) == (before, set())
