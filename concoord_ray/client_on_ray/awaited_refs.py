@@ -11,6 +11,9 @@ means that the ref gets it, only when no await is left that could be cancelled:
 - Otherwise it is published when one of those tasks has woken up and taken it.
 - If one of them is cancelled before that, the call is cancelled, and every reader gets TaskCancelledError.
 
+No timer ends that wait: a blocked event loop may have a timeout pending, and would then lose the item. The price is
+that a loop hangs if it blocks in ``ray.get`` of a ref that one of its tasks awaits. A warning says so.
+
 The ref of a release has the same await, only because that is faster. A release is never cancelled.
 """
 
@@ -18,7 +21,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Generator
@@ -38,14 +40,20 @@ from concoord_ray.ray_private.ref_counts import RefAlias
 
 logger = logging.getLogger(__name__)
 
-#: A result is published after this time even if its awaiting task has not woken up. That task's event loop may be
-#: blocked in a ``ray.get`` of this very ref.
-_LONGEST_HOLD_S = 3.0
+#: A warning is logged if a task has not woken up this long after its result has come.
+_WARN_AFTER_S = 3.0
+#: ``.remote()`` returns its ref within this time, unless it was interrupted.
+_HANDED_OUT_WITHIN_S = 3.0
 #: A ref that is made on an event loop is not published for this time. Its maker has yet to say whether it awaits it.
 _NEW_FOR_S = 0.002
 _CANCELLED = (
     "An await of this ref was cancelled, as by asyncio.wait_for, and that has cancelled its call. To await the ref "
     "again after a timeout, write asyncio.wait_for(asyncio.shield(ref), seconds)."
+)
+_NOT_TAKEN = (
+    "The result of %s.remote() has waited for %g s, because the event loop that awaits it is blocked or stopped. "
+    "Nothing is lost, but no other reader of the ref gets the result until that loop goes on. If the loop itself waits "
+    "in ray.get or ray.wait for this ref, it hangs: write 'await ref' there."
 )
 _TOO_LATE_TO_UNDO = (
     "An await of %s.remote() was cancelled when others may have read the ref already, so this process keeps what the "
@@ -88,9 +96,8 @@ class AwaitedResult:
         #: Whether asyncio has just been given the ref, so that a task is about to await it.
         self._is_expected = False
         #: Until this time, by ``time.monotonic``, the code that has made the call may be about to await the ref.
-        self._is_new_until_s = 0.0 if asyncio._get_running_loop() is None else math.inf
-        #: The end of the longest hold, once the result is held; and the timer for the next look at it.
-        self._held_until_s: float | None = None
+        self._is_new_until_s = 0.0 if asyncio._get_running_loop() is None else time.monotonic() + _HANDED_OUT_WITHIN_S
+        #: While the result is held: the timer for the next look at it, or for the warning.
         self._timer: asyncio.TimerHandle | None = None
 
     def follow(self) -> None:
@@ -121,14 +128,22 @@ class AwaitedResult:
         try:
             if call.ending is None:
                 yield from ended.__await__()
-        finally:
+        except asyncio.CancelledError:
+            # Decide while this task still counts as awaiting. A reply that came just after would be published.
+            if call.flags & TAKES:
+                self._is_published.propose(answer=False)
             self._wakers.remove(wake)
+            raise
+        except BaseException:  # The coroutine was closed, and leaves the result to the ref's other readers.
+            self._wakers.remove(wake)
+            self._look_again()
+            raise
+        self._wakers.remove(wake)
         if not is_result(call.ending) or not call.flags & TAKES:
             return is_result(call.ending)
         if not self._is_published.propose(answer=True):
             return False
-        if self.published.ending is None:
-            self._client.on_loop(self._publish)
+        self._look_again()
         return self._is_taken.propose(answer=True)
 
     def cancel_await(self) -> bool:
@@ -143,7 +158,7 @@ class AwaitedResult:
             self._client.on_loop(self.published.end, Reply(0, 0, Outcome.RAISED, error))
             return True
         if is_result(self.call.ending) and not self._is_taken.is_made:
-            logger.warning(_TOO_LATE_TO_UNDO, getattr(self.call.command, "method", "a call"))
+            logger.warning(_TOO_LATE_TO_UNDO, self._method)
         return False
 
     def resolved(self) -> None:
@@ -153,35 +168,50 @@ class AwaitedResult:
         else:
             self._client.cancel(self.call)
 
+    @property
+    def _method(self) -> str:
+        return getattr(self.call.command, "method", "a call")
+
+    @property
+    def _is_new(self) -> bool:
+        return time.monotonic() < self._is_new_until_s
+
+    @property
+    def _is_awaited(self) -> bool:
+        """Ask this after ``_is_new``. On another thread, a ref is first new, then expected, and then awaited."""
+        return self._is_expected or bool(self._wakers)
+
     def _expect_no_more(self) -> None:
         self._is_expected = False
-        if self._timer is not None:
+        self._look_again()
+
+    def _look_again(self) -> None:
+        """Handle that a reason to hold the result is gone."""
+        if self.call.ending is not None and self.published.ending is None:
             self._client.on_loop(self._publish_unless_awaited)
 
     def _ended(self, call: PendingCall) -> None:
         for wake in tuple(self._wakers):
             wake(call)
-        if call.flags & TAKES and is_result(call.ending) and self._hold_s() > 0:
+        if call.flags & TAKES and is_result(call.ending) and (self._is_new or self._is_awaited):
             self._client.on_loop(self._publish_unless_awaited)
         else:
             self._publish()
 
-    def _hold_s(self) -> float:
-        """Return for how long from now on the result has to be held, as far as can be told now."""
-        now_s = time.monotonic()
-        self._held_until_s = self._held_until_s or now_s + _LONGEST_HOLD_S
-        longest_s = self._held_until_s - now_s
-        if self._is_expected or self._wakers:  # In this order: a task is expected before it awaits.
-            return longest_s
-        return min(longest_s, self._is_new_until_s - now_s, _NEW_FOR_S)
-
     def _publish_unless_awaited(self) -> None:
         self._stop_timer()
-        hold_s = self._hold_s()
-        if hold_s > 0 and not self._is_published.is_made:
-            self._timer = self._client.on_loop_later(hold_s, self._publish_unless_awaited)
+        if self._is_published.is_made:
+            self._publish()
+        elif self._is_new:
+            self._timer = self._client.on_loop_later(_NEW_FOR_S, self._publish_unless_awaited)
+        elif self._is_awaited:
+            self._timer = self._client.on_loop_later(_WARN_AFTER_S, self._warn_if_held)
         else:
             self._publish()
+
+    def _warn_if_held(self) -> None:
+        if not self._is_published.is_made:
+            logger.warning(_NOT_TAKEN, self._method, _WARN_AFTER_S)
 
     def _publish(self) -> None:
         self._stop_timer()

@@ -89,13 +89,13 @@ def test_the_ref_of_an_acquire_is_an_ordinary_ref_to_ray() -> None:
     assert {returned: "found"}[ref] == "found"
     assert (returned == ref, returned != ref, repr(returned)) == (True, False, repr(ref))
 
-    async def poll_and_block() -> Any:
+    async def await_and_get() -> Any:
         waiting = asyncio.ensure_future(ref)
         await asyncio.sleep(0)
         semaphore.release()
-        return ray.get([ref, as_argument], timeout=WAIT_S), await waiting  # The awaiting task cannot wake up meanwhile.
+        return await asyncio.to_thread(ray.get, [ref, as_argument], timeout=WAIT_S), await waiting
 
-    assert asyncio.run(poll_and_block()) == ([True, True], True)
+    assert asyncio.run(await_and_get()) == ([True, True], True)
 
 
 class Order:
