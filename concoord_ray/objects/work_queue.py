@@ -31,7 +31,7 @@ from concoord_ray.errors import GrantLost
 from concoord_ray.objects.arguments import at_least_one, duration_s, queue_timeout_s, time_limit_s, whole_number
 from concoord_ray.objects.bases import ShippedContainer, ShippedPrimitive
 from concoord_ray.objects.queues import never_fit, no_more_items, no_more_puts
-from concoord_ray.protocol.callers import Scope
+from concoord_ray.protocol.callers import Owner, Scope
 from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.deliveries import DeadLetter, Delivery, QueueStats
 from concoord_ray.protocol.payloads import payload_of
@@ -326,8 +326,9 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
         Among the items that are ready, those with a higher ``priority`` are delivered first.
 
         Raises ``queue.Full`` if there is no room within ``timeout`` seconds, or at once if ``block`` is False. Raises
-        ShutDown after ``shutdown``. A cancelled put removes the item again, unless it was delivered already. A retry is
-        safe with an idempotency key, which only a put that adds its item uses up.
+        ShutDown after ``shutdown``, unless this process holds a delivery. A cancelled put removes the item again,
+        unless it was delivered already. A retry is safe with an idempotency key, which only a put that adds its item
+        uses up.
         """
         timeout_s = queue_timeout_s(timeout, block=block)
         return cast("int", self._offer((item,), delay, priority, timeout_s, is_many=False))
@@ -395,16 +396,18 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def shutdown(self, immediate: bool = False) -> None:
         """Shut down the queue: from now on ``put`` raises ShutDown, and so does ``receive`` when all work is finished.
 
-        This applies to waiting calls too. ``receive`` still waits while any item is delayed or in flight, since that
-        item may yet be delivered. With ``immediate=True``, ``receive`` raises at once: the ready and delayed items are
-        dropped, and so is each item that comes back later. Dead letters stay.
+        This applies to waiting calls too. A process that holds a delivery may still put, since its job may lead to
+        others. ``receive`` still waits while any item is delayed or in flight, since that item may yet be delivered.
+
+        With ``immediate=True``, every ``put`` and ``receive`` raises at once: the ready and delayed items are dropped,
+        and so is each item that comes back later. Dead letters stay.
         """
         current().effects.changing()
         self._is_shut_down = True
         if immediate:
             self._is_drained = True
             self._drop_waiting()
-        while (putter := self._putters.pop()) is not None:
+        for putter in self._putters.take_if(lambda waiter: not self._may_put(waiter.owner)):
             self._putters.wake(putter, Raised(no_more_puts()))
         self._serve()
 
@@ -714,12 +717,23 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     def _has_room(self, count: int) -> bool:
         return self._maxsize <= 0 or self._size() + count <= self._maxsize
 
+    def _may_put(self, caller: Owner) -> bool:
+        """Return whether a caller may put. After ``shutdown``, only the work that remains may lead to more."""
+        if not self._is_shut_down:
+            return True
+        if self._is_drained:
+            return False
+        if caller.scope in self._by_scope:  # The usual worker needs no search.
+            return True
+        _, deliveries = self._held()
+        return any(held.owner.session == caller.session for held in deliveries)
+
     def _offer(
         self, values: tuple[Any, ...], delay: float, priority: int, timeout_s: float | None, *, is_many: bool
     ) -> Any:
         """Put items if there is room and no earlier put waits, and otherwise park the call."""
         put = _PutArguments(values, duration_s(delay, "delay"), whole_number(priority, "priority"), is_many)
-        if self._is_shut_down:
+        if not self._may_put(current().owner):
             raise no_more_puts()
         if self._putters.turn() is None and self._has_room(len(values)):
             result = self._put(current(), put)

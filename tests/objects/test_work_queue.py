@@ -207,6 +207,33 @@ def test_receive_waits_after_shutdown_until_all_work_is_finished() -> None:
     assert "has no more items" in str(story.fails("c", "receive", 0))
 
 
+@pytest.mark.parametrize("detach", [False, True])
+def test_a_crawler_puts_its_links_after_shutdown_while_it_holds_a_page(*, detach: bool) -> None:
+    story = Story(WorkQueue, visibility_timeout=60)
+    story.call("p", "put", 0)
+    story.call("p", "shutdown")
+    for _ in range(61):
+        page = story.call("c", "receive", detach=detach)
+        story.call("c", "put_many", [link for link in (2 * page.item + 1, 2 * page.item + 2) if link < 61])
+        assert story.does("p", "put", 0) == {"p": ShutDown}
+        story.call("c", "ack", page)
+        assert story.does("c", "put", 0) == {"c": ShutDown}
+    assert (story.does("c", "receive"), story.read("stats").done) == ({"c": ShutDown}, 61)
+
+
+def test_only_an_immediate_shutdown_refuses_the_puts_of_a_process_with_a_delivery() -> None:
+    story = Story(WorkQueue, maxsize=1)
+    story.call("p", "put", "a")
+    story.call("c", "receive")
+    story.call("p", "put", "b")
+    assert story.does("p", "put", "c") == story.does("c:thread", "put", "d") == {}
+    assert story.does("x", "shutdown") == {"x": None, "p": ShutDown}
+    assert type(story.does("other", "receive")["c:thread"]) is int
+    assert story.does("c", "put", "e") == {}
+    assert story.does("x", "shutdown", immediate=True) == {"x": None, "c": ShutDown}
+    assert story.does("c", "put", "f") == {"c": ShutDown}
+
+
 def test_an_immediate_shutdown_drops_the_items_that_wait_or_come_back() -> None:
     story = Story(WorkQueue)
     story.call("p", "put_many", "abcd")
