@@ -65,6 +65,8 @@ _SLOW_BYTES_PER_S = 128 << 20
 #: The longest pause before a failed rewrite is repeated, and the longest wait for the files to be closed.
 _RETRY_S = 1.0
 _CLOSE_S = 5.0
+_LEAST_RING_BYTES = 1 << 20
+_MOST_RING_BYTES = 8 << 20
 
 
 class Limits(NamedTuple):
@@ -75,11 +77,23 @@ class Limits(NamedTuple):
     #: How often to check that the files are still there.
     check_interval_s: float
     #: The size of the ring, which holds thousands of small calls.
-    ring_bytes: int = 1 << 20
+    ring_bytes: int = _LEAST_RING_BYTES
     #: The space that the file reserves beyond its end, for a moment in which the disk is full.
     reserved_bytes: int = 8 << 20
     #: The size of the ring during a fault, though never more than an eighth of the free shared memory.
     large_ring_bytes: int = 32 << 20
+
+
+def ring_bytes_in(shared_memory: str) -> int:
+    """Return the size for a ring: 1 MB in the 64 MB of a container's default, and up to 8 MB where there is room.
+
+    Each quarter of the ring takes a job of the thread, which costs about as much as a call.
+    """
+    try:
+        total_bytes = shutil.disk_usage(shared_memory).total
+    except OSError:  # This system has no shared memory.
+        return _LEAST_RING_BYTES
+    return min(max(_LEAST_RING_BYTES, total_bytes // 64), _MOST_RING_BYTES)
 
 
 class _FileJob(NamedTuple):

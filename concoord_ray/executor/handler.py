@@ -103,6 +103,8 @@ class RequestHandler:
                 if state.next_slot < end_slot and time.monotonic() > until_s:
                     break
             applied = machine.take_applied()
+            if not job.wants_replies:
+                applied.replies.clear()
         MARKER.slot = OUTSIDE_LOG
         # A read must see all slots of its job, and no difference from the leader's state that the log has not reported.
         if job.reads and state.next_slot == end_slot and not (applied and applied.events and applied.differences):

@@ -11,7 +11,6 @@ for some. This module imports none of those packages: a process that has such a 
 from __future__ import annotations
 
 import ctypes
-import hashlib
 import math
 import sys
 from collections.abc import Callable
@@ -19,7 +18,7 @@ from typing import Any, NamedTuple, cast
 
 from concoord_ray.pickling.code_versions import LruCache
 from concoord_ray.pickling.function_caches import CommandCache
-from concoord_ray.pickling.value_parts import Reader
+from concoord_ray.pickling.value_parts import Hash, Reader
 from concoord_ray.runtime.safe_repr import type_name
 
 #: How many items cost one unit of a digest's budget: numbers that are hashed in bulk, and the columns of a table.
@@ -32,8 +31,8 @@ class Items(NamedTuple):
     """A sequence that may be too long to read whole."""
 
     size: int
-    #: Returns a value that stands for the items between two indexes.
-    cut: Callable[[int, int], Any]
+    #: Returns a value that stands for the items between two indexes. Numbers stand there as the hash of their memory.
+    cut: Callable[[int, int, Hash], Any]
     #: How many items cost one unit of a digest's budget.
     per_unit: float = 1.0
 
@@ -61,16 +60,12 @@ def reader_of(cls: type, readers: dict[str, Reader]) -> Reader | None:
     return None
 
 
-def _hash_memory(memory: Any) -> bytes:
-    return hashlib.blake2b(memory, digest_size=16).digest()
-
-
 def _buffer(value: Any) -> list[Any]:
     """Read a ``bytearray`` or an ``array.array``, whose pickle would be a copy of it all."""
 
-    def cut(start: int, stop: int) -> bytes:
+    def cut(start: int, stop: int, hash_of: Hash) -> bytes:
         with memoryview(value) as memory:
-            return _hash_memory(memory[start:stop])
+            return hash_of(memory[start:stop])
 
     return [getattr(value, "typecode", ""), Items(len(value), cut, _NUMBERS), getattr(value, "__dict__", None)]
 
@@ -83,7 +78,7 @@ def _array(value: Any) -> list[Any]:
     plain = sys.modules["numpy"].asarray(value)
     own = None if type(value).__module__.startswith("numpy") else getattr(value, "__dict__", None)
     items = plain.reshape(-1) if plain.flags.c_contiguous else plain.flat  # A slice of ``flat`` is slow.
-    return [*_array_contents(plain.dtype, plain.shape, lambda start, stop: items[start:stop].copy()), own or None]
+    return [*_array_contents(plain.dtype, plain.shape, lambda start, stop: items[start:stop]), own or None]
 
 
 def _masked_array(value: Any) -> list[Any]:
@@ -101,10 +96,10 @@ def _masked_array(value: Any) -> list[Any]:
 
 
 def _array_contents(dtype: Any, shape: tuple[int, ...], cut: Callable[[int, int], Any]) -> list[Any]:
-    """Return the contents of an array. ``cut`` returns a copy of the items between two indexes, in C order."""
+    """Return the contents of an array. ``cut`` returns the items between two indexes, in C order."""
     is_read_one_by_one = dtype.hasobject or dtype.char in "gG"  # The latter are long doubles.
     per_unit = 1.0 if is_read_one_by_one else _NUMBERS * 8 / max(8, dtype.itemsize)
-    items = Items(math.prod(shape), lambda start, stop: _numpy_items(cut(start, stop)), per_unit)
+    items = Items(math.prod(shape), lambda start, stop, hash_of: _numpy_items(cut(start, stop), hash_of), per_unit)
     return [repr(shape), _numpy_type(dtype), items]
 
 
@@ -115,20 +110,21 @@ def _numpy_type(dtype: Any) -> Any:
     return dtype.str[1:] if dtype.kind in "biufcmMSUVO" else dtype
 
 
-def _numpy_items(items: Any) -> Any:
-    """Return a value that stands for a flat array, whatever its byte order and padding. This may change the array."""
+def _numpy_items(items: Any, hash_of: Hash) -> Any:
+    """Return a value that stands for a flat array, whatever its byte order and padding."""
     numpy = sys.modules["numpy"]
     dtype = items.dtype
     if dtype.names is not None:
-        return [_numpy_items(items[name].flatten()) for name in dtype.names]
+        return [_numpy_items(items[name].flatten(), hash_of) for name in dtype.names]
     if dtype.hasobject:
         return items.tolist()
     if dtype.char in "gG":  # A long double has padding.
         return [numpy.format_float_scientific(number) for number in (*items.real, *items.imag)]
     items = numpy.ascontiguousarray(items, dtype.newbyteorder("="))
-    if dtype.kind == "f":  # The NaN that a division gives has another sign than ``numpy.nan``.
-        items[numpy.isnan(items)] = numpy.nan
-    return _hash_memory(items.view("u1") if dtype.itemsize else b"")
+    if dtype.kind == "f" and (is_nan := numpy.isnan(items)).any():
+        items = items.copy()
+        items[is_nan] = numpy.nan  # The NaN that a division gives has another sign.
+    return hash_of(items.view("u1") if dtype.itemsize else b"")
 
 
 # PyTorch.
@@ -150,13 +146,13 @@ def _tensor(value: Any) -> list[Any]:
         entries = tensor.to_sparse().coalesce()
         return [*about, entries.indices(), entries.values()]
 
-    def cut(start: int, stop: int) -> bytes:
+    def cut(start: int, stop: int, hash_of: Hash) -> bytes:
         if tensor.is_contiguous() or stop - start == tensor.numel():
             part = tensor.reshape(-1)[start:stop]
         else:  # Flattening would copy it all.
             part = tensor[_unravelled(torch.arange(start, stop), tensor.shape)]
         copy = torch.empty(stop - start, dtype=tensor.dtype, device="cpu").copy_(part)
-        return _hash_memory((ctypes.c_ubyte * copy.nbytes).from_address(copy.data_ptr()))
+        return hash_of((ctypes.c_ubyte * copy.nbytes).from_address(copy.data_ptr()))
 
     return [*about, Items(tensor.numel(), cut, _NUMBERS)]
 
@@ -175,7 +171,7 @@ def _unravelled(indexes: Any, shape: tuple[int, ...]) -> tuple[Any, ...]:
 
 
 def _frame(value: Any) -> list[Any]:
-    def columns(start: int, stop: int) -> list[Any]:
+    def columns(start: int, stop: int, _: Hash) -> list[Any]:
         return [value.iloc[:, position].array for position in range(start, stop)]
 
     return [*_about_table(value), value.columns, value.index, Items(value.shape[1], columns, _COLUMNS)]
@@ -192,7 +188,7 @@ def _about_table(value: Any) -> list[Any]:
 
 
 def _index(value: Any) -> list[Any]:
-    def labels(start: int, stop: int) -> list[Any]:
+    def labels(start: int, stop: int, _: Hash) -> list[Any]:
         part = value[start:stop]  # First, since a range or a MultiIndex does not store its labels one by one.
         return [part.get_level_values(level).array for level in range(part.nlevels)]
 
@@ -214,7 +210,7 @@ def _column(value: Any) -> list[Any]:
         return [dtype, value.asi8]
     numbers = getattr(dtype, "numpy_dtype", None)
 
-    def cut(start: int, stop: int) -> list[Any]:
+    def cut(start: int, stop: int, _: Hash) -> list[Any]:
         part = value[start:stop]
         is_missing = numpy.asarray(part.isna())
         present = part[~is_missing]
@@ -232,7 +228,7 @@ def _column_type(dtype: Any) -> list[Any]:
 
 
 def _arrow_table(value: Any) -> list[Any]:
-    def columns(start: int, stop: int) -> list[Any]:
+    def columns(start: int, stop: int, _: Hash) -> list[Any]:
         return [value.column(position) for position in range(start, stop)]
 
     return [value.schema, value.num_rows, Items(value.num_columns, columns, _COLUMNS)]
@@ -240,10 +236,11 @@ def _arrow_table(value: Any) -> list[Any]:
 
 def _arrow_array(value: Any) -> list[Any]:
     per_unit = _NUMBERS if sys.modules["pyarrow"].types.is_primitive(value.type) else 1.0
-    return [value.type, Items(len(value), lambda start, stop: _arrow_items(value[start:stop]), per_unit)]
+    items = Items(len(value), lambda start, stop, hash_of: _arrow_items(value[start:stop], hash_of), per_unit)
+    return [value.type, items]
 
 
-def _arrow_items(part: Any) -> list[Any]:
+def _arrow_items(part: Any, hash_of: Hash) -> list[Any]:
     """Return the values that stand for a slice of a column, however it is divided into chunks."""
     arrow = sys.modules["pyarrow"]
     kind = part.type
@@ -263,10 +260,10 @@ def _arrow_items(part: Any) -> list[Any]:
     # The memory under a missing item may hold anything, so only the items that are present count.
     is_valid = part.is_valid().to_numpy(zero_copy_only=False)
     present = part.drop_null() if part.null_count else part
-    return [is_valid, *_arrow_present_items(present, kind)]
+    return [is_valid, *_arrow_present_items(present, kind, hash_of)]
 
 
-def _arrow_present_items(present: Any, kind: Any) -> list[Any]:
+def _arrow_present_items(present: Any, kind: Any, hash_of: Hash) -> list[Any]:
     """Return the values that stand for a column of structs, lists or numbers in which no item is missing."""
     types = sys.modules["pyarrow"].types
     if types.is_struct(kind):
@@ -279,18 +276,18 @@ def _arrow_present_items(present: Any, kind: Any) -> list[Any]:
         return [0]
     width_bytes = kind.bit_width // 8
     _validity, numbers = present.buffers()
-    return [_hash_memory(numbers.slice(present.offset * width_bytes, len(present) * width_bytes))]
+    return [hash_of(numbers.slice(present.offset * width_bytes, len(present) * width_bytes))]
 
 
 # polars.
 
 
 def _polars_frame(value: Any) -> list[Any]:
-    return [Items(value.width, lambda start, stop: value.get_columns()[start:stop], _COLUMNS)]
+    return [Items(value.width, lambda start, stop, _: value.get_columns()[start:stop], _COLUMNS)]
 
 
 def _polars_series(value: Any) -> list[Any]:
-    def cut(start: int, stop: int) -> Any:
+    def cut(start: int, stop: int, _: Hash) -> Any:
         part = value.slice(start, stop - start)
         return (part.to_physical() if part.dtype.is_temporal() else part).to_list()  # Numbers are quicker to read.
 

@@ -85,7 +85,13 @@ class OwnTypes:
         if version.id in self._found:
             return self._found[version.id]
         module, _, qualname = version.full_name.partition(":")
-        return self._if_alike(version, _named_class(module, qualname))
+        own = _named_class(module, qualname)
+        return self._if_alike(version, self._found_earlier(version) if own is None else own)
+
+    def _found_earlier(self, version: Version) -> Any:
+        """Return the class that the last search for a version has found, unless a newer copy may have come since."""
+        own = _searched.get(version.id)
+        return own if own is not None and _newest_at_search.get(version.id) is _newest_sibling(own) else None
 
     def _converted(self, value: Any) -> Any:
         """Return a value as an instance of the caller's class of the same name, if it fits; otherwise unchanged."""
@@ -107,7 +113,11 @@ class OwnTypes:
         return None
 
     def _find_own(self, version: Version, module: object, qualname: str, bases: Any) -> Any:
-        return _own_class(version, module, qualname, bases)
+        own = _own_class(version, module, qualname, bases)
+        if own is not None and version.full_name:
+            _searched[version.id] = own
+            _newest_at_search[version.id] = _newest_sibling(own)
+        return own
 
     def _new_class(self, meta: Any, name: str, bases: Any, namespace: dict[str, Any], sent: Any, extra: Any) -> Any:
         """Stand in for ``make_empty_class``: return the caller's class if it has one that fits, or else a new one."""
@@ -158,6 +168,10 @@ class CalleesTypes(OwnTypes):
         self._callees_code = callees_code
 
     @override
+    def _found_earlier(self, version: Version) -> None:
+        """Search each time, since the choice depends on the callee."""
+
+    @override
     def _find_own(self, version: Version, module: object, qualname: str, bases: Any) -> Any:
         own = _own_class(version, module, qualname, bases, self._callees_code)
         if own is None and version.full_name:  # The callee may import the module only when it runs.
@@ -195,6 +209,15 @@ def _own_class(version: Version, module: object, qualname: str, bases: Any, pref
     return next((cls for cls in namesakes if name_of(cls) == version.full_name), None)
 
 
+def _newest_sibling(cls: type) -> type:
+    """Return the newest class with the same first base. Another copy of ``cls`` would take that place."""
+    siblings: list[type] = type.__subclasses__(cls.__bases__[0])
+    return siblings[-1]
+
+
+#: By ``Version.id``: the last result of ``_own_class``, which takes longer than a call, and its newest sibling then.
+_searched: WeakValueDictionary[Any, type] = WeakValueDictionary()
+_newest_at_search: WeakValueDictionary[Any, type] = WeakValueDictionary()
 #: The classes that were created while decoding results, because this process had no matching class; by ``Version.id``.
 _built: WeakValueDictionary[Any, type] = WeakValueDictionary()
 

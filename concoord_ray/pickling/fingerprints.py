@@ -35,6 +35,7 @@ from concoord_ray.pickling.value_parts import (
     items_between,
     parts_of,
     plain_token,
+    strong_hash_of,
 )
 from concoord_ray.protocol.commands import encode_plain
 from concoord_ray.runtime.class_members import nested_code
@@ -86,7 +87,9 @@ def fingerprint(value: Any, instead: Instead) -> bytes:
     try:
         value_hash = hasher.hashed([value])
     except _RepeatedTexts:
-        hasher = ExactHasher(name_class, instead=instead, normalize=LongTexts().shortened, ignores_json_trip=True)
+        hasher = ExactHasher(
+            name_class, instead=instead, normalize=LongTexts(strong_hash_of).shortened, ignores_json_trip=True
+        )
         value_hash = hasher.hashed([value])
     return value_hash if hasher.is_all_builtin else hash_tokens([value_hash])
 
@@ -227,7 +230,9 @@ class ExactHasher:
             parts = parts_of(value, info, self._select_attributes)
             if cls is FunctionType and not _is_known_by_name(value):
                 parts += _code_and_variables(value)
-            return [[part.size, part.cut(0, part.size)] if type(part) is Items else part for part in parts]
+            return [
+                [part.size, part.cut(0, part.size, strong_hash_of)] if type(part) is Items else part for part in parts
+            ]
         except Exception as error:  # User code may raise anything.
             if is_out_of_memory(error):
                 raise

@@ -8,6 +8,7 @@ between processes, and between releases of pydantic.
 from __future__ import annotations
 
 import contextlib
+import copyreg
 import dataclasses
 import types
 import typing
@@ -51,6 +52,14 @@ _COMPILED = ("__pydantic_core_schema__", "__pydantic_serializer__", "__pydantic_
 def is_model(cls: type) -> bool:
     """Return whether a class is a model of pydantic 2. Its fields are in its ``__dict__``, though it has slots."""
     return any("__pydantic_fields_set__" in vars(base) for base in cls.__mro__)
+
+
+def pickles_as_model(cls: type) -> bool:
+    """Return whether a class is a model of pydantic 2 that leaves its pickling to pydantic."""
+    if not is_model(cls) or cls in copyreg.dispatch_table:
+        return False
+    hooks = "__reduce__", "__reduce_ex__", "__getstate__"
+    return all(base.__module__ == "pydantic.main" or vars(base).keys().isdisjoint(hooks) for base in cls.__mro__[:-1])
 
 
 def has_schema(code: Any) -> bool:

@@ -17,7 +17,6 @@ and the division of the budget must never change.
 from __future__ import annotations
 
 import functools
-import hashlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
@@ -34,6 +33,7 @@ from concoord_ray.pickling.value_parts import (
     cycle_token,
     items_between,
     plain_token,
+    strong_hash_of,
 )
 from concoord_ray.protocol.commands import encode_plain
 from concoord_ray.runtime.safe_repr import identity, type_name
@@ -211,7 +211,7 @@ def can_read_in_order(ordered: OrderedDict[Any, Any]) -> bool:
 
 def hash_tokens(tokens: Iterable[bytes]) -> bytes:
     """Return the digest of tokens: 16 bytes."""
-    return hashlib.blake2b(b"".join(tokens), digest_size=16).digest()
+    return strong_hash_of(b"".join(tokens))
 
 
 def spread(seed: int, salt: int, size: int) -> int:

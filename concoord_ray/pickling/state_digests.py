@@ -7,7 +7,6 @@ object that has answered differently. Both take objects apart by ``value_parts``
 
 from __future__ import annotations
 
-import copyreg
 import marshal
 import math
 import re
@@ -32,6 +31,7 @@ from concoord_ray.pickling.value_parts import (
     TypeInfo,
     TypeInfos,
     are_short_and_plain,
+    checksum_of,
     describe_type,
     is_attribute_dict,
     parts_of,
@@ -61,13 +61,6 @@ _MOST_ROUNDS = 8
 _LAZY_PROPERTY = re.compile(r"(cached|lazy)_?property$", re.IGNORECASE)
 #: The types of most members of a class, by identity. Skipping them saves matching hundreds of names for a tensor.
 _USUAL_MEMBERS = PLAIN.union(map(identity, (FunctionType, MethodDescriptorType, GetSetDescriptorType, dict, tuple)))
-#: A class with one of these members has a say in how its instances are pickled.
-_PICKLING_HOOKS = frozenset(
-    {"__reduce__", "__reduce_ex__", "__getstate__", "__getnewargs__", "__getnewargs_ex__", "__getattribute__"}
-    | {"__slots__"}
-)
-#: The size of an instance that has no state in C.
-_ORDINARY_BYTES = type("Ordinary", (), {}).__basicsize__
 
 _encode_sorted = msgspec.msgpack.Encoder(order="sorted").encode
 
@@ -106,7 +99,7 @@ class Sampler(SampledWalk):
         self._spent_on_arrays = 0
         #: The identity and the checksum of each part that the last ``digest_of_state`` has read of its object itself.
         self._own_parts: list[tuple[int, int]] = []
-        self._texts = LongTexts()
+        self._texts = LongTexts(checksum_of)
 
     @property
     def n_values(self) -> int:
@@ -178,7 +171,7 @@ class Sampler(SampledWalk):
             # often as the others.
             drawn = spread(self._seed, len(self.tokens), items.size + count) - count
             start = max(0, min(drawn, last_start))
-        used = self._add(or_nothing(items.cut, start, start + count), budget) if budget > 1 else 1
+        used = self._add(or_nothing(items.cut, start, start + count, checksum_of), budget) if budget > 1 else 1
         return min(budget, max(used + _CUT_COST, math.ceil(count / items.per_unit)))
 
     @override
@@ -263,9 +256,7 @@ class _WholeHasher:
 
     def __init__(self) -> None:
         self._types = TypeInfos(_describe)
-        self._texts = LongTexts()
-        #: The answers of ``_consists_of_dict``, by the identity of the class.
-        self._ordinary: dict[int, bool] = {}
+        self._texts = LongTexts(checksum_of)
         #: All values that were read. They are kept so that their identities are not used again.
         self._read_values: list[Any] = []
         #: By identity: the digest of each node, which is at first its label.
@@ -336,7 +327,7 @@ class _WholeHasher:
         self._spend(_WORK_PER_NODE)
         if type(value) is Items:
             self._spend(int(value.size / value.per_unit))
-            value = [value.size, or_nothing(value.cut, 0, value.size)]
+            value = [value.size, or_nothing(value.cut, 0, value.size, checksum_of)]
         info = self._types.of(type(value))
         ordered: list[Any] = []
         unordered: list[Any] = []
@@ -354,7 +345,7 @@ class _WholeHasher:
         return _GraphNode(hash_tokens([info.token, encode_plain_tree(contents)]), ordered, unordered)
 
     def _parts(self, value: Any, info: TypeInfo) -> list[Any]:
-        if not (self._is_ordinary(type(value)) and is_attribute_dict(vars(value))):
+        if not (info.has_only_dict and is_attribute_dict(vars(value))):
             return _parts_in_state(value, info)
         attributes = without_caches(value, info, vars(value))
         return list(chain.from_iterable(sorted(attributes.items())))
@@ -389,7 +380,7 @@ class _WholeHasher:
         info = self._types.of(cls)
         if cls is tuple or cls is list:
             rows = items
-        elif self._is_ordinary(cls):
+        elif info.has_only_dict:
             rows = [without_caches(item, info, vars(item)) for item in items]
         else:
             return None
@@ -403,24 +394,6 @@ class _WholeHasher:
             return list(map(info.token.__add__, map(_encode_sorted, rows)))
         except (OverflowError, UnicodeEncodeError, TypeError):  # A huge int, a surrogate, or a name that is no string.
             return None
-
-    def _is_ordinary(self, cls: type) -> bool:
-        key = identity(cls)
-        if key not in self._ordinary:
-            self._ordinary[key] = _consists_of_dict(cls)
-        return self._ordinary[key]
-
-
-def _consists_of_dict(cls: type) -> bool:
-    """Return whether the ``__dict__`` of an instance is all that ``parts_of`` would find."""
-    bases = cls.__mro__[:-1]
-    is_written_in_python = type(cls) is type and cls.__basicsize__ == _ORDINARY_BYTES and not cls.__itemsize__
-    if not (is_written_in_python and bases and cls.__dictoffset__):
-        return False
-    # Some classes of these two packages have a reader, or caches of their own.
-    if cls in copyreg.dispatch_table or type_name(cls).startswith(("pandas.", "concoord_ray.")):
-        return False
-    return all(_PICKLING_HOOKS.isdisjoint(vars(base)) for base in bases)
 
 
 def encode_plain_tree(plain: Any) -> bytes:

@@ -21,6 +21,7 @@ import enum
 import functools
 import hashlib
 import io
+import zlib
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable
 from itertools import chain, islice
@@ -56,7 +57,16 @@ _CONTAINERS: dict[int, type] = {
 }
 #: The pickled state of these ends with None until anyone looks at their ``__dict__``, as a snapshot does.
 _WITH_LAZY_DICT = functools.partial, io.BytesIO, io.StringIO
+#: A class with one of these members has a say in how its instances are pickled.
+_PICKLING_HOOKS = frozenset(
+    {"__reduce__", "__reduce_ex__", "__getstate__", "__getnewargs__", "__getnewargs_ex__", "__getattribute__"}
+    | {"__slots__"}
+)
+#: The size of an instance that has no state in C.
+_ORDINARY_BYTES = type("Ordinary", (), {}).__basicsize__
 
+#: Returns the hash of some memory: ``checksum_of`` or ``strong_hash_of``.
+Hash = Callable[[Any], bytes]
 #: Returns the parts of a value that is not read through its pickle, such as an array.
 Reader = Callable[[Any], "list[Any]"]
 #: Returns the values to hash in place of an object, or None to hash the object itself.
@@ -74,6 +84,8 @@ class TypeInfo(NamedTuple):
     container: Any
     #: Whether an instance has nothing but its items, as a list has, and not a subclass of list.
     has_only_items: bool
+    #: Whether an instance has nothing but its ``__dict__``, so that ``vars`` reads it, much sooner than ``parts_of``.
+    has_only_dict: bool
     reduce: Callable[[Any], Any]
     read: Reader | None
     #: The names of cached properties, and of the hash that attrs caches. These are not state: a read may have stored
@@ -100,10 +112,23 @@ def describe_type(cls: type, name: str, read: Reader | None = None) -> TypeInfo:
         pickled_by=type_name(base),
         container=_CONTAINERS.get(identity(base)),
         has_only_items=False,
+        has_only_dict=read is None and _consists_of_dict(cls),
         reduce=reduce,
         read=read,
         cached=frozenset({*cached, "_attrs_cached_hash"}),
     )
+
+
+def _consists_of_dict(cls: type) -> bool:
+    """Return whether the ``__dict__`` of an instance is all that ``parts_of`` would find."""
+    bases = cls.__mro__[:-1]
+    is_written_in_python = type(cls) is type and cls.__basicsize__ == _ORDINARY_BYTES and not cls.__itemsize__
+    if not (is_written_in_python and bases and cls.__dictoffset__):
+        return False
+    # Some classes of these two packages have a reader, or caches of their own.
+    if cls in copyreg.dispatch_table or type_name(cls).startswith(("pandas.", "concoord_ray.")):
+        return False
+    return all(_PICKLING_HOOKS.isdisjoint(vars(base)) for base in bases)
 
 
 def is_iterator(cls: type) -> bool:
@@ -299,10 +324,21 @@ def is_long_text(value: Any) -> bool:
     return (type(value) is str or type(value) is bytes) and len(value) > SHORT_TEXT
 
 
+def checksum_of(memory: Any) -> bytes:
+    """Return a quick hash. It suffices to compare replicas, where a collision only lets one accident go unnoticed."""
+    return zlib.crc32(memory).to_bytes(4, "big")
+
+
+def strong_hash_of(memory: Any) -> bytes:
+    """Return a hash for keys and versions, where a collision would give a wrong answer."""
+    return hashlib.blake2b(memory, digest_size=16).digest()
+
+
 class LongTexts:
     """Hashes each long text once, however many values share it."""
 
-    def __init__(self) -> None:
+    def __init__(self, hash_of: Hash) -> None:
+        self._hash_of = hash_of
         #: By identity: a text, which is kept so that its identity is not used again, and its hash.
         self._hashes: dict[int, tuple[Any, bytes]] = {}
 
@@ -311,7 +347,7 @@ class LongTexts:
         if not is_long_text(value):
             return value
         if identity(value) not in self._hashes:
-            self._hashes[identity(value)] = value, TOKEN_MARK + hashlib.blake2b(plain_token(value)).digest()
+            self._hashes[identity(value)] = value, TOKEN_MARK + self._hash_of(plain_token(value))
         _, text_hash = self._hashes[identity(value)]
         return text_hash
 

@@ -44,6 +44,7 @@ from concoord_ray.pickling.aliasing import reduce_cell
 from concoord_ray.pickling.class_names import name_of
 from concoord_ray.pickling.cloudpickle_private import (
     CLASS_ID_POSITION,
+    REDUCERS,
     copies_function,
     import_module,
     make_empty_class,
@@ -74,7 +75,7 @@ from concoord_ray.pickling.tracebacks import with_source
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.family_keys import FamilyKey
-from concoord_ray.protocol.payloads import Closed
+from concoord_ray.protocol.payloads import PAYLOAD_FIELDS, Closed
 from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
 from concoord_ray.runtime.class_members import without_additions
 from concoord_ray.runtime.safe_repr import annotations_of, identity, text_of
@@ -529,6 +530,43 @@ def builtin_pickle(value: Any) -> bytes | None:
     return buffer.getvalue()
 
 
+class _NeedsFullPickler(Exception):
+    pass
+
+
+#: A ``ValuePickler`` writes these as persistent ids, or lists them in ``referred``.
+_FOR_FULL_PICKLER = Reference, Closed, ray_refs.ReplicatedRef, actor_handles.OwnedHandle
+
+
+class _QuickPickler(pickle.Pickler):
+    """Pickles as a given ``ValuePickler`` would, but refuses handles, refs and read-only arrays.
+
+    So it needs no ``persistent_id``, which would run Python code for every number and every text.
+    """
+
+    def __init__(self, file: io.BytesIO, full: ValuePickler) -> None:
+        # A plain dict is searched by C code. cloudpickle's ChainMap would run Python code for every object.
+        self.dispatch_table = {**copyreg.dispatch_table, **REDUCERS}
+        super().__init__(file, _PROTOCOL, buffer_callback=_require_writable)
+        self._full = full
+
+    def reducer_override(self, obj: Any) -> Any:
+        full = self._full
+        kind = type(obj)
+        if kind in full._ordinary and identity(obj) not in full._objects:
+            return NotImplemented
+        if isinstance(obj, _FOR_FULL_PICKLER) or kind in PAYLOAD_FIELDS or ray_refs.is_ref_of_ray(kind):
+            raise _NeedsFullPickler
+        return full.reducer_override(obj)
+
+
+def _require_writable(buffer: pickle.PickleBuffer) -> bool:
+    """Refuse read-only memory. The result tells pickle to write any other into its output."""
+    if memoryview(buffer).readonly:
+        raise _NeedsFullPickler
+    return True
+
+
 def encode(
     value: Any,
     referred: list[Reference] | None = None,
@@ -547,6 +585,11 @@ def encode(
     pickler = pickler_class(buffer)
     pickler.referred = referred
     pickler.objects = objects
+    with contextlib.suppress(_NeedsFullPickler):
+        _QuickPickler(buffer, pickler).dump(value)
+        return buffer.getvalue()
+    buffer.seek(0)
+    buffer.truncate()
     pickler.dump(value)
     return buffer.getvalue()
 

@@ -33,6 +33,8 @@ class Execute(_JobMessage, tag=1):
     keeps_garbage: bool = False
     #: The object ids and sessions that the slow log has seen since the last job, and wants described.
     sampled: list[tuple[int, int]] = []
+    #: Whether to report the replies of the slots. A follower has nobody to send them to.
+    wants_replies: bool = True
 
 
 class Executed(_JobMessage, tag=2):

@@ -24,7 +24,7 @@ from typing_extensions import override
 from concoord_ray.disk.acceptor_state import EnsembleMetadata, Stored
 from concoord_ray.disk.acceptor_storage import DurableStorage, set_aside
 from concoord_ray.disk.data_directories import open_furthest
-from concoord_ray.disk.journal import Journal, Limits
+from concoord_ray.disk.journal import Journal, Limits, ring_bytes_in
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send, View
@@ -236,7 +236,11 @@ def _is_current(metadata: EnsembleMetadata | None, boot: Boot) -> bool:
 
 
 def _open_journal(boot: Boot, process: ProcessInfo) -> Journal:
-    limits = Limits(_TRUNCATIONS_PER_SEGMENT * boot.config.snapshot_log_bytes, boot.config.disk_retry_s)
+    limits = Limits(
+        growth_bytes=_TRUNCATIONS_PER_SEGMENT * boot.config.snapshot_log_bytes,
+        check_interval_s=boot.config.disk_retry_s,
+        ring_bytes=ring_bytes_in(process.shared_memory),
+    )
 
     def open_data(directory: Path) -> Journal:
         # With a shared incarnation, an empty directory could later pass for the one with the votes (Rule P3).

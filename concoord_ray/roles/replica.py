@@ -454,6 +454,7 @@ class ReplicaRole(MessageHandler):
             self._is_flush_scheduled = True
             asyncio.get_running_loop().call_soon(self._coalescer.run, self.messenger.fail_stop.step, self._flush)
         if replica.view is not self._view or replica.leader.is_leading is not self._was_leader:
+            supervisor.wants_replies = replica.leader.is_leading
             self._announce_changes(core)
 
     def _hold(self, decisions: Sequence[Decided], replica: Replica) -> Sequence[Decided]:

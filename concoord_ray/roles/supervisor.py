@@ -113,6 +113,9 @@ class Supervisor:
         self.fault: FaultRecord | None = None
         self.status = ExecutorStatus(boot.config.slow_method_s)
         self.pace = Pace()
+        #: Whether further jobs report the replies of their slots. A new leader misses none that it needs: it proposes
+        #: each call that it accepts, so a later job has that call's reply.
+        self.wants_replies = False
         self.rollback = RollbackPoint()
         self._anti_entropy = anti_entropy
         self._boot = boot
@@ -361,6 +364,7 @@ class Supervisor:
             reads=reads,
             keeps_garbage=self._deaths.has_died_collecting,
             sampled=self.status.slow_log.take_sampled(),
+            wants_replies=self.wants_replies,
         )
 
     # Responses.

@@ -33,12 +33,14 @@ from tests.bench import network
 from tests.bench.async_methods import async_methods
 from tests.bench.durable_maps import durable_maps
 from tests.bench.floor import DIRECT_CALL_TARGET, next_to_the_floor
+from tests.bench.many import many_callers, many_objects
 from tests.bench.measure import Row, Samples, latencies, rows, throughput_rows, throughputs
 from tests.bench.others import Etcd, Redis, others
 from tests.bench.outgoing_calls import outgoing_calls
 from tests.bench.pollers import beside_pollers
 from tests.bench.refs import awaited_calls, first_calls, remote_calls
 from tests.bench.rest import at_rest
+from tests.bench.values import ordinary_values
 from tests.deploy.hosts import run_isolated
 
 #: Members of a default ensemble on one node: acceptors, replicas, a registry and a gateway.
@@ -368,6 +370,9 @@ def main() -> None:
     parser.add_argument("--refs", action="store_true", help="only the cost at rest, and that of .remote()")
     parser.add_argument("--floor", action="store_true", help="only calls by size, awaited calls, and first calls")
     parser.add_argument("--map", action="store_true", help="only durable_map")
+    parser.add_argument("--values", action="store_true", help="only calls with rows, dataclasses, models and arrays")
+    parser.add_argument("--callers", action="store_true", help="only the calls of up to 16 processes")
+    parser.add_argument("--keys", type=int, nargs="?", const=100_000, metavar="N", help="only a restart with N keys")
     parser.add_argument("--others", action="store_true", help="only calls next to actors, etcd, ZooKeeper and Redis")
     parser.add_argument("--network", type=float, nargs="?", const=40, metavar="MS", help="only a delayed network")
     options = parser.parse_args()
@@ -378,13 +383,17 @@ def main() -> None:
         return
     rounds = 3 if options.quick else options.rounds
     ray.init(address="local", num_cpus=4, include_dashboard=False, log_to_driver=False)
-    if options.refs:
+    parts: dict[str, Callable[[], list[Row]]] = {
+        "refs": lambda: [*at_rest("bench"), *remote_calls("bench", rounds)],
+        "floor": lambda: _goals(rounds),
+        "map": lambda: durable_maps("bench", rounds),
+        "values": lambda: ordinary_values("bench", rounds),
+        "callers": lambda: many_callers("bench", rounds),
+        "keys": lambda: many_objects("bench", options.keys),
+    }
+    if chosen := [part for flag, part in parts.items() if getattr(options, flag)]:
         with _ensemble("bench"):
-            _print([*at_rest("bench"), *remote_calls("bench", rounds)])
-        return
-    if options.floor or options.map:
-        with _ensemble("bench"):
-            _print(_goals(rounds) if options.floor else durable_maps("bench", rounds))
+            _print([row for part in chosen for row in part()])
         return
     if options.others:
         _print(_comparison(rounds))
@@ -408,6 +417,8 @@ def main() -> None:
                 )
                 found += remote_calls("bench", rounds)
                 found += _goals(rounds)
+                found += ordinary_values("bench", rounds)
+                found += many_callers("bench", rounds)
                 found += _keys(rounds)
                 found += _queues(rounds)
                 found += async_methods("bench", rounds)
@@ -436,7 +447,8 @@ def _print(found: list[Row]) -> None:
     print(f"{'':42} {'p50':>10} {'p99':>10} {'calls/s':>9}  ratio (lowest to highest), target")
     for row in found:
         if not row.counterpart:
-            print(f"{row.measure:75} {row.ratio:g}, at most {row.target:g}{'' if row.is_met else ': missed'}")
+            print(f"{row.measure:75} {row.ratio:g}", end="")
+            print(f", at most {row.target:g}{'' if row.is_met else ': missed'}" if row.target else "")
             continue
         print(f"{row.measure:42} {row.p50_us:7.0f} us {row.p99_us:7.0f} us {row.per_s:9.0f}  ", end="")
         if row.measure.startswith(row.counterpart):

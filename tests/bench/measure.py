@@ -52,7 +52,7 @@ class Row(msgspec.Struct, kw_only=True):
     is_throughput: bool = False
 
     @classmethod
-    def of_count(cls, measure: str, count: int, target: int) -> Row:
+    def of_count(cls, measure: str, count: float, target: int = 0) -> Row:
         """Return a row that has a count in place of the ratio, and neither times nor a counterpart."""
         ratios: dict[str, Any] = dict.fromkeys(("ratio", "ratio_from", "ratio_to"), count)
         return cls(measure=measure, counterpart="", p50_us=0, p99_us=0, per_s=0, target=target, **ratios)

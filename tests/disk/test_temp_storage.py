@@ -14,6 +14,7 @@ import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -403,3 +404,10 @@ def test_an_acceptor_without_room_in_shared_memory_still_comes_back_as_itself(tm
     voter.journal.close()
     with closing(Journal(directory, str(tmp_path), LIMITS, incarnation=NEW)) as again:  # Now there is room.
         assert (again.incarnation, again.load()) == (OLD, list(START))
+
+
+@pytest.mark.parametrize(("total_mb", "ring_mb"), [(16, 1), (64, 1), (256, 4), (1 << 20, 8)])
+def test_a_ring_is_small_where_shared_memory_is(monkeypatch: pytest.MonkeyPatch, total_mb: int, ring_mb: int) -> None:
+    assert journal.ring_bytes_in("") == 1 << 20
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=total_mb << 20))
+    assert journal.ring_bytes_in("/dev/shm") == ring_mb << 20

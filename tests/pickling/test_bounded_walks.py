@@ -90,6 +90,7 @@ SHAPES: dict[str, Callable[[], Any]] = {
     "shared list": lambda: sharing(list(range(2000))),
     "repeated text": lambda: [b"x" * 100_000] * 2000,
     "repeated row": lambda: [(0.5,) * 2000] * 2000,
+    "shared row of texts": lambda: sharing(["x" * 900] * 100),
     "text in sets": lambda: [{text} for text in ["x" * 100_000] * 1000],
 }
 

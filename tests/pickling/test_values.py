@@ -363,3 +363,20 @@ def test_an_open_file_is_refused_but_a_standard_stream_is_not(monkeypatch: pytes
             values.encode([file])
         monkeypatch.setattr(sys, "stderr", file)
         assert caller_classes.decode(values.encode([file]), no_handles) == [file]
+
+
+def test_a_scripts_class_is_searched_once_until_a_newer_copy_comes(monkeypatch: pytest.MonkeyPatch) -> None:
+    def copy_from_ray() -> type:
+        return type("PointOfScript", (), {"__module__": "__main__"})
+
+    def arrives_as() -> type:
+        return type(caller_classes.decode(encoded, no_handles))
+
+    first = copy_from_ray()
+    encoded = values.encode(first())
+    assert arrives_as() is first
+    with monkeypatch.context() as patched:
+        patched.delattr(caller_classes, "_own_class")
+        assert arrives_as() is first
+    second = copy_from_ray()
+    assert arrives_as() is second
