@@ -41,6 +41,7 @@ from concoord_ray.cluster.members import await_nodes, build, destroy
 from concoord_ray.cluster.progress import OnProgress, ignore_progress
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.cluster.settings import config_of, with_environment
+from concoord_ray.cluster.start_from_disks import await_release
 from concoord_ray.cluster.state_on_disks import find_replaced
 from concoord_ray.config import Config
 from concoord_ray.errors import (
@@ -122,7 +123,9 @@ def recover(
     if source is not None:
         state = earlier_state(name, old if is_healthy else None, source, wall_ns, progress, force=force)
     elif old is None:
-        state = state_on_disks(name, given.get("storage", ""), force=force)
+        if storage := given.get("storage", ""):
+            await_release(storage, name, until_s)
+        state = state_on_disks(name, storage, force=force)
     elif is_healthy:
         raise ConfigurationError(f"The ensemble {name!r} has a majority and a leader: there is nothing to recover.")
     else:
@@ -150,6 +153,8 @@ def _recover_from(
     earlier_config = state.saved.config if old is None else old.config
     config = msgspec.structs.replace(earlier_config or config_of(), **given)
     await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
+    if config.storage and old is None and has_source:  # It would supersede all that another cluster writes there.
+        await_release(config.storage, name, until_s)
     disks_generation, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
     if config.archive and not has_source:
         generation = disks_generation if old is None else old.generation

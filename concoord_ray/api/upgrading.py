@@ -270,6 +270,7 @@ def _try_shards(handle: Handle[Any], trial: Upgrade) -> UpgradeReport:
         skips_migrate=any(report.skips_migrate for report in reports),
         older=tuple(tasks for report in reports for tasks in report.older),
         n_cancelled=sum(report.n_cancelled for report in reports),
+        keeps_later=any(report.keeps_later for report in reports),
     )
 
 

@@ -2,7 +2,8 @@
 
 Exit codes: 0 for success; 1 if the ensemble cannot carry out the command (``status``: no leader, or no
 majority); 2 if the command line is wrong, or names something that does not exist. ``call`` also exits with 1 if
-the method raises, and ``lock`` passes on the exit code of its program.
+the method raises. ``upgrade`` exits with 3 if the object keeps a later version. ``lock`` passes on the exit code of its
+program, or exits with 75 if the lock is busy.
 """
 
 from __future__ import annotations

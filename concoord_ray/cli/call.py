@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import pprint
 import sys
 from collections import deque
@@ -87,11 +88,11 @@ def parse_arguments(texts: Sequence[str]) -> tuple[list[Any], dict[str, Any]]:
 
 
 def _parse_value(text: str) -> Any:
-    """Return the value of a JSON text, or else the text itself."""
+    """Return the value of a JSON text, or else the text itself. Raises ConfigurationError if in doubt."""
     if text in _PYTHON_CONSTANTS:
         return _PYTHON_CONSTANTS[text]
     try:
-        return json.loads(text, parse_constant=_refuse_constant)
+        value = json.loads(text, parse_constant=_refuse_constant)
     except ValueError as error:
         # The shell has probably removed quotes. Storing the rest as a string would go unnoticed.
         if text.startswith(("{", "[", '"')):
@@ -100,6 +101,20 @@ def _parse_value(text: str) -> Any:
                 f"""'{{"a": 1}}'. If you mean a string, write '{json.dumps(text)}'."""
             ) from None
         return text
+    # A release such as 3.10, or a commit such as 12e4567, only looks like a number.
+    if type(value) in (int, float) and repr(value) != text:
+        raise ConfigurationError(
+            f"The argument {text} would become the number {value!r}, so the method was not called. "
+            f"{_how_to_write(value)} If you mean a string, write '{json.dumps(text)}'."
+        )
+    return value
+
+
+def _how_to_write(number: float) -> str:
+    if abs(number) == math.inf:
+        return f"If you mean a number, write one up to {sys.float_info.max!r}."
+    looks_like_flag = number < 0 and "e" in repr(number)
+    return f"If you mean that number, write {number!r}{', with -- before the method' if looks_like_flag else ''}."
 
 
 def _refuse_constant(word: str) -> NoReturn:

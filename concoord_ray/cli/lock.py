@@ -18,7 +18,6 @@ from concoord_ray.cli.options import OBJECT_OR_KEY_HELP, add_command, add_number
 from concoord_ray.cli.program import GRACE_S, inherited_descriptors, running
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.errors import (
-    CallTimeout,
     ConcoordError,
     ConfigurationError,
     GrantLost,
@@ -43,7 +42,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         description="Wait for a lock, run a program, and release the lock. The lock is created if it does not exist. "
         f"The program gets this command's signals, and a lock's fencing token in ${TOKEN_VARIABLE}. If the lock is "
         f"lost, it gets SIGTERM, and SIGKILL {GRACE_S:g} s later. It never outlives this command. The exit code is "
-        "the program's, or 1 if the lock was lost or did not come in time.",
+        f"the program's, or {os.EX_TEMPFAIL} if the lock did not come in time, or 1 if it was lost.",
     )
     parser.add_argument("object", metavar="OBJECT", help=OBJECT_OR_KEY_HELP)
     parser.add_argument("misplaced", nargs="*", default=[], help=argparse.SUPPRESS)
@@ -66,10 +65,12 @@ def _lock(options: argparse.Namespace) -> int:
     # 'concoord ps' shows the name. It has none of the program's arguments, which may be secret.
     grant = _find_or_create(options).holding(options.timeout, name=PurePath(options.program[0]).name)
     if not grant.acquire():
-        raise CallTimeout(
-            f"{options.object!r} was not free within {options.timeout:g} s, so the program was not run. "
-            f"'concoord ps' shows who holds it."
+        print(
+            f"concoord lock: {options.object!r} was not free within {options.timeout:g} s, so the program was not run. "
+            f"'concoord ps --name {options.name}' shows who holds it.",
+            file=sys.stderr,
         )
+        return os.EX_TEMPFAIL
     if (token := getattr(grant, "token", None)) is not None:  # A semaphore has none.
         environment[TOKEN_VARIABLE] = str(token)
     losses: queue.SimpleQueue[str] = queue.SimpleQueue()

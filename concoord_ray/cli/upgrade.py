@@ -9,6 +9,7 @@ from typing import Any
 
 from concoord_ray import objects
 from concoord_ray.api import lookup, shipped
+from concoord_ray.api.class_encoding import encode_for_ensemble
 from concoord_ray.api.names import or_default
 from concoord_ray.api.outgoing_calls import as_shell
 from concoord_ray.api.upgrading import upgrade
@@ -17,6 +18,9 @@ from concoord_ray.cli.wording import for_shell
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.errors import ConcoordError
 from concoord_ray.runtime.safe_repr import text_of
+
+#: The exit code if the object has had this version before, and so keeps its later one.
+_KEEPS_LATER = 3
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
@@ -27,7 +31,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         help="give an object a new version of its class",
         description="Give an object a new version of its class, while calls continue. Its state, "
         "holders and waiters stay, and suspended calls finish with the code that they began with. It is refused if it "
-        "would break the object. Safe to repeat.",
+        f"would break the object. Safe to repeat. The exit code is {_KEEPS_LATER} if the object keeps a later version.",
     )
     parser.add_argument("object", metavar="OBJECT", help="its name, as 'concoord ls --name ENSEMBLE' has it")
     parser.add_argument("-o", "--objectname", required=True, metavar="module.Class", help="the new class")
@@ -64,8 +68,8 @@ def _upgrade(options: argparse.Namespace) -> int:
         print(f"concoord upgrade: {for_shell(str(warning.message), options.name)}", file=sys.stderr)
     if options.dry_run:
         print(f"Nothing has changed: this was a dry run.\n{for_shell(str(outcome), options.name)}")
-        return 0
+        return _KEEPS_LATER if outcome.keeps_later else 0
     after = outcome.concoord_info()
     verb = "stays at" if after == before else "has"
     print(f"{options.object!r} {verb} version {after.version} ({after.class_name}, {after.about.class_id.hex()[:6]}).")
-    return 0
+    return 0 if after.about.class_id == encode_for_ensemble(cls).about.class_id else _KEEPS_LATER

@@ -37,7 +37,8 @@ class ObjectBrowser:
     def page(self, wanted: str, after: int) -> dict[str, Any]:
         """Return the next objects above the id ``after`` that have ``wanted`` in their name or class, in any case."""
         with self._turn:
-            rows = list_all(self._read, ListObjects(unnamed=True, after=after, details=True, containing=wanted))
+            command = ListObjects(unnamed=True, after=after, details=True, containing=wanted, folds_keys=True)
+            rows = list_all(self._read, command)
             objects = (msgspec.convert(row, ListedObject) for _, row in rows)
             found = list(islice(objects, PAGE_ROWS + 1))
             shown = found[:PAGE_ROWS]

@@ -44,9 +44,10 @@ class DiskScan(NamedTuple):
     silent: dict[str, str]
 
     @property
-    def in_use(self) -> list[str]:
-        """The directories that other processes have open."""
-        return sorted({directory for _, data in self.finds for directory in data.in_use})
+    def in_use(self) -> str:
+        """The words for one directory that another process has open, and for that process. Empty if there is none."""
+        texts = (f"{path} is in use by {holder}" for _, data in self.finds for path, holder in data.in_use.items())
+        return min(texts, default="")
 
     @property
     def faults(self) -> dict[str, str]:

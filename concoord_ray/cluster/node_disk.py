@@ -15,7 +15,7 @@ import msgspec
 
 from concoord_ray.disk.acceptor_state import EnsembleMetadata, Reach
 from concoord_ray.disk.acceptor_storage import Votes, read_votes
-from concoord_ray.disk.data_directories import StaleCopy, directories_of, is_locked
+from concoord_ray.disk.data_directories import StaleCopy, describe_holder, directories_of, is_locked
 from concoord_ray.disk.durable_writes import machine_faults
 from concoord_ray.disk.snapshot_files import HAS_BEGUN, is_seed, newest_first, slot_of, verify_snapshot
 from concoord_ray.disk.snapshot_format import OtherFormat, read_file
@@ -39,8 +39,8 @@ class NodeData(msgspec.Struct, frozen=True):
     replicas: dict[int, int]
     #: Whether the ensemble may have begun: there are votes, a snapshot that is no seed, or data that cannot be read.
     may_have_begun: bool
-    #: Directories that other processes have open.
-    in_use: tuple[str, ...] = ()
+    #: Directories that other processes have open, each with the words for its process.
+    in_use: dict[str, str] = {}
     #: The error text for each damaged or unreadable file or directory, by path. The restart does not use these data.
     faults: dict[str, str] = {}
     #: Why this version of concoord_ray does not read the data; empty if it does.
@@ -89,7 +89,7 @@ class _DataReader:
     def __init__(self, directory: Path, until_s: float) -> None:
         self._directory = directory
         self._until_s = until_s
-        self._in_use: list[str] = []
+        self._in_use: dict[str, str] = {}
         self._faults: dict[str, str] = {}
         self._acceptors: dict[int, Votes | None] = {}
         self._replicas: dict[int, int] = {}
@@ -106,7 +106,7 @@ class _DataReader:
             acceptors=self._acceptors,
             replicas=self._replicas,
             may_have_begun=self._may_have_begun or bool(self._in_use or self._faults),
-            in_use=tuple(self._in_use),
+            in_use=self._in_use,
             faults=self._faults,
         )
 
@@ -183,7 +183,7 @@ class _DataReader:
         """Return whether another process has the directory open, and list it as ``in_use`` if so."""
         is_in_use = is_locked(directory)
         if is_in_use:
-            self._in_use.append(str(directory))
+            self._in_use[str(directory)] = describe_holder(directory)
         return is_in_use
 
 

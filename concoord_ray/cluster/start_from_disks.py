@@ -41,7 +41,7 @@ from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE,
 
 logger = logging.getLogger(__name__)
 
-#: How long to wait for processes to release directories that are not needed.
+#: How long to wait for processes to release directories. Members end within about two seconds of their Ray.
 _IN_USE_PATIENCE_S = 10.0
 _LOOK_AGAIN_S = 0.5
 
@@ -59,11 +59,12 @@ def find_data(storage: str, name: str, until_s: float, archived: Manifest | None
 
     - if there are two ensembles, and neither was recovered from the other;
     - if the data have another format, or another version of Python wrote them;
+    - if other processes keep directories that are needed, for longer than it takes them to end;
     - if the data found until ``until_s`` are not enough; at once if damage is the reason and no other node can have
       more;
     - if no data are found until ``until_s`` but may exist: a node does not answer, or has left with them.
     """
-    patient_until_s = min(until_s, time.monotonic() + _IN_USE_PATIENCE_S)
+    release = _ReleaseWait(name, until_s)
     data_name = "" if archived is None else archived.owner.data_name
     logged_faults: set[str] = set()
     newest_generation = _generation_of(None)
@@ -72,7 +73,7 @@ def find_data(storage: str, name: str, until_s: float, archived: Manifest | None
         scan = disk_scan.scan_nodes(storage, name, data_name=data_name)
         run, lack = choose_run(storage, name, scan.finds)
         newest_generation = max(newest_generation, _generation_of(run))
-        waits_for_release = bool(scan.in_use) and time.monotonic() < patient_until_s
+        waits_for_release = release.goes_on(scan)
         if run is not None and not lack and not waits_for_release:
             # The data suffice unless snapshots are damaged. Reading those is slow, so it is not repeated in vain.
             if scan != last_quick_scan or thorough_scan.silent:
@@ -86,12 +87,48 @@ def find_data(storage: str, name: str, until_s: float, archived: Manifest | None
 
         lack = lack or _find_doubt(run, scan, newest_generation)
         if lack:
-            if time.monotonic() >= until_s or scan.lacks_only_damaged_data:
+            is_taken = bool(scan.in_use) and not release.goes_on(scan)
+            if time.monotonic() >= until_s or is_taken or scan.lacks_only_damaged_data:
                 raise ConfigurationError(refusal_text(storage, name, lack, scan))
         elif not waits_for_release:
             return None if run is None or _is_stale(run, scan.finds, archived) else run
         time.sleep(_LOOK_AGAIN_S)
     return None
+
+
+def await_release(storage: str, name: str, until_s: float) -> None:
+    """Wait for processes that are ending. Raises ConfigurationError if the data of ``name`` stay in use."""
+    release = _ReleaseWait(name, until_s)
+    while release.goes_on(scan := disk_scan.scan_nodes(storage, name)):
+        time.sleep(_LOOK_AGAIN_S)
+    if scan.in_use:
+        raise ConfigurationError(_in_use_text(name, scan))
+
+
+class _ReleaseWait:
+    """The wait for other processes to release directories. It begins when a scan first finds one in use."""
+
+    def __init__(self, name: str, until_s: float) -> None:
+        self._name = name
+        self._until_s = until_s
+        self._has_begun = False
+
+    def goes_on(self, scan: DiskScan) -> bool:
+        """Return whether to wait longer after this scan."""
+        if scan.in_use and not self._has_begun:
+            self._has_begun = True
+            self._until_s = min(self._until_s, time.monotonic() + _IN_USE_PATIENCE_S)
+            if gcs.find_plan(self._name) is None:  # Otherwise this cluster has just started those members.
+                logger.warning("%s: waiting up to %.0f s, in case that is ending", scan.in_use, _IN_USE_PATIENCE_S)
+        return bool(scan.in_use) and time.monotonic() < self._until_s
+
+
+def _in_use_text(name: str, scan: DiskScan) -> str:
+    return (
+        f"The ensemble {name!r} is running in another Ray cluster: {scan.in_use}. Nothing has changed. Try again when "
+        f"that cluster has ended. For several scripts to share the ensemble, end the first, run `ray start --head`, "
+        f"and start them again: they then use that one cluster."
+    )
 
 
 def _generation_of(run: Run | None) -> int:
@@ -125,11 +162,11 @@ def _is_stale(run: Run, finds: Finds, archived: Manifest | None) -> bool:
 
 def refusal_text(storage: str, name: str, lack: str, scan: DiskScan) -> str:
     """Return the text that says why the ensemble does not start, and what to do."""
+    if scan.in_use:
+        return _in_use_text(name, scan)
     text = f"The ensemble {name!r} does not start from its data in {storage}: {lack}."
     if scan.faults:
         text += f" Damaged, and not used: {', '.join(scan.faults)}."
-    if scan.in_use:
-        text += f" Other processes have {', '.join(scan.in_use)}."
     if scan.silent:
         silent = "; ".join(f"node {node} {reason}" for node, reason in sorted(scan.silent.items()))
         text += f" {silent}: start Ray there again, or stop it for good and wait until `ray status` does not list it."

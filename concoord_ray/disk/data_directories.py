@@ -50,6 +50,26 @@ def is_locked(directory: Path) -> bool:
     return False
 
 
+def describe_holder(directory: Path) -> str:
+    """Return the words for the process that has locked a directory, and for the program that has started its Ray."""
+    text = "another process"
+    with suppress(OSError, ValueError):  # The process may have ended, or be on another machine.
+        pid = int((directory / LOCK_NAME).read_bytes())
+        text = f"process {pid}"
+        raylet = _parent_of(pid)
+        starter = _parent_of(raylet)
+        if Path(f"/proc/{raylet}/comm").read_bytes() == b"raylet\n" and starter != 1:
+            program, *arguments = Path(f"/proc/{starter}/cmdline").read_text(errors="replace").split("\0")
+            script = next((word for word in arguments if word.endswith(".py")), program)  # The rest may be secret.
+            text += f", whose Ray runs under process {starter} ({Path(script).name})"
+    return text
+
+
+def _parent_of(pid: int) -> int:
+    _state, parent, *_ = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    return int(parent)
+
+
 class DirectoryLock:
     """An exclusive lock on a data directory. It lasts until ``release``, or until this process dies in any way."""
 
@@ -73,11 +93,11 @@ class DirectoryLock:
             holder = os.pread(self._descriptor, 32, 0).decode("ascii", "replace").strip()
             raise StorageBusy(
                 f"{path.parent} is in use by process {holder or 'unknown'}: a data directory belongs to one process. "
-                "End that process, or give this one a directory of its own."
+                "End that process. A directory of its own would let this one start, but without those data."
             ) from error
         if not self.is_in_place():
             raise StorageError(f"{path.parent} was set aside while it was being opened. Open it again.")
-        with suppress(OSError):  # The pid is only for the message above, and the disk may be full.
+        with suppress(OSError):  # The pid is only for messages, and the disk may be full.
             os.ftruncate(self._descriptor, 0)
             os.pwrite(self._descriptor, b"%d\n" % os.getpid(), 0)
 

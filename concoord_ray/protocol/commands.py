@@ -446,6 +446,8 @@ class ListObjects(_Command, frozen=True, array_like=True, tag=10):
     details: bool = False
     #: The page has only the objects that ``reports.has_text`` finds this in.
     containing: str = ""
+    #: Whether a family stands for its keys. The page then has only the keys that ``containing`` singles out.
+    folds_keys: bool = False
 
 
 class Flush(_Command, frozen=True, array_like=True, tag=47):

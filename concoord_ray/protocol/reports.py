@@ -237,12 +237,16 @@ class UpgradeReport:
     older: tuple[OlderTasks, ...] = ()
     #: The number of calls and tasks that are cancelled, since another version of Python has suspended them.
     n_cancelled: int = 0
+    #: Whether the object has had this version of the class before, and keeps its later one.
+    keeps_later: bool = False
 
     def __str__(self) -> str:
         if self.new_version == self.old_version:
             lines = [f"The object would stay at version {self.old_version}."]
         else:
             lines = [f"The object would go from version {self.old_version} to {self.new_version}."]
+        if self.keeps_later:
+            lines.append("It has had this version of the class before. To go back, pass force=True, or --force.")
         if self.n_migrated:
             lines.append("migrate would run" + ("." if self.n_migrated == 1 else f" for {self.n_migrated:,} keys."))
         if self.skips_migrate:

@@ -69,6 +69,7 @@ class Upgrades:
             skips_migrate=skips_migrate,
             older=findings.older.report(objects),
             n_cancelled=findings.cancelled.total(),
+            keeps_later=not outdated and command.about.class_id != records[0].info.about.class_id,
         )
         if not command.is_trial:
             self._finish(command, records, outdated)

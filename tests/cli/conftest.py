@@ -16,7 +16,7 @@ Shell = Callable[..., tuple[int, str, str]]
 
 @pytest.fixture
 def shell(concoord_local: object, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Shell:
-    for module in ("call", "inspect", "lock", "shutdown"):
+    for module in ("call", "inspect", "lock", "shutdown", "upgrade"):
         monkeypatch.setattr(f"concoord_ray.cli.{module}.connect", lambda _: None)
     for module in ("lock", "shutdown"):
         monkeypatch.setattr(f"concoord_ray.cli.{module}.existing_plan", current_plan)

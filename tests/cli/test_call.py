@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import shlex
 from dataclasses import dataclass
 from typing import Any
 
@@ -59,6 +61,19 @@ def test_arguments_are_json_or_strings() -> None:
 def test_doubtful_arguments_are_refused(words: list[str], text: str) -> None:
     with pytest.raises(concoord.ConfigurationError, match=text):
         parse_arguments(words)
+
+
+@pytest.mark.parametrize("word", ["3.10", "12e4567", "1234e56", "-0", "-0.00001", "0.12345678901234567890"])
+def test_a_number_that_would_change_is_refused_with_both_ways_to_write_it(shell: Shell, word: str) -> None:
+    config = concoord.Map.options(name="config").remote({"release": "3.9"})
+    assert shell("call", "config", "set", "release", f"value={word}")[0] == 2
+    exit_code, _, errors = shell("call", "config", "set", "release", word)
+    assert (exit_code, config["release"]) == (2, "3.9")
+    number, string = re.findall(r"write (?:one up to )?(\S+)[.,]\s", errors)
+    dashes = ["--"] if "with -- before the method" in errors else []
+    for advised, expected in ((number, float(number)), (string, word)):
+        assert shell("call", "config", *dashes, "set", "release", *shlex.split(advised))[0] == 0
+        assert config.get("release") == expected
 
 
 def test_a_flag_is_set_and_read(shell: Shell) -> None:

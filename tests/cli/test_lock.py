@@ -35,7 +35,7 @@ def test_the_program_does_not_run_without_a_permit(shell: Shell) -> None:
     assert shell(*line) == (0, "ran\n", "")
     gpus.acquire()
     exit_code, output, errors = shell(*line)
-    assert (exit_code, output) == (1, "")
+    assert (exit_code, output) == (75, "")
     assert "was not free within 0 s" in errors
     assert shell("lock", "new", "--permits", "3", "--", "true")[0] == 0
     assert concoord.get("new").value() == 3

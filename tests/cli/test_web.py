@@ -132,13 +132,20 @@ def test_the_objects_come_in_pages_and_can_be_filtered(concoord_local: object, s
         return json.loads(get(server, f"objects?{query}")[2])
 
     hits = concoord.Counter.options(name="Hits").keyed()
-    for key in range(PAGE_ROWS):
+    for key in (*range(PAGE_ROWS), "count"):
         hits[key].increment()
     _unnamed = concoord.Set.remote(["x" * 2_000_000])
-    first = page("")
-    second = page(f"after={first['next']}")
+    for text, found in (
+        ("", ["Hits", None]),
+        ("hits", ["Hits"]),
+        ("17", ["Hits[17]"]),
+        ("count", ["Hits", "Hits['count']"]),
+    ):
+        assert [row["name"] for row in page(f"filter={text}")["rows"]] == found
+    first = page("filter=hits%5B")
+    second = page(f"filter=hits%5B&after={first['next']}")
     names = [row["name"] for row in first["rows"] + second["rows"]]
-    assert names == ["Hits", *(f"Hits[{key}]" for key in range(PAGE_ROWS)), None]
+    assert names == [f"Hits[{key!r}]" for key in (*range(PAGE_ROWS), "count")]
     assert (len(first["rows"]), second["next"]) == (PAGE_ROWS, None)
     assert 0 < first["rows"][1]["size_bytes"] < 1_000
     assert [row["name"] for row in page("filter=hiTS%5B7")["rows"]] == ["Hits[7]"]

@@ -206,7 +206,7 @@ def test_find_data_names_missing_acceptors_in_its_error(tmp_path: Path, answers:
 def test_find_data_waits_a_while_for_directories_in_use(disk: Disk, tmp_path: Path, answers: Scans) -> None:
     ((node, kept),) = finds(disk)
     acceptors = {**kept.acceptors, 2: None}
-    busy = msgspec.structs.replace(kept, acceptors=acceptors, in_use=("a directory",))
+    busy = msgspec.structs.replace(kept, acceptors=acceptors, in_use={"a directory": "process 7"})
     in_use = ([(node, busy)], [(node, busy)])
     answers.left += [in_use, in_use, scan(disk)]
     assert find_data(str(tmp_path), NAME, until_s=math.inf) is not None
@@ -215,8 +215,9 @@ def test_find_data_waits_a_while_for_directories_in_use(disk: Disk, tmp_path: Pa
     found = find_data(str(tmp_path), NAME, until_s=math.inf)
     assert found is not None
     answers.left = [([(node, msgspec.structs.replace(busy, acceptors=dict.fromkeys(acceptors)))], [])]
-    with pytest.raises(ConfigurationError, match="Other processes have a directory"):
-        find_data(str(tmp_path), NAME, until_s=0.0)
+    with pytest.raises(ConfigurationError, match=r"a directory is in use by process 7.*ray start --head") as refusal:
+        find_data(str(tmp_path), NAME, until_s=math.inf)
+    assert "recover" not in str(refusal.value)
 
 
 @pytest.mark.parametrize(

@@ -54,7 +54,7 @@ def test_a_scan_reports_all_data_and_changes_nothing(disk: Disk) -> None:
     assert votes.proposed == ((HIGH, later),)
     assert votes_of(kept, 1).joined == ()
     assert kept.replicas == {0: 9, 3: NO_SNAPSHOT}
-    assert (kept.in_use, kept.faults) == ((), {})
+    assert (kept.in_use, kept.faults) == ({}, {})
     assert kept.may_have_begun
 
 
@@ -151,15 +151,15 @@ def hold_both(root: Path, ready: Connection) -> None:
 
 def test_data_of_a_running_process_are_reported_as_in_use(disk: Disk) -> None:
     directories = [disk.vote(0, FIRST), disk.save(0, 5)]
-    with child(hold_both, disk.root) as (_, holder):
+    with child(hold_both, disk.root) as (process, holder):
         assert holder.recv()
         kept = scanned(disk)
         holder.send(True)
         assert holder.recv()
-    assert kept.in_use == tuple(map(str, directories))
+    assert kept.in_use == dict.fromkeys(map(str, directories), f"process {process.pid}")
     assert (kept.acceptors, kept.replicas, kept.faults) == ({0: None}, {0: NO_SNAPSHOT}, {})
     kept = scanned(disk)
-    assert (votes_of(kept, 0).dropped_below, kept.replicas, kept.in_use) == (5, {0: 5}, ())
+    assert (votes_of(kept, 0).dropped_below, kept.replicas, kept.in_use) == (5, {0: 5}, {})
 
 
 @pytest.mark.parametrize("joined", [True, False])

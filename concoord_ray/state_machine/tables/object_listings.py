@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from concoord_ray.pickling.trial_pickling import by_identity, size_of
 from concoord_ray.protocol.callers import Creator, job_id_of
-from concoord_ray.protocol.commands import DescribeObject, ListObjects, encode_message
+from concoord_ray.protocol.commands import DescribeObject, ListObjects, ObjectInfo, encode_message
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.reports import MOST_BYTES, ListedObject, ObjectReport, StateEntry, has_text
 from concoord_ray.runtime.context import Primitive
@@ -37,6 +37,8 @@ def list_page(objects: ObjectTable, command: ListObjects) -> bytes:
             continue
         if command.containing and not has_text(record.info, command.containing):
             continue
+        if command.folds_keys and _is_folded(objects, record.info, command.containing):
+            continue
         name = record.info.key_text if command.family else record.info.name
         if not name and not command.unnamed:
             continue
@@ -50,6 +52,14 @@ def list_page(objects: ObjectTable, command: ListObjects) -> bytes:
             break
     has_next_page = bool(objects.ids_between(last_id, below, limit=1))
     return encode_message((rows, last_id if has_next_page else 0, below))
+
+
+def _is_folded(objects: ObjectTable, info: ObjectInfo, text: str) -> bool:
+    """Return whether an object is a key in which ``text`` is found only because it is found in its family."""
+    if not info.key_text or (text and text.casefold() in info.key_text.casefold()):
+        return False
+    family = objects.info(info.family)
+    return family is not None and has_text(family, text)
 
 
 def _details_of(record: Record) -> ListedObject:

@@ -114,3 +114,35 @@ def test_an_acceptor_with_corrupt_data_is_replaced_without_data_loss(
     assert status.epoch == 1
     assert status.acceptors[0].incarnation != old.incarnation
     assert len(list(tmp_path.glob(f"{name}/*/acceptor-0.corrupt-*"))) == 1
+
+
+@pytest.mark.weekly
+def test_a_second_script_names_the_first_and_leaves_its_data_alone(
+    start: Callable[[str], Driver], tmp_path: Path
+) -> None:
+    backup = str(tmp_path / "backup")
+    first = start(
+        f"concoord.backup({backup!r}); say(concoord.Counter.options(name='n').remote().increment()); time.sleep(600)"
+    )
+    assert said(first) == "1"
+    source = """
+        import functools, ray, concoord_ray as concoord
+        ray.init(address="local", num_cpus=2, include_dashboard=False, log_to_driver=False)
+        for begin in (concoord.init, concoord.recover, functools.partial(concoord.recover, source=backup)):
+            try:
+                begin(storage=storage, timeout_s=3600)
+            except concoord.ConfigurationError as error:
+                print("said:", error)
+        concoord.init(storage=storage)
+        print("said:", concoord.get("n").getvalue())
+    """
+    with Drivers("") as drivers:
+        second = drivers.start(source, connect=False, storage=str(tmp_path), backup=backup)
+        for _ in range(3):
+            refusal = said(second)
+            assert f"under process {first.pid} " in refusal
+            assert "ray start --head" in refusal
+        first.kill()
+        assert said(second) == "1"
+        second.finish()
+        assert "in case that is ending" in second.stderr()

@@ -14,9 +14,11 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.cli.web_objects import PAGE_ROWS
+from concoord_ray.api.health import EnsembleStatus
+from concoord_ray.cli.web import PageData, Server
+from concoord_ray.cli.web_objects import PAGE_ROWS, ObjectBrowser
 from tests.integration.tools.test_operator import running
-from tests.integration.waiting import until
+from tests.integration.waiting import PATIENCE_S, until
 from tests.support.browser import Browser, chromium
 
 pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.usefixtures("ensemble")]
@@ -59,12 +61,15 @@ def test_markup_in_names_and_values_is_shown_as_text(browser: Browser, url: str)
     assert browser.texts("img, main script, dialog script") == []
 
 
-def test_the_keys_of_a_family_come_in_pages(browser: Browser, url: str) -> None:
+def test_a_family_has_one_row_and_its_keys_come_in_pages(browser: Browser, url: str) -> None:
     hits = concoord.Counter.options(name="page hits").keyed()
     for key in range(PAGE_ROWS + 2):
         hits[key].increment()
     names = [f"page hits[{key}]" for key in range(PAGE_ROWS + 2)]
-    filter_by(browser, url, "page hits[")
+    filter_by(browser, url, "page hits")
+    until(lambda: browser.texts("#rows b") == ["page hits"])
+    browser.click("#rows button")
+    browser.click("#keys")
     until(lambda: browser.texts("#rows b") == names[:PAGE_ROWS] and browser.texts("#next:enabled"))
     browser.click("#next")
     until(lambda: browser.texts("#rows b") == names[PAGE_ROWS:])
@@ -72,6 +77,27 @@ def test_the_keys_of_a_family_come_in_pages(browser: Browser, url: str) -> None:
     browser.click("#previous")
     until(lambda: browser.texts("#rows b") == names[:PAGE_ROWS])
     concoord.delete(hits)
+
+
+def test_the_members_are_said_to_be_loading_until_their_status_comes(browser: Browser) -> None:
+    may_answer = threading.Event()
+
+    def slow_status() -> EnsembleStatus:
+        may_answer.wait(PATIENCE_S)
+        return concoord.status()
+
+    state = PageData("default", slow_status, lambda: None, list)
+    with Server("127.0.0.1", 0, state, ObjectBrowser("default", 10)) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            browser.open(server.url)
+            until(lambda: browser.texts("#health, #health-details p") == ["loading", "Loading their status..."])
+            may_answer.set()
+            until(lambda: browser.texts(".members li"))
+            assert "loading" not in browser.texts("body")[0].lower()
+        finally:
+            browser.open("about:blank")
+            server.shutdown()
 
 
 def test_a_detached_grant_is_shown_without_a_session(browser: Browser, url: str) -> None:

@@ -1,0 +1,47 @@
+"""``concoord upgrade``: what a script learns from its exit code."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import concoord_ray as concoord
+from concoord_ray.classic.user_classes import load_class
+from tests.cli.conftest import Shell
+
+TILLS = """
+import concoord_ray as concoord
+class Old:
+    def __init__(self): self.euros = 900
+    def total(self): return self.euros
+@concoord.replicated
+class New:
+    def total(self): return self.euros * 100
+class Broken:
+    def __init__(self): self.cents = 0
+"""
+
+
+@pytest.mark.filterwarnings("always::concoord_ray.EditedClassWarning")
+def test_an_earlier_version_has_its_own_exit_code(
+    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "tills.py").write_text(TILLS)
+    monkeypatch.syspath_prepend(tmp_path)
+    old: Any = load_class("tills.Old")
+    till = concoord.replicated(old).options(name="till").remote()
+    for cls, expected in (("New", 0), ("New", 0), ("Broken", 1), ("Old", 3)):
+        for flags in (["--dry-run"], []):
+            exit_code, output, errors = shell("upgrade", "till", "-o", f"tills.{cls}", *flags)
+            assert exit_code == expected
+            assert ("--force" in output + errors) == (cls == "Old")
+    assert till.total() == 90_000
+    assert shell("upgrade", "till", "-o", "tills.Old", "--force")[0] == 0
+    assert till.total() == 900
+
+
+def test_the_upgrade_of_a_shipped_object_succeeds(shell: Shell) -> None:
+    concoord.Map.options(name="prices").remote()
+    assert shell("upgrade", "prices", "-o", "concoord_ray.Map")[0] == 0
