@@ -254,3 +254,9 @@ class StorageFailed(StorageError):
     This process writes nothing more: after a failed fsync the kernel may report success for data that it has dropped.
     Repair the disk and start again.
     """
+
+
+def error_called(name: str) -> type[ConcoordError]:
+    """Return the class that a refusal names. That of a later release may be unknown here."""
+    kind = globals().get(name)
+    return kind if isinstance(kind, type) and issubclass(kind, ConcoordError) else ConcoordError

@@ -27,11 +27,11 @@ from concoord_ray.api.outgoing_calls import enlist, own_environment
 from concoord_ray.api.spread_families import check_ensemble_list, create_spread_family
 from concoord_ray.client.call_sites import own_site
 from concoord_ray.client.caller_names import current_owner
-from concoord_ray.client.calls import sent_arguments
 from concoord_ray.client.pending_call import GIVES_BACK
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, connection_to
 from concoord_ray.client_on_ray.reference_counting import CountedReference, watch_end
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.outgoing.call_arguments import sent_arguments
 from concoord_ray.pickling.constructor_arguments import argument_texts, with_default_texts
 from concoord_ray.pickling.ray_refs import deposit_refs
 from concoord_ray.pickling.references import check_ensemble, family_keys, mentions_tasks
@@ -41,8 +41,9 @@ from concoord_ray.protocol.commands import OWN, Create, HandleRef, Keep, Keeping
 from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.protocol.version_compatibility import addition_in
 from concoord_ray.ray_private.worker import own_job, own_process
+from concoord_ray.runtime.accepted_calls import cannot_create
 from concoord_ray.runtime.class_members import OnClass
-from concoord_ray.runtime.context import executing
+from concoord_ray.runtime.context import executing, sandboxed_call
 from concoord_ray.runtime.typed import Family, Options
 
 if TYPE_CHECKING:
@@ -125,6 +126,7 @@ class ReplicatedClass(Generic[P, H_co]):
 
     async def aio(self, *args: P.args, **kwargs: P.kwargs) -> H_co:
         """Do the same as ``remote``, for asyncio. The ensemble must have been started by ``concoord.init``."""
+        self._refuse_in_method()
         connection = connection_to(ensembles_in(self.chosen.get("ensemble"))[0])
         positional, keywords = await resolve_refs_async(args, kwargs)
         texts = self._argument_texts(positional, keywords)
@@ -138,8 +140,13 @@ class ReplicatedClass(Generic[P, H_co]):
             await asyncio.to_thread(enlist, connection, info.object_id, may_exist=creation.get_if_exists)
         return cast("H_co", self._make_handle(connection, creation, info, texts))
 
+    def _refuse_in_method(self) -> None:
+        if sandboxed_call() is not None:
+            raise TypeError(cannot_create(self._cls))
+
     def _create(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_family: bool) -> H_co:
         """Create an object or a family, or find the existing one, and return its handle."""
+        self._refuse_in_method()
         ensembles = ensembles_in(self.chosen.get("ensemble"))
         # A family in several ensembles starts them later, and only if none of them has it complete.
         connection = attach_or_init(ensembles[0]) if len(ensembles) == 1 else None
@@ -236,7 +243,7 @@ class ReplicatedClass(Generic[P, H_co]):
             about=described.about,
             is_family=is_family,
             uses_asyncio=described.uses_asyncio,
-            family_keys=family_keys(used),
+            family_keys=family_keys(used, described.methods),
             idle_ttl_s=self._idle_ttl_s,
             ensembles=ensembles if len(ensembles) > 1 else (),
             creator=Creator(

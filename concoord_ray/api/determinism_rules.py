@@ -87,7 +87,7 @@ _RULES = (
          can_run=False),
     Rule("calls Ray or the ensemble, and would do so on every replica", _IN_A_TASK, """
         ray: put get_actor get_runtime_context init shutdown nodes cluster_resources;
-        concoord_ray: get delete init inspect list_objects shutdown status"""),
+        concoord_ray: delete init inspect list_objects shutdown status"""),
     Rule("asks for an address, which differs between replicas", "number things by a counter of the object",
          "builtins: id", is_sure=False),
     Rule("reaches globals by their names, and replicas keep only those that the code itself names",

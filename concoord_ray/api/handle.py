@@ -18,6 +18,7 @@ import asyncio
 import contextlib
 import functools
 import importlib
+import operator
 import threading
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from inspect import Signature
@@ -37,12 +38,10 @@ from concoord_ray.api.actor_compatibility import (
 from concoord_ray.client import calls
 from concoord_ray.client.call_sites import SourceLine, calling_line, own_site, warn_if_awaited
 from concoord_ray.client.caller_names import current_owner
-from concoord_ray.client.calls import sent_arguments
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.context_managers import MakeCall
 from concoord_ray.client.current_grant import job_of, origin_of
-from concoord_ray.client.handle_base import HandleBase, checked_timeout
-from concoord_ray.client.idempotency_keys import call_key, check_key
+from concoord_ray.client.handle_base import HandleBase
 from concoord_ray.client.pending_call import (
     GIVES_BACK,
     HAS_SITE,
@@ -67,6 +66,7 @@ from concoord_ray.client_on_ray.object_refs import start_for_ref
 from concoord_ray.client_on_ray.reference_counting import CountedReference
 from concoord_ray.cluster import gcs
 from concoord_ray.errors import ConfigurationError, NoSuchObject
+from concoord_ray.outgoing.call_arguments import call_key, check_key, sent_arguments
 from concoord_ray.pickling import actor_handles, ray_refs, ray_tasks
 from concoord_ray.pickling.pinned_packages import pin
 from concoord_ray.pickling.references import Placeholder, Reference, check_ensemble, family_keys
@@ -91,7 +91,7 @@ from concoord_ray.ray_private import remote_functions
 from concoord_ray.ray_private.actor_handles import failed_call, fields_of, handle_of
 from concoord_ray.ray_private.worker import own_job
 from concoord_ray.runtime.accepted_calls import OPERATORS, no_method
-from concoord_ray.runtime.wait_limits import longest_wait_s
+from concoord_ray.runtime.wait_limits import checked_timeout, longest_wait_s
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -181,6 +181,16 @@ class Method(Generic[P, R]):
 
     def __repr__(self) -> str:
         return f"<method {self._name} of {self._handle!r}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Get the method from its handle again, which is of another class on a replica."""
+        name = self._name.rpartition(".")[2]
+        if self._timeout_s is None and self._key is None and self._flags < FURTHER_REF:
+            return getattr, (self._handle, name)
+        options: dict[str, Any] = {"timeout": self._timeout_s, "idempotency_key": self._key}
+        if self._flags >= FURTHER_REF:
+            options["num_returns"] = 1 + self._flags // FURTHER_REF
+        return operator.methodcaller("options", **options), (Method(self._handle, self._name, 0),)
 
     def __get__(self, instance: object, owner: type | None = None) -> Self:
         """Return ``self``. ``__get__`` is defined only so that ``help`` recognizes this object as a method."""
@@ -424,7 +434,7 @@ class Method(Generic[P, R]):
         if used:
             check_ensemble(used, client.boot.name)
             ray_refs.deposit_refs(used, client.boot.name)
-            needed_keys = family_keys(used, needed_keys)
+            needed_keys = family_keys(used, self._handle.concoord_info().methods, needed_keys)
         addition = addition_in(self._handle.concoord_info(), self._name, kwargs) if kwargs else ""
         return Call(
             self._object_id,
@@ -640,6 +650,8 @@ class Handle(HandleBase, Reference, Generic[T]):
                 latest = self.concoord_look_up()
                 self.concoord_update(_info_for_key(latest, self._info.key_text) if self._info.key_text else latest)
             except (ConfigurationError, NoSuchObject) as error:
+                if not self._info.version:  # Its methods were never known, and the call will say why.
+                    return Method(self, name, 0)
                 raise no_method(self._info, name) from error
         flags = self._info.methods.get(name)
         if flags is None and name.startswith("_"):
@@ -679,8 +691,7 @@ class Handle(HandleBase, Reference, Generic[T]):
 
     @override
     def concoord_reference(self) -> tuple[str, int | FamilyKey]:
-        info = self._info
-        return self._ensemble, (info.family, info.key_text) if info.key_text else info.object_id
+        return self._ensemble, self._info.target
 
     @override
     def concoord_ensemble_name(self) -> str:
@@ -925,7 +936,7 @@ def _info_for_key(family: ObjectInfo, key_text: str) -> ObjectInfo:
 _ensemble_names: dict[str, str] = {}
 
 
-def received(ensemble: str, info: ObjectInfo, token: object = _NO_TOKEN) -> Handle[Any]:
+def received(ensemble: str, info: ObjectInfo | int | FamilyKey, token: object = _NO_TOKEN) -> Handle[Any]:
     """Return a handle from a call's result or from another process. If its object has no name, it keeps that alive.
 
     A result that was read from an ObjectRef comes with a ``token`` (see ``CountedReference``). The token keeps the
@@ -934,6 +945,8 @@ def received(ensemble: str, info: ObjectInfo, token: object = _NO_TOKEN) -> Hand
     From another process, ``token`` is (the ensemble's name, the sender's job, the token or None). A process of another
     job records the handle at once.
     """
+    if not isinstance(info, ObjectInfo):
+        info = ObjectInfo.unknown(info)
     if type(token) is tuple:
         name, senders_job, token = token
     else:

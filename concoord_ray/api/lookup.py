@@ -18,7 +18,7 @@ from concoord_ray.errors import ConfigurationError, NoEnsemble, NoSuchObject, Un
 from concoord_ray.protocol.commands import Command, ListObjects, Lookup, ObjectInfo
 from concoord_ray.protocol.reports import ListedObject
 from concoord_ray.runtime.class_members import OnClass
-from concoord_ray.runtime.context import executing
+from concoord_ray.runtime.context import executing, sandboxed_call
 from concoord_ray.runtime.methods import method_flags
 
 T = TypeVar("T")
@@ -47,6 +47,8 @@ def get(name: str, cls: Any = None, *, namespace: str | None = None, ensemble: s
     Like ``ray.get_actor``, this connects to Ray if needed, and takes a namespace as its second argument. It raises a
     NoSuchObject that is a ValueError, also if the ensemble has not been started.
 
+    In a replicated method it finds the objects of that method's own ensemble, and does not block.
+
     With ``cls``, type checkers know the handle's methods, and ``namespace`` and ``ensemble`` default to the options in
     the decorator of ``cls``. Raises TypeError if the object is of another class, and lacks some of the methods of
     ``cls``.
@@ -59,6 +61,10 @@ def get(name: str, cls: Any = None, *, namespace: str | None = None, ensemble: s
     is_decorated = cls is not None and isinstance(vars(cls).get("options"), OnClass)
     class_options = cast("Any", cls).options().chosen if is_decorated else {}
     name = full_name(name, namespace or class_options.get("namespace"))
+    if sandboxed_call() is not None:
+        from concoord_ray.outgoing.handles import look_up  # noqa: PLC0415  # Only executors need it.
+
+        return look_up(name, ensemble)
     ensembles = ensembles_in(ensemble or class_options.get("ensemble"))
     if not ray.is_initialized() and executing() is None and find_connection(ensembles[0]) is None:
         ray.init()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Coroutine, Iterable, Mapping
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 from typing_extensions import override
@@ -14,6 +15,7 @@ from concoord_ray.api.handle import Handle, Method
 from concoord_ray.client.context_managers import ContextManager, ForWith, Taking
 from concoord_ray.client.pending_call import GIVES_BACK
 from concoord_ray.errors import NoSuchObject
+from concoord_ray.outgoing.handles import Block, StoredHandle, block_with, leave_block
 from concoord_ray.protocol.commands import BlockCalls
 from concoord_ray.runtime.methods import FencedGrant
 
@@ -107,6 +109,8 @@ class MultiLock(ContextManager):
         #: Every call goes to the first lock, and has the others as an argument.
         self._first: Any = handles[0]
         self._others: list[Any] = handles[1:]
+        if type(self._first) is StoredHandle:
+            self.__class__ = _MultiLockInMethod
 
     def __repr__(self) -> str:
         return f"<MultiLock of {[self._first, *self._others]}>"
@@ -157,3 +161,25 @@ class MultiLock(ContextManager):
             for lock in (self._first, *self._others):
                 client, make = lock.concoord_caller()
                 client.submit(make("release", (), {"token": token}), flags=GIVES_BACK)
+
+
+class _MultiLockInMethod(MultiLock):
+    """A ``MultiLock`` that a replicated method has made or received."""
+
+    @property
+    def _block(self) -> Block:
+        return Block(self._first, _ALL_LOCKS, self._others)
+
+    @property
+    @override
+    def holding(self) -> Any:
+        return partial(block_with, self._block, "holding")
+
+    def __enter__(self) -> Any:
+        self._block.__enter__()
+
+    def __aenter__(self) -> Any:
+        return self._block.enter(self)
+
+    def __aexit__(self, *exception: Any) -> Any:
+        return leave_block(self._first, self, exception[1])

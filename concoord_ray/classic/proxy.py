@@ -21,14 +21,13 @@ from typing_extensions import override
 from concoord_ray.classic.join_ticket import Token, known_token
 from concoord_ray.classic.proxy_session import ProxySession, deadline_of, open_session, token_used_at
 from concoord_ray.client.caller_names import current_owner
-from concoord_ray.client.calls import sent_arguments
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.context_managers import MakeCall
 from concoord_ray.client.current_grant import origin_of
 from concoord_ray.client.handle_base import HandleBase
-from concoord_ray.client.idempotency_keys import call_key, check_key
 from concoord_ray.client.pagination import list_all
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, QuorumLost
+from concoord_ray.outgoing.call_arguments import call_key, check_key, sent_arguments
 from concoord_ray.pickling.pinned_packages import pin
 from concoord_ray.pickling.references import Reference, check_ensemble
 from concoord_ray.pickling.values import encode

@@ -1,4 +1,4 @@
-"""Encode a call's arguments, and turn its reply into a value or an exception.
+"""Turn a call's reply into a value or an exception.
 
 The values of ``ObjectRef``s name ``_decoded`` and ``EncodedError`` by this module, also in pickles that processes of
 other releases read. So neither these names nor the module's may change.
@@ -18,48 +18,19 @@ from typing import Any
 from concoord_ray import errors
 from concoord_ray.client.request_retries import Ending
 from concoord_ray.errors import ConcoordError
-from concoord_ray.pickling.arguments import encode_arguments, with_advice
 from concoord_ray.pickling.references import mentions_objects, mentions_refs
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     PLAIN,
-    PLAIN_TYPES,
     REFUSED,
-    MethodFlag,
     ObjectInfo,
     Outcome,
     Refusal,
-    StoredParameter,
     decode_plain,
     decode_refusal,
     encode_message,
 )
-from concoord_ray.protocol.receipts import receipt_of
 from concoord_ray.roles.wire import Result
-
-#: A plain int, because every call tests it and the & of an IntFlag is slow.
-_BY_RECEIPT = int(MethodFlag.BY_RECEIPT)
-
-
-def sent_arguments(
-    flags: int,
-    stored: tuple[StoredParameter, ...],
-    args: tuple[Any, ...],
-    kwargs: dict[str, Any],
-    used: list[Any] | None = None,
-) -> bytes:
-    """Encode the arguments for a method with these flags and stored parameters. Append any handles to ``used``."""
-    if stored and not PLAIN_TYPES.issuperset(map(type, (*args, *kwargs.values()))):
-        from concoord_ray.pickling.opaque_values import make_arguments_opaque  # noqa: PLC0415
-
-        args, kwargs = with_advice(make_arguments_opaque, stored, args, kwargs)
-    if flags & _BY_RECEIPT:
-        args = tuple(map(receipt_of, args))
-        kwargs = {name: receipt_of(value) for name, value in kwargs.items()}
-    return encode_arguments(args, kwargs, used)
-
-
-# Results: a ``Reply`` or a failure becomes a value or an exception.
 
 #: A function that makes the handle for a replicated object in a result, from the ensemble's name and the object's
 #: description.
@@ -100,11 +71,14 @@ def error_of(outcome: Outcome, payload: bytes, handles: MakeHandle) -> BaseExcep
     if outcome == Outcome.RAISED:
         from concoord_ray.pickling.exceptions import decode_exception  # noqa: PLC0415
 
-        return decode_exception(payload, handles)
+        error = decode_exception(payload, handles)
+        if type(error) is errors.NoSuchObject:  # The method has passed on the death of its own callee.
+            passed_on = like_rays.get(errors.NoSuchObject, errors.NoSuchObject)(str(error))
+            passed_on.__cause__ = error.__cause__
+            return passed_on
+        return error
     refusal = decode_refusal(payload)
-    kind = getattr(errors, refusal.error, None)
-    if not (isinstance(kind, type) and issubclass(kind, errors.ConcoordError)):
-        kind = errors.ConcoordError
+    kind = errors.error_called(refusal.error)
     return like_rays.get(kind, kind)(refusal.message)
 
 

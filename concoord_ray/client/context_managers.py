@@ -17,7 +17,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-import numbers
 import os
 import sys
 import threading
@@ -45,8 +44,7 @@ from concoord_ray.errors import (
 )
 from concoord_ray.protocol.callers import IN_TASK, BlockId
 from concoord_ray.protocol.commands import BlockCalls, Call, ObjectInfo
-from concoord_ray.protocol.receipts import REASON_CHARACTERS, receipt_of
-from concoord_ray.runtime.safe_repr import summary_of
+from concoord_ray.runtime import block_calls
 from concoord_ray.runtime.wait_limits import seconds_of
 
 logger = logging.getLogger(__name__)
@@ -91,26 +89,15 @@ class Taking(NamedTuple):
         wait_s = seconds_of(self.kwargs["timeout"]) if "timeout" in self.kwargs else None
         command = self.make(self.calls.enter, self.args, dict(self.kwargs))
         is_detached = bool(self.kwargs.get("detach"))
-        is_exact = is_detached or self.calls.grant == "token" or self.kwargs.get("ttl") is not None
+        is_exact = block_calls.is_exact(self.calls, self.kwargs)
         context = BlockContext(self.client, self.objects, command.owner, is_exact=is_exact, is_detached=is_detached)
         command = replace(command, block=context.id)
         return PendingCall(command, flags=PARKS, wait_s=wait_s, about=self.objects[0]), context
 
-    def is_grant(self, result: Any) -> bool:
-        """Return whether the acquire has succeeded with this result. A user's own ``acquire`` may return None or 0."""
-        if result is False:
-            return False
-        return not (self.calls.grant and result == 0)  # In place of a token, 0 is a refusal.
-
     def release(self, block: BlockId, grant: Any, error: BaseException | None) -> Call:
         """Return the command that releases ``grant``, the result of the acquire, after the block's exception."""
-        calls = self.calls
-        named = {name: self.kwargs[name] for name in calls.shared if name in self.kwargs}
-        if calls.grant:
-            named[calls.grant] = receipt_of(grant)
-        if calls.reports_errors and error is not None:
-            named.update(error=summary_of(error)[:REASON_CHARACTERS], is_interrupted=not isinstance(error, Exception))
-        return replace(self.make(calls.leave, self.args, named), block=block)
+        named = block_calls.release_arguments(self.calls, self.kwargs, grant, error)
+        return replace(self.make(self.calls.leave, self.args, named), block=block)
 
     def may_have_expired(self) -> bool:
         """Return whether the grant may have ended by now: it has a time limit, or the lease was not renewed."""
@@ -317,10 +304,9 @@ class ContextManager:
             # would put the item at the front of its queue, again and again.
             block.acquire.needs_no_cancel = taking.calls.reports_errors
             raise
-        if not taking.is_grant(grant):
+        if not block_calls.is_grant(taking.calls, grant):
             block.acquire.needs_no_cancel = True  # Nothing was granted.
-            within = f" within {taking.kwargs['timeout']} s" if taking.kwargs.get("timeout") else ""
-            raise CallTimeout(f"{self!r} was not acquired{within}, so the block was not entered. A retry is safe.")
+            raise block_calls.not_entered(self, taking.kwargs)
         release = PendingCall(taking.release(block.context.id, grant, _INTERRUPTED), flags=GIVES_BACK)
         release.about = block.acquire.about
         release.session = ending.session  # In a later session it could release another caller's grant.
@@ -384,9 +370,7 @@ class ContextManager:
         except Exception as refusal:
             if error is None:
                 raise
-            _add_note(
-                error, f"At the end of the with block, releasing {self!r} raised {type(refusal).__name__}: {refusal}"
-            )
+            block_calls.note_failed_release(error, self, refusal)
 
     def _check_release(self, block: _BlockState, release: PendingCall) -> None:
         """Raise the release's error; as GrantLost if it shows that the grant had ended, or may have."""
@@ -422,14 +406,6 @@ def _raise_if_lost(error: Exception, grant: BlockId, text: str, release_rest: Ca
 
 #: Stands for the exception of a block whose exit function could not run.
 _INTERRUPTED = KeyboardInterrupt("the with block was interrupted")
-
-
-def _add_note(error: BaseException, note: str) -> None:
-    """Do what ``BaseException.add_note`` does, which Python 3.10 does not have."""
-    try:
-        error.__notes__ = [*getattr(error, "__notes__", ()), note]  # type: ignore[attr-defined]
-    except Exception:  # Its class allows no attributes.
-        logger.warning("%s", note)
 
 
 # ``holding()`` and the like, and the values that they return.
@@ -622,22 +598,9 @@ class ForWith:
 
     def __call__(self, timeout: Any = None, **kwargs: Any) -> Any:
         """Return a context manager that acquires with these arguments, and waits for at most ``timeout`` seconds."""
-        name = self._name
-        parameters = self._calls.parameters
-        if unknown := next((keyword for keyword in kwargs if keyword not in parameters), None):
-            raise TypeError(
-                f"{name}() got an unexpected keyword argument {unknown!r}; it takes {', '.join(parameters)}. To try "
-                f"without waiting, write {name}(timeout=0)."
-            )
-        if timeout is not None:
-            limit: Any = timeout
-            if isinstance(timeout, bool) or not isinstance(timeout, numbers.Real):
-                raise TypeError(f"{name}(timeout={timeout!r}): give a number of seconds, or None for no limit")
-            if not 0 <= limit <= threading.TIMEOUT_MAX:
-                raise ValueError(f"{name}(timeout={timeout!r}): give zero or more seconds, or None for no limit")
-            kwargs["timeout"] = float(limit)
+        kwargs = block_calls.block_arguments(self._name, self._calls, timeout, kwargs)
         taking = partial(self._target.concoord_taking_by, self._calls, kwargs)
-        kind = GrantValue if "ttl" in parameters else Acquisition
+        kind = GrantValue if "ttl" in self._calls.parameters else Acquisition
         return kind(self._target, taking)
 
     def remote(self, *_: Any, **__: Any) -> NoReturn:

@@ -1,9 +1,7 @@
-"""The parts that handles and proxies share: ``with handle:``, methods that run in the caller, and ``timeout=``."""
+"""The parts that handles and proxies share: ``with handle:``, and methods that run in the caller."""
 
 from __future__ import annotations
 
-import numbers
-import threading
 from collections.abc import Mapping
 from typing import Any
 
@@ -16,10 +14,7 @@ from concoord_ray.errors import (
     Quarantined,
 )
 from concoord_ray.protocol.commands import BlockCalls, ObjectInfo, WaitLoop
-
-#: The blocks of ``with handle:``, for any object with the methods of a ``threading`` lock.
-_PLAIN_BLOCK = BlockCalls("acquire", "release")
-_FENCED_BLOCK = BlockCalls("acquire_fenced", "release", "token")
+from concoord_ray.runtime.block_calls import default_block
 
 
 class HandleBase(ContextManager):
@@ -36,13 +31,7 @@ class HandleBase(ContextManager):
     @override
     def concoord_taking(self) -> Taking:
         """Use the methods of a lock, with ``acquire_fenced`` if it exists, or the block that the class declares."""
-        methods = self.concoord_info().methods
-        if missing := [name for name in ("acquire", "release") if name not in methods]:
-            declared = self.concoord_info().about.in_caller.get("__enter__")
-            if isinstance(declared, BlockCalls):
-                return self.concoord_taking_by(declared, {})
-            raise TypeError(f"{self!r} has no {' or '.join(missing)} method, so it is not a context manager")
-        return self.concoord_taking_by(_FENCED_BLOCK if "acquire_fenced" in methods else _PLAIN_BLOCK, {})
+        return self.concoord_taking_by(default_block(self, self.concoord_info()), {})
 
     @override
     def concoord_taking_by(self, calls: BlockCalls, kwargs: Mapping[str, Any]) -> Taking:
@@ -59,21 +48,3 @@ class HandleBase(ContextManager):
         from concoord_ray.client.watch import WatchMethod  # noqa: PLC0415  # It would slow every first call.
 
         return WaitFor(self) if isinstance(declared, WaitLoop) else WatchMethod(self)
-
-
-def checked_timeout(timeout: Any) -> float | None:
-    """Return a call's timeout as a float. Raises TypeError or ValueError if it is not a positive number of seconds."""
-    if timeout is None:
-        return None
-    if isinstance(timeout, bool) or not isinstance(timeout, numbers.Real):
-        raise TypeError(
-            f"options(timeout={timeout!r}): give a positive number of seconds, or None for no limit; not a "
-            f"{type(timeout).__name__}"
-        )
-    limit: Any = timeout
-    if not 0 < limit <= threading.TIMEOUT_MAX:
-        raise ValueError(
-            f"options(timeout={timeout!r}): give a positive number of seconds, at most {threading.TIMEOUT_MAX:.0f}, "
-            f"or None for no limit. To try a lock without waiting, use acquire(blocking=False) or holding(timeout=0)."
-        )
-    return float(limit)

@@ -110,7 +110,8 @@ class RefArguments:
         check_ensemble(self._handles, self._connection.client.boot.name)
         deposit_refs(self._handles, self._connection.client.boot.name)
         command = cast("Call", call.command)
-        return replace(command, values=encoded, key=key, family_keys=family_keys(self._handles, command.family_keys))
+        needed_keys = family_keys(self._handles, call.about.methods if call.about else {}, command.family_keys)
+        return replace(command, values=encoded, key=key, family_keys=needed_keys)
 
 
 def _as_reply(error: BaseException) -> Reply:

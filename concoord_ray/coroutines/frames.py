@@ -26,7 +26,7 @@ from concoord_ray.coroutines.contexts import as_users
 from concoord_ray.coroutines.generators import AsyncGenerator, Generator, UntilYield, Yield, next_or_default
 from concoord_ray.coroutines.source import YIELDS, AsyncSource, attached_source, is_imported, read_source
 from concoord_ray.coroutines.syntax import Unsupported
-from concoord_ray.protocol.tags import stored
+from concoord_ray.protocol.tags import PACKAGE, stored
 from concoord_ray.runtime.methods import can_suspend
 from concoord_ray.runtime.safe_repr import identity
 
@@ -79,7 +79,8 @@ class Definition:
     @property
     def is_machinery(self) -> bool:
         """Whether the function only carries out a user's await, so that its lines would tell the user nothing."""
-        return self.module.startswith(("asyncio.", f"{__package__}.")) or self.module == contextlib.__name__
+        packages = "asyncio.", f"{__package__}.", f"{PACKAGE}.outgoing."
+        return self.module.startswith(packages) or self.module == contextlib.__name__
 
     @property
     def is_installed(self) -> bool:

@@ -329,6 +329,8 @@ class Tasks(Primitive):
     may_run_older_code = False
     #: The object's ``outgoing.outbox.CallOutbox``, once it has called Ray.
     outbox: Any = None
+    #: Its ``outgoing.mailbox.Mailbox``, once it has called another object.
+    mailbox: Any = None
 
     def __init__(self, object_id: int) -> None:
         self.object_id = object_id
@@ -345,6 +347,11 @@ class Tasks(Primitive):
         if not self._last_number % MADE_PER_TIMEOUT:
             MARKER.extend()
         return self._last_number
+
+    @staticmethod
+    def running() -> Any:
+        """Return the task whose step is running; None in a plain method or a callback."""
+        return asyncio.current_task(LOOP)
 
     def create_future(self) -> Future:
         """Return a new future."""

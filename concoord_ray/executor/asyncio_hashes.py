@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from typing import Any
 
 from concoord_ray.executor.hash_of_none import HashedInPython, tp_hash
-from concoord_ray.executor.sandbox_scope import sandboxed_call
 from concoord_ray.executor.stdlib_patches import Assignment, Patch
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import added_method
+from concoord_ray.runtime.context import sandboxed_call
 from concoord_ray.runtime.hash_numbers import first_hash, number_of
 
 #: Python 3.10 lacks the last three.

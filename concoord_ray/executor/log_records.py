@@ -14,10 +14,9 @@ import logging
 import sys
 from collections.abc import Iterator
 
-from concoord_ray.executor.sandbox_scope import sandboxed_call
 from concoord_ray.executor.stdlib_patches import Assignment, Patch
 from concoord_ray.protocol.printed_text import TextKind
-from concoord_ray.runtime.context import CallContext
+from concoord_ray.runtime.context import CallContext, sandboxed_call
 
 _real_add_handler = logging.Logger.addHandler
 _real_call_handlers = logging.Logger.callHandlers

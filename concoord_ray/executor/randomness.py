@@ -20,9 +20,9 @@ from functools import cached_property, partial
 from hashlib import shake_256
 from typing import Any
 
-from concoord_ray.executor.sandbox_scope import Inside, calling_code, sandboxed_call
+from concoord_ray.executor.sandbox_scope import calling_code
 from concoord_ray.executor.stdlib_patches import Assignment, Patch
-from concoord_ray.runtime.context import CallContext
+from concoord_ray.runtime.context import CallContext, Inside, sandboxed_call
 
 _SEED_BYTES = 32
 #: The time of a UUID of version 1 counts steps of 100 ns from 1582, and this many of them are before 1970.

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, NoReturn
 
-from concoord_ray.executor.sandbox_scope import sandboxed_call
 from concoord_ray.executor.stdlib_patches import Patch
 from concoord_ray.pickling.ray_tasks import cancel_call, kill_actor
+from concoord_ray.runtime.context import sandboxed_call
 
 _REFUSALS = {
     "get": "cannot block in ray.get. Make the method async, and write 'await ref' or 'await asyncio.gather(*refs)'",

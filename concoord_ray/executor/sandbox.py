@@ -24,12 +24,11 @@ from concoord_ray.executor.library_generators import LibraryGenerators
 from concoord_ray.executor.log_records import logging_patches
 from concoord_ray.executor.randomness import RANDOM_FUNCTIONS, draws_of, random_patches, redirect_drawing
 from concoord_ray.executor.ray_functions import ray_patches
-from concoord_ray.executor.sandbox_scope import Inside, sandboxed_call
 from concoord_ray.executor.side_effects import torch_save_patches
 from concoord_ray.executor.stdlib_patches import Assignment, Patch, Redirect
 from concoord_ray.executor.thread_locks import lock_patches
 from concoord_ray.pickling.random_generators import share, well_known
-from concoord_ray.runtime.context import CallContext
+from concoord_ray.runtime.context import CallContext, Inside, sandboxed_call
 
 #: Every import of a new module goes through ``_find_and_load`` here: the statement, ``import_module``, and C code.
 _IMPORTER: Any = importlib._bootstrap

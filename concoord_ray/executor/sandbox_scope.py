@@ -8,10 +8,9 @@ reach the replicated state, and that may run on one replica and not on another: 
 from __future__ import annotations
 
 import sys
-from threading import get_ident
 
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.runtime.context import CallContext, executing
+from concoord_ray.runtime.context import CallContext, sandboxed_call
 
 #: These modules only pass a request on, so the calling code is whoever called them.
 _GO_BETWEENS = frozenset({"random", "secrets", "uuid"})
@@ -22,18 +21,6 @@ _OUTSIDERS = frozenset(
 )
 #: In a local ensemble, a finalizer may run the client in the middle of a method.
 _CLIENT = (f"{PACKAGE}.client.", f"{PACKAGE}.testing.")
-
-
-class Inside:
-    """Says which thread executes slots and reads."""
-
-    #: The thread's ident. It is 0 while that thread imports a module, and if there is no such thread.
-    thread = 0
-
-
-def sandboxed_call() -> CallContext | None:
-    """Return the call that this thread executes. It takes its time and random numbers from the log."""
-    return executing() if Inside.thread == get_ident() else None
 
 
 def calling_code() -> tuple[CallContext | None, str]:

@@ -20,13 +20,12 @@ from types import FrameType
 from typing import Any
 
 from concoord_ray.coroutines.source import has_source
-from concoord_ray.executor.sandbox_scope import sandboxed_call
 from concoord_ray.executor.stdlib_patches import Assignment, Patch
 from concoord_ray.pickling.sent_by_value import is_installed
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.printed_text import TextKind
-from concoord_ray.runtime.context import CallContext
+from concoord_ray.runtime.context import CallContext, sandboxed_call
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
 from concoord_ray.state_machine.state_machine import StateMachine
 

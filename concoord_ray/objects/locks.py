@@ -40,6 +40,7 @@ from concoord_ray.objects.arguments import lock_timeout_s, time_limit_s, wait_ti
 from concoord_ray.objects.bases import Enterable, Shipped, ShippedPrimitive, operation
 from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, prepare_extension, too_late
 from concoord_ray.objects.grant_selection import block_of, select_grants
+from concoord_ray.pickling.references import Reference
 from concoord_ray.protocol.callers import Owner, Scope, detached
 from concoord_ray.protocol.commands import WaitLoop
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
@@ -115,6 +116,9 @@ class Lock(ShippedPrimitive, Enterable[int]):
 
     Use ``with lock as token:``, or with arguments ``with lock.holding(timeout=5, name="nightly build") as token:``.
     """
+
+    #: ``MultiLock`` and ``Condition`` need the locks themselves (``MethodFlag.SHARES_LOCKS``).
+    _SHARES_LOCKS = True
 
     #: It is set while the grant is detached.
     _pin: Pin | None = None
@@ -797,6 +801,12 @@ def _is_free(locks: tuple[Lock, ...]) -> bool:
 
 
 def _checked_lock(lock: Any) -> Lock:
+    if isinstance(lock, Reference):
+        raise TypeError(
+            f"{lock!r} cannot be shared in this way. Only concoord.Condition and concoord.MultiLock take handles, and "
+            f"only those of concoord.Lock and concoord.RLock, not of subclasses. A primitive in an attribute needs a "
+            f"lock of its own object."
+        )
     if not isinstance(lock, Lock):
         raise TypeError(f"a Lock or RLock of this ensemble is needed, not {type(lock).__name__}")
     return lock
@@ -824,6 +834,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
     Waiting calls are notified first come, first served.
     """
 
+    _SHARES_LOCKS = True
     _AFTER_CANCELLATION = (
         "Condition.wait has released its lock. To get the lock back after a timeout, pass the timeout to the method: "
         "wait(timeout=...)."

@@ -15,6 +15,9 @@ The outbox is a part of its object's data. So snapshots, copies, upgrades and th
 
 An actor that a method creates is one long call of this kind (``actors``).
 
+A call of another replicated object needs no dispatcher. It goes from ``handles`` to the object's ``mailbox``, and
+``state_machine.object_calls`` takes it through the log. Processes share ``call_arguments`` with objects.
+
 Invariants:
 
 - An order is offered until the dispatcher says that it has it. So a lost answer neither loses nor repeats a call.

@@ -37,7 +37,7 @@ MOST_CALLS = 250_000
 #: The most errors that wait to be read. Beyond that the oldest is reported, although its ref may still be awaited.
 _MOST_UNREAD = 1000
 #: The beginnings of the names of the modules whose lines would tell a user nothing.
-_MACHINERY = f"{PACKAGE}.", "asyncio."
+_MACHINERY = f"{PACKAGE}.", "asyncio.", "contextlib"
 _DELETED = "The replicated object that has made the call is deleted."
 
 
@@ -263,7 +263,7 @@ class CallOutbox(Primitive):
         # With the time, an id is not used again even if the object goes back to an earlier state.
         call_id = f"{self.object_id:x}_{effects.time_ns:x}_{self._n_made:x}"
         results = [Ref(f"{call_id}.{index}", name, self) for index in range(n_results)]
-        call = self._calls[call_id] = kind(call_id, name, results, effects.time_ns, *_calling_line())
+        call = self._calls[call_id] = kind(call_id, name, results, effects.time_ns, *calling_line(depth=4))
         for left in self._left.values():
             if actor_id in left.actors:
                 left.calls[call_id] = call
@@ -451,9 +451,9 @@ class CallOutbox(Primitive):
             self._finished_ns = call.made_ns
 
 
-def _calling_line() -> tuple[str, int]:
-    """Return the file and the line of the user's code that is running."""
-    frame: FrameType | None = sys._getframe(4)  # At least so many are ours, and to look at one takes a while.
+def calling_line(depth: int) -> tuple[str, int]:
+    """Return the file and the line of the user's code that is running. At least ``depth`` frames are ours."""
+    frame: FrameType | None = sys._getframe(depth)  # To look at a frame takes a while.
     while frame is not None and str(frame.f_globals.get("__name__")).startswith(_MACHINERY):
         frame = frame.f_back
     return ("", 0) if frame is None else (frame.f_code.co_filename, frame.f_lineno)

@@ -28,6 +28,7 @@ from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 #: The size of Ray's ids of objects.
 _ID_BYTES = 28
 
+_AWAIT_IT = "Another object cannot get the value of this ref. Await it, and pass the value on: value = await ref"
 #: The refs of this process on whose end something depends: those that keep values in the object store, or have failed.
 watched: WeakValueDictionary[int, Ref] = WeakValueDictionary()
 
@@ -72,8 +73,10 @@ class Ref(ReplicatedRef):
         self.holder_id = 0 if call is None else call.object_id
 
     @classmethod
-    def arrived(cls, key: str, result: RefResult, result_id: str = "") -> Ref:
+    def arrived(cls, key: str, result: RefResult | None, result_id: str = "") -> Ref:
         """Return the ref for a value in the object store. The arguments are the fields of a ``SentRef``."""
+        if result is None:  # Only the object that has made the call will hear of its end.
+            raise TypeError(_AWAIT_IT)
         ref = cls(result_id or RefKey.parse(key).name)
         ref.settle(result)
         return ref
@@ -89,7 +92,7 @@ class Ref(ReplicatedRef):
         return f"ObjectRef({self.hex()})"
 
     def __eq__(self, other: object) -> bool:
-        return type(other) is Ref and other.id == self.id
+        return type(other) is type(self) and other.id == self.id
 
     def __hash__(self) -> int:
         return zlib.crc32(self.id.encode())
@@ -127,6 +130,12 @@ class Ref(ReplicatedRef):
 
     #: ``Tasks.create_task`` looks for the second name, so that ``gather`` needs no task for each ref.
     as_future = concoord_future = future
+
+    def present_value(self) -> Any:
+        """Return the value, or raise the error, for another object's argument. Raises TypeError if it is not here."""
+        if self.outcome is None or self.outcome.kind is ResultKind.STORED:
+            raise TypeError(_AWAIT_IT)
+        return self.future().result()
 
     def cancel_call(self, *, force: bool = False, recursive: bool = True) -> None:
         """Do ``ray.cancel``."""
@@ -263,8 +272,9 @@ class Ref(ReplicatedRef):
     def to_send(self) -> SentRef:
         if self.outcome is not None and self.outcome.kind is ResultKind.STORED:
             return SentRef(self.outcome.text, self.outcome, self._result_id)
-        assert self.source is not None
-        return SentRef(self.source.key_of(self), self.outcome, self.id)
+        # A ref from another object has its value with it, so no dispatcher is ever asked for its key.
+        key = str(RefKey("", "", self.id)) if self.source is None else self.source.key_of(self)
+        return SentRef(key, self.outcome, self.id)
 
     def __setstate__(self, state: tuple[Any, ...]) -> None:
         self.source, self.outcome, self.is_passed_on, self._waiting, self._shared = state

@@ -24,7 +24,12 @@ _NO_RAY_SERIALIZERS = (
 _T = TypeVar("_T")
 
 
-def encode_arguments(args: tuple[Any, ...], kwargs: dict[str, Any], referred: list[Reference] | None = None) -> bytes:
+def encode_arguments(
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    referred: list[Reference] | None = None,
+    objects: Callable[[], Any] = dict,
+) -> bytes:
     """Encode a call's arguments, and append the handles in them to ``referred``.
 
     A call without arguments takes no bytes. If all arguments are of ``PLAIN_TYPES``, they are encoded as MessagePack.
@@ -39,7 +44,7 @@ def encode_arguments(args: tuple[Any, ...], kwargs: dict[str, Any], referred: li
             pass
     from concoord_ray.pickling.values import encode  # noqa: PLC0415  # Plain calls need not load the picklers.
 
-    return with_advice(encode, [args, kwargs] if kwargs else args, referred)
+    return with_advice(encode, [args, kwargs] if kwargs else args, referred, objects)
 
 
 def with_advice(pickle_arguments: Callable[..., _T], *given: Any) -> _T:

@@ -43,9 +43,11 @@ from concoord_ray.pickling.cloudpickle_private import global_names
 from concoord_ray.pickling.code_digests import digest
 from concoord_ray.pickling.pydantic_models import as_written, declarations_of, has_schema, is_adapter, is_model
 from concoord_ray.pickling.ray_tasks import RemoteTask, is_actor_class, is_task_of_ray, task_behind, task_parts
+from concoord_ray.pickling.references import Reference
 from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.tracebacks import own_constants
 from concoord_ray.pickling.value_parts import PLAIN
+from concoord_ray.protocol.lineage import lineage_of
 from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import nested_code, without_additions
 from concoord_ray.runtime.safe_repr import annotations_of, identity
@@ -268,6 +270,9 @@ class _Graph:
                 return None
             met[identity(value)] = value
             return [name_of(value)]
+        if issubclass(kind, Reference):
+            ensemble, target = value.concoord_reference()
+            return [lineage_of(ensemble), target]
         if is_task_of_ray(kind):
             function, options = task_parts(value)
             is_code = type(function) is FunctionType or (isinstance(function, type) and goes_by_value(function))

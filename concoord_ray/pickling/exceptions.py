@@ -85,7 +85,12 @@ def decode_exception(data: bytes, resolve: Callable[[str, Any], Any]) -> BaseExc
 
     If the class is missing or does not work in this process, the result is a RuntimeError with the exception's text.
     """
-    return _decoded(msgspec.msgpack.decode(data, type=_SentException), resolve)
+    return load_exception(data, lambda pickled: decode(pickled, resolve))
+
+
+def load_exception(data: bytes, load: Callable[[bytes], Any]) -> BaseException:
+    """Do ``decode_exception`` with the classes that the function ``load`` chooses when it unpickles."""
+    return _decoded(msgspec.msgpack.decode(data, type=_SentException), load)
 
 
 def error_text(data: bytes) -> str:
@@ -126,15 +131,15 @@ def _attempt(step: Callable[[], Any]) -> Any:
         return None
 
 
-def _decoded(encoded: _SentException, resolve: Callable[[str, Any], Any]) -> BaseException:
-    members = [_decoded(member, resolve) for member in encoded.members]
+def _decoded(encoded: _SentException, load: Callable[[bytes], Any]) -> BaseException:
+    members = [_decoded(member, load) for member in encoded.members]
     error: BaseException | None = None
     if encoded.own_pickle:
         with contextlib.suppress(Exception, SystemExit, GeneratorExit):  # The parts may still work.
-            error = _unpickled(*decode(encoded.own_pickle, resolve))
+            error = _unpickled(*load(encoded.own_pickle))
     if error is None:
         try:
-            cls, args, state = decode(encoded.parts, resolve)
+            cls, args, state = load(encoded.parts)
             error = _rebuilt(_as_rays_queue_raises(cls), args, state, members=members)
         except (Exception, SystemExit, GeneratorExit) as another:
             error = RuntimeError(

@@ -9,8 +9,8 @@ So replicas need neither the value's libraries nor the time to unpickle it. A va
    in place. A read opens a copy, since it runs on one replica only.
 3. An ``OpaqueValue`` in a result is opened by the caller, with the caller's own classes.
 
-Three things stay outside of the bytes, as **parts**. A handle becomes its object on the replica, so the value keeps
-that object alive, as a ref does its value. The code of a class is kept once for all values. The memory of an array is
+Three things stay outside of the bytes, as **parts**. A handle has to be seen on the replica, so that it keeps
+its object alive, as a ref does its value. The code of a class is kept once for all values. The memory of an array is
 not copied into the bytes.
 """
 
@@ -20,6 +20,7 @@ import copyreg
 import io
 import pickle
 from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
 from types import CodeType
 from typing import Any, TypeVar, cast
 from weakref import WeakValueDictionary
@@ -215,45 +216,48 @@ def make_opaque(value: Any, classes: _Reductions | None = None, objects: Callabl
     return OpaqueValue(file.getvalue(), tuple(pickler.parts))
 
 
-def _opaque_after_first(value: Any, classes: _Reductions) -> Any:
+def _opaque_after_first(value: Any, opaque: Callable[[Any], Any]) -> Any:
     """Make the fields of a tuple opaque, except the first: that is a key or a priority, which replicas compare."""
-    return (*value[:1], *(make_opaque(field, classes) for field in value[1:])) if type(value) is tuple else value
+    return (*value[:1], *(opaque(field) for field in value[1:])) if type(value) is tuple else value
 
 
-def _opaque_pair(pair: Any, classes: _Reductions) -> Any:
-    return _opaque_after_first(tuple(pair), classes) if type(pair) in (tuple, list) else pair
+def _opaque_pair(pair: Any, opaque: Callable[[Any], Any]) -> Any:
+    return _opaque_after_first(tuple(pair), opaque) if type(pair) in (tuple, list) else pair
 
 
-def _opaque_as(shape: Shape, argument: Any) -> Any:
+def _opaque_as(shape: Shape, argument: Any, objects: Callable[[], Objects] = dict) -> Any:
     """Make the values in an argument opaque. An argument of another shape is left for the method to refuse."""
-    classes: _Reductions = {}
+    opaque = partial(make_opaque, classes={}, objects=objects)
     if shape is Shape.WHOLE:
-        return make_opaque(argument, classes)
+        return opaque(argument)
     if shape is Shape.AFTER_FIRST:
-        return _opaque_after_first(argument, classes)
+        return _opaque_after_first(argument, opaque)
     # An iterator is not read here, since the fingerprint for an idempotency key is still to be taken of it.
     if not isinstance(argument, Collection) or isinstance(argument, (Placeholder, Reference, range, str, bytes)):
         return argument
     if shape is Shape.VALUES and hasattr(argument, "keys"):  # This is how ``dict`` tells a mapping from pairs.
-        return {key: make_opaque(value, classes) for key, value in dict(argument).items()}
+        return {key: opaque(value) for key, value in dict(argument).items()}
     if shape is Shape.EACH:
-        return [make_opaque(item, classes) for item in argument]
+        return [opaque(item) for item in argument]
     if shape is Shape.VALUES:
-        return [_opaque_pair(pair, classes) for pair in argument]
-    return [_opaque_after_first(row, classes) for row in argument]
+        return [_opaque_pair(pair, opaque) for pair in argument]
+    return [_opaque_after_first(row, opaque) for row in argument]
 
 
 def make_arguments_opaque(
-    parameters: Iterable[StoredParameter], args: tuple[Any, ...], kwargs: dict[str, Any]
+    parameters: Iterable[StoredParameter],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    objects: Callable[[], Objects] = dict,
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Return a call's arguments, in which those for the stored ``parameters`` are made opaque."""
     for parameter in parameters:
         position = parameter.position
         if position is not None and position < len(args):
             if type(args[position]) not in PLAIN_TYPES:
-                args = (*args[:position], _opaque_as(parameter.shape, args[position]), *args[position + 1 :])
+                args = (*args[:position], _opaque_as(parameter.shape, args[position], objects), *args[position + 1 :])
         elif parameter.name in kwargs:
-            kwargs = {**kwargs, parameter.name: _opaque_as(parameter.shape, kwargs[parameter.name])}
+            kwargs = {**kwargs, parameter.name: _opaque_as(parameter.shape, kwargs[parameter.name], objects)}
     return args, kwargs
 
 

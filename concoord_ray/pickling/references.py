@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from concoord_ray.protocol.commands import shares_locks
 from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.protocol.tags import stored
 
-OF_ANOTHER_ENSEMBLE = "A handle of another ensemble was given as an argument; objects share only within one."
+OF_ANOTHER_ENSEMBLE = (
+    "An object cannot use a handle of another ensemble. Pass the other object's name, and call it in a Ray task."
+)
+_MARK = re.compile(rb"<concoord object (\d{1,19})>")
 
 
 class Reference:
@@ -34,8 +39,22 @@ def check_ensemble(handles: Iterable[Reference], name: str) -> None:
         raise ValueError(OF_ANOTHER_ENSEMBLE)
 
 
-def family_keys(handles: Iterable[Reference], known: tuple[FamilyKey, ...] = ()) -> tuple[FamilyKey, ...]:
-    """Return ``known``, followed by the other keys of families that are among ``handles``."""
+def mark_of(target: int | FamilyKey) -> str:
+    """Return the text by which ``ids_of_handles`` finds a handle in a pickle. A key's needs none: it keeps nothing."""
+    return f"<concoord object {target}>" if isinstance(target, int) else ""
+
+
+def ids_of_handles(data: bytes) -> list[int]:
+    """Return the ids of the objects whose handles are in a pickle, at any depth, without unpickling it."""
+    return list(map(int, _MARK.findall(data)))
+
+
+def family_keys(
+    handles: Iterable[Reference], methods: dict[str, int], known: tuple[FamilyKey, ...] = ()
+) -> tuple[FamilyKey, ...]:
+    """Return the keys whose objects a command needs: ``known``, and those of ``handles`` if its class shares locks."""
+    if not shares_locks(methods):
+        return known
     keys = dict.fromkeys(known)
     for handle in handles:
         _, target = handle.concoord_reference()

@@ -10,6 +10,7 @@ import importlib
 from typing import Any
 from weakref import WeakValueDictionary
 
+from concoord_ray.errors import NoSuchObject
 from concoord_ray.protocol.tags import stored
 
 _combined: WeakValueDictionary[type, type] = WeakValueDictionary()
@@ -57,7 +58,11 @@ def _new_error(raised: type, *args: Any) -> BaseException:
     cls: Any = _combined.get(raised)
     if cls is None:
         # A future cannot have a StopIteration.
-        bases = ErrorOfTask, errors_of_ray().RayTaskError, Exception if issubclass(raised, StopIteration) else raised
-        cls = _combined[raised] = type(f"RayTaskError({raised.__name__})", bases, {"__module__": "ray.exceptions"})
+        bases = [ErrorOfTask, errors_of_ray().RayTaskError, Exception if issubclass(raised, StopIteration) else raised]
+        if raised is NoSuchObject:  # As for the call of a dead actor.
+            bases.append(errors_of_ray().ActorDiedError)
+        cls = _combined[raised] = type(
+            f"RayTaskError({raised.__name__})", tuple(bases), {"__module__": "ray.exceptions"}
+        )
     error: BaseException = cls.__new__(cls, *args)
     return error

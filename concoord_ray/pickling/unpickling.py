@@ -57,13 +57,6 @@ def why_unreadable(error: BaseException) -> str:
 Makers = Mapping[tuple[str, str], Callable[..., Any]]
 
 
-_HANDLE_IN_CODE = (
-    "Your class or migrate function uses the handle of a replicated object that is in a global, a class attribute or a "
-    "closure, and such a handle cannot be sent with the code. Pass it as an argument to the constructor or to a "
-    "method, which may keep it in an attribute of self."
-)
-
-
 class Finder:
     """Finds the classes, functions and replicated objects that a pickle refers to, for either kind of unpickler.
 
@@ -86,8 +79,7 @@ class Finder:
         """Decode a ``pid`` from a pickler's ``persistent_id``: a tuple of ids to ``resolve``, or the value itself."""
         if type(pid) is not tuple:  # An array's bytes.
             return pid
-        if self._resolve is None:
-            raise pickle.UnpicklingError(_HANDLE_IN_CODE)
+        assert self._resolve is not None
         return self._resolve(*pid)
 
     def find_class(self, module: str, name: str) -> Any:
@@ -108,8 +100,12 @@ class Finder:
         if code is _class_of:
             return self._class_of
         if code is _handle_of:
-            return self._resolve
+            return self._handle_of
         return self._makers.get((code.__module__, code.__name__), code)
+
+    def _handle_of(self, ensemble: str, info: Any, _mark: str) -> Any:
+        """Return the reader's handle. Code has no ``resolve``, and gets the handle that works in a method."""
+        return (self._resolve or tagged("stored_handle", 1))(ensemble, info)
 
     def _class_of(self, version: tuple[Any, ...], encoded: bytes | Callable[[], bytes]) -> Any:
         """Return the reader's class for a version. Only if it has none, unpickle the class from ``encoded``."""
@@ -117,7 +113,7 @@ class Finder:
         if known is not None:
             return known
         pickled = encoded() if callable(encoded) else encoded  # That of an opaque value first checks Python's version.
-        return Unpickler(io.BytesIO(pickled), self._makers, self._resolve).load()
+        return Unpickler(io.BytesIO(pickled), self._makers).load()
 
 
 class Unpickler(pickle.Unpickler):

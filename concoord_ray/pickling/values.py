@@ -9,8 +9,8 @@ This module builds on pip's cloudpickle, and not on Ray's copy of it, which keep
 - A function is sent with its **source lines**, for tracebacks (see ``tracebacks``).
 - This package's own classes and functions are sent by **tag** (see ``protocol.tags``).
 - A **sentinel** such as ``MISSING = object()`` is sent by name, so that ``value is MISSING`` holds in all code.
-- A **handle** is sent as the id of its object, and the executor decodes it as the object itself. That is how two
-  conditions can share a lock. Ray's own things get stand-ins (``actor_handles``, ``ray_tasks``, ``ray_refs``).
+- A **handle** is sent as the id of its object, and each reader makes its own kind of handle from that.
+  Ray's own things get stand-ins (``actor_handles``, ``ray_tasks``, ``ray_refs``).
 - **Arrays** are writable where they arrive, even if they were read-only in Ray's object store.
 - An **exception** is rebuilt without calling its ``__init__``, whose parameters often differ from its ``args``.
 
@@ -69,12 +69,11 @@ from concoord_ray.pickling.enums import reduce_member, with_members
 from concoord_ray.pickling.function_caches import CommandCache, StateProperty, reduce_cache, reduce_dispatcher
 from concoord_ray.pickling.paths import where_used
 from concoord_ray.pickling.pydantic_models import has_schema, with_schema_last
-from concoord_ray.pickling.references import Reference
+from concoord_ray.pickling.references import Reference, mark_of
 from concoord_ray.pickling.sent_by_value import goes_by_value, is_compiled
 from concoord_ray.pickling.tracebacks import with_source
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import PLAIN_TYPES
-from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.protocol.payloads import PAYLOAD_FIELDS, Closed
 from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
 from concoord_ray.runtime.class_members import without_additions
@@ -336,6 +335,13 @@ def _with_annotations(cls: type, members: dict[str, Any]) -> dict[str, Any]:
 Objects = Mapping[int, tuple[str, Any]]
 
 
+class DescribedObjects(dict[int, tuple[str, Any]]):
+    """``Objects`` for a reader outside of the ensemble, whose handles need to know the methods of their objects."""
+
+    #: Turns the result of ``concoord_reference`` into (ensemble id, ``ObjectInfo``).
+    describe: Callable[[str, Any], tuple[str, Any]]
+
+
 class _ClassPickler(CodePickler):
     """Pickles a value for another process. Unlike ``ValuePickler``, it uses no cached pickles of classes."""
 
@@ -348,12 +354,23 @@ class _ClassPickler(CodePickler):
     def reducer_override(self, obj: Any) -> Any:
         self.last = obj
         if identity(obj) in self._objects:
-            return _handle_of, self._objects[identity(obj)]
+            ensemble, info = self._objects[identity(obj)]
+            return _handle_of, (ensemble, info, mark_of(info.target))
+        if issubclass(type(obj), Reference):
+            return self._reduce_handle(obj)
         if issubclass(type(obj), Closed):
             return obj.reduce_to_send()
         if issubclass(type(obj), (thread_locks.Lock, thread_locks.RLock)) and self._is_class_attribute(obj):
             return thread_locks.reduce_as_new(obj)
         return super().reducer_override(obj)
+
+    def _reduce_handle(self, handle: Reference) -> Any:
+        if self.referred is not None:
+            self.referred.append(handle)
+        ensemble, target = handle.concoord_reference()
+        objects = self._objects
+        sent = objects.describe(ensemble, target) if type(objects) is DescribedObjects else (ensemble, target)
+        return _handle_of, (*sent, mark_of(target))
 
     def _is_class_attribute(self, obj: Any) -> bool:
         classes = (namespace for prefix, namespace in self._namespaces.items() if prefix.endswith("."))
@@ -396,15 +413,11 @@ class _ClassPickler(CodePickler):
         """The replicated objects, looked up on first use: most results contain only builtin values."""
         return self.objects()
 
-    def persistent_id(self, obj: Any) -> tuple[str, int | FamilyKey] | bytearray | None:
-        """Write a handle as its ids, and a read-only array's memory as a writable copy. Pickle asks for each object."""
+    def persistent_id(self, obj: Any) -> bytearray | None:
+        """Write a read-only array's memory as a writable copy. Pickle asks for each object."""
         if type(obj) is pickle.PickleBuffer and memoryview(obj).readonly:  # An array from Ray's object store.
             return bytearray(obj.raw())
-        if not isinstance(obj, Reference):
-            return None
-        if self.referred is not None:
-            self.referred.append(obj)
-        return obj.concoord_reference()
+        return None
 
 
 def _is_in_stdlib(function: FunctionType) -> bool:
@@ -487,8 +500,8 @@ def _class_of(version: tuple[Any, ...], encoded: bytes) -> type:
 
 
 @stored("handle_of")
-def _handle_of(ensemble: str, info: Any) -> Any:
-    """Stand for a replicated object in a result. ``unpickling.Finder`` replaces this function."""
+def _handle_of(ensemble: str, info: Any, _mark: str) -> Any:
+    """Stand for a handle, by its ``ObjectInfo`` or only by its target. ``unpickling.Finder`` replaces this function."""
     raise pickle.UnpicklingError(f"a handle of {info} in {ensemble} is made by an ``Unpickler``")
 
 

@@ -102,4 +102,10 @@ Calls that cannot be repeated:
   kept (Rule R22).
 - R28. Work that no caller waits for gets a bounded share of the time: taking the leader's snapshot, repeated
   comparisons of a whole object, and timers that set the next one. Calls are never held back.
+
+Calls between objects:
+
+- R29. One object's code reaches another object only by an entry in the log. An object is a client whose session has no
+  lease: the leader proposes its calls, and then their answers. The logged call counts, even if a replay makes another
+  or none. So nobody else is affected when an object cannot be replayed.
 """

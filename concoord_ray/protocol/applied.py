@@ -14,7 +14,7 @@ import msgspec
 from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.batches import SlotDigests
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.commands import Quarantine
+from concoord_ray.protocol.commands import Entry, Quarantine
 from concoord_ray.protocol.executor_results import Divergence
 from concoord_ray.protocol.printed_text import LooseOutput
 from concoord_ray.protocol.user_code_faults import FaultRecord
@@ -205,6 +205,12 @@ class SnapshotLoaded(_SlotEvent, frozen=True):
     """A snapshot has replaced the state."""
 
 
+class ObjectEntries(_SlotEvent, frozen=True):
+    """Standing: the next entries for the calls that objects have made of each other."""
+
+    entries: list[Entry]
+
+
 SlotEvent = Union[
     LeaseGranted,
     SessionEnded,
@@ -229,6 +235,7 @@ SlotEvent = Union[
     ObjectDiffered,
     NotesChanged,
     SnapshotLoaded,
+    ObjectEntries,
 ]
 
 

@@ -36,6 +36,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc
     acks: tuple[tuple[int, int], ...]
     command: bytes
     #: The seqs of the session's commands that must be executed first. Until they are, this one gets ``OUT_OF_ORDER``.
+    #: An object's commands are all in order. Only its releases have this, and name their acquires by it.
     after: tuple[int, ...] = ()
     #: Whether the command gets ``DEFERRED`` in place of Overloaded, so that it can be sent again with its seq.
     may_defer: bool = False
@@ -94,6 +95,16 @@ class MethodFlag(IntFlag):
     MAY_SAVE = 1 << 17
     #: Is a read that seems to change a value, as by filling a memo.
     MAY_CHANGE = 1 << 18
+    #: Belongs to a shipped lock or condition, which gets the locks among its arguments themselves, and not handles.
+    SHARES_LOCKS = 1 << 19
+
+
+_SHARES_LOCKS = int(MethodFlag.SHARES_LOCKS)
+
+
+def shares_locks(methods: dict[str, int]) -> bool:
+    """Return whether a class has ``SHARES_LOCKS``. All its methods have that flag, or none has."""
+    return bool(next(iter(methods.values()), 0) & _SHARES_LOCKS)
 
 
 #: A method's flags contain this once for each ref beyond the first that its ``.remote()`` returns (``num_returns``).
@@ -119,7 +130,7 @@ class OpenSession(_Command, frozen=True, array_like=True, tag=1):
 
 
 class CloseSession(_Command, frozen=True, array_like=True, tag=2):
-    """End the entry's own session, because its process exits cleanly."""
+    """End the entry's own session, because its process exits cleanly. An object loses its waits and grants by it."""
 
 
 #: ``ExpireSession.seen_slot`` if the process is known to be dead: the session ends whatever it logged.
@@ -699,6 +710,33 @@ class DescribeOutgoing(_Command, frozen=True, array_like=True, tag=85):
     """Read: return the encoded ``OutgoingSummary``."""
 
 
+# The leader proposes these for objects that call other objects, without a session.
+
+
+class Deliver(_Command, frozen=True, array_like=True, tag=90):
+    """Give an object the answer to its call ``seq``, and acknowledge that answer."""
+
+    object_id: int
+    seq: int
+    #: The object's last command that was executed when the call had this answer. A later ``Cancel`` may change it.
+    executed_seq: int
+    outcome: Outcome
+    payload: bytes
+
+
+class ReportError(_Command, frozen=True, array_like=True, tag=91):
+    """Report the error of a call whose ref the object has dropped without reading it."""
+
+    object_id: int
+    ref_id: str
+
+
+class WithdrawWaits(_Command, frozen=True, array_like=True, tag=92):
+    """Withdraw the calls with which a quarantined object waits to acquire something."""
+
+    object_id: int
+
+
 Command = Union[
     OpenSession,
     CloseSession,
@@ -737,6 +775,9 @@ Command = Union[
     AwaitOrders,
     FindRefs,
     DescribeOutgoing,
+    Deliver,
+    ReportError,
+    WithdrawWaits,
 ]
 
 
@@ -770,6 +811,19 @@ class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
     def is_family(self) -> bool:
         """Whether this describes a family."""
         return self.family != 0 and not self.key_text
+
+    @property
+    def target(self) -> int | FamilyKey:
+        """The id by which a handle names the object. A key may get another object at any time, so it names itself."""
+        return (self.family, self.key_text) if self.key_text else self.object_id
+
+    @classmethod
+    def unknown(cls, target: int | FamilyKey) -> ObjectInfo:
+        """Return the description for a handle that has only its ``target``, as that of a deleted object."""
+        if isinstance(target, int):
+            return cls(target, None, "object", {}, version=0)
+        family_id, key_text = target
+        return cls(family_id, f"[{key_text}]", "object", {}, version=0, family=family_id, key_text=key_text)
 
 
 class Quarantine(msgspec.Struct, frozen=True):

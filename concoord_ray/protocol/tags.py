@@ -33,6 +33,7 @@ _IMPORTED_ON_DEMAND = (
     "coroutines.tasks",
     "coroutines.lost_values",
     "outgoing.actors",
+    "outgoing.handles",
 )
 
 

@@ -4,6 +4,7 @@ Most batches carry the commands that wait in the ``Backlog``. The leader also pr
 
 - an empty batch to move time on, when a timeout or timer is due, or a read has asked for the time;
 - a turn for repeated timers (``timer_turns``);
+- the calls that objects make of each other, and their answers (``object_turns``);
 - an empty batch when its executor is stuck, so that followers can show that they are ahead (``leadership_transfer``);
 - fault records (``quarantine_proposals``), and the comparisons, reports and digests of ``anti_entropy``.
 
@@ -17,7 +18,7 @@ from typing import Any
 
 from concoord_ray.config import Config
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.applied import Applied, CallRaised, Crowded, DeadlineBurst, TurnWanted
+from concoord_ray.protocol.applied import Applied, CallRaised, Crowded, DeadlineBurst, ObjectEntries, TurnWanted
 from concoord_ray.protocol.batches import ENTROPY_BYTES, Batch
 from concoord_ray.protocol.commands import Entry, encode_message
 from concoord_ray.protocol.user_code_faults import FaultKind
@@ -25,6 +26,7 @@ from concoord_ray.replication.anti_entropy import AntiEntropy
 from concoord_ray.replication.backlog_and_batch_sizes import Backlog
 from concoord_ray.replication.ensemble_clock import EnsembleClock
 from concoord_ray.replication.leadership_transfer import Stall
+from concoord_ray.replication.object_turns import ObjectTurns
 from concoord_ray.replication.quarantine_proposals import QuarantineProposer
 from concoord_ray.replication.reads import Reads
 from concoord_ray.replication.timer_turns import TimerTurns
@@ -59,6 +61,7 @@ class Batcher:
         #: Whether the run is being stopped, so that comparisons make no pauses. The role sets it.
         self.is_stopping = False
         self.turns = TimerTurns()
+        self.object_turns = ObjectTurns()
         self._replica = replica
         self._config = config
         self._backlog = backlog
@@ -99,6 +102,8 @@ class Batcher:
         """Return whether ``flush`` has work: commands to propose, or reads that can move on."""
         if self._backlog.waiting and self._may_propose_commands():
             return True
+        if self.object_turns.offered and self._is_turn_of_objects():
+            return True
         if not self._reads.unanswered:
             return False
         return self._reads.can_advance() or self._reads_need_stamp()
@@ -138,6 +143,13 @@ class Batcher:
             return False
         return self._may_stamp() and self._backlog.has_window(replica.learner.next_slot)
 
+    def _is_turn_of_objects(self) -> bool:
+        """Return whether the objects' entries may be proposed. While the log is full they wait, as commands do."""
+        replica = self._replica
+        is_due = self.object_turns.is_due(replica.progress.applied_slot, replica.leader.next_slot)
+        has_log_room = replica.learner.log_bytes < self._config.max_log_bytes
+        return is_due and has_log_room and not replica.is_ending and self._may_propose_commands()
+
     def _reads_need_stamp(self) -> bool:
         """Return whether to propose an empty batch, because reads wait for a fresh timestamp in the log.
 
@@ -155,6 +167,7 @@ class Batcher:
         """Forget the proposals of an earlier leadership of this replica, which may have been lost."""
         self._stamped_slot = self._fired_until_ns = _UNSTAMPED
         self.turns.begin_leading()
+        self.object_turns.begin_leading()
         self._raised_from_slot = self._replica.progress.applied_slot
 
     def executed(self, applied: Applied) -> None:
@@ -163,6 +176,7 @@ class Batcher:
         self.last_token = applied.last_token
         self._horizon_ns = None
         self._crowded_sessions = ()
+        self.object_turns.offered = ()
         if self.turns.offers:
             self.turns.offer((), applied.next_slot)
         for event in applied.events:
@@ -174,6 +188,8 @@ class Batcher:
                 case TurnWanted(offers, next_prompt_ns):
                     self.turns.offer(offers, applied.next_slot)
                     self._next_deadline_ns = next_prompt_ns
+                case ObjectEntries(entries):
+                    self.object_turns.offered = entries
                 case Crowded(sessions):
                     self._crowded_sessions = sessions
         # A batch lists all calls that have raised in a range of slots, so that a replay can be checked against it (Rule
@@ -191,6 +207,8 @@ class Batcher:
             return
         if self.turns.offers:  # Before the commands, which might otherwise take every free slot.
             self._propose_turn_if_due(now_s, wall_ns)
+        if self.object_turns.offered and self._is_turn_of_objects():
+            self._propose_stamped(self.object_turns.take(leader.next_slot), now_s, wall_ns)
         while self._backlog.waiting and self._may_propose_commands():
             self._propose_stamped(self._backlog.take_batch(leader.next_slot), now_s, wall_ns)
         if self._next_deadline_ns is not None:

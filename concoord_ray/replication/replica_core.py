@@ -172,6 +172,8 @@ class ReplicaCore:
         """Return whether this replica has nothing to do but to send or answer heartbeats, and to renew leases."""
         if self._backlog.waiting or self.reads.unanswered or self.state.has_work or self.anti_entropy.has_work:
             return False
+        if self.batcher.object_turns.offered:
+            return False
         return self.applied_slot == self.replica.learner.next_slot and self.replica.is_at_rest(now_s)
 
     def rest_s(self, now_s: float) -> float:

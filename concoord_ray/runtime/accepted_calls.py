@@ -32,6 +32,14 @@ def no_method(info: ObjectInfo, method: str) -> AttributeError:
     return AttributeError(f"{info.class_name!r} object has no public method {method!r}{since}{instead}", name=None)
 
 
+def cannot_create(cls: type) -> str:
+    """Return the advice for a method that has tried to create a replicated object."""
+    return (
+        f"A replicated method cannot create a replicated object. Make a family in the caller, as in children = "
+        f"{cls.__name__}.options(name='children').keyed(), and pass it in: children[key] exists from its first call."
+    )
+
+
 def _guess(info: ObjectInfo, method: str) -> str:
     """Return a sentence that names the method which a misspelt name may stand for, or nothing."""
     if method.startswith("_"):  # Libraries look for such names all the time.

@@ -10,6 +10,7 @@ hooks of ``Primitive``, and a primitive calls the state machine's ``Effects``.
 from __future__ import annotations
 
 import sys
+from _thread import get_ident
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import Context, ContextVar
 from random import Random
@@ -19,7 +20,7 @@ from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
 from typing_extensions import override
 
 from concoord_ray.protocol.callers import Owner, Scope
-from concoord_ray.protocol.commands import Call, CallKey
+from concoord_ray.protocol.commands import Call, CallKey, ObjectInfo
 from concoord_ray.protocol.family_keys import key_of
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.tags import stored
@@ -242,6 +243,18 @@ def current() -> CallContext:
 def executing() -> CallContext | None:
     """Return the executing call, or None outside of replicated code."""
     return _current[-1] if _current else None
+
+
+class Inside:
+    """Says which thread executes slots and reads."""
+
+    #: The thread's ident. It is 0 while that thread imports a module, and if there is no such thread.
+    thread = 0
+
+
+def sandboxed_call() -> CallContext | None:
+    """Return the call that this thread executes. It takes its time and random numbers from the log."""
+    return executing() if Inside.thread == get_ident() else None
 
 
 def unpickling_user_code() -> None:
@@ -639,6 +652,15 @@ class Effects(Protocol):
 
     def call_ray(self, target: Any, args: tuple[Any, ...], kwargs: dict[str, Any], options: dict[str, Any]) -> Any:
         """Make an outgoing call of a task or of an actor's method, and return what its ``.remote()`` returns."""
+
+    def sender(self) -> Any:
+        """Return the ``outgoing.mailbox.Sender``, for a call of a replicated object."""
+
+    def find_object(self, id_or_name: int | str) -> ObjectInfo | None:
+        """Return the description of an object; None if it does not exist."""
+
+    def ensemble_id(self) -> str:
+        """Return the id of the ensemble."""
 
     def outbox_of(self, object_id: int) -> Any:
         """Return the ``outgoing.outbox.CallOutbox`` of an object."""

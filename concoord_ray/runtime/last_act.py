@@ -29,11 +29,11 @@ from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.context import CallContext
 
 WHAT_TO_WRITE = (
-    "A replicated method cannot pause at a primitive. Only its caller can wait there, if the method ends by returning "
-    "the operation, as in 'return self.lock.acquire()'. Methods run one at a time, so attributes need no lock. To make "
-    "async methods wait for each other, keep an asyncio.Lock, Semaphore or Queue in an object that the jobs share. To "
-    "limit Ray tasks, give them the handle, and write 'with limit:' inside the task. To try without waiting, write "
-    "acquire(blocking=False)."
+    "A method cannot pause at a primitive in its own attributes. Only its caller can wait there, if the method ends by "
+    "returning the operation, as in 'return self.lock.acquire()'. Methods run one at a time, so attributes need no "
+    "lock. To make one object's async methods wait for each other, use an asyncio.Lock, Semaphore or Queue. To share a "
+    "limit with others, give the object a handle, as of concoord.Semaphore.remote(4), and write 'async with limit:'. "
+    "To try without waiting, write acquire(blocking=False)."
 )
 
 #: The instructions that change nothing on the stack, or nothing that matters here.

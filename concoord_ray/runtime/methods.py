@@ -386,6 +386,8 @@ def method_flags(cls: type) -> dict[str, int]:
     members = {name: own_attribute(cls, name) for name in dir(cls)}
     functions = (function for member in members.values() for function in _functions_of(member))
     class_flags = MethodFlag.ON_LOOP if any(map(inspect.iscoroutinefunction, functions)) else MethodFlag.PLAIN
+    if members.get("_SHARES_LOCKS") and cls.__module__.startswith(f"{PACKAGE}."):  # Not a user's subclass.
+        class_flags |= MethodFlag.SHARES_LOCKS
     methods: dict[str, int] = {}
     for name, member in members.items():
         is_public = not name.startswith("_") or (name in OPERATORS and member is not refuse_block)

@@ -9,7 +9,9 @@ from typing import Any
 from concoord_ray.protocol.commands import ObjectInfo
 
 #: A timeout above this many seconds is treated as no limit.
-_LONGEST_TIMEOUT_S = 1e9
+_UNLIMITED_S = 1e9
+#: The largest timeout that may be given: ``threading.TIMEOUT_MAX`` on Linux.
+LONGEST_TIMEOUT_S = 9223372036.0
 
 
 def longest_wait_s(info: ObjectInfo, method: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> float | None:
@@ -34,10 +36,28 @@ def may_block(arguments: Mapping[str, Any], *, default: bool) -> bool:
 def seconds_of(timeout: Any) -> float | None:
     """Return a ``timeout`` argument as a non-negative float, or None if it sets no limit.
 
-    The result is None for None, for a lock's -1, for a number above ``_LONGEST_TIMEOUT_S``, and for a value that is not
+    The result is None for None, for a lock's -1, for a number above ``_UNLIMITED_S``, and for a value that is not
     a number. This function raises no error for an invalid timeout: refusing it is left to the method.
     """
     number: Any = timeout
-    if not isinstance(timeout, numbers.Real) or number == -1 or not number <= _LONGEST_TIMEOUT_S:
+    if not isinstance(timeout, numbers.Real) or number == -1 or not number <= _UNLIMITED_S:
         return None
     return float(max(0, number))
+
+
+def checked_timeout(timeout: Any) -> float | None:
+    """Return a call's timeout as a float. Raises TypeError or ValueError if it is not a positive number of seconds."""
+    if timeout is None:
+        return None
+    if isinstance(timeout, bool) or not isinstance(timeout, numbers.Real):
+        raise TypeError(
+            f"options(timeout={timeout!r}): give a positive number of seconds, or None for no limit; not a "
+            f"{type(timeout).__name__}"
+        )
+    limit: Any = timeout
+    if not 0 < limit <= LONGEST_TIMEOUT_S:
+        raise ValueError(
+            f"options(timeout={timeout!r}): give a positive number of seconds, at most {LONGEST_TIMEOUT_S:.0f}, "
+            f"or None for no limit. To try a lock without waiting, use acquire(blocking=False) or holding(timeout=0)."
+        )
+    return float(limit)

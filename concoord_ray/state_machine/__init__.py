@@ -9,6 +9,7 @@ While a method runs, it reaches the state machine through ``effects``, and these
 - ``outbox`` collects replies and reports for the replica, within ``answer_limits``, and with ``printed_text_buffer``.
 - ``parked_calls`` records which calls wait; ``async_calls`` runs the event loop.
 - ``outgoing_calls`` passes a method's calls of Ray to a dispatcher, and back; ``outgoing_reports`` lists them.
+- ``call_sender`` numbers a method's calls of other objects.
 - ``token_counter`` issues fencing tokens; ``random_seeds`` derives random numbers from the log.
 - ``idempotent_answers`` stores the answers for idempotency keys.
 - ``execution_notes`` notes which code has run, and what it has answered or raised.
@@ -18,6 +19,7 @@ Calls and sessions:
 - ``method_results`` turns a method's result into an answer.
 - ``lookups_and_listings`` answers the reads that call no method.
 - ``idempotent_calls`` executes a call with an idempotency key once.
+- ``object_calls`` offers the calls between objects to the leader, executes them, and delivers their answers.
 - ``timers`` fires timeouts, timers and alarms; ``polling`` notices which objects poll.
 - ``cancellation`` withdraws calls and gives grants back; ``session_lifecycle`` ends sessions and Ray tasks.
 

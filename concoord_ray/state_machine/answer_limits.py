@@ -42,7 +42,7 @@ class AnswerLimits:
         limit = config.max_unacknowledged_bytes
         if sessions.kept_bytes >= config.max_kept_bytes:  # Refuse sessions that use over half of an equal share.
             limit = min(limit, config.max_kept_bytes // (2 * len(sessions)))
-        crowded = (session.id for session in sessions.values() if session.kept_bytes > limit)
+        crowded = (session.id for session in sessions.of_processes() if session.kept_bytes > limit)
         return tuple(islice(crowded, _MOST_CROWDED))
 
     def refuse_crowded(self) -> Answer:

@@ -105,9 +105,9 @@ class Cancellation:
                     hook = waiter.primitive._abandoned if is_abandoned else waiter.primitive._gone
                     hook(waiter)
 
-    def fail(self, waiters: Collection[Waiter], refusal: Answer) -> None:
+    def fail(self, waiters: Collection[Waiter], refusal: Answer, *, is_abandoned: bool = False) -> None:
         """Withdraw waiting calls, and answer them with a refusal."""
-        self.withdraw(waiters)
+        self.withdraw(waiters, is_abandoned=is_abandoned)
         for waiter in waiters:
             self._outbox.reply_and_keep(self._state.sessions[waiter.session], waiter.seq, refusal)
 
@@ -123,9 +123,7 @@ class Cancellation:
 
         No hook of a frozen group may run, so the grants are given back only at the thaw.
         """
-        groups = dict.fromkeys(map(self._state.objects.group, self._state.quarantines.cases))
-        frozen_records = filter(None, (group.frozen for group in groups if group is not None))
-        return any(frozen.void_grants_of(session.id, seq) for frozen in frozen_records)
+        return any(frozen.void_grants_of(session.id, seq) for frozen in self._state.frozen_records())
 
 
 def _timeout_error(waiter: Waiter | None) -> CallTimeout:

@@ -158,7 +158,7 @@ class _Digester:
             state.tokens.last_token,
             state.sessions.next_id,
             state.sessions.n_parked,
-            len(state.sessions),
+            state.sessions.n_processes,
             len(state.keys),
             len(state.objects),
         )

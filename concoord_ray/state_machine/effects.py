@@ -18,9 +18,10 @@ from concoord_ray.pickling.state import named
 from concoord_ray.pickling.trial_pickling import by_identity, is_too_deep, size_of
 from concoord_ray.protocol.applied import Audited, NotesChanged
 from concoord_ray.protocol.callers import DETACHED, Scope
-from concoord_ray.protocol.commands import CallKey, MethodFlag
+from concoord_ray.protocol.commands import CallKey, MethodFlag, ObjectInfo
 from concoord_ray.protocol.execution_marker import Marker, mark
 from concoord_ray.protocol.family_keys import IDLE_TTL
+from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.protocol.printed_text import Printed, TextKind
 from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, FaultKind
 from concoord_ray.runtime.context import Alarm, CallContext, Pin, Primitive, RepeatedAlarm, Waiter, current
@@ -28,6 +29,7 @@ from concoord_ray.runtime.safe_repr import memo_keeping
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.runtime.waiting import Raised, Shared
 from concoord_ray.state_machine.async_calls import CallbackRunner
+from concoord_ray.state_machine.call_sender import CallSender
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.idempotent_answers import IdempotentAnswers
 from concoord_ray.state_machine.outbox import SlotOutbox
@@ -73,6 +75,9 @@ class LogEffects:
         self.callbacks = CallbackRunner(state, self, self.notes)
         self.outgoing = OutgoingCalls(state, self, self.outbox, self.notes, marker, config)
         self.seeds = RandomSeeds(state, marker)
+        self.call_sender = CallSender(state, self, self.notes, config)
+        self.outbox.answer_object = self.call_sender.note_answer
+        self.notes.on_unread_errors = self.call_sender.note_change
 
         # One part implements each of these methods alone.
         self.parked = self.parked_calls.park
@@ -177,6 +182,8 @@ class LogEffects:
         session = self.state.sessions.get(scope.session)
         if session is not None:
             session.let_go(scope, primitive)
+            if holder_id := object_of(session.id):
+                self.call_sender.note_change(holder_id)
 
     def has_task_ended(self, scope: Scope) -> bool:
         """Return whether a scope is a Ray task that has lately ended, in a session that goes on."""
@@ -207,6 +214,25 @@ class LogEffects:
         """Store the result of an async call that was suspended, for the repeats of its idempotency key."""
         answer = raised(result.error) if type(result) is Raised else self.state.methods.encode_result(object_id, result)
         self.idempotent_answers.store(object_id, method, key, answer)
+
+    # Calls of other objects.
+
+    def sender(self) -> CallSender:
+        """Return the part that sends an object's calls."""
+        return self.call_sender
+
+    def find_object(self, id_or_name: int | str) -> ObjectInfo | None:
+        """Return the description of an object; None if it does not exist."""
+        objects = self.state.objects
+        return objects.find(id_or_name) if isinstance(id_or_name, str) else objects.info(id_or_name)
+
+    def ensemble_id(self) -> str:
+        """Return the id of the ensemble."""
+        return self.state.ensemble
+
+    def keep_handles(self, object_id: int, handle_ids: Iterable[int]) -> None:
+        """Record that an object has received the handles of these objects."""
+        self.state.keep_handles(object_id, handle_ids)
 
     # Caches of ``functools``.
 
@@ -267,7 +293,8 @@ class LogEffects:
         caller = self.callbacks.resumed or call
         session = self._showing_session(call)
         if session is not None and session.shows_output:
-            self.outbox.output.write(state.next_slot, session.id, caller.seq, printed)
+            seq = 0 if object_of(caller.session) else caller.seq
+            self.outbox.output.write(state.next_slot, session.id, seq, printed)
         elif call.effects.is_in_log:
             self.outbox.output.write(state.next_slot, session=0, seq=0, printed=printed)
         else:
@@ -284,7 +311,8 @@ class LogEffects:
         last_caller = 0 if record is None else record.last_caller
         caller = self.callbacks.resumed or call
         # A migration prints for the entry that has set it off. A timer has no entry.
-        return self.state.sessions.get(caller.session or self._marker.session or last_caller)
+        session = caller.session or self._marker.session or last_caller
+        return self.state.sessions.get(self.state.objects.process_behind(session))
 
     def named(self, object_id: int) -> str:
         """Return the class, id and name of an object; empty if there is no such object."""
@@ -292,18 +320,16 @@ class LogEffects:
         return "" if info is None else named(info)
 
     def describe(self, session: int) -> str:
-        """Return the description of a session's process."""
+        """Return the description of a session's process or object."""
         if session == DETACHED.session:
             return "a detached grant"
+        if object_id := object_of(session):
+            is_quarantined = object_id in self.state.quarantines.cases
+            return (self.named(object_id) or "a deleted object") + (", quarantined" if is_quarantined else "")
         live = self.state.sessions.get(session)
         return "a process that has ended" if live is None else live.description
 
     # Objects and their groups.
-
-    def note_given(self, object_ids: Iterable[int], method: str) -> None:
-        """Record that a user's method gets these objects as arguments, and so may change them."""
-        for object_id in object_ids:
-            self.notes.note_run(object_id, method)
 
     def is_object(self, object_id: int, instance: Any) -> bool:
         """Return whether ``instance`` is the replicated object ``object_id`` itself."""
@@ -331,7 +357,7 @@ class LogEffects:
 
     def key_text(self, object_id: int, receivers: Iterable[Any]) -> str:
         """Return the key text of the first replicated object among ``receivers``, or else that of ``object_id``."""
-        return self.state.keyed_objects.key_text(object_id, receivers, self.state.arguments.last_given)
+        return self.state.keyed_objects.key_text(object_id, receivers, ())
 
     def has_idle_ttl(self, object_id: int) -> bool:
         """Return whether an object is that of a key, in a family with ``idle_ttl``."""

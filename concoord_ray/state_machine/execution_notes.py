@@ -5,6 +5,7 @@ The notes let a replica check its execution against the leader's (``divergence_c
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from concoord_ray.pickling.exceptions import error_summary, error_text
@@ -32,6 +33,8 @@ class ExecutionNotes:
         self._state = state
         self._outbox = outbox
         self._marker = marker
+        #: Is told of an object that may have dropped the ref of a failed call.
+        self.on_unread_errors: Callable[[int], None]
 
     def note_run(self, object_id: int, method: str) -> bool:
         """Record that code of an object has run. If that may differ, have it compared, and return True."""
@@ -39,6 +42,8 @@ class ExecutionNotes:
         record = state.objects.by_id.get(object_id)
         if record is None or not may_differ(record, method):
             return False
+        if record.tasks is not None and record.tasks.mailbox is not None and record.tasks.mailbox.unread:
+            self.on_unread_errors(object_id)
         if object_id not in state.comparisons.uncompared:
             state.comparisons.make_due(object_id, state.next_slot, self._marker.entry)
         return True

@@ -1,7 +1,7 @@
 """Give each key of a family its object: create it for the first command that needs it, and drop it when it is as new.
 
 The object for a key is an ordinary named object (``protocol.family_keys``). A command lists the keys that it needs, for
-its target and for the handles in its arguments, and the missing objects are created just before it executes.
+its target and for the locks of a ``MultiLock``, and the missing objects are created just before it executes.
 
 Invariants:
 
@@ -62,6 +62,7 @@ class Families:
                         objects.take_ids()
                     return command, error
                 record = objects[new_id]
+                self._state.share_handles(record.info.family, new_id)
             self._state.touched.note(record.info.object_id)
         if type(command) is Call:
             command = replace(command, object_id=self._state.keyed_objects.target_of(command))

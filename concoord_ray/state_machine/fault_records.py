@@ -15,13 +15,12 @@ If the fault has appeared only in a replay, the later calls of the frozen object
 
 from __future__ import annotations
 
-import pickletools
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
-from concoord_ray.pickling.arguments import plain_arguments
+from concoord_ray.pickling.references import ids_of_handles
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.commands import (
     Call,
@@ -33,8 +32,10 @@ from concoord_ray.protocol.commands import (
     Exchange,
     Resume,
     Upgrade,
+    shares_locks,
 )
 from concoord_ray.protocol.decoding import command_of
+from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.protocol.user_code_faults import (
     BEFORE_ENTRIES,
     FaultKind,
@@ -49,6 +50,7 @@ from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, refuse
 from concoord_ray.state_machine.tables.group_data import Writer
 from concoord_ray.state_machine.tables.groups import Group, Record, object_id_of
+from concoord_ray.state_machine.tables.handle_references import IN_CODE
 from concoord_ray.state_machine.tables.object_table import TableEffects
 
 #: The commands that run code of an existing object, or change its quarantine.
@@ -211,7 +213,8 @@ class FaultRecords:
         if not any(map(self._quarantines.is_recording, state.quarantines.incidents)):
             return None
         if type(command) is Exchange:
-            self._keep_news(command)
+            for object_id in command.news:
+                self.keep_if_recording(object_id)
         if not isinstance(command, (Create, *_ON_OBJECT)):
             return None
         if type(command) is Create and state.objects.find(command.name or ""):  # No constructor runs.
@@ -223,19 +226,18 @@ class FaultRecords:
         self._keep_command(entry, command, involved_ids, fault)
         return refuse(CALL_IS_KEPT)
 
-    def _keep_news(self, command: Exchange) -> None:
-        """Count an exchange among the kept calls of its frozen objects. It executes all the same, for the others.
+    def keep_if_recording(self, object_id: int) -> None:
+        """Count news of an object's own calls among its kept calls. The entry executes all the same, for the others.
 
-        When it first ran, those objects went on, and their next calls may have left. Only a replay makes the same ones.
+        When it first ran, the object went on, and its next calls may have left. Only a replay makes the same ones.
         """
-        for object_id in command.news:
-            if (fault := self._find_recording_fault((object_id,))) is not None:
-                self._quarantines.freeze_together([object_id], fault)
-                self._state.quarantines.count_call(object_id)
+        if self._find_recording_fault((object_id,)) is not None:
+            self._state.quarantines.count_call(object_id)
 
     def _find_involved(self, command: Create | Call | Construct | Upgrade | Resume | DiscardCalls) -> list[int]:
         """Return the ids of the objects that a command may change. Its own object, if it has one, comes last."""
-        involved_ids = list(_find_handles(command))
+        called = command if isinstance(command, Create) else self._state.objects.info(command.object_id)
+        involved_ids = _find_handles(command) if called is not None and shares_locks(called.methods) else []
         records = [self._state.keyed_objects.find(key) for key in getattr(command, "family_keys", ())]
         if type(command) is Upgrade:
             records += self._state.keyed_objects.with_members(command.object_id)
@@ -266,6 +268,10 @@ class FaultRecords:
         existing_ids = list(filter(objects.info, involved_ids))
         self._quarantines.freeze_together(existing_ids, fault)
         state.quarantines.count_call(existing_ids[-1])
+        state.keep_handles(existing_ids[-1], set(_find_handles(command)).difference(existing_ids))
+        state.keep_handles(existing_ids[-1], ids_of_handles(getattr(command, "cls", b"")), IN_CODE)
+        if caller_id := object_of(entry.session):
+            state.sent_calls.keep(existing_ids[-1], caller_id, entry.seq)
         if type(command) is Call and not self._quarantines.is_blamed(command, fault):
             # If the kept calls are discarded, a release among them must still take effect.
             keep_release(state, entry.session, entry.seq, command, is_in_incident=True)
@@ -296,24 +302,7 @@ def _freezes_group(fault: FaultRecord) -> bool:
     return fault.keeps_calls or fault.source is not None or fault.kind in _OF_GROUP
 
 
-def _find_handles(command: Command) -> Iterator[int]:
-    """Yield the ids of the objects among a command's arguments, without unpickling the arguments."""
-    for pickled in (getattr(command, "args", b""), *getattr(command, "values", ())):
-        try:
-            if plain_arguments(pickled) is None:
-                yield from _find_persistent_ids(bytes(pickled))  # Large arguments are a memoryview.
-        except ValueError:  # The call was refused when it first ran.
-            return
-
-
-def _find_persistent_ids(pickled: bytes) -> Iterator[int]:
-    """Yield the object id of each handle in a pickle. A handle is the persistent id ``(ensemble, object_id)``."""
-    before_last: int | str | None = None
-    last: int | str | None = None
-    for opcode, argument, _ in pickletools.genops(pickled):
-        if opcode.name in ("MEMOIZE", "FRAME"):
-            continue
-        if opcode.name == "BINPERSID" and last == "TUPLE2" and type(before_last) is int:
-            yield before_last
-        before_last = last
-        last = argument if type(argument) is int else opcode.name
+def _find_handles(command: Command) -> list[int]:
+    """Return the ids of the objects among a command's arguments, without unpickling the arguments."""
+    pickles = getattr(command, "args", b""), getattr(command, "migrate", b""), *getattr(command, "values", ())
+    return [object_id for pickled in pickles for object_id in ids_of_handles(pickled)]

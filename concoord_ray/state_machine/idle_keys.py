@@ -15,6 +15,7 @@ from __future__ import annotations
 from concoord_ray.config import Config
 from concoord_ray.outgoing.actors import ActorLife
 from concoord_ray.protocol.family_keys import FamilyKey
+from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.runtime.context import Waiter
 from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.object_deletion import Deletion
@@ -23,6 +24,7 @@ from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.family_records import Rounds
 from concoord_ray.state_machine.tables.garbage_collection import find_unreached
 from concoord_ray.state_machine.tables.groups import Group, Record, object_id_of
+from concoord_ray.state_machine.tables.holders_and_waiters import in_use as held_or_awaited
 
 _ROUNDS_PER_TTL = 8
 #: An object is idle this many rounds after that of its last call.
@@ -125,7 +127,7 @@ class IdleKeys:
             self._deletion.delete_idle(find_unreached(objects, self._effects.own_context(), group, is_kept))
 
     def _find_in_use(self) -> set[int]:
-        """Return the objects with a holder, a waiting call or a timer."""
+        """Return the objects with a holder, a waiting call or a timer, and those that hold a grant themselves."""
         state = self._state
         in_use = set()
         state.keys.expire(state.clock.time_ns, self._idempotency_ttl_s)  # For ``_is_idle``.
@@ -133,7 +135,11 @@ class IdleKeys:
             in_use.add(object_id_of(target))
             if type(target) is Waiter:
                 in_use.add(target.primitive.object_id)  # A call may wait in a primitive of another object.
-        return in_use
+        for primitive in held_or_awaited(session for session in state.sessions.values() if object_of(session.id)):
+            if state.objects.group(primitive.object_id) is not None:
+                _, grants = primitive._held()
+                in_use.update(object_of(grant.owner.session) for grant in grants)
+        return in_use.union(object_of(scope.session) for scope in state.frozen_holders)
 
     def _is_idle(self, object_id: int) -> bool:
         """Return whether an object is long uncalled, and has no quarantine, idempotency key, task or outgoing call."""
@@ -142,7 +148,7 @@ class IdleKeys:
         rounds = None if record is None else state.rounds.get(record.info.family)
         if record is None or rounds is None:
             return False
-        if state.keys.has_any(object_id) or _has_tasks(record) or _has_calls(record):
+        if state.keys.has_any(object_id) or _has_tasks(record) or _has_calls(record) or state.has_open_calls(object_id):
             return False
         return rounds.number - rounds.called.get(object_id, rounds.number) >= _IDLE_ROUNDS
 

@@ -26,7 +26,14 @@ from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.executor_results import TimedNote
 from concoord_ray.protocol.reports import SessionUses, Uses
 from concoord_ray.runtime.context import Effects, Primitive
-from concoord_ray.state_machine.outgoing_reports import count_calls, describe_outgoing, find_refs, list_calls
+from concoord_ray.state_machine.outgoing_reports import (
+    count_calls,
+    count_unsent,
+    describe_outgoing,
+    find_refs,
+    list_calls,
+    list_unsent,
+)
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, no_such_name, refuse, value
 from concoord_ray.state_machine.tables.holders_and_waiters import find_obstacle, in_use, page_in_use, uses, wait_graph
@@ -59,7 +66,11 @@ def uses_of_session(
         used = in_use((session,))
     n_used, listed = uses(used, state.objects.info, limit, session_id)
     report = SessionUses(
-        session=session_id, process=session.description, n_waiting=len(session.parked), n_used=n_used, used=listed
+        session=session_id,
+        process=state.objects.effects.describe(session_id),
+        n_waiting=len(session.parked),
+        n_used=n_used,
+        used=listed,
     )
     return encode_message(report)
 
@@ -117,14 +128,15 @@ def _list_uses(state: ReplicatedState, command: ListUses) -> Answer:
         return report if isinstance(report, Answer) else value((report, after))
     n_used, listed = uses(used, state.objects.info, command.limit)
     enlisted = () if after else state.dispatchers.job_of  # The caller takes these from the last page.
+    callers = () if after else state.sent_calls.waiting
     page = Uses(
         n_objects=len(state.objects),
-        n_sessions=len(state.sessions),
+        n_sessions=state.sessions.n_processes,
         n_waiting=state.sessions.n_parked,
         n_used=n_used,
         used=listed,
-        n_outgoing=count_calls(state, enlisted),
-        outgoing=list_calls(state, enlisted, command.limit),
+        n_outgoing=count_calls(state, enlisted) + count_unsent(state, callers),
+        outgoing=list_calls(state, enlisted, command.limit) + list_unsent(state, callers, command.limit),
         older=() if after else find_older_tasks(state.objects, state.objects.by_id.values(), command.limit),
     )
     return value((encode_message(page), after))
@@ -135,10 +147,14 @@ def _describe(state: ReplicatedState, command: DescribeObject) -> bytes | Answer
     if isinstance(report, Answer):
         return report
     own = (report.info.object_id,)
-    calls = list_calls(state, own, command.limit)
+    calls = list_calls(state, own, command.limit) + list_unsent(state, own, command.limit)
     records = () if command.only_size else state.keyed_objects.with_members(report.info.object_id)
     older = find_older_tasks(state.objects, records, command.limit)
-    return encode_message(dataclasses.replace(report, n_outgoing=count_calls(state, own), outgoing=calls, older=older))
+    return encode_message(
+        dataclasses.replace(
+            report, n_outgoing=count_calls(state, own) + count_unsent(state, own), outgoing=calls, older=older
+        )
+    )
 
 
 def _find_kept_until(state: ReplicatedState, command: KeptUntil) -> Answer:

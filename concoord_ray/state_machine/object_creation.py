@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, NoSuchObject, ObjectExists, Overloaded
+from concoord_ray.pickling.references import ids_of_handles
 from concoord_ray.protocol.callers import Creator, cluster_of
 from concoord_ray.protocol.commands import Construct, Create, Delete, LinkShards, ObjectInfo, Outcome
 from concoord_ray.protocol.execution_marker import mark
@@ -16,6 +17,7 @@ from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.object_deletion import Deletion
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, raised, refuse, value
+from concoord_ray.state_machine.tables.handle_references import IN_CODE
 from concoord_ray.state_machine.tables.sessions import Session
 
 
@@ -75,6 +77,9 @@ class Creation:
         self._effects.outgoing.forget((unused_id,))
         self._effects.outgoing.rename_objects((object_id,), {unused_id: state.objects[object_id].info})
         self._effects.outgoing.look_at((object_id,))
+        state.share_handles(unused_id, object_id)
+        self._effects.call_sender.note_change(unused_id)
+        self._effects.call_sender.look_at((object_id,))
         gone = NoSuchObject("The object was constructed again while this call waited in it.")
         self._cancellation.fail(waiters, refuse(gone))
         self._deletion.collect_garbage((unused_id,))
@@ -93,6 +98,8 @@ class Creation:
         waiter = session.parked.get(context.seq)
         if waiter is not None or error is not None:
             self._effects.outgoing.forget((context.object_id,))
+            self._state.sent_calls.drop_waiting(context.object_id)
+            self._effects.call_sender.note_change(context.object_id)
         if waiter is not None:
             self._cancellation.withdraw((waiter,))
             self._state.delete_object(context.object_id)
@@ -145,6 +152,7 @@ class Creation:
         error = self.finish_constructor(session, context, None if answer.outcome is Outcome.VALUE else answer)
         if error is not None:
             return error
+        state.keep_handles(context.object_id, ids_of_handles(command.cls), IN_CODE)
         if command.name is None:
             state.keepers.begin(session.id, context.object_id, (command.creator or Creator()).job)
         elif command.ends_with is not None:

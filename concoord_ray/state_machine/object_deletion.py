@@ -14,8 +14,9 @@ from itertools import chain
 from concoord_ray.config import Config
 from concoord_ray.errors import NoSuchObject, ObjectHeld
 from concoord_ray.pickling.state import named
-from concoord_ray.protocol.commands import Delete, Ended, Keep, Keeping
+from concoord_ray.protocol.commands import Delete, Ended, HandleRef, Keep, Keeping, shares_locks
 from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.object_sessions import session_of
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime.context import Primitive, Waiter, entered
 from concoord_ray.runtime.waiting import WaitQueue
@@ -24,8 +25,9 @@ from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.quarantine import Quarantines
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, refuse, value
-from concoord_ray.state_machine.tables.garbage_collection import find_garbage
+from concoord_ray.state_machine.tables.garbage_collection import find_dropped, find_garbage
 from concoord_ray.state_machine.tables.groups import Frozen, Record, object_id_of
+from concoord_ray.state_machine.tables.handle_references import IN_DATA
 
 #: The time after which a reply is probably acknowledged, so that its call can no longer be cancelled.
 _ACKNOWLEDGED_NS = 1_000_000_000
@@ -176,7 +178,23 @@ class Deletion:
         self._remove(garbage)
 
     def _is_kept(self, object_id: int) -> bool:
+        if self._state.has_open_calls(object_id):
+            return True
         return self._state.keepers.is_kept(object_id) and not self._is_as_new(object_id)
+
+    def drop_unused_handles(self, object_ids: Iterable[int]) -> None:
+        """Search those of these objects that have received enough handles, and let go of the ones that are gone."""
+        state = self._state
+        for record in filter(None, map(state.objects.find_usable, object_ids)):
+            if record.group.until_search > 0 or shares_locks(record.info.methods):
+                continue
+            keeper = session_of(record.info.object_id)
+            kept_ids = [handle.object_id for handle in state.keepers.kept_by(keeper) if handle.number == IN_DATA]
+            in_calls = [entry.command for entry in state.sent_calls.waiting.get(record.info.object_id, {}).values()]
+            if keeper in state.sessions:
+                in_calls += (answer.payload for answer in state.sessions[keeper].answers.values())
+            dropped_ids = find_dropped(state.objects, self._effects.own_context(), record.group, kept_ids, in_calls)
+            self.collect_garbage(state.keepers.let_go(keeper, list(map(HandleRef, dropped_ids))))
 
     # The objects of keys.
 
@@ -190,6 +208,7 @@ class Deletion:
             if len(record.group.objects) > 1:
                 self.collect_garbage((object_id,), n_lost=0)
             elif self._is_as_new(object_id):  # It has no waiters, holders or idempotency keys to clean up.
+                self._effects.call_sender.note_deletion(record)
                 self._state.delete_object(object_id)
 
     def delete_idle(self, object_ids: Collection[int]) -> None:
@@ -203,6 +222,8 @@ class Deletion:
         state = self._state
         new = state.keyed_objects.unused_instance(object_id)
         if new is None or object_id in state.sessions.n_parked_in:
+            return False
+        if object_id in state.sent_calls.waiting or session_of(object_id) in state.sessions:
             return False
         if state.keys.has_any(object_id):
             state.keys.expire(state.clock.time_ns, self._idempotency_ttl_s)
@@ -227,12 +248,15 @@ class Deletion:
             mark(object_id, "__del__", FaultKind.FINALIZER)
             if state.is_suspended(object_id):
                 state.cancel_timers_of(object_id)
+            if (record := state.objects.record(object_id)) is not None:
+                self._effects.call_sender.note_deletion(record)
             if state.delete_object(object_id):
                 deleted_ids.add(object_id)
         if deleted_ids:
             self._quarantines.forget_ended()
             state.keepers.forget(deleted_ids)
             state.keys.forget(deleted_ids)
+            state.sent_calls.release(deleted_ids)
             self._effects.outgoing.forget(deleted_ids)
             self._cancellation.fail(
                 waiters, refuse(NoSuchObject("The object was deleted while this call waited in it."))

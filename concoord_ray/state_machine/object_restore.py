@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from concoord_ray.errors import ObjectExists, ProtocolViolation
+from concoord_ray.pickling.references import ids_of_handles
 from concoord_ray.protocol.commands import ObjectInfo, Reinstate
 from concoord_ray.protocol.family_keys import split_name
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
@@ -20,6 +21,7 @@ from concoord_ray.state_machine.quarantine_modes import QuarantineModes
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, refuse, value
 from concoord_ray.state_machine.tables.groups import Group, Record
+from concoord_ray.state_machine.tables.handle_references import IN_CODE
 
 #: ``FaultRecord.method`` of a copy that waits for its ``Resume``.
 RESTORING = "restore()"
@@ -89,6 +91,8 @@ class ObjectRestore:
         enlisted_ids = [new_id for former_id, new_id in new_ids if former_id in enlisted]
         self._effects.outgoing.enlist_copy(copy, command.served_as, enlisted_ids)
         self._effects.outgoing.hold(dict.fromkeys(record.info.object_id for record in records))
+        state.sent_calls.hold(copy.info.object_id)
+        state.keep_handles(copy.info.object_id, ids_of_handles(command.group), IN_CODE)
         for record in records:
             if record.info.name is None:  # No process has a handle of it, so only the copy keeps it alive.
                 state.keepers.begin_unkept(record.info.object_id)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from msgspec.structs import replace
 
 from concoord_ray.config import Config
 from concoord_ray.protocol.applied import Applied
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import REFUSED, Entry
+from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS
 from concoord_ray.state_machine.answer_limits import AnswerLimits
 from concoord_ray.state_machine.printed_text_buffer import OutputBuffer
 from concoord_ray.state_machine.state import ReplicatedState
@@ -24,6 +27,8 @@ class SlotOutbox:
         self.applied = Applied()
         self.output = OutputBuffer(config)
         self.limits = AnswerLimits(state, config)
+        #: Takes the place of the reply to an object's session.
+        self.answer_object: Callable[[int, Answer], None]
 
     def reply_once(self, entry: Entry, answer: Answer) -> None:
         """Reply to an entry without keeping the answer for a retry."""
@@ -47,7 +52,10 @@ class SlotOutbox:
         if self.output.is_used:
             answer = answer._replace(output=answer.output or self.output.take(session.id, seq))
         state.sessions.keep(session, seq, answer)
-        self.applied.replies.append(Reply(session.id, seq, answer.outcome, answer.payload, answer.output))
+        if session.id > OBJECT_SESSIONS:
+            self.answer_object(session.id, answer)
+        else:
+            self.applied.replies.append(Reply(session.id, seq, answer.outcome, answer.payload, answer.output))
 
     def reply_again(self, session: Session, seq: int) -> None:
         """Repeat the stored answer to a call. A call that still waits gets no reply."""

@@ -5,11 +5,9 @@ An ``AwaitOrders`` is not parked, since it waits in no object. It gets no answer
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from itertools import islice
-from types import FrameType
 from typing import Any
 
 from concoord_ray.config import Config
@@ -19,7 +17,8 @@ from concoord_ray.outgoing.outbox import CallOutbox, OutboxCall
 from concoord_ray.outgoing.refs import FatalResult
 from concoord_ray.pickling.actor_handles import ActorMethod, OwnedHandle
 from concoord_ray.pickling.ray_tasks import RemoteClass
-from concoord_ray.pickling.values import Objects, encode
+from concoord_ray.pickling.references import ids_of_handles
+from concoord_ray.pickling.values import encode
 from concoord_ray.protocol.applied import DispatchersMissing
 from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.commands import (
@@ -47,7 +46,6 @@ from concoord_ray.protocol.outgoing import (
 )
 from concoord_ray.protocol.user_code_faults import FaultKind, costs_only_result
 from concoord_ray.runtime.context import CallContext, Effects, current, entered
-from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.outbox import SlotOutbox
 from concoord_ray.state_machine.state import ReplicatedState
@@ -68,19 +66,6 @@ def find_outbox(record: Record | None) -> CallOutbox | None:
 def family_or_own_id(info: ObjectInfo) -> int:
     """Return the id under which an object has its ``TaskHistory``."""
     return info.family or info.object_id
-
-
-def _find_unfinished(cls: type) -> Any:
-    """Return the instance of ``cls`` whose constructor is running, or None. Only that one's frame has it so far."""
-    instance = None
-    frame: FrameType | None = sys._getframe(1)
-    # The outermost counts, since a constructor may make plain instances of its own class.
-    while frame is not None and frame.f_code is not CallContext.run.__code__:
-        code = frame.f_code
-        if code.co_argcount and type(first := frame.f_locals.get(code.co_varnames[0])) is cls:
-            instance = first
-        frame = frame.f_back
-    return instance
 
 
 class OutgoingCalls:
@@ -109,7 +94,8 @@ class OutgoingCalls:
     def call_ray(self, target: Any, args: tuple[Any, ...], kwargs: dict[str, Any], options: dict[str, Any]) -> Any:
         """Make an outgoing call for the object whose code is running."""
         object_id = current().object_id
-        objects = partial(self._objects_for, object_id)
+        record = self._state.objects.record(object_id)
+        objects = dict if record is None else partial(self._state.methods.objects_for, record)
         parts = args, kwargs, options
         if type(target) is RemoteClass:
             return create_actor(self.outbox_of(object_id), target, parts, objects, self._order_bytes)
@@ -117,20 +103,6 @@ class OutgoingCalls:
         is_owned = type(target) is ActorMethod and isinstance(target.actor, OwnedHandle)
         outbox = target.actor.concoord_outbox() if is_owned else self.outbox_of(object_id)
         return outbox.call(target, parts, objects, self._order_bytes)
-
-    def _objects_for(self, object_id: int) -> Objects:
-        """Return the replicated objects that may be among the arguments of an object's call."""
-        state = self._state
-        group = state.objects.group(object_id)
-        objects = state.methods.objects_in_groups(() if group is None else (group.first_id,))
-        record = state.objects.record(object_id)
-        if (
-            record is not None
-            and record.instance is None
-            and (instance := _find_unfinished(record.code.cls)) is not None
-        ):
-            return {**objects, identity(instance): (state.ensemble, record.info)}
-        return objects
 
     def outbox_of(self, object_id: int) -> CallOutbox:
         """Return an object's outbox. That of a deleted object has ended."""
@@ -397,6 +369,9 @@ class OutgoingCalls:
         job = self._find_job(session, command.job, command.term)
         if job is None:
             return value(None)
+        for object_id, news in command.news.items():
+            for _, _, result in news.results:
+                self._state.keep_handles(object_id, ids_of_handles(result.payload))
         job.begin_exchange(command.news)
         for object_id in list(filter(self._state.objects.find_usable, job.waiting)):
             for term, news in job.take_waiting(object_id):

@@ -18,6 +18,7 @@ from concoord_ray.protocol.outgoing import OutgoingSummary, RefKey, RefsInUse, k
 from concoord_ray.protocol.reports import OutgoingCall
 from concoord_ray.runtime.context import current
 from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.state_machine.call_sender import find_mailbox
 from concoord_ray.state_machine.outgoing_calls import family_or_own_id, find_outbox
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.dispatchers import JobRecord
@@ -62,6 +63,8 @@ def _encoded_parts(state: ReplicatedState) -> Iterator[bytes]:
     """Yield the bytes in the state that may have refs: answers on their way, and all that a quarantine holds up."""
     for session in state.sessions.values():
         yield from (answer.payload for answer in session.answers.values() if answer.outcome is not PLAIN)
+    for waiting in state.sent_calls.waiting.values():
+        yield from (entry.command for entry in waiting.values())
     for job in state.dispatchers.jobs.values():
         yield encode_message(job.waiting)
     for group in dict.fromkeys(map(state.objects.group, state.quarantines.cases)):
@@ -77,12 +80,18 @@ def describe_outgoing(state: ReplicatedState, _: DescribeOutgoing) -> bytes:
     summary = OutgoingSummary(
         jobs=[name for name, job in table.jobs.items() if job.objects],
         stalled_jobs=[name for name in table.unserved if count_calls(state, table.jobs[name].objects)],
-        held=_name_objects(state, table.held.keys() & table.job_of.keys()),
+        held=_name_objects(state, (table.held.keys() & table.job_of.keys()) | _find_held_callers(state)),
         without_files=_name_objects(state, list(filter(table.waits_for_files, table.histories))),
         with_refs=_name_objects(state, {ref.holder_id for ref in list(watched.values()) if ref.kept_keys()}),
         working_jobs=[name for name, job in table.jobs.items() if _has_lasting_work(state, job)],
     )
     return encode_message(summary)
+
+
+def _find_held_callers(state: ReplicatedState) -> set[int]:
+    """Return the copies, or their families, whose calls of other objects wait for a ``resume``."""
+    sent = state.sent_calls
+    return sent.held.keys() & {*sent.waiting, *map(state.objects.family_or_own, sent.waiting)}
 
 
 def _has_lasting_work(state: ReplicatedState, job: JobRecord) -> bool:
@@ -128,4 +137,34 @@ def list_calls(state: ReplicatedState, object_ids: Iterable[int], limit: int) ->
                     line=call.line,
                 )
             )
+    return tuple(listed)
+
+
+def count_unsent(state: ReplicatedState, object_ids: Iterable[int]) -> int:
+    """Return how many of these objects' calls of others are not in the log. Those that are show as waiters."""
+    return sum(len(state.sent_calls.waiting.get(object_id, ())) for object_id in object_ids)
+
+
+def list_unsent(state: ReplicatedState, object_ids: Iterable[int], limit: int) -> tuple[OutgoingCall, ...]:
+    """Do ``list_calls`` for such calls."""
+    listed = []
+    for record in islice(filter(None, map(state.objects.record, object_ids)), limit):
+        info = record.info
+        mailbox = find_mailbox(record)
+        for entry in state.sent_calls.first_waiting(info.object_id, limit):
+            call = None if mailbox is None else mailbox.calls.get(entry.seq)
+            if call is not None:
+                listed.append(
+                    OutgoingCall(
+                        object_id=info.object_id,
+                        name=info.name,
+                        class_name=info.class_name,
+                        target=call.ref.name,
+                        age_s=max(0, current().effects.time_ns - call.made_ns) / 1e9,
+                        attempt=1,
+                        state="held" if state.sent_calls.is_held(info) else "queued",
+                        file=call.site.file,
+                        line=call.site.line,
+                    )
+                )
     return tuple(listed)

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.runtime.context import CallContext, entered
 from concoord_ray.state_machine import snapshot
 from concoord_ray.state_machine.cancellation import Cancellation
@@ -61,6 +62,7 @@ class QuarantineModes:
         """
         state = self._state
         record.suspend(answer, runs_releases=runs_releases)
+        self._effects.call_sender.note_change(record.info.object_id)
         waiters = state.sessions.parked_in((record.info.object_id,))
         self._cancellation.withdraw(waiters)
         for waiter in waiters:
@@ -79,6 +81,7 @@ class QuarantineModes:
         state.unreadable.forget(group)
         for member_id in group.objects:
             state.checks.forget(member_id)
+            self._effects.call_sender.note_change(member_id)
         was_frozen = group.frozen is not None
         frozen = group.freeze(answer)
         if was_frozen:
@@ -90,6 +93,8 @@ class QuarantineModes:
                     frozen.add_waiter(waiter, state.grants.take(session.id, seq))
                     self._parked_calls.unpark(session, seq)
                     self._outbox.reply_and_keep(session, seq, answer)
+                    if object_of(session.id) and state.quarantines.has_kept_calls(waiter.object_id):
+                        state.sent_calls.keep(waiter.object_id, object_of(session.id), seq)  # They may wake it.
         state.inbound.set_aside(group.has, frozen)
         state.frozen_holders.review([group])
 
@@ -113,15 +118,21 @@ class QuarantineModes:
                 self._effects.outgoing.rename_objects(group.objects, infos)
             self._thaw_loaded(group)
             self._effects.outgoing.look_at(group.objects)
+            self._effects.call_sender.look_at(group.objects)
         elif (record := objects.record(object_id)) is not None:
             self._end_suspensions([record])
             self._effects.outgoing.look_at((object_id,))
+            self._effects.call_sender.look_at((object_id,))
 
     def _thaw_loaded(self, group: Group) -> None:
         """Thaw a loaded group, and run its primitives' hooks for the calls and scopes that have ended meanwhile."""
         state = self._state
         frozen = group.thaw()
         state.frozen_holders.review(())
+        for scope, _ in frozen.holdings:
+            if holder_id := object_of(scope.session):  # It may have got the grant by a kept call, and seem idle.
+                state.session_for_object(holder_id)
+                self._effects.call_sender.note_change(holder_id)
         ended_holdings = state.inbound.put_back(frozen)
         self._end_suspensions(group.objects.values())
         # All waiters leave before any hook runs, or a hook could grant something to one of them.
@@ -189,10 +200,16 @@ class QuarantineModes:
             if replaced.frozen is None or not replaced.objects.keys() <= original.objects.keys():
                 raise ValueError(f"the objects {list(original.objects)} cannot replace {list(replaced.objects)}")
             releases += [release for release in replaced.frozen.releases if release.slot >= source.state.next_slot]
+            for session, slot in replaced.frozen.revoked.items():
+                if slot >= source.state.next_slot:
+                    original.frozen.revoke(session, slot)
         original.frozen.add_releases(sorted(releases, key=lambda release: release.slot))
         group = snapshot.copy_group(original, source.state.objects, source)
         state.objects.replace_group(group)
         state.keys.adopt(group.objects, source.state.keys)
+        for member_id in group.objects:
+            state.sent_calls.adopt(member_id, source.state.sent_calls)
+            self._effects.call_sender.answer_kept(member_id, source.state)
         state.frozen_holders.review([group])
 
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from concoord_ray.protocol.applied import Applied, CallRaised
 from concoord_ray.protocol.batches import Batch, has_raised, is_reported
-from concoord_ray.protocol.commands import Command, Create, Resume, Upgrade, encode_message
+from concoord_ray.protocol.commands import Command, Create, DiscardCalls, Resume, Upgrade, encode_message
 from concoord_ray.protocol.decoding import command_of
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
@@ -85,7 +85,15 @@ class Resumption:
             self._notes.note_run(member_id, "resume")
         if command.releases_calls:
             self._effects.outgoing.release(object_id)
+            self._effects.call_sender.release(object_id)
         return value(None)
+
+    def discard_calls(self, command: DiscardCalls) -> Answer:
+        """Drop the kept calls of an object's component, and answer with their number."""
+        quarantines = self._state.quarantines
+        if quarantines.has_kept_calls(command.object_id):
+            self._effects.call_sender.discard(quarantines.component_of(command.object_id))
+        return value(quarantines.discard_calls(command.object_id))
 
     def upgrade(self, records: Sequence[Record], command: Upgrade, findings: Findings) -> Answer | None:
         """Give objects another class, replay their kept calls with that class, and end their quarantine.
@@ -220,12 +228,14 @@ class Resumption:
         for info in list(filter(None, map(objects.info, component))):
             if not info.key_text or replayed.info(info.object_id) is not None:
                 continue
+            self._effects.call_sender.note_deletion(objects[info.object_id])
             self._state.delete_object(info.object_id)
             state.keys.forget([info.object_id])
             successor = replayed.find(info.name or "")
             if successor is not None:
                 # ``adopt`` needs a frozen object to replace.
                 state.keyed_objects.reserve(successor.object_id, objects[info.family], info.key_text)
+                state.share_handles(info.object_id, successor.object_id)
                 component[successor.object_id] = state.quarantines.copy_case(info.object_id, successor.object_id)
                 self._modes.freeze(successor.object_id, refuse(CALL_IS_KEPT))
 

@@ -9,7 +9,7 @@ Both kinds of end take three steps in this order (Rule R4):
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from concoord_ray.config import Config
 from concoord_ray.errors import CallCancelled, Overloaded
@@ -55,9 +55,9 @@ class SessionLifecycle:
         nonce = entry.seq
         if nonce in state.sessions.id_of_nonce:
             return value(state.sessions.id_of_nonce[nonce])
-        if len(state.sessions) >= self._max_sessions:
+        if state.sessions.n_processes >= self._max_sessions:
             text = (
-                f"{len(state.sessions)} processes have a session in the ensemble, and max_sessions is "
+                f"{state.sessions.n_processes} processes have a session in the ensemble, and max_sessions is "
                 f"{self._max_sessions}. Wait until one exits, or start another ensemble."
             )
             return refuse(Overloaded(text))
@@ -107,6 +107,15 @@ class SessionLifecycle:
         self._release_holdings(session, scopes)
         state.sessions.remove(session)
         self._outbox.applied.events.append(SessionEnded(session.id))
+
+    def revoke_grants(self, session: Session, find_waiters: Callable[[], list[Waiter]], refusal: Answer) -> None:
+        """Release all that an object holds, and refuse some of its parked calls. Its session goes on."""
+        state = self._state
+        self._announce_loss(session, list(session.holdings))
+        self._cancellation.fail(find_waiters(), refusal, is_abandoned=True)
+        self._release_holdings(session, list(session.holdings))
+        for frozen in state.frozen_records():
+            frozen.revoke(session.id, state.next_slot)
 
     # Ray tasks.
 

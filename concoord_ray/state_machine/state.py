@@ -14,7 +14,7 @@ Sessions and timers refer to things inside objects, such as waiters and held loc
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import msgspec
@@ -24,6 +24,7 @@ from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.commands import HandleRef
 from concoord_ray.protocol.fencing_tokens import LOST_TOKENS
 from concoord_ray.protocol.intervals import Ranges
+from concoord_ray.protocol.object_sessions import session_of
 from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.runtime.context import Alarm, Primitive
 from concoord_ray.state_machine.comparison_schedule import ComparisonSchedule
@@ -36,8 +37,8 @@ from concoord_ray.state_machine.tables.differing_objects import Difference, Diff
 from concoord_ray.state_machine.tables.dispatchers import DispatcherTable
 from concoord_ray.state_machine.tables.family_records import FamilyRounds, Rounds, TouchedObjects
 from concoord_ray.state_machine.tables.given_up_checks import GivenUpChecks
-from concoord_ray.state_machine.tables.groups import Stub, TargetKey
-from concoord_ray.state_machine.tables.handle_references import Keeper, Keepers, NonDetached
+from concoord_ray.state_machine.tables.groups import Frozen, Stub, TargetKey
+from concoord_ray.state_machine.tables.handle_references import IN_DATA, Keeper, Keepers, NonDetached
 from concoord_ray.state_machine.tables.idempotency_keys import KeyTable, UsedKey, WaitingKey, WaitingKeys
 from concoord_ray.state_machine.tables.inbound_references import InboundReferences
 from concoord_ray.state_machine.tables.keyed_objects import KeyedObjects
@@ -47,6 +48,7 @@ from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.pending_grants import PendingGrants
 from concoord_ray.state_machine.tables.quarantine_cases import FrozenHolders, QuarantineState, UnreadableObjects
 from concoord_ray.state_machine.tables.reply_digests import OwnDigests
+from concoord_ray.state_machine.tables.sent_calls import SentCalls
 from concoord_ray.state_machine.tables.sessions import EndedSessions, Session, SessionTable, StoredSession
 from concoord_ray.state_machine.token_counter import TokenCounter
 
@@ -90,6 +92,7 @@ class StoredState(msgspec.Struct, kw_only=True):
     non_detached: dict[int, tuple[int, str]] = {}
     next_session: int = 1
     sessions: list[StoredSession] = []
+    sent_calls: SentCalls = msgspec.field(default_factory=SentCalls)
     ended_sessions: tuple[dict[int, tuple[Ranges, Ranges]], bool] = msgspec.field(default_factory=lambda: ({}, False))
     #: The ended sessions that held nothing and waited for nothing.
     idle_sessions: list[int] = []
@@ -129,6 +132,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
     # Calls.
     sessions: SessionTable
     ended_sessions: EndedSessions
+    sent_calls: SentCalls
     grants: PendingGrants
     keys: KeyTable
     waiting_keys: WaitingKeys
@@ -242,6 +246,40 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
         """Return whether a session holds anything, also in a frozen group."""
         return bool(session.holdings) or any(scope.session == session.id for scope in self.frozen_holders)
 
+    def session_for_object(self, object_id: int) -> Session:
+        """Return the session of an object, and open it if the object has been idle."""
+        session_id = session_of(object_id)
+        session = self.sessions.get(session_id)
+        return session or self.sessions.open_for_object(session_id, self.sent_calls.executed.get(object_id, 0))
+
+    def has_open_calls(self, object_id: int) -> bool:
+        """Return whether an object has called another, and has yet to get the answer."""
+        session = self.sessions.get(session_of(object_id))
+        return object_id in self.sent_calls.waiting or (session is not None and bool(session.answers or session.parked))
+
+    def keep_handles(self, object_id: int, handle_ids: Iterable[int], place: int = IN_DATA) -> None:
+        """Let an object keep the unnamed objects alive whose handles it has received."""
+        record = self.objects.record(object_id)
+        if record is None:
+            return
+        for handle_id in handle_ids:
+            reference = HandleRef(handle_id, place)
+            is_needless = handle_id == object_id or self.keepers.is_permanent(handle_id)
+            if not is_needless and not self.keepers.has(session_of(object_id), reference):
+                self.keepers.add(session_of(object_id), (reference,))
+                record.group.count_towards_search(1)
+                self.touched.note(object_id)
+
+    def share_handles(self, giver_id: int, object_id: int) -> None:
+        """Let an object keep all that another keeps, as a new key does with the handles in its family's arguments."""
+        for reference in self.keepers.kept_by(session_of(giver_id)):
+            self.keep_handles(object_id, (reference.object_id,), reference.number)
+
+    def frozen_records(self) -> list[Frozen]:
+        """Return the record of each frozen group."""
+        groups = dict.fromkeys(filter(None, map(self.objects.group, self.quarantines.cases)))
+        return [group.frozen for group in groups if group.frozen is not None]
+
     def revocable_grants(self) -> Iterator[RevocableGrant]:
         """Yield the grants that a cancellation could still undo."""
         for session in self.sessions.values():
@@ -285,6 +323,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
             last_token=self.tokens.last_token,
             rounds=dict(self.rounds),
             non_detached=dict(self.non_detached),
+            sent_calls=self.sent_calls,
             next_session=self.sessions.next_id,
             sessions=[session.to_stored(key_of) for session in self.sessions.values()],
             ended_sessions=self.ended_sessions.stored(),
@@ -333,6 +372,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
             methods=MethodCaller(objects, keyed_objects, arguments),
             sessions=sessions,
             ended_sessions=ended,
+            sent_calls=stored.sent_calls,
             keepers=keepers,
             timers=timers,
             grants=grants,

@@ -62,6 +62,7 @@ from concoord_ray.protocol.commands import (
     Construct,
     Create,
     Delete,
+    Deliver,
     DiscardCalls,
     Ended,
     EndSession,
@@ -79,16 +80,19 @@ from concoord_ray.protocol.commands import (
     Quarantine,
     Refusal,
     Reinstate,
+    ReportError,
     Resize,
     Resume,
     SetLease,
     Upgrade,
+    WithdrawWaits,
     decode_refusal,
     encode_message,
 )
 from concoord_ray.protocol.decoding import decode_batch, decode_command, decode_large_command
 from concoord_ray.protocol.execution_marker import MARKER, Marker
 from concoord_ray.protocol.executor_results import Usage
+from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS, object_of
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.snapshots import SnapshotFailed, header
 from concoord_ray.protocol.user_code_faults import AFTER_ENTRIES, BEFORE_ENTRIES, FaultKind, FaultRecord
@@ -106,6 +110,7 @@ from concoord_ray.state_machine.idempotent_calls import IdempotentCalls
 from concoord_ray.state_machine.idle_keys import IdleKeys
 from concoord_ray.state_machine.lookups_and_listings import answer_read, find_status_notes, uses_of_session
 from concoord_ray.state_machine.method_results import MethodResults
+from concoord_ray.state_machine.object_calls import ObjectCalls
 from concoord_ray.state_machine.object_creation import Creation
 from concoord_ray.state_machine.object_deletion import Deletion
 from concoord_ray.state_machine.object_restore import ObjectRestore
@@ -160,6 +165,7 @@ class StateMachine:
         state = self.state
         self.outbox = outbox = effects.outbox
         self._callbacks = effects.callbacks
+        self._sender = effects.call_sender
         notes = effects.notes
         parked = effects.parked_calls
         answers = effects.idempotent_answers
@@ -181,6 +187,7 @@ class StateMachine:
         self._object_restore = ObjectRestore(state, effects, creation, quarantines, self.quarantine_modes)
         self._families = Families(state, effects, notes, creation, self._faults)
         self._idle_keys = IdleKeys(state, effects, deletion, config)
+        self._object_calls = ObjectCalls(state, effects, cancellation, self._sessions, self._faults, deletion, config)
 
         self._handlers = self._make_handlers(creation, upgrades, resumption)
 
@@ -202,9 +209,7 @@ class StateMachine:
             Ended: lambda _session, _seq, command: self.deletion.end_jobs(command),
             Reinstate: lambda _session, _seq, command: self._object_restore.reinstate(command),
             Resume: lambda _session, _seq, command: resumption.resume(command),
-            DiscardCalls: lambda _session, _seq, command: value(
-                self.state.quarantines.discard_calls(command.object_id)
-            ),
+            DiscardCalls: lambda _session, _seq, command: resumption.discard_calls(command),
             SetLease: lambda session, _seq, command: self._sessions.set_lease(session, command),
             EndTask: self._end_task,
             CloseSession: self._close_session,
@@ -242,13 +247,13 @@ class StateMachine:
         config = self._config
         # The answers of all sessions together have a limit of their own, and are scaled to that of one session.
         kept_bytes = [state.sessions.kept_bytes * config.max_unacknowledged_bytes / config.max_kept_bytes]
-        kept_bytes += [session.kept_bytes for session in state.sessions.values()]
+        kept_bytes += [session.kept_bytes for session in state.sessions.of_processes()]
         used = {
             "max_objects": len(state.objects),
             "max_idempotency_keys": len(state.keys) + len(state.waiting_keys),
             "max_parked_calls": state.sessions.n_parked,
             "max_unacknowledged_bytes": max(kept_bytes),
-            "max_sessions": len(state.sessions),
+            "max_sessions": state.sessions.n_processes,
         }
         shares = {setting: count / getattr(config, setting) for setting, count in used.items()}
         keys_until_ns = NEVER if state.waiting_keys else state.keys.last_used_ns + int(config.idempotency_ttl_s * 1e9)
@@ -282,6 +287,8 @@ class StateMachine:
                     state.clock.tick_all()
             if state.touched:
                 state.touched.drain(partial(self._drop_unused_keys, batch))
+            if self._sender.changed or state.sent_calls.kept:
+                self._end_slot_of_objects(batch)
         except MissingCode as error:
             raise CannotExecute(MARKER.position().fault(f"failed: {error}", is_missing_code=True)) from error
         finally:
@@ -354,8 +361,19 @@ class StateMachine:
         """After a slot's entries, delete the objects of keys that are as new or idle."""
         self._marker.entry = AFTER_ENTRIES
         self.deletion.drop_as_new(touched)
+        self.deletion.drop_unused_handles(touched)
         self._idle_keys.end_slot(touched, batch.applied_below)
         self._run_ready()  # The tasks of a deleted object clean up.
+
+    def _end_slot_of_objects(self, batch: Batch) -> None:
+        """Drop what only objects' calls have kept. The deletions may touch keys, and those may have made calls."""
+        self._marker.entry = AFTER_ENTRIES
+        self._object_calls.end_slot()
+        self._run_ready()
+        if self.state.touched:
+            self.state.touched.drain(partial(self._drop_unused_keys, batch))
+        if self._sender.changed:
+            self._end_slot_of_objects(batch)
 
     def _digest_states(self, batch: Batch, *, samples_all: bool) -> None:
         """Digest states after a slot. Now and then, also forget what was noted of objects that are gone."""
@@ -386,6 +404,8 @@ class StateMachine:
             applied.events.append(OutputLeft(outputs))
         if state.timers.may_be_due:
             self._timers.report(applied)
+        if self._sender.due and not state.unreadable and (offer := self._object_calls.offer()):
+            applied.events.append(offer)
         if state.checks.other_states and (faults := state.checks.list_differences()):
             applied.events.append(StatesDiffer(faults))
         if state.sessions.kept_bytes >= outbox.limits.uncrowded_bytes and (sessions := outbox.limits.find_crowded()):
@@ -402,6 +422,10 @@ class StateMachine:
         state = self.state
         session = state.sessions.get(entry.session)
         self._marker.session = entry.session
+        if entry.session > OBJECT_SESSIONS:
+            self._object_calls.apply(entry, self._execute)
+            self._run_ready()
+            return
         if session is not None:
             state.sessions.note_entry(session, state.next_slot, entry.acks)
             if session.parked and entry.acks and self._cancellation.withdraw_given_up(session, entry.acks):
@@ -459,6 +483,9 @@ class StateMachine:
                 self.outbox.reply_once(entry, value(None))
             if command.seen_slot == NO_SLOT_AFTER:  # Otherwise the process may be alive, and use its objects again.
                 self.deletion.end_process(command.session)
+            self._run_ready()
+        elif needs_no_session and isinstance(command, (Deliver, ReportError, WithdrawWaits)):
+            self._object_calls.apply_news(command)
             self._run_ready()
         elif needs_no_session and type(command) is Keep:
             self.deletion.update_handles(command)
@@ -540,7 +567,8 @@ class StateMachine:
         report = run(self.effects.own_context(), uses_of_session, (self.state, command.session, command.limit))
         if type(report) is Answer:  # There is no such session, or making the report has raised.
             return report
-        self._sessions.end_session(self.state.sessions[command.session])
+        end = self._object_calls.kill if object_of(command.session) else self._sessions.end_session
+        end(self.state.sessions[command.session])
         return value(report)
 
     def _flush(self, _session: Session, _seq: int, _command: Flush) -> Answer:
@@ -667,9 +695,10 @@ class StateMachine:
         self.effects.report_differences()
         applied.events.append(SnapshotLoaded())
         self.effects.outgoing.restored()
+        self._sender.restored()
         if state.size is not None:
             applied.events.append(Resized(state.size, state.resized_slot))
-        applied.events += (LeaseGranted(session.id, session.ttl_ns) for session in state.sessions.values())
+        applied.events += (LeaseGranted(session.id, session.ttl_ns) for session in state.sessions.of_processes())
         applied.events += (SessionEnded(former) for former in former_sessions if former not in state.sessions)
 
     def moved_to(self, ensemble: str, generation: int = 0, site: str = "", *, is_copy: bool = False) -> bytes:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from concoord_ray.pickling.references import ids_of_handles
 from concoord_ray.protocol.commands import Upgrade, encode_message
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.reports import UpgradeReport
@@ -18,6 +19,7 @@ from concoord_ray.state_machine.quarantine_resume import Resumption
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, value
 from concoord_ray.state_machine.tables.groups import Record
+from concoord_ray.state_machine.tables.handle_references import IN_CODE
 from concoord_ray.state_machine.tables.upgrade import Findings, is_needed, next_version, skips_migration
 
 #: After the upgrade of a family, the replicas compare this many of its objects. The same code has migrated them all.
@@ -82,6 +84,11 @@ class Upgrades:
         self._state.given_up_checks.forget(upgraded_ids, self._state.next_slot)
         if outdated:
             self._state.checks.note_upgrade(command.object_id, self._state.next_slot, self._effects.outbox.applied)
+        in_code = ids_of_handles(command.cls)
+        in_migrate = ids_of_handles(command.migrate)
+        for object_id in upgraded_ids:
+            self._state.keep_handles(object_id, in_code, IN_CODE)
+            self._state.keep_handles(object_id, in_migrate)
         for record in records[:_COMPARED_KEYS]:
             self._notes.note_run(record.info.object_id, "migrate")
         info = self._state.objects.info(command.object_id)

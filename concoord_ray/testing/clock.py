@@ -192,7 +192,7 @@ class Clock:
         """Return whether nothing is left that could end a wait of this thread: no deadline, and no other thread."""
         with self._moving:
             others = set(threading.enumerate()) - {threading.current_thread()}
-            if self.has_work():
+            if self.has_work() or any(replica.offered for replica in self.replicas):
                 return False
             self._settle()  # Only now: a thread may end before the calls that it has woken have their replies.
             return self._next_deadline_ns() is None and all(other.name.startswith(_OUR_THREADS) for other in others)

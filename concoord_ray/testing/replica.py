@@ -14,7 +14,7 @@ from concoord_ray.coroutines import is_task_or_pending_future
 from concoord_ray.errors import ConcoordError
 from concoord_ray.executor.sandbox import SANDBOX
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.applied import Crowded, TimerRaised
+from concoord_ray.protocol.applied import Crowded, ObjectEntries, TimerRaised
 from concoord_ray.protocol.batches import ENTROPY_BYTES, Batch
 from concoord_ray.protocol.client_messages import Burst, KeepAlive, Kept, Leading, Read, Reply, Request
 from concoord_ray.protocol.commands import Acknowledge, Entry
@@ -37,6 +37,10 @@ LEADER = Member(Role.REPLICA, 0, 1)
 _POLL_S = 0.05
 #: After each slot, about this many values of each global and class attribute are searched for tasks.
 _SEARCHED_VALUES = 40
+#: The calls between objects get this many slots before the test goes on. They may never end, so the rest runs on the
+#: client's loop, a few slots at a time.
+_SLOTS_AT_ONCE = 500
+_SLOTS_IN_TURN = 4
 
 
 class InProcessReplica:
@@ -64,6 +68,9 @@ class InProcessReplica:
         self.last_traceback = ""
         #: ``Batch.crowded`` for the next slot.
         self._crowded: tuple[int, ...] = ()
+        #: The next entries for the calls between objects, and whether the client's loop is about to execute them.
+        self.offered: list[Entry] = []
+        self._is_scheduled = False
         #: Wakes the dispatcher of a job.
         self.on_orders: Callable[[str], None] = lambda _: None
         self._lock = threading.RLock()
@@ -121,21 +128,43 @@ class InProcessReplica:
         return reply if error is None else as_reply(entry, answers.raised(error))
 
     def decide(self, *entries: Entry) -> list[Reply]:
-        """Execute a slot with these entries. Send its replies to the client, and return them.
+        """Execute a slot with these entries, and the calls that objects then make. Send the replies, and return them.
 
         Raises ConcoordError for a fault that would lead to a fault record. The client is closed then: the slot is half
         executed, and there is no standby to go back to.
         """
         with self._executing():
-            if self.restarts is None:
-                replies = self._execute(entries, is_for_call=bool(entries))
-                self._look_for_tasks_in_variables()
+            n_slots = _SLOTS_IN_TURN if self.offered else _SLOTS_AT_ONCE
+            replies = self._decide_slot(entries, is_for_call=bool(entries))
+            return replies + self._serve_objects(n_slots, is_for_call=bool(entries))
+
+    def _serve_objects(self, n_slots: int, *, is_for_call: bool) -> list[Reply]:
+        replies: list[Reply] = []
+        for _ in range(n_slots):
+            if not self.offered:
                 return replies
-            self.restarts.begin_slot(self.machine, has_entries=bool(entries))
-            replies = list(self._execute(entries, is_for_call=bool(entries)))
-            while self.restarts.end_slot():
-                self.restarts.begin_slot(self.machine, has_entries=False)
-                replies += self._execute((), is_for_call=bool(entries))
+            replies += self._decide_slot(tuple(self.offered), is_for_call=is_for_call)
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self.client.on_loop(self._serve_objects_on_loop)
+        return replies
+
+    def _serve_objects_on_loop(self) -> None:
+        with self._executing():
+            self._is_scheduled = False
+            if not self.client.is_closed:
+                self._serve_objects(_SLOTS_IN_TURN, is_for_call=True)
+
+    def _decide_slot(self, entries: tuple[Entry, ...], *, is_for_call: bool) -> list[Reply]:
+        if self.restarts is None:
+            replies = self._execute(entries, is_for_call=is_for_call)
+            self._look_for_tasks_in_variables()
+            return replies
+        self.restarts.begin_slot(self.machine, has_entries=bool(entries))
+        replies = list(self._execute(entries, is_for_call=is_for_call))
+        while self.restarts.end_slot():
+            self.restarts.begin_slot(self.machine, has_entries=False)
+            replies += self._execute((), is_for_call=is_for_call)
         return replies
 
     def _execute(self, entries: tuple[Entry, ...], *, is_for_call: bool) -> list[Reply]:
@@ -160,6 +189,7 @@ class InProcessReplica:
                 raise ConcoordError(text) from error
             applied = self.machine.take_applied()
             self._crowded = tuple(session for event in applied.events_of(Crowded) for session in event.sessions)
+            self.offered = [entry for event in applied.events_of(ObjectEntries) for entry in event.entries]
             errors = applied.events_of(TimerRaised)
             self.timer_errors += len(errors)
             self.last_traceback = "".join(raised.traceback for raised in errors) or self.last_traceback

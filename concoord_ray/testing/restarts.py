@@ -77,6 +77,8 @@ class Restarts:
             return False
         if all(task is not None and task.n_spins > _MOST_SPINS for task in map(coroutines.task_of, callbacks)):
             return False
+        if not machine.state.keepers.is_kept(callbacks[0].owner.object_id):  # Only its next call would keep it alive.
+            return False
         with saving(machine.effects):
             # A task may hand any value to the next round, such as a ``re.Match``. A snapshot would drop it.
             if not or_nothing(size_of, callbacks, {}, sys.maxsize):

@@ -32,7 +32,6 @@ from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.manifest import Contact, ManifestKind, RunInfo, Successor
 from concoord_ray.archive.timeline import readings_in
 from concoord_ray.classic import samples
-from concoord_ray.client.idempotency_keys import call_key
 from concoord_ray.config import Config
 from concoord_ray.coroutines import asyncio_private, frames
 from concoord_ray.coroutines.source import AsyncSource, read_source
@@ -41,6 +40,7 @@ from concoord_ray.disk.decided_log_files import LogFiles
 from concoord_ray.disk.snapshot_files import SnapshotFiles
 from concoord_ray.disk.snapshot_format import write_file
 from concoord_ray.net.handshake import PROTOCOL_VERSION
+from concoord_ray.outgoing.call_arguments import call_key
 from concoord_ray.paxos.messages import Member, Role, Truncated
 from concoord_ray.pickling.actor_handles import ActorHandle
 from concoord_ray.pickling.opaque_values import make_opaque

@@ -19,6 +19,7 @@ _MOST_MODULES_OF_A_CALLER = 120
 #: The beginning of a program that encodes arguments and decodes results, as a handle does.
 _CALLER = """
 from concoord_ray.client import calls
+from concoord_ray.outgoing import call_arguments
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import PLAIN, MethodFlag, Outcome, Shape, StoredParameter, encode_plain
 """
@@ -88,7 +89,7 @@ def test_a_caller_loads_nothing_that_only_members_need() -> None:
 def test_plain_arguments_and_results_load_no_pickler() -> None:
     program = f"""{_CALLER}
 stored = (StoredParameter("item", 0, Shape.WHOLE),)
-assert calls.sent_arguments(int(MethodFlag.BY_RECEIPT), stored, ("text",), {{"timeout": 1.5}})
+assert call_arguments.sent_arguments(int(MethodFlag.BY_RECEIPT), stored, ("text",), {{"timeout": 1.5}})
 assert calls.unpack(Reply(0, 0, PLAIN, encode_plain(7))) == 7
 """
     assert not loaded_after(program) & {"cloudpickle", "concoord_ray.pickling.values"}
@@ -99,7 +100,7 @@ def test_a_caller_loads_the_picklers_for_its_first_delivery_but_not_the_shipped_
     program = f"""{_CALLER}
 delivery = calls.unpack(Reply(0, 0, Outcome.VALUE, {payload!r}))
 assert delivery.item == [1]
-assert calls.sent_arguments(int(MethodFlag.BY_RECEIPT), (), (delivery,), {{}}) == encode_plain((["r"], {{}}))
+assert call_arguments.sent_arguments(int(MethodFlag.BY_RECEIPT), (), (delivery,), {{}}) == encode_plain((["r"], {{}}))
 """
     assert "concoord_ray.objects" not in loaded_after(program)
 

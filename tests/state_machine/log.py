@@ -13,7 +13,7 @@ from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.pickling.code_versions import version_of
 from concoord_ray.pickling.exceptions import decode_exception
 from concoord_ray.pickling.references import Reference
-from concoord_ray.protocol.applied import Applied, Crowded
+from concoord_ray.protocol.applied import Applied, Crowded, ObjectEntries
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
@@ -112,6 +112,20 @@ class Log:
         self.applied, other = outcomes
         assert self.applied == other
         return self.applied.replies
+
+    @property
+    def offered(self) -> list[Entry]:
+        """The entries that a leader would propose next for the calls between objects."""
+        return [entry for event in self.applied.events_of(ObjectEntries) for entry in event.entries]
+
+    def settle(self) -> list[Reply]:
+        """Decide the calls between objects until there are none, and return the replies that this causes."""
+        replies: list[Reply] = []
+        for _ in range(10_000):
+            if not self.offered:
+                return replies
+            replies += self.decide(*self.offered)
+        raise AssertionError("the objects call each other without end")
 
     def pass_time(self, seconds: float) -> list[Reply]:
         """Advance the log's time by an empty slot, and return the replies that this causes."""

@@ -79,6 +79,7 @@ class JudgedLog(AlwaysRestoredLog):
             machine.apply_batch(len(self.batches), batch, [fault])
         self.batches.append(encode_message(batch))
         first, second = (machine.take_applied() for machine in self.machines)
+        self.applied = first
         assert comparable(first.replies) == comparable(second.replies)
         assert first.events_of(FaultRecordsExecuted) == [FaultRecordsExecuted((fault,), is_late=False)]
         assert first.events_of(QuarantinesChanged) == [QuarantinesChanged(self.machines[0].quarantined)]

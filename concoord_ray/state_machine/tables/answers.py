@@ -23,6 +23,7 @@ from concoord_ray.pickling.exceptions import encode_exception
 from concoord_ray.pickling.opaque_values import encode_result
 from concoord_ray.protocol.commands import PLAIN, PLAIN_TYPES, Outcome, Refusal, encode_message, encode_plain
 from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.accepted_calls import cannot_create
 from concoord_ray.runtime.context import CallContext, Primitive
 from concoord_ray.runtime.last_act import WHAT_TO_WRITE
 from concoord_ray.runtime.methods import may_wait
@@ -30,10 +31,7 @@ from concoord_ray.runtime.safe_repr import text_of
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 
 _CALLABLES = FunctionType, MethodType, type
-_NO_REMOTE = (
-    "{0} has no attribute {1!r} here. A replicated method has other replicated objects themselves, and not their "
-    "handles."
-)
+_OF_HANDLES = "remote", "aio", "options", "keyed"
 
 
 @stored("RevocableGrant")
@@ -111,15 +109,18 @@ def raised(error: BaseException) -> Answer:
         return error.answer
     if not issubclass(type(error), Exception):  # SystemExit and the like must not end the caller.
         error = RuntimeError(f"a replicated method raised {type(error).__name__}({text_of(error)})")
-    if type(error) is AttributeError and error.name in ("remote", "aio") and type(error.obj) in _CALLABLES:
+    if type(error) is AttributeError and error.name in _OF_HANDLES and issubclass(type(error.obj), _CALLABLES):
         error.args = (_explain_missing(error.name, error.obj),)
     return Answer(Outcome.RAISED, encode_exception(error))
 
 
 def _explain_missing(attribute: str, called: Any) -> str:
     """Return the error's text for code that has used a method as that of a handle, as in ``lock.acquire.remote()``."""
+    missing = f"{called.__name__} has no attribute {attribute!r} here."
+    if isinstance(called, type):
+        return f"{missing} {cannot_create(called)}"
     advice = WHAT_TO_WRITE if may_wait(called) else f"Call it directly, as in {called.__name__}(...)."
-    return f"{_NO_REMOTE.format(called.__name__, attribute)} {advice}"
+    return f"{missing} Only the methods of a handle have that, and not those of self or of its values. {advice}"
 
 
 def no_such_name(name: str) -> Answer:

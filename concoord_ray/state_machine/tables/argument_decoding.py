@@ -1,7 +1,9 @@
-"""Decode a call's arguments with the classes of the called object's group, and turn handles into instances.
+"""Decode a call's arguments with the classes of the called object.
 
-A method that may write can store its arguments. So the replicated objects among them join the called object's group,
-and their classes join its code. A read changes neither, since it runs on one replica only.
+A method that may write can store its arguments. So their classes join the object's code, and their handles keep unnamed
+objects alive. A read changes neither, since it runs on one replica only.
+
+A handle stays a handle. Only a shipped lock or condition gets another lock itself, which then joins its group.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from typing_extensions import override
 
 from concoord_ray.errors import NoSuchObject
 from concoord_ray.outgoing.actors import own_handle
+from concoord_ray.outgoing.handles import StoredHandle, handle_for
 from concoord_ray.pickling.actor_handles import ActorHandle
 from concoord_ray.pickling.arguments import plain_arguments
 from concoord_ray.pickling.cloudpickle_private import pickled_name
@@ -21,13 +24,11 @@ from concoord_ray.pickling.code_versions import version_of
 from concoord_ray.pickling.opaque_values import GroupTable, OpaqueValue
 from concoord_ray.pickling.references import OF_ANOTHER_ENSEMBLE
 from concoord_ray.pickling.unpickling import Makers
-from concoord_ray.protocol.commands import Call
-from concoord_ray.protocol.execution_marker import MARKER
+from concoord_ray.protocol.commands import Call, ObjectInfo, shares_locks
 from concoord_ray.protocol.family_keys import FamilyKey
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.runtime.context import CallContext, executing
 from concoord_ray.state_machine.tables.answers import CommandRefused
-from concoord_ray.state_machine.tables.class_replacement import align_classes
 from concoord_ray.state_machine.tables.groups import Group, Record
 from concoord_ray.state_machine.tables.keyed_objects import KeyedObjects, not_one_object
 from concoord_ray.state_machine.tables.object_table import ObjectTable, refuse_unusable
@@ -59,81 +60,55 @@ class ArgumentDecoder:
     def __init__(self, objects: ObjectTable, keyed_objects: KeyedObjects) -> None:
         self._objects = objects
         self._keyed_objects = keyed_objects
-        #: The ids of the objects among the arguments that were unpickled last.
-        self.last_given: list[int] = []
         #: The latest read, and the classes that it has met, by the id of their version. A read adds none to a group.
         self._last_read: CallContext | None = None
         self._classes_of_read: dict[Any, Any] = {}
 
-    def decode_for_read(self, record: Record, call: Call, given: list[int]) -> Arguments:
-        """Return the arguments of a read, and append the ids of the objects among them to ``given``."""
+    def decode_for_read(self, record: Record, call: Call) -> Arguments:
+        """Return the arguments of a read."""
         if (plain := plain_arguments(call.args)) is not None:
             return plain
         classes = self._classes_of(record)
         self._last_read = executing()
         self._classes_of_read = classes.received
-        self.last_given = given
-        return classes.arguments(call.args, partial(self._resolve_handle, given), call.values)
+        return classes.arguments(call.args, partial(self._make_handle, []), call.values)
 
-    def decode_for_write(self, record: Record, call: Call, given: list[int]) -> Arguments:
-        """Return arguments that the method may store, and append the ids of the objects among them to ``given``.
-
-        The replicated objects and the classes in the arguments join the group of ``record``.
-        """
+    def decode_for_write(self, record: Record, call: Call, locks: list[Record] | None = None) -> Arguments:
+        """Return arguments that the method may store. Append the locks that it gets themselves to ``locks``."""
         classes = self._classes_of(record)
-        self.last_given = given
-        arguments = classes.arguments(call.args, partial(self._resolve_handle, given), call.values)
-        if given:
-            if self._join_groups(record, given):
-                # The group has other classes now, and perhaps other instances, so the arguments are stale.
-                return self.decode_for_write(record, call, [])
-            if not record.code.is_shipped:
-                self._objects.effects.note_given(given, call.method)
+        locks = [] if locks is None else locks
+        handle_ids: list[int] = []
+        is_sharing = shares_locks(record.info.methods)
+        resolve = partial(self._find_lock, locks) if is_sharing else partial(self._make_handle, handle_ids)
+        arguments = classes.arguments(call.args, resolve, call.values)
+        if handle_ids:
+            self._objects.effects.keep_handles(record.info.object_id, handle_ids)
+        if locks:
+            self._join_groups(record, locks)
         if classes.received or classes.imported:
             record.group.add_classes(classes.classes(), classes.imported, self._objects.library)
         return arguments
 
     def decode_result(self, object_id: int, data: bytes) -> Any:
-        """Return the result of an outgoing call. Its classes join the object's group, as those of an argument do.
-
-        No other group can join, since the object's code may be running. So only its own group's handles are allowed.
-        """
-        group = self._objects.group(object_id) or Group()
-
-        def resolve(ensemble: str, id_or_key: int | FamilyKey) -> Any:
-            given: list[int] = []
-            instance = self._resolve_handle(given, ensemble, id_or_key)
-            if given[0] not in group.objects:
-                raise TypeError("it has the handle of another replicated object, which only an argument can bring")
-            return instance
-
-        classes = self._classes_of(group.objects.get(object_id) or group.objects[group.first_id])
-        result = classes.load(data, resolve)
+        """Return the result of an object's own call. Its classes join the object's code, as those of an argument do."""
+        record = self._objects[object_id]
+        classes = self._classes_of(record)
+        classes.receiver = object  # Even a container's code needs the value itself.
+        result = classes.load(data, handle_for)
         if classes.received or classes.imported:
-            group.add_classes(classes.classes(), classes.imported, self._objects.library)
+            record.group.add_classes(classes.classes(), classes.imported, self._objects.library)
         return result
 
-    def _join_groups(self, record: Record, given: list[int]) -> bool:
-        """Merge the groups of the objects ``given`` into that of ``record``. Return whether any was merged."""
-        others = dict.fromkeys(self._objects[object_id].group for object_id in given)
-        others.pop(record.group, None)
-        for other in others:
-            self._align(other, record.group)
-            self._align(record.group, other)
-            # A key's object that is as new counts as one without a handle. Alone it would be dropped at once, but in a
-            # group only a search can drop it, so the next search comes sooner.
-            involved = (record.info.object_id, *given)
-            may_be_dropped = any(self._keyed_objects.unused_instance(object_id) is not None for object_id in involved)
-            self._objects.merge_groups(record.group, other)
-            if may_be_dropped:
-                record.group.count_towards_search(1)
-        return bool(others)
-
-    def _align(self, group: Group, model: Group) -> None:
-        """Convert the values that ``group`` stores to the versions of their classes that ``model`` has."""
-        names = {full_name: cls for code in reversed(model.codes) for full_name, cls in code.names.items()}
-        with MARKER.blaming(MARKER.position().object_id):
-            align_classes(group, names, self._objects.library, self._objects.effects)
+    def _join_groups(self, record: Record, locks: list[Record]) -> None:
+        """Merge the groups of the locks into that of ``record``."""
+        # A key's object that is as new counts as one without a handle. Alone it would be dropped at once, but in a
+        # group only a search can drop it, so the next search comes sooner.
+        unused = (self._keyed_objects.unused_instance(each.info.object_id) for each in (record, *locks))
+        may_be_dropped = any(instance is not None for instance in unused)
+        for lock in locks:
+            if lock.group is not record.group:
+                self._objects.merge_groups(record.group, lock.group)
+                record.group.count_towards_search(int(may_be_dropped))
 
     def open_opaque(self, object_id: int, opaque: OpaqueValue, *, for_good: bool) -> Any:
         """Open an opaque value with the classes of an object's group; see ``Effects.open_opaque``.
@@ -169,14 +144,23 @@ class ArgumentDecoder:
         classes.receiver = record.code.cls
         return classes
 
-    def _resolve_handle(self, given: list[int], ensemble: str, id_or_key: int | FamilyKey) -> Any:
-        """Return the instance that a handle among a call's arguments stands for, and append its id to ``given``.
-
-        The call is refused if that object is frozen, suspended or not loaded. As an exception, a call that gives back a
-        grant may have a suspended object as an argument.
-        """
+    def _make_handle(self, handle_ids: list[int], ensemble: str, sent: int | FamilyKey | ObjectInfo) -> StoredHandle:
+        """Return a handle among a call's arguments, and append its object's id to ``handle_ids``."""
         if not are_related(ensemble, self._objects.ensemble):
             raise ValueError(OF_ANOTHER_ENSEMBLE)
+        handle = handle_for(ensemble, sent)
+        object_id, _ = handle.concoord_key()
+        handle_ids.append(object_id)
+        return handle
+
+    def _find_lock(self, locks: list[Record], ensemble: str, sent: int | FamilyKey | ObjectInfo) -> Any:
+        """Return the lock that a handle stands for, and append it to ``locks``. Any other handle stays one.
+
+        The call is refused if that lock is frozen, suspended or not loaded. As an exception, a call that gives back a
+        grant may have a suspended lock as an argument.
+        """
+        handle = self._make_handle([], ensemble, sent)
+        _, id_or_key = handle.concoord_reference()
         if isinstance(id_or_key, int):
             record = self._objects.record(id_or_key)
             if record is None:
@@ -187,10 +171,12 @@ class ArgumentDecoder:
                 raise NoSuchObject("The handle given as an argument is of a key whose object was deleted.")
         if record.info.is_family:
             raise not_one_object(record.info)
+        if not shares_locks(record.info.methods):
+            return handle
         call = executing()
         gives_back = call is not None and self._objects.gives_back(call)
         is_allowed = record.group.is_running if gives_back else record.is_usable
         if not is_allowed:
             raise CommandRefused(refuse_unusable(record.info.object_id, record))
-        given.append(record.info.object_id)
+        locks.append(record)
         return record.instance

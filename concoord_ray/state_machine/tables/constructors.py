@@ -40,12 +40,12 @@ class Constructors:
     def _construct(self, object_id: int, context: CallContext, command: Create) -> ObjectInfo:
         record = self._add(object_id, command, self._objects.library.code_for(command.class_id, command.cls), Group())
         record.note_caller(context.session)
-        given: list[int] = []
+        locks: list[Record] = []
         context.begin_user_code(UNPICKLING)  # Only some replicas may have had to unpickle the class.
-        args, kwargs = self._arguments.decode_for_write(record, Call(object_id, "__init__", "", command.args), given)
+        args, kwargs = self._arguments.decode_for_write(record, Call(object_id, "__init__", "", command.args), locks)
         context.begin_user_code()
         cls = record.code.cls
-        others = [self._objects[other_id].instance for other_id in given]
+        others = [lock.instance for lock in locks]
         with loop_for(record):
             record.set_instance(Blueprint(cls, args, kwargs, others) if command.is_family else cls(*args, **kwargs))
         if command.idle_ttl_s is not None:

@@ -6,8 +6,9 @@ group refers to it. To find out the latter, the group is pickled, beginning with
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 
+from concoord_ray.pickling.references import ids_of_handles
 from concoord_ray.runtime.context import CallContext
 from concoord_ray.state_machine.tables.answers import Answer, run
 from concoord_ray.state_machine.tables.group_data import Writer
@@ -33,8 +34,26 @@ def find_garbage(objects: ObjectTable, context: CallContext, group: Group, is_ke
         return []
     unreached = find_unreached(objects, context, group, is_kept)
     garbage = sorted(set(unreached).intersection(group.unreached))
-    group.note_search(unreached)
+    group.note_search(unreached, len(group.objects) - len(unreached))
     return garbage
+
+
+def find_dropped(
+    objects: ObjectTable, context: CallContext, group: Group, kept_ids: Collection[int], in_calls: Iterable[bytes]
+) -> list[int]:
+    """Return those of ``kept_ids`` whose handles are neither in an object's data nor in the bytes of its open calls.
+
+    As in ``find_garbage``, a handle counts as dropped only if two searches in a row have missed it.
+    """
+    writer = Writer(objects.library, objects.effects)
+    data = run(context, writer.pickled, (group, objects.effects.inbound.of(group)))
+    if type(data) is Answer:  # The next snapshot reports that.
+        group.note_search((), len(kept_ids))
+        return []
+    unreached = set(kept_ids).difference(*map(ids_of_handles, (data, *in_calls)))
+    dropped = sorted(unreached.intersection(group.unreached))
+    group.note_search(sorted(unreached), len(kept_ids) - len(unreached))
+    return dropped
 
 
 def find_unreached(objects: ObjectTable, context: CallContext, group: Group, is_kept: IsKept) -> list[int]:

@@ -150,6 +150,11 @@ class Writer:
         self._retried(partial(pickler.write_apart_from_code, group, value), group, targets)
         return Reached(set(pickler.reached), pickler.through_primitives)
 
+    def pickled(self, group: Group, targets: Sequence[Any]) -> bytes:
+        """Return a group's data, only to search them. Raises whatever pickling raises."""
+        write = partial(self._out_of_order().write_apart_from_code, group, _contents(group.objects, targets))
+        return bytes(self._retried(write, group, targets))
+
     def _retried(self, attempt: Callable[[], _T], group: Group, targets: Sequence[Any] = ()) -> _T:
         """Return ``attempt()``. If that raises and a sweep drops something, try once more."""
         try:

@@ -118,6 +118,8 @@ class Frozen(msgspec.Struct):
     #: this is not empty, all scopes in ``holdings`` count as ended.
     new_ids: dict[int, int] = {}
     releases: list[KeptRelease] = []
+    #: The sessions of the objects that have lost their grants meanwhile, each with the slot in which it has.
+    revoked: dict[int, int] = {}
     #: For a group that was copied from another ensemble: how far this ensemble's clocks are ahead of those in its data.
     shift_ns: int | None = None
 
@@ -146,6 +148,10 @@ class Frozen(msgspec.Struct):
     def add_releases(self, releases: Iterable[KeptRelease]) -> None:
         """Keep releases for the thaw, which runs them in this order."""
         self.releases += releases
+
+    def revoke(self, session: int, slot: int) -> None:
+        """Have the grants of an object released at the thaw, although its session goes on."""
+        self.revoked[session] = slot
 
     def void_grants_of(self, session: int, seq: int) -> bool:
         """Have the grants of a cancelled call given back at the thaw. Return whether it had any."""
@@ -313,10 +319,10 @@ class Group:
         """Bring the next search for unreachable objects nearer, since so many were deleted or lost their handles."""
         self.until_search -= n_lost
 
-    def note_search(self, unreached: Collection[int]) -> None:
-        """Record the result of a search. It costs as much as a snapshot, so the next waits for the group to double."""
+    def note_search(self, unreached: Collection[int], n_reached: int) -> None:
+        """Record the result of a search. It costs as much as a snapshot, so the next waits for twice the objects."""
         self.unreached = tuple(unreached)
-        self.until_search = max(FIRST_SEARCH, len(self.objects) - len(unreached))
+        self.until_search = max(FIRST_SEARCH, n_reached)
 
     # The code.
 

@@ -9,6 +9,9 @@ from concoord_ray.protocol.commands import HandleRef
 
 #: A session, by its id, or a job, by its name.
 Keeper = int | str
+#: The ``HandleRef.number`` of an object's reference: for a handle that it has received, and for one in its code.
+IN_DATA = 0
+IN_CODE = 1
 
 
 class Keepers:
@@ -22,6 +25,8 @@ class Keepers:
     until the receivers report their own references. If the giver dies before it reports that it has finished, nobody
     knows whether a receiver has the handle. The giver's job then gets a reference, until that job has ended too. If
     the job is unknown, the object becomes permanent.
+
+    An object that receives a handle has a reference too, under its own session.
 
     A session that expires keeps its references, since its process may only be paused. They go when its job has ended.
     """
@@ -63,6 +68,10 @@ class Keepers:
     def is_kept(self, object_id: int) -> bool:
         """Return whether an object is permanent, or some session has a reference to it."""
         return self.is_permanent(object_id) or bool(self._on_object[object_id])
+
+    def has(self, session: Keeper, reference: HandleRef) -> bool:
+        """Return whether a session has a reference."""
+        return reference in self._of_keeper.get(session, ())
 
     def kept_by(self, session: Keeper) -> tuple[HandleRef, ...]:
         """Return the references of a session."""

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from concoord_ray.pickling.constructor_arguments import argument_texts, with_default_texts
+from concoord_ray.pickling.references import Reference
 from concoord_ray.pickling.trial_pickling import by_identity, check_picklable
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
@@ -128,7 +129,13 @@ class KeyedObjects:
         blueprint = Blueprint(cls, args, kwargs, instances)
         check_picklable(blueprint, by_identity(instances))
         infos = {identity(record.instance): record.info for record in shared}
-        texts = argument_texts(cls, args, kwargs, lambda argument: infos.get(identity(argument)))
+
+        def info_of(argument: Any) -> ObjectInfo | None:
+            if issubclass(type(argument), Reference):
+                return self._objects.describe(*argument.concoord_reference())[1]
+            return infos.get(identity(argument))
+
+        texts = argument_texts(cls, args, kwargs, info_of)
         texts = with_default_texts(cls, texts)
         if IDLE_TTL in family.info.given:
             texts[IDLE_TTL] = family.info.given[IDLE_TTL]

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import sys
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from operator import attrgetter
-from types import CoroutineType
+from types import CoroutineType, FrameType
 from typing import Any
 
 from concoord_ray import coroutines
@@ -15,6 +15,7 @@ from concoord_ray.pickling.arguments import plain_arguments
 from concoord_ray.protocol.commands import PLAIN_TYPES, Call, MethodFlag
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, text_of_key
+from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS
 from concoord_ray.runtime.accepted_calls import OPERATORS, no_method, only_for_callers
 from concoord_ray.runtime.context import CallContext
 from concoord_ray.runtime.methods import run_to_completion, with_command
@@ -71,7 +72,8 @@ class MethodCaller:
         if record is None or record.instance is None or record.group.state is not RUNNING:
             return refuse_unusable(command.object_id, record)
         context.method = command.method
-        record.note_caller(context.session)
+        session = context.session
+        record.note_caller(session if session < OBJECT_SESSIONS else self._objects.process_behind(session))
         if record.suspension is not None:
             may_run = record.suspension.runs_releases and self._objects.gives_back(command)
             if not may_run:
@@ -88,19 +90,14 @@ class MethodCaller:
             return _TRUE if result else _NONE
         if type(result) in PLAIN_TYPES or object_id not in self._objects.by_id:
             return value(result)
-        return value(result, partial(self.objects_in_groups, (object_id,)))
+        return value(result, partial(self.objects_for, self._objects[object_id]))
 
-    def objects_in_groups(self, object_ids: Iterable[int]) -> values.Objects:
-        """Return the objects in the groups of these objects, also deleted ones, by the identity of their instances."""
-        ensemble = self._objects.ensemble
-        by_identity: dict[int, tuple[str, Any]] = {}
-        for object_id in object_ids:
-            group = self._objects[object_id].group
-            for deleted in group.deleted.values():
-                by_identity[identity(deleted.instance())] = ensemble, deleted.info
-            for record in group.objects.values():
-                by_identity[identity(record.instance)] = ensemble, record.info
-        return by_identity
+    def objects_for(self, record: Record) -> values.DescribedObjects:
+        """Return what a pickler needs to send an object's ``self``, and the handles that it stores, as handles."""
+        instance = _find_unfinished(record.code.cls) if record.instance is None else record.instance
+        objects = values.DescribedObjects({identity(instance): (self._objects.ensemble, record.info)})
+        objects.describe = self._objects.describe
+        return objects
 
     def _invoke(self, record: Record, context: CallContext, command: Call) -> Any:
         """Decode the arguments, run the method, and return its result.
@@ -114,11 +111,10 @@ class MethodCaller:
 
         positional: tuple[Any, ...] = ()
         keywords: dict[str, Any] = {}
-        given: list[int] = []
         if command.args:
             context.argument_bytes = len(command.args) + (sum(map(len, command.values)) if command.values else 0)
             decode = self._arguments.decode_for_read if flags & _READONLY else self._arguments.decode_for_write
-            positional, keywords = plain_arguments(command.args) or decode(record, command, given)
+            positional, keywords = plain_arguments(command.args) or decode(record, command)
         # This comes after the arguments, which may have brought user code into the group, or drawn random numbers.
         if record.group.has_user_code:
             context.begin_user_code()
@@ -135,9 +131,6 @@ class MethodCaller:
             record.code.shared.check(context, method, self._objects.effects.time_ns)
         if method in OPERATORS:
             return _make_sendable(record.instance, method, result)
-        if given and flags & _READONLY:
-            # A read does not merge groups, so ``encode_result`` would not know the objects among its arguments.
-            return value(result, partial(self.objects_in_groups, (record.info.object_id, *given)))
         return result
 
     def _invoke_special(self, record: Record, context: CallContext, command: Call, flags: int | None) -> Any:
@@ -164,17 +157,17 @@ class MethodCaller:
 
     def _has_key(self, family: Record, command: Call) -> bool:
         """Run ``key in family``."""
-        args, kwargs = self._arguments.decode_for_read(family, command, [])
+        args, kwargs = self._arguments.decode_for_read(family, command)
         key = family.info.object_id, text_of_key(*args, **kwargs)
         return self._keyed_objects.find(key) is not None
 
     def _configure(self, family: Record, context: CallContext, command: Call) -> None:
         """Run ``family.configure(...)``."""
         context.effects.changing()
-        given: list[int] = []
-        args, kwargs = self._arguments.decode_for_write(family, command, given)
+        locks: list[Record] = []
+        args, kwargs = self._arguments.decode_for_write(family, command, locks)
         context.begin_user_code()
-        self._keyed_objects.configure(family, args, kwargs, [self._objects[object_id] for object_id in given])
+        self._keyed_objects.configure(family, args, kwargs, locks)
         context.effects.audit(context, f"configure of {context.effects.named(command.object_id)}")
 
 
@@ -205,3 +198,16 @@ def _make_sendable(instance: Any, operator: str, result: Any) -> Any:
     if result is instance:
         return None
     return iter(list(result)) if operator in ("__iter__", "__reversed__") else result
+
+
+def _find_unfinished(cls: type) -> Any:
+    """Return the instance of ``cls`` whose constructor is running, or None. Only that one's frame has it so far."""
+    instance = None
+    frame: FrameType | None = sys._getframe(1)
+    # The outermost counts, since a constructor may make plain instances of its own class.
+    while frame is not None and frame.f_code is not CallContext.run.__code__:
+        code = frame.f_code
+        if code.co_argcount and type(first := frame.f_locals.get(code.co_varnames[0])) is cls:
+            instance = first
+        frame = frame.f_back
+    return instance

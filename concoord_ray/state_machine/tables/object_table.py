@@ -16,10 +16,14 @@ from collections.abc import Iterable
 from operator import attrgetter
 from typing import Any, Protocol
 
+from msgspec.structs import replace
+
 from concoord_ray.errors import StorageError
 from concoord_ray.pickling.sampled_walk import in_turn
 from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
-from concoord_ray.protocol.family_keys import CONFIGURE
+from concoord_ray.protocol.family_keys import CONFIGURE, FamilyKey, keyed_name
+from concoord_ray.protocol.lineage import are_related
+from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS, object_of
 from concoord_ray.runtime.context import CallContext, Effects, entered
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, refuse
 from concoord_ray.state_machine.tables.groups import Group, Record
@@ -41,8 +45,8 @@ class TableEffects(Effects, Protocol):
     def inbound(self) -> InboundReferences:
         """The references from sessions and deadlines into groups."""
 
-    def note_given(self, object_ids: Iterable[int], method: str) -> None:
-        """Record that a user's method gets these objects as arguments, and so may change them."""
+    def keep_handles(self, object_id: int, handle_ids: Iterable[int]) -> None:
+        """Record that an object has received the handles of these objects."""
 
     def report_differences(self) -> None:
         """Tell the status which objects differ between the replicas, and which are not checked."""
@@ -99,6 +103,23 @@ class ObjectTable:
         """Return the object called ``name``, None if there is none."""
         object_id = self._id_by_name.get(name)
         return None if object_id is None else self.by_id[object_id].info
+
+    def describe(self, ensemble: str, target: int | FamilyKey) -> tuple[str, ObjectInfo]:
+        """Return the ensemble and the ``ObjectInfo`` with which a stored handle goes to a process."""
+        if not are_related(ensemble, self.ensemble):
+            return ensemble, ObjectInfo.unknown(target)
+        object_id, key_text = (target, "") if isinstance(target, int) else target
+        info = self.info(object_id)
+        if info is not None and key_text:
+            info = replace(info, name=keyed_name(info.name, key_text), key_text=key_text, ensembles=(), shards=())
+        return self.ensemble, info or ObjectInfo.unknown(target)
+
+    def process_behind(self, session: int) -> int:
+        """Return the session of the process that sees what a session's calls print: for an object, its last caller."""
+        if session < OBJECT_SESSIONS:
+            return session
+        record = self.by_id.get(object_of(session))
+        return 0 if record is None else record.last_caller
 
     def family_or_own(self, object_id: int) -> int:
         """Return the id of an object's family, or the id itself if the object has none or does not exist."""

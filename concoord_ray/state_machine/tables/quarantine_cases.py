@@ -152,7 +152,7 @@ class FrozenHolders:
     def __iter__(self) -> Iterator[Scope]:
         for group in self._groups:
             if group.objects and group.frozen is not None:
-                yield from (scope for scope, _ in group.frozen.holdings)
+                yield from (scope for scope, _ in group.frozen.holdings if scope.session not in group.frozen.revoked)
 
     def review(self, candidates: Iterable[Group]) -> None:
         """Drop the groups that are thawed or gone, and add those of ``candidates`` that are frozen with holders."""

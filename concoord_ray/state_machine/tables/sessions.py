@@ -22,6 +22,7 @@ from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import OpenSession, Outcome
 from concoord_ray.protocol.intervals import Intervals, Ranges
+from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.runtime.context import Primitive, Waiter
 from concoord_ray.state_machine.tables.answers import Answer
 from concoord_ray.state_machine.tables.groups import Frozen, TargetKey
@@ -145,7 +146,7 @@ class StoredSession(msgspec.Struct, array_like=True):
 
 
 class Session:
-    """The replicated state of one client process. ``SessionTable`` changes its answers and its parked calls."""
+    """The replicated state of a process or an object as a client. ``SessionTable`` changes its calls."""
 
     __slots__ = (
         "acknowledged",
@@ -270,6 +271,21 @@ class SessionTable(dict[int, Session]):
         self._add(session)
         return session
 
+    def open_for_object(self, session_id: int, executed_seq: int) -> Session:
+        """Add the session of an object, all of whose earlier calls have ended. It has no nonce and no lease."""
+        session = self[session_id] = Session(session_id, nonce=0, ttl_ns=0, description="")
+        session.acknowledged.add(0, executed_seq)
+        return session
+
+    @property
+    def n_processes(self) -> int:
+        """The number of sessions that are not those of objects."""
+        return len(self.id_of_nonce)
+
+    def of_processes(self) -> list[Session]:
+        """Return the sessions that are not those of objects."""
+        return [self[session_id] for session_id in self.id_of_nonce.values()]
+
     def restore(self, stored: StoredSession, stub_of: Callable[[TargetKey], Any]) -> None:
         """Add a session from a snapshot, with ``stub_of(key)`` in place of each target."""
         session = Session(stored.id, stored.nonce, stored.ttl_ns, stored.description)
@@ -288,13 +304,15 @@ class SessionTable(dict[int, Session]):
 
     def _add(self, session: Session) -> None:
         self[session.id] = session
-        self.id_of_nonce[session.nonce] = session.id
+        if not object_of(session.id):
+            self.id_of_nonce[session.nonce] = session.id
 
     def remove(self, session: Session) -> None:
         """Remove a session with its answers. Its parked calls must have been withdrawn."""
         self.kept_bytes -= session.kept_bytes
         del self[session.id]
-        del self.id_of_nonce[session.nonce]
+        if not object_of(session.id):
+            del self.id_of_nonce[session.nonce]
 
     # Answers.
 
@@ -389,7 +407,7 @@ class SessionTable(dict[int, Session]):
         for scope, primitive in frozen.holdings:
             session = self.get(scope.session)
             # With ``new_ids`` the group is a copy from another state, whose holders are not this one's sessions.
-            if session is None or scope.task in session.ended_tasks or frozen.new_ids:
+            if session is None or scope.task in session.ended_tasks or frozen.new_ids or session.id in frozen.revoked:
                 ended.append((scope, primitive))
             else:
                 session.hold(scope, primitive)

@@ -1,4 +1,4 @@
-"""The caller's side of idempotency keys: check a key, and compute the fingerprint of a call's arguments.
+"""Prepare a call of a replicated object, in a process or in another object: its arguments, and its idempotency key.
 
 The pickles of equal arguments differ between processes, so the ensemble cannot compare them. It compares fingerprints
 instead. The caller computes the fingerprint, so all replicas see the same one.
@@ -8,17 +8,45 @@ from __future__ import annotations
 
 import contextlib
 import functools
+from collections.abc import Callable, Mapping
 from inspect import Parameter, Signature
 from typing import Any
 
 from concoord_ray.errors import IdempotencyError
 from concoord_ray.pickling.actor_handles import is_actor_handle
+from concoord_ray.pickling.arguments import encode_arguments, with_advice
 from concoord_ray.pickling.ray_refs import is_ref_of_ray
 from concoord_ray.pickling.references import Reference
-from concoord_ray.protocol.commands import PLAIN_TYPES, CallKey, Help, ObjectInfo
+from concoord_ray.protocol.commands import PLAIN_TYPES, CallKey, Help, MethodFlag, ObjectInfo, StoredParameter
+from concoord_ray.protocol.receipts import receipt_of
 from concoord_ray.runtime.accepted_calls import key_refusal
+from concoord_ray.runtime.safe_repr import identity
 
 _LONGEST_KEY_BYTES = 255
+#: A plain int, because every call tests it and the & of an IntFlag is slow.
+_BY_RECEIPT = int(MethodFlag.BY_RECEIPT)
+
+
+def sent_arguments(
+    flags: int,
+    stored: tuple[StoredParameter, ...],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    used: list[Any] | None = None,
+    objects: Callable[[], Any] = dict,
+) -> bytes:
+    """Encode the arguments for a method with these flags and stored parameters. Append any handles to ``used``.
+
+    ``objects`` is as for ``values.encode``.
+    """
+    if stored and not PLAIN_TYPES.issuperset(map(type, (*args, *kwargs.values()))):
+        from concoord_ray.pickling.opaque_values import make_arguments_opaque  # noqa: PLC0415
+
+        args, kwargs = with_advice(make_arguments_opaque, stored, args, kwargs, objects)
+    if flags & _BY_RECEIPT:
+        args = tuple(map(receipt_of, args))
+        kwargs = {name: receipt_of(value) for name, value in kwargs.items()}
+    return encode_arguments(args, kwargs, used, objects)
 
 
 def check_key(key: Any, method: str, flags: int) -> None:
@@ -31,11 +59,20 @@ def check_key(key: Any, method: str, flags: int) -> None:
         raise error
 
 
-def call_key(key: str, info: ObjectInfo, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallKey:
+def call_key(
+    key: str,
+    info: ObjectInfo,
+    method: str,
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    own: Mapping[int, Any] | None = None,
+) -> CallKey:
     """Return the ``CallKey`` for a call of an object's method.
 
     The fingerprint is the same whether an argument is given by position or by name. It is also the same whether a
     default value of one of the ``PLAIN_TYPES`` is passed or left out.
+
+    ``own`` has the calling object, if the caller is one, as in ``values.Objects``.
 
     Raises IdempotencyError if the arguments have no fingerprint.
     """
@@ -50,7 +87,7 @@ def call_key(key: str, info: ObjectInfo, method: str, args: tuple[Any, ...], kwa
                 name: value for name, value in bound.items() if not _is_default(value, signature.parameters[name])
             }
     try:
-        return CallKey(str.__str__(key), fingerprint(arguments, _stand_in_for))
+        return CallKey(str.__str__(key), fingerprint(arguments, functools.partial(_stand_in_for, own or {})))
     except NoFingerprint as error:
         raise IdempotencyError(
             f"The arguments of {method} cannot be compared with those of a later call: {error}. This call was not "
@@ -74,16 +111,20 @@ def _is_default(value: Any, parameter: Parameter) -> bool:
     return type(value) in PLAIN_TYPES and type(value) is type(parameter.default) and value == parameter.default
 
 
-def _stand_in_for(value: Any) -> list[Any] | None:
+def _stand_in_for(own: Mapping[int, Any], value: Any) -> list[Any] | None:
     """Return what stands for a handle or a class in a fingerprint, or None for any other value.
 
     For a handle that is its object's id, without the ensemble's id, which changes in a recovery. For a class it is the
     name, to which ``fingerprint`` adds the module.
     """
     if isinstance(value, type):
-        return ["handle" if issubclass(value, Reference) or is_actor_handle(value) else value.__name__]
+        is_own = any(info.class_name == value.__name__ for _, info in own.values())
+        return ["handle" if is_own or issubclass(value, Reference) or is_actor_handle(value) else value.__name__]
     if is_actor_handle(type(value)) or is_ref_of_ray(type(value)):
         return [repr(value)]
+    if identity(value) in own:
+        _, info = own[identity(value)]
+        return [info.target]
     if isinstance(value, Reference):
         _, object_id = value.concoord_reference()
         return [object_id]
