@@ -321,7 +321,8 @@ class StoredMethod(AlwaysPicklable):
         label = self.name if info is None else f"{info.class_name}.{self.name}"
         call = mailbox.call(self.handle, label, command, flags, releases)
         current().effects.sender().note_call(mailbox.object_id, command, (args, kwargs))
-        call.expects_release = bool(flags & _TAKES) and block is None and not kwargs.get("detach")
+        if info is not None and flags & _TAKES and block is None and not kwargs.get("detach"):
+            call.expects_release = any(other & _GIVES_BACK for other in info.methods.values())
         call.ref.is_direct = is_direct
         call.ref.ends_with_await = bool(is_direct or flags & _TAKES) and not flags & _GIVES_BACK
         if self.timeout_s is not None:

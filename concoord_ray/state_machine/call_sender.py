@@ -108,9 +108,11 @@ class CallSender:
     def note_deletion(self, record: Record) -> None:
         """Record that an object is being deleted. Its calls still execute, unless they wait for a ``resume``."""
         sent = self._state.sent_calls
+        object_id = record.info.object_id
         if sent.is_held(record.info):
-            sent.drop_waiting(record.info.object_id)
-        self.note_change(record.info.object_id)
+            sent.drop_waiting(object_id)
+        if sent.last_seq(object_id) or self._state.keepers.kept_by(session_of(object_id)):
+            self.note_change(object_id)
 
     def restored(self) -> None:
         """Take up a state that has come from a snapshot."""

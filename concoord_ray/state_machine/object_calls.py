@@ -54,6 +54,11 @@ from concoord_ray.state_machine.tables.sessions import Session
 #: The limits of one offer, and so of what a client's call may have to wait for. A larger entry is offered alone.
 _OFFERED_ENTRIES = 64
 _OFFERED_BYTES = 1 << 20
+_ENVELOPE_BYTES = 40
+#: An offer grows by this much for each entry that clients have had between two offers, up to the second number. Else a
+#: stream of calls that each call another object would outrun those calls.
+_ENTRIES_PER_CLIENTS = 8
+_MOST_ENTRIES = 4096
 _KILLED = "An operator has ended the session of this object, which has released all that it held."
 _REVOKED = (
     "This release is too late, so nothing was released. The object has lost its grants since it acquired: by "
@@ -86,24 +91,46 @@ class ObjectCalls:
         self._faults = faults
         self._deletion = deletion
         self._offered_bytes = min(_OFFERED_BYTES, config.max_payload_bytes // 2)
+        self._crowded_bytes = config.max_unacknowledged_bytes
+        #: The size of the next offer, and the clients' entries since the last. Replicas may differ in these.
+        self._n_offered = _OFFERED_ENTRIES
+        self._n_of_clients = 0
+        self._is_objects_slot = False
 
     # Offers.
+
+    def note_slot(self, n_entries: int) -> None:
+        """Record the size of a slot that was executed while objects were due."""
+        if self._is_objects_slot:
+            self._n_offered = min(_MOST_ENTRIES, _OFFERED_ENTRIES + _ENTRIES_PER_CLIENTS * self._n_of_clients)
+            self._n_of_clients = 0
+            self._is_objects_slot = False
+        else:
+            self._n_of_clients += n_entries
 
     def offer(self) -> ObjectEntries | None:
         """Return the next entries, with an equal share for the objects whose turn it is. This changes no state."""
         due = self._sender.due
-        share = max(1, _OFFERED_ENTRIES // len(due))
-        entries: list[Entry] = []
+        if self._state.sessions.kept_bytes >= self._crowded_bytes:
+            # Calls wait until there is room for their answers. The objects that have had their turn last have some.
+            news = (entry for object_id in reversed(due) for entry in self._entries_of(object_id, n_calls=0))
+            if entries := self._first_of(news):
+                return ObjectEntries(entries)
         idle_ids: list[int] = []
-        size_bytes = 0
-        for entry in islice(self._in_turn(share, idle_ids), _OFFERED_ENTRIES):
-            size_bytes += len(entry.command)
-            if entries and size_bytes > self._offered_bytes:
-                break
-            entries.append(entry)
+        entries = self._first_of(self._in_turn(max(1, self._n_offered // len(due)), idle_ids))
         for object_id in idle_ids:
             del due[object_id]
         return ObjectEntries(entries) if entries else None
+
+    def _first_of(self, candidates: Iterable[Entry]) -> list[Entry]:
+        entries: list[Entry] = []
+        size_bytes = 0
+        for entry in islice(candidates, self._n_offered):
+            size_bytes += len(entry.command) + _ENVELOPE_BYTES
+            if entries and size_bytes > self._offered_bytes:
+                break
+            entries.append(entry)
+        return entries
 
     def _in_turn(self, share: int, idle_ids: list[int]) -> Iterator[Entry]:
         """Yield up to ``share`` entries of each object that is due. Append those that have none to ``idle_ids``."""
@@ -114,7 +141,7 @@ class ObjectCalls:
             if entry is None:
                 idle_ids.append(object_id)
 
-    def _entries_of(self, object_id: int, limit: int) -> Iterator[Entry]:
+    def _entries_of(self, object_id: int, n_calls: int) -> Iterator[Entry]:
         """Yield the entries that an object needs. Answers come first, so that they do not pile up."""
         state = self._state
         sent = state.sent_calls
@@ -127,7 +154,7 @@ class ObjectCalls:
         elif record is None and session is not None and object_id not in sent.waiting:
             yield sent.next_entry(object_id, CloseSession())
         if record is None or not sent.is_held(record.info):
-            yield from sent.first_waiting(object_id, limit)
+            yield from sent.first_waiting(object_id, n_calls)
 
     def _news_for(self, object_id: int, session: Session | None) -> Iterator[Command]:
         sent = self._state.sent_calls
@@ -152,6 +179,7 @@ class ObjectCalls:
             return
         session = state.session_for_object(object_id)
         self._sender.end_turn(object_id)
+        self._is_objects_slot = True
         if not _is_same_call(sent.note_executed(object_id, entry.seq), entry):
             # The object has not made this call here. It is deleted or frozen, or its code cannot be repeated.
             self._faults.keep_if_recording(object_id)
@@ -201,6 +229,7 @@ class ObjectCalls:
         object_id = command.object_id
         session = state.sessions.get(session_of(object_id))
         self._sender.end_turn(object_id)
+        self._is_objects_slot = True
         if isinstance(command, WithdrawWaits):
             if session is not None:
                 self._cancellation.fail(self._find_acquiring(session), refuse(_WITHDRAWN))

@@ -294,6 +294,8 @@ class StateMachine:
         finally:
             sys.setrecursionlimit(recursion_limit)
         state.end_slot(batch)
+        if self._sender.due:
+            self._object_calls.note_slot(len(batch.entries))
         for logged in batch.digests:
             state.checks.check(logged, self.outbox.applied)
         if batch.differences:

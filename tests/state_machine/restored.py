@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from concoord_ray.protocol.applied import Applied, CallRaised, DeadlineBurst, PollersSeen, TurnWanted
+from concoord_ray.protocol.applied import Applied, CallRaised, DeadlineBurst, ObjectEntries, PollersSeen, TurnWanted
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Entry, encode_message
@@ -16,7 +16,8 @@ from tests.state_machine.log import Log, describe
 
 def _following_from_state(applied: Applied) -> Applied:
     """Return the results without the replies, and without what each process works out for itself."""
-    events = [event for event in applied.events if type(event) not in (DeadlineBurst, PollersSeen, TurnWanted)]
+    own = DeadlineBurst, ObjectEntries, PollersSeen, TurnWanted
+    events = [event for event in applied.events if type(event) not in own]
     return replace(applied, replies=[], waited_s=[], held_s=[], events=events)
 
 
