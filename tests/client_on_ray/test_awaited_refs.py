@@ -20,7 +20,7 @@ pytestmark = pytest.mark.usefixtures("concoord_local")
 
 async def awaiting(ref: Any) -> asyncio.Future[Any]:
     """Return a task that awaits a ref, when the ref is no longer held for being new."""
-    task = asyncio.ensure_future(ref)
+    task: asyncio.Future[Any] = asyncio.ensure_future(ref)
     for _ in range(3):
         await asyncio.sleep(awaited_refs._NEW_FOR_S)
     return task
