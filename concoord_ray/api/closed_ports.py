@@ -76,7 +76,7 @@ def closed_port_warnings(unreached: Iterable[Unreached]) -> list[str]:
             dialers[node].add(dialer)
     return [
         f"{node} cannot be reached at {', '.join(sorted(ports[node]))} from {', '.join(sorted(dialers[node]))}, "
-        f"although Ray reaches it. Open the ports, or give others as ports=(low, high) to restart(), or to a first "
-        f"init()."
+        f"although Ray reaches it. Open the ports, or give others as ports=(low, high) (--ports LOW-HIGH) to restart, "
+        f"or to a first init."
         for node in sorted(ports)
     ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import shlex
 from functools import partial
 from typing import Any
 
@@ -61,8 +62,10 @@ def _forced_call(handle: Handle[Any]) -> str:
     """Return the line that deletes an object by force. The replicas cannot write it: they lack the ensemble's name."""
     info = handle.concoord_info()
     ensemble = handle.concoord_ensemble_name()
-    where = "" if ensemble == or_default() else f", ensemble={ensemble!r}"
-    return f"concoord.delete({info.name or info.object_id!r}, force=True{where})"
+    target = info.name or info.object_id
+    keyword, flag = ("", "") if ensemble == or_default() else (f", ensemble={ensemble!r}", f" --name {ensemble}")
+    command = f"concoord delete {shlex.quote(str(target))} --force{flag}"
+    return f"concoord.delete({target!r}, force=True{keyword}) (or: {command})"
 
 
 def _delete(handle: Handle[Any], *, force: bool, may_be_gone: bool) -> None:

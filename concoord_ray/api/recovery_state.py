@@ -10,6 +10,7 @@ from typing import NamedTuple
 import msgspec
 import ray
 
+from concoord_ray.advice import advise
 from concoord_ray.api.health import EnsembleStatus, gather_status
 from concoord_ray.api.replica_snapshots import live_replicas, snapshot_of_any
 from concoord_ray.api.restore_sources import checked_source, flush_if_recent, read_source
@@ -54,8 +55,8 @@ def earlier_state(
     if healthy is not None:
         if not force:
             raise ConfigurationError(
-                f"The ensemble {name!r} is healthy: it has a majority and a leader. All that it has acknowledged since "
-                f"the state to recover would be lost. If that is what you want, add force=True, or --force."
+                f"The ensemble {name!r} is healthy: it has a majority and a leader. All that it has acknowledged "
+                f"since the state to recover would be lost. If that is what you want, add force=True (--force)."
             )
         flush_if_recent(healthy, source, wall_ns)
     return _state_in(source, name, wall_ns, progress)
@@ -65,14 +66,16 @@ def state_on_disks(name: str, storage: str, *, force: bool) -> RecoveredState:
     """Return the most advanced state on the nodes' disks, for an ensemble of which Ray has no record."""
     on_disk = find_saved(storage, name, None) if storage else None
     if on_disk is None:
-        disks = f"no node has a replica's data in {storage}" if storage else "give storage= if it had one"
+        disks = f"no node has a replica's data in {storage}" if storage else "give storage= (--storage) if it had one"
         raise ConfigurationError(
-            f"There is no ensemble called {name!r} to recover: {disks}. Otherwise give source=, a backup or an archive."
+            f"There is no ensemble called {name!r} to recover: {disks}. Otherwise give source= (--source), a backup "
+            f"or an archive."
         )
     if on_disk.can_restart and not force:
         raise ConfigurationError(
-            f"The ensemble {name!r} needs no recovery: concoord.init({name!r}, storage={storage!r}) starts it with all "
-            f"that it has acknowledged. force=True recovers it all the same, which may lose the last seconds."
+            f"The ensemble {name!r} needs no recovery: {advise('init', name, storage=storage)} starts it with all "
+            f"that it has acknowledged. force=True (--force) recovers it all the same, which may lose the last "
+            f"seconds."
         )
     return RecoveredState(on_disk.saved, on_disk.origin)
 
@@ -94,7 +97,7 @@ def furthest_state(old: Plan, until_s: float) -> RecoveredState:
         reason = f"No replica of {old.name!r} is alive and has any state"
     else:
         reason = f"A recovery of the ensemble {old.name!r} from a backup has not finished"
-    raise ConfigurationError(f"{reason}: give source=, a backup's file.")
+    raise ConfigurationError(f"{reason}: give source= (--source), a backup's file.")
 
 
 def _furthest_of_replicas(old: Plan, until_s: float) -> RecoveredState | None:
@@ -149,7 +152,8 @@ def _rescued_states(old: Plan) -> list[RecoveredState]:
     if not Path(old.rescued.path).is_dir():
         raise ConfigurationError(
             f"A recovery of the ensemble {old.name!r} has not finished, and its state is in {old.rescued}, which is "
-            f"not on this machine. Call recover() there, or copy the directory and give its path as source=."
+            f"not on this machine. Call {advise('recover', old.name)} there, or copy the directory and give its path "
+            f"as source= (--source)."
         )
     saved = msgspec.structs.replace(
         read_source(old.rescued.path, old.name, None, ignore_progress).saved, config=old.config

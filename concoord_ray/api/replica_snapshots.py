@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 import ray
 
+from concoord_ray.advice import advise
 from concoord_ray.api.health import EnsembleStatus, MemberStatus
 from concoord_ray.cluster import member_requests
 from concoord_ray.cluster.run_plan import Plan
@@ -48,6 +49,6 @@ def snapshot_of_any(plan: Plan, replicas: Sequence[tuple[int, int]], until_s: fl
             refusals.append(f"replica {index}: {error}")
             logger.warning("replica %d of %r, at slot %d, gives no state: %s", index, plan.name, slot, error)
     raise CallTimeout(
-        f"No replica of {plan.name!r} gave its state in time. Try again with a larger timeout_s; concoord.recover() "
-        f"also takes a backup's file as source=. {'; '.join(refusals)}"
+        f"No replica of {plan.name!r} gave its state in time. Try again with a larger timeout_s (--timeout); "
+        f"{advise('recover', plan.name, source=...)} also takes a backup's file. {'; '.join(refusals)}"
     )

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from concoord_ray.advice import advise
 from concoord_ray.cluster.run_plan import Plan, Rescued
 from concoord_ray.disk.decided_log_files import LogFiles
 from concoord_ray.disk.durable_writes import machine_faults, make_directory
@@ -56,7 +57,7 @@ def naming_rescue_directory(plan: Plan) -> Iterator[None]:
     except BaseException as error:
         if plan.rescued is None:
             raise
-        advice = f"The recovered state is kept in {plan.rescued}: call concoord.recover({plan.name!r}) again."
+        advice = f"The recovered state is kept in {plan.rescued}: call {advise('recover', plan.name)} again."
         if not isinstance(error, Exception):  # Ctrl-C must stay a KeyboardInterrupt.
             logger.critical("the recovery of %r was interrupted. %s", plan.name, advice)
             raise

@@ -10,6 +10,7 @@ import time
 
 import msgspec
 
+from concoord_ray.advice import advise
 from concoord_ray.api.health import EnsembleStatus, await_answer, gather_status
 from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.cluster import environment, gcs, named_actors
@@ -86,5 +87,5 @@ def shut_down_error(name: str) -> ConfigurationError:
     """Return the error for a request that was meant for a run which has ended."""
     return ConfigurationError(
         f"The ensemble {name!r} that was meant here was shut down; what has that name now, if anything, is another, "
-        f"or was started again. Call concoord.init({name!r}), and use what that gives."
+        f"or was started again. Call {advise('init', name)}, and use what that gives."
     )

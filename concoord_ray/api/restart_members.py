@@ -30,6 +30,7 @@ from typing import Any
 import ray
 from msgspec.structs import asdict, replace
 
+from concoord_ray.advice import advise
 from concoord_ray.api.ensemble import Ensemble
 from concoord_ray.api.health import await_answer
 from concoord_ray.api.names import or_default
@@ -192,8 +193,9 @@ def _next_plan(old: Run, settings: dict[str, Any], *, new_secret: bool) -> Plan:
         raise OtherVersion(f"{plan.name!r} has release {old.release}, whose state {RELEASE} cannot read.")
     if config.archive != before.archive or config.max_frame_bytes < before.max_frame_bytes:
         raise ConfigurationError(
-            "restart() can neither change archive nor lower max_frame_bytes, since connected processes rely on them. "
-            "Call backup(), and then recover(source=..., force=True) with the new setting; holders lose their locks."
+            f"restart() can neither change archive nor lower max_frame_bytes, since connected processes rely on them. "
+            f"Take a backup, and then call {advise('recover', plan.name, source=..., force=True)} with the new "
+            f"setting; holders lose their locks."
         )
     return replace(
         plan,

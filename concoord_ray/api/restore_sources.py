@@ -48,8 +48,9 @@ def checked_source(source: str | Path) -> str | Path:
     path = Path(source)
     if path.is_dir() and not path.absolute().name.startswith(f"{Role.REPLICA}-"):
         raise ConfigurationError(
-            f"source={str(source)!r}: this is a directory, and not that of one replica, such as .../replica-0. Give an "
-            f"archive as file://{path.absolute()}, and the directory that was an ensemble's storage as storage=."
+            f"source={str(source)!r}: this is a directory, and not that of one replica, such as .../replica-0. Give "
+            f"an archive as file://{path.absolute()}, and the directory that was an ensemble's storage as storage= "
+            f"(--storage)."
         )
     if not path.exists():
         raise ConfigurationError(f"source={str(source)!r}: there is no such file on this machine.")
@@ -89,7 +90,9 @@ def _read(source: str | Path, name: str, wall_ns: int | None, progress: OnProgre
         saved = chain.state(last, progress) if wall_ns is None else state_at(chain, wall_ns, progress)
         return SourceState(saved, f"the archive {chain}", last.owner)
     if wall_ns is not None:
-        raise ConfigurationError(f"at= needs an archive, and {source} has only one state. Leave at= out to take that.")
+        raise ConfigurationError(
+            f"at= needs an archive, and {source} has only one state. Leave at= (--at) out to take that."
+        )
     if isinstance(source, Path) and source.is_dir():
         if (in_directory := read_saved(source)) is None:
             raise ConfigurationError(f"source={str(source)!r}: it has no sound snapshot, and no log from slot 0.")
@@ -144,7 +147,9 @@ def split_url(url: str) -> tuple[str, str]:
 def own_archive(name: str, archive: str) -> str:
     """Return the URL of an ensemble's archive, as the default source. Raises ConfigurationError if it has none."""
     if not archive:
-        raise ConfigurationError(f"The ensemble {name!r} has no archive=. Give an archive or a backup as source=.")
+        raise ConfigurationError(
+            f"The ensemble {name!r} has no archive=. Give an archive or a backup as source= (--source)."
+        )
     return archive
 
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from concoord_ray.advice import advise
 from concoord_ray.api.ensemble import current_run, status
 from concoord_ray.api.handle import Handle
 from concoord_ray.api.names import full_name, or_default
@@ -73,7 +74,7 @@ def restore(
     name = full_name(name, namespace)
     to = name if to is None else full_name(to, namespace)
     if at is None and source is None:
-        raise ConfigurationError(f"restore({name!r}): give the time as at=, or a backup as source=.")
+        raise ConfigurationError(f"restore({name!r}): give the time as at= (--at), or a backup as source= (--source).")
     connection = connection_to(or_default(ensemble))
     run = current_run(connection.plan)
     client = connection.client
@@ -101,7 +102,7 @@ def _check_new_name(client: Client, name: str, ensemble: str) -> None:
     """Raise ObjectExists if a name is taken, and ConfigurationError if it is a key that belongs in another ensemble."""
     with suppress(NoSuchObject):  # The log checks this too, but only after all the work.
         client.call(Lookup(name), readonly=True)
-        raise ObjectExists(f"An object called {name!r} exists. Delete it, or give another name as to=.")
+        raise ObjectExists(f"An object called {name!r} exists. Delete it, or give another name as to= (--to).")
     family_name, key_text = split_name(name)
     with suppress(NoSuchObject):
         _check_home(client.call(Lookup(family_name), readonly=True), key_text, ensemble)
@@ -136,7 +137,8 @@ def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinsta
     if len(command.group) > most_bytes:
         raise FrameTooLarge(
             f"{name!r} has {len(command.group)} bytes, and at most {most_bytes} fit into a command. Nothing was "
-            f"changed. Start a second ensemble with recover('other', source=..., at=...), and copy from there."
+            f"changed. Start a second ensemble with {advise('recover', 'other', source=..., at=...)}, and copy from "
+            f"there."
         )
     return command
 

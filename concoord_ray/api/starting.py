@@ -15,6 +15,7 @@ import uuid
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from concoord_ray.advice import advise
 from concoord_ray.api.closed_ports import find_closed_ports
 from concoord_ray.api.health import await_answer
 from concoord_ray.api.outgoing_calls import adopt_calls
@@ -185,12 +186,12 @@ def _still_stopping_error(name: str, plan: Plan | None) -> ConfigurationError:
     if plan is not None and plan.rescued is not None:
         return ConfigurationError(
             f"The ensemble {name!r} is being stopped for a recovery, which has not finished. Its state is in "
-            f"{plan.rescued}. If whoever recovers it has died, call concoord.recover({name!r}) there; or "
-            f"concoord.shutdown({name!r}), if that state is not needed."
+            f"{plan.rescued}. If whoever recovers it has died, call {advise('recover', name)} there; or "
+            f"{advise('shutdown', name)}, if that state is not needed."
         )
     return ConfigurationError(
         f"The ensemble {name!r} is being stopped, and is not gone yet. If whoever stops it has died, call "
-        f"concoord.shutdown({name!r}) again."
+        f"{advise('shutdown', name)} again."
     )
 
 
@@ -210,8 +211,8 @@ def _first_run(
         return first_run(name, run.plan.config, given, desired, until_s)
     if run.has_ended:
         raise ConfigurationError(
-            f"The ensemble {name!r} in {config.storage} has handed its state over to an archive. Give that "
-            f"archive=. To go on without it, call concoord.recover({name!r}, storage=..., archive='')."
+            f"The ensemble {name!r} in {config.storage} has handed its state over to an archive. Give that archive= "
+            f"(--archive). To go on without it, call {advise('recover', name, storage=..., archive='')}."
         )
     return run
 

@@ -233,7 +233,7 @@ def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
     if info.about.class_id != command.about.class_id:
         text = (
             f"{handle!r} has had this version of {command.class_name} before, and keeps its later one (version "
-            f"{info.version}). To go back, upgrade with force=True."
+            f"{info.version}). To go back, upgrade with force=True (--force)."
         )
         warn_caller(text, EditedClassWarning)
     for text in _warnings(info, cancelled, report):
@@ -245,7 +245,7 @@ def _warnings(info: ObjectInfo, cancelled: dict[str, int], report: UpgradeReport
     if report.skips_migrate:
         yield (
             f"The migrate function was skipped: {named(info)} has this version of its class already, and was upgraded "
-            f"to it without that function. To run it now, upgrade once with force=True."
+            f"to it without that function. To run it now, upgrade once with force=True (--force)."
         )
     if cancelled:
         places = "; ".join(f"{count} in {place}" for place, count in cancelled.items())

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from concoord_ray.advice import advise
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.manifest import (
     NO_STATE,
@@ -42,7 +43,6 @@ _UPDATES = "updates"
 AT_ONCE = 16
 #: How many further manifests a search tries in place of one that is damaged or missing.
 _NEIGHBOURS = 4
-_UNDO = "Put it back, or go back to a time before it with concoord.recover(source=..., at=...)."
 
 
 class ChainEnd(NamedTuple):
@@ -71,6 +71,7 @@ class Chain:
     """The archive of the ensemble called ``name`` under ``url``."""
 
     def __init__(self, url: str, name: str) -> None:
+        self._name = name
         self.bucket = Bucket(f"{url}/{name}")
 
     def __str__(self) -> str:
@@ -101,7 +102,8 @@ class Chain:
         if self.snapshot_keys():
             raise StorageCorrupt(
                 f"{self.bucket.url_of(_LOG)} is missing, and the archive has only snapshots. Put it back. Or start "
-                f"from a copy of the newest snapshot with concoord.recover(source=...), after deleting {self}."
+                f"from a copy of the newest snapshot with {advise('recover', self._name, source=...)}, after deleting "
+                f"{self}."
             )
         return None
 
@@ -177,7 +179,10 @@ class Chain:
                 progress("Reading the archive", n_read, len(numbers) + 1)
             saved = SavedState(manifest.owner.ensemble, snapshot.result(), config=manifest.owner.config)
         except StorageCorrupt as error:
-            raise StorageCorrupt(f"The archive cannot be restored: {error} {_UNDO}") from error
+            raise StorageCorrupt(
+                f"The archive cannot be restored: {error} Put it back, or go back to a time before it with "
+                f"{advise('recover', self._name, source=..., at=...)}."
+            ) from error
         finally:
             pool.shutdown(cancel_futures=True)
         progress("Reading the archive", len(numbers) + 1, len(numbers) + 1)

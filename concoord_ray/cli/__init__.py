@@ -138,13 +138,13 @@ def _reserve_stdout() -> TextIO:
     return results
 
 
-def _message_of(error: ConcoordError, options: argparse.Namespace | None) -> str:
-    """Return an error's message in the words of the shell. Those of ConCoord's tools, with other flags, stay."""
-    if options is None or not SUBCOMMANDS[options.command].startswith("cli."):
-        return str(error)
-    from concoord_ray.cli.wording import for_shell  # noqa: PLC0415  # It needs Ray.
-
-    return for_shell(str(error), getattr(options, "name", None))
+def _subject_of(command: str | None, options: argparse.Namespace | None) -> str:
+    """Return the command with which an error begins. It has the ensemble's name, which a member's message may lack."""
+    name = getattr(options, "name", None)
+    is_for_ensemble = SUBCOMMANDS.get(command or "", "").startswith("cli.")
+    if is_for_ensemble and name not in (None, "default"):
+        return f"concoord {command} --name {name}"
+    return f"concoord {command}"
 
 
 def _die_of_sigint() -> None:
@@ -185,7 +185,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         exit_code: int = options.run(options)
         sys.stdout.flush()
     except ConcoordError as error:
-        print(f"concoord {command}: {_message_of(error, options)}", file=sys.stderr)
+        print(f"{_subject_of(command, options)}: {error}", file=sys.stderr)
         return 2 if isinstance(error, (ConfigurationError, NoSuchObject)) else 1
     except KeyboardInterrupt:
         if is_process and SUBCOMMANDS.get(command or "", "").startswith("cli."):

@@ -9,7 +9,6 @@ from typing import Any
 
 from concoord_ray.api import ensemble
 from concoord_ray.cli.options import add_command
-from concoord_ray.cli.wording import for_shell
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.cluster.disk_scan import count_nodes
 from concoord_ray.cluster.ray_nodes import find_nodes
@@ -98,9 +97,9 @@ def _init(options: argparse.Namespace) -> int:
     while not (status := started.status()).is_ready and time.monotonic() < until_s:
         time.sleep(_POLL_INTERVAL_S)
     for warning in status.warnings:
-        print(f"Warning: {for_shell(warning, started.name)}", file=sys.stderr)
+        print(f"Warning: {warning}", file=sys.stderr)
     for note in status.notes:
-        print(f"Note: {for_shell(note, started.name)}")
+        print(f"Note: {note}")
     return 0
 
 

@@ -21,7 +21,6 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from concoord_ray.cli.wording import for_shell
 from concoord_ray.errors import ConcoordError
 from concoord_ray.logs import printable
 
@@ -42,14 +41,14 @@ def show(
     result = look()
     if options.watch:  # Only Ctrl-C ends this.
         watch = partial(_watch_as_json, as_plain) if options.json else partial(_watch_as_text, as_text)
-        watch(_repeated(look, result, options.interval, getattr(options, "name", None)), options)
+        watch(_repeated(look, result, options.interval), options)
     text = json.dumps(as_plain(result), indent=2) if options.json else as_text(result)
     if text:  # For an empty list, print no empty line.
         print(text, file=options.results, flush=True)
     return result
 
 
-def _repeated(look: Callable[[], _T], result: _T, interval_s: float, name: str | None) -> Iterator[tuple[_T, str]]:
+def _repeated(look: Callable[[], _T], result: _T, interval_s: float) -> Iterator[tuple[_T, str]]:
     """Call ``look`` at intervals, for ever. Yield its last good result, with the error if the latest call failed."""
     fault = ""
     while True:
@@ -59,7 +58,7 @@ def _repeated(look: Callable[[], _T], result: _T, interval_s: float, name: str |
             result = look()
             fault = ""
         except ConcoordError as error:
-            fault = for_shell(str(error), name)
+            fault = str(error)
 
 
 def _watch_as_json(as_plain: Callable[[_T], Any], looks: Iterator[tuple[_T, str]], options: argparse.Namespace) -> None:

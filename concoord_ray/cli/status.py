@@ -15,7 +15,6 @@ from concoord_ray.api.health import EnsembleStatus, MemberStatus
 from concoord_ray.api.names import or_default
 from concoord_ray.cli.options import add_command, add_number, add_output_options, add_timeout
 from concoord_ray.cli.output import NODE_CHARACTERS, columns, show
-from concoord_ray.cli.wording import for_shell
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.cluster import gcs
 from concoord_ray.logs import printable
@@ -99,15 +98,15 @@ def status_as_text(status: EnsembleStatus) -> str:
         n_domains = status.tolerates_domain_failures
         domains = "" if n_domains is None else f"; failure domains: {n_domains}"
         lines.append(f"Node failures tolerated: {status.tolerates_node_failures}{domains}.")
-        lines += [f"Warning: {for_shell(warning, status.name)}" for warning in status.warnings]
+        lines += [f"Warning: {warning}" for warning in status.warnings]
     if status.release is not None:
         callers = ", ".join(f"{count} of {release}" for release, count in sorted(status.callers.items()))
         lines.append(f"Release {status.release}{f'; callers: {callers}' if callers else ''}.")
     if status.archive_lag_s is not None:
         lines.append(f"Lag of the archive: {status.archive_lag_s:.1f} s.")
     lines += _load_lines(status.load)
-    lines += [f"Note: {printable(for_shell(note, status.name))}" for note in status.notes]
-    lines += [printable(for_shell(fault, status.name)) for fault in faults_of(status)]
+    lines += [f"Note: {printable(note)}" for note in status.notes]
+    lines += [printable(fault) for fault in faults_of(status)]
     return "\n".join(lines)
 
 

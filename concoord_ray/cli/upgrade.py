@@ -14,7 +14,6 @@ from concoord_ray.api.names import or_default
 from concoord_ray.api.outgoing_calls import as_shell
 from concoord_ray.api.upgrading import upgrade
 from concoord_ray.classic.user_classes import load_class, load_function
-from concoord_ray.cli.wording import for_shell
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.errors import ConcoordError
 from concoord_ray.runtime.safe_repr import text_of
@@ -65,9 +64,9 @@ def _upgrade(options: argparse.Namespace) -> int:
     except Exception as error:  # Whatever the user's code has raised.
         raise ConcoordError(f"Nothing has changed, because of {type(error).__name__}: {text_of(error)}") from error
     for warning in caught:
-        print(f"concoord upgrade: {for_shell(str(warning.message), options.name)}", file=sys.stderr)
+        print(f"concoord upgrade: {warning.message}", file=sys.stderr)
     if options.dry_run:
-        print(f"Nothing has changed: this was a dry run.\n{for_shell(str(outcome), options.name)}")
+        print(f"Nothing has changed: this was a dry run.\n{outcome}")
         return _KEEPS_LATER if outcome.keeps_later else 0
     after = outcome.concoord_info()
     verb = "stays at" if after == before else "has"

@@ -39,7 +39,6 @@ from concoord_ray.api.names import or_default
 from concoord_ray.cli.options import add_limit, existing_plan
 from concoord_ray.cli.status import status_as_plain
 from concoord_ray.cli.web_objects import ObjectBrowser
-from concoord_ray.cli.wording import for_shell
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.cluster.gcs import LoggedEvent, find_events
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
@@ -286,7 +285,7 @@ class PageHandler(BaseHTTPRequestHandler):
             code, result = 200, look(dict(parse_qsl(query)))
         except ConcoordError as error:
             code = 404 if isinstance(error, (ConfigurationError, NoSuchObject)) else 503
-            result = {"error": for_shell(str(error), self.server.state.name)}
+            result = {"error": str(error)}
         self._answer(code, "application/json", json.dumps(result).encode())
 
     def _answer(self, code: int, kind: str, body: bytes) -> None:

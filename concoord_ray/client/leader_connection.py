@@ -27,7 +27,7 @@ class LeaderConnection(MessageHandler):
 
     def __init__(self, boot: Boot, process: ProcessInfo | None, discovery: Discovery) -> None:
         self.messenger = Messenger(boot, process, discovery, self, tick_interval_s=_TICK_INTERVAL_S)
-        self.requests = RequestSender(boot.config, time.monotonic(), self.explain_unreachable)
+        self.requests = RequestSender(boot.config, time.monotonic(), self.explain_unreachable, name=boot.name)
         #: The advice in errors if no replica can be reached; empty for the usual advice.
         self.advice = ""
         #: Shows what replicated code has printed for this process. It must not block the loop.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from concoord_ray.advice import advise
 from concoord_ray.config import Config
 
 #: Number of probes before a leader counts as silent.
@@ -44,7 +45,8 @@ class Leadership:
     probe unanswered, the followers are probed too, which makes one of them take over.
     """
 
-    def __init__(self, config: Config, now_s: float, unreachable: Callable[[], Absence]) -> None:
+    def __init__(self, config: Config, now_s: float, unreachable: Callable[[], Absence], name: str) -> None:
+        self._name = name
         """``unreachable`` returns why no replica is connected."""
         self.leader: int | None = None
         self._config = config
@@ -204,7 +206,7 @@ class Leadership:
         return Absence(
             "a majority of its acceptors cannot be reached",
             "concoord.status() names the missing members and their faults, such as a full disk; retry when they are "
-            "back. If their data are lost for good, concoord.recover() starts again from what is left.",
+            f"back. If their data are lost for good, {advise('recover', self._name)} starts again from what is left.",
         )
 
     def _choose_leader(self, now_s: float) -> None:

@@ -133,7 +133,9 @@ class RequestSender:
     failures in ``endings``.
     """
 
-    def __init__(self, config: Config, now_s: float, unreachable: Callable[[], Absence]) -> None:
+    def __init__(
+        self, config: Config, now_s: float, unreachable: Callable[[], Absence], *, name: str = "default"
+    ) -> None:
         """``unreachable`` returns why no replica is connected."""
         self.outbox: list[ToReplica] = []
         self.endings: list[Ending] = []
@@ -154,7 +156,7 @@ class RequestSender:
         self._in_the_way: dict[int | None, str] = {}
         self._config = config
         self.max_payload_bytes = config.max_payload_bytes
-        self.leadership = Leadership(config, now_s, unreachable)
+        self.leadership = Leadership(config, now_s, unreachable, name)
         self._pending: dict[Key, _Pending] = {}
         #: The ``order`` of the latest request.
         self._last_order = 0

@@ -35,6 +35,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 import ray
 from typing_extensions import override
 
+from concoord_ray.advice import advise
 from concoord_ray.client import calls
 from concoord_ray.client.caller_names import name_callers_by
 from concoord_ray.client.client_thread import Client
@@ -499,11 +500,11 @@ def _explain_missing(name: str) -> ConcoordError:
         if known is not None and known.client.tracker.is_recovered:
             return known.client.tracker.closed_error(may_have_run=False)
         return ConfigurationError(
-            f"The ensemble {name!r} is being stopped. Call concoord.init({name!r}) to start it again after that."
+            f"The ensemble {name!r} is being stopped. Call {advise('init', name)} to start it again after that."
         )
     return NoEnsemble(
-        f"There is no ensemble called {name!r} on this Ray cluster. Start it with concoord.init(name={name!r}); "
-        f"those that exist: {', '.join(gcs.plan_names()) or 'none'}."
+        f"There is no ensemble called {name!r} on this Ray cluster. Start it with {advise('init', name)}; those that "
+        f"exist: {', '.join(gcs.plan_names()) or 'none'}."
     )
 
 

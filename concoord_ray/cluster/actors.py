@@ -378,7 +378,9 @@ class ReplicaActor(RoleActor):
         try:
             return await asyncio.to_thread(asyncio.run, asyncio.wait_for(work, timeout_s))
         except asyncio.TimeoutError:
-            raise CallTimeout("The saved log was not replayed in time. Try again with a larger timeout_s.") from None
+            raise CallTimeout(
+                "The saved log was not replayed in time. Try again with a larger timeout_s (--timeout)."
+            ) from None
         finally:
             self._replays.pop(key, None)
 

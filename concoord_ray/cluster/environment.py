@@ -24,6 +24,7 @@ from typing import Any
 import msgspec
 import ray
 
+from concoord_ray.advice import advise
 from concoord_ray.cluster import actors, named_actors, ray_nodes
 from concoord_ray.cluster.gcs import check_own_release, find_current, find_run
 from concoord_ray.cluster.reconciler import create_reconciler, versions_of
@@ -93,7 +94,7 @@ def reconciler_of(plan: Plan, until_s: float) -> Any:
         return create_reconciler(plan)
     _run_launcher(plan, max(_LEAST_LAUNCH_S, until_s - time.monotonic()))
     if (reconciler := named_actors.find_actor(plan.reconciler_name)) is None:
-        raise ConfigurationError(f"The ensemble {plan.name!r} was stopped just now. Call concoord.init({plan.name!r}).")
+        raise ConfigurationError(f"The ensemble {plan.name!r} was stopped just now. Call {advise('init', plan.name)}.")
     return reconciler
 
 
@@ -146,7 +147,7 @@ def _run_launcher(plan: Plan, timeout_s: float) -> None:
             command, input=orders, env=variables, cwd="/", capture_output=True, timeout=timeout_s, check=False
         )
     except subprocess.TimeoutExpired as error:
-        raise ConfigurationError(f"{text} within {timeout_s:.0f} s. Give a larger timeout_s.") from error
+        raise ConfigurationError(f"{text} within {timeout_s:.0f} s. Give a larger timeout_s (--timeout).") from error
     if ended.returncode:
         raise ConfigurationError(f"{text}: {ended.stderr.decode(errors='replace').strip()[-2000:]}")
 

@@ -34,6 +34,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from concoord_ray.advice import advise
 from concoord_ray.cluster.gcs_register import Register, register_names
 from concoord_ray.cluster.layout import Layout
 from concoord_ray.cluster.run_plan import Plan
@@ -241,7 +242,7 @@ def check_own_release(name: str, operation: str) -> None:
         raise OtherVersion(
             f"{operation} needs the ensemble's own release of concoord_ray: {name!r} has {run.release}, and this "
             f"process {RELEASE}. Nothing was changed. Call it with {run.release}, or first update the ensemble with "
-            f"concoord.restart({name!r})."
+            f"{advise('restart', name)}."
         )
 
 

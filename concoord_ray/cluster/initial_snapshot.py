@@ -134,7 +134,7 @@ def replay_log(
     try:
         while not member_requests.wait_for_all([result], _LOOK_AGAIN_S):
             if time.monotonic() > until_s:
-                raise CallTimeout(f"{text} in time. Try again with a larger timeout_s.")
+                raise CallTimeout(f"{text} in time. Try again with a larger timeout_s (--timeout).")
             for count in member_requests.wait_for_all([actor.replayed_slots.remote(key)], _LOOK_AGAIN_S):
                 progress("Replaying the log", ray.get(count), total)
         snapshot: bytes = ray.get(result)

@@ -14,6 +14,7 @@ from typing import Any
 
 import ray
 
+from concoord_ray.advice import advise
 from concoord_ray.cluster import (
     apply_layout,
     archive_requests,
@@ -144,7 +145,7 @@ def await_members(plan: Plan, until_s: float) -> list[MemberReport]:
 def _stopped_error(plan: Plan) -> ConfigurationError:
     return ConfigurationError(
         f"The ensemble {plan.name!r} was stopped while it was starting, or the process that started it has given up. "
-        f"Call concoord.init({plan.name!r}) to start it again."
+        f"Call {advise('init', plan.name)} to start it again."
     )
 
 
@@ -173,7 +174,7 @@ def _start_and_decide_view(
     if state is not None and view.first_slot != first_slot:
         raise ConfigurationError(
             f"The ensemble {plan.name!r} was started by another process, at slot {view.first_slot}, not {first_slot}. "
-            f"Find that process, and call concoord.recover({plan.name!r}) again."
+            f"Find that process, and call {advise('recover', plan.name)} again."
         )
     return state
 
@@ -191,11 +192,10 @@ def _await_recovery(plan: Plan, until_s: float) -> None:
 def unfinished_recovery(plan: Plan) -> ConfigurationError:
     """Return the error for a process that has waited in vain for another one to finish a recovery."""
     state = "" if plan.rescued is None else f"Its state is in {plan.rescued}. "
-    source = ", source=..." if plan.rescued is None else ""
+    again = advise("recover", plan.name, source=...) if plan.rescued is None else advise("recover", plan.name)
     return ConfigurationError(
-        f"A recovery of the ensemble {plan.name!r} has started and not finished. {state}If the process that "
-        f"started it has died, call concoord.recover({plan.name!r}{source}) again; or "
-        f"concoord.shutdown({plan.name!r}), if that state is not needed."
+        f"A recovery of the ensemble {plan.name!r} has started and not finished. {state}If the process that started "
+        f"it has died, call {again} again; or {advise('shutdown', plan.name)}, if that state is not needed."
     )
 
 

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from ray.runtime_env import RuntimeEnv
 
 from concoord_ray import logs
+from concoord_ray.advice import advise
 from concoord_ray.archive.bucket import checked_url
 from concoord_ray.cluster.gcs import Run
 from concoord_ray.config import Config
@@ -168,7 +169,7 @@ def _directory(storage: Any) -> str:
     storage = str(storage)
     if "://" in storage:
         raise ConfigurationError(
-            f"storage={storage!r}: give a directory on the disk of every node. A URL goes into archive=."
+            f"storage={storage!r}: give a directory on the disk of every node. A URL goes into archive= (--archive)."
         )
     return str(Path(storage).expanduser().absolute())
 
@@ -192,7 +193,7 @@ def check_agreement(run: Run, given: Mapping[str, Any]) -> None:
         raise ConfigurationError(
             f"The ensemble {name!r} exists already, and has {'; '.join(differences)}. Leave these settings out to use "
             f"it as it is. While it runs, concoord.restart({name!r}, ...) changes its settings, and resize() its "
-            f"size; concoord.shutdown({name!r}) stops it, and without storage= or archive= deletes its objects."
+            f"size; {advise('shutdown', name)} stops it, and without storage= or archive= deletes its objects."
         )
 
 

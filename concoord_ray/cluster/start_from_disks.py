@@ -20,6 +20,7 @@ from pathlib import Path
 
 import msgspec
 
+from concoord_ray.advice import advise
 from concoord_ray.archive.manifest import Manifest
 from concoord_ray.cluster import disk_scan, gcs
 from concoord_ray.cluster.disk_scan import READING_PATIENCE_S, DiskScan, Finds
@@ -170,10 +171,10 @@ def refusal_text(storage: str, name: str, lack: str, scan: DiskScan) -> str:
     if scan.silent:
         silent = "; ".join(f"node {node} {reason}" for node, reason in sorted(scan.silent.items()))
         text += f" {silent}: start Ray there again, or stop it for good and wait until `ray status` does not list it."
-    text += " If there are nodes that have the rest, start them and call init() again; if there are none, start again "
+    text += " If there are nodes that have the rest, start them and try again; if there are none, start again "
     if any(data.replicas for _, data in scan.finds):
         text += f"from what one replica's disk has (concoord recover --name {name} --storage {storage}), or "
-    return f"{text}from a backup with recover(source=...)."
+    return f"{text}from a backup with {advise('recover', name, source=...)}."
 
 
 def choose_run(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
@@ -245,9 +246,9 @@ def _check_directories(storage: str, name: str, metadata_by_id: Mapping[str, Ens
 def _check_python(directory: Path, metadata: EnsembleMetadata) -> None:
     if metadata.python != sys.version_info.minor:
         raise ConfigurationError(
-            f"{directory} was written by Python 3.{metadata.python}, and this is "
-            f"3.{sys.version_info.minor}; its log holds compiled code. Start the ensemble with the Python that it had. "
-            f"To change it, call backup() there, and recover(source=...) here."
+            f"{directory} was written by Python 3.{metadata.python}, and this is 3.{sys.version_info.minor}; its log "
+            f"holds compiled code. Start the ensemble with the Python that it had. To change it, take a backup there, "
+            f"and call {advise('recover', metadata.name, source=...)} here."
         )
 
 

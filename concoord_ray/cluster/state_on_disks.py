@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from concoord_ray.advice import advise
 from concoord_ray.cluster import disk_scan, gcs
 from concoord_ray.cluster.disk_scan import READING_PATIENCE_S, DiskScan
 from concoord_ray.cluster.layout_from_disks import plan_restart
@@ -103,7 +104,7 @@ def _find_furthest_replica(storage: str, name: str, scan: DiskScan) -> tuple[str
     if len(ensembles) > 1:
         raise ConfigurationError(
             f"There are data of {len(ensembles)} ensembles called {name!r} in {storage}: {', '.join(ensembles)}. Give "
-            f"the directory of one replica as source=."
+            f"the directory of one replica as source= (--source)."
         )
     roots = {node: (directory_of(storage, name, data.ensemble),) for node, data in scan.finds}
     results, silent = disk_scan.ask_nodes(_reaches, roots)
@@ -131,7 +132,7 @@ def find_last_snapshot(plan: Plan) -> FoundState:
         raise ConfigurationError(
             f"A node with data in {root} has an earlier release, and cannot tell whether {RELEASE} can start from "
             f"them. Nothing was changed. Install concoord_ray {RELEASE} on every node. Or start the ensemble with "
-            f"{OLDEST_RELEASE}, and then call concoord.restart({plan.name!r}) here."
+            f"{OLDEST_RELEASE}, and then call {advise('restart', plan.name)} here."
         )
     snapshots = [(slot, node) for node, data in scan.finds for slot in data.replicas.values()]
     slot, node = max(snapshots, default=(NO_SNAPSHOT, ""))

@@ -21,6 +21,7 @@ import msgspec
 import ray
 from msgspec.structs import replace
 
+from concoord_ray.advice import advise
 from concoord_ray.archive import ownership
 from concoord_ray.archive.manifest import Manifest
 from concoord_ray.archive.ownership import (
@@ -197,9 +198,9 @@ class Controller:
         if step.reason is EndReason.RECOVERY_FAILED:
             members.destroy(run.plan)
             raise claiming.ClaimLost(
-                f"{self._observer.chain} has passed to another cluster while {run.plan.name!r} was being recovered, or "
-                f"this cluster is being drained. To replace the state in the other cluster, recover there, with "
-                f"source= and force=True."
+                f"{self._observer.chain} has passed to another cluster while {run.plan.name!r} was being recovered, "
+                f"or this cluster is being drained. To replace the state in the other cluster, call "
+                f"{advise('recover', run.plan.name, source=..., force=True)} there."
             )
         if step.reason is EndReason.OTHER_OWNER:
             logger.warning("%s", seen.explain_other_owner())

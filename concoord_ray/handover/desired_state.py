@@ -10,6 +10,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from concoord_ray.advice import advise
 from concoord_ray.archive import ownership
 from concoord_ray.archive.ownership import DesiredState, OwnershipRecord, Reason, Source
 from concoord_ray.client_on_ray.ensemble_connection import detach
@@ -25,7 +26,6 @@ logger = logging.getLogger(__name__)
 
 _LOOK_AGAIN_S = 0.05
 _LIST_AGAIN_S = 0.5
-_NOT_STOPPED = "It was not stopped. With shutdown(force=True) it stops, and what the archive lacks is lost."
 
 
 def _change_desired(plan: Plan, change: Callable[[OwnershipRecord, str], DesiredState]) -> DesiredState:
@@ -123,7 +123,7 @@ def _not_ready_error(run: Run, *, must_own: bool) -> ConfigurationError:
             return members.unfinished_recovery(run.plan)
         return ConfigurationError(
             f"Another process is starting the ensemble {name!r} from its archive, and has not finished. If it has "
-            f"died, call concoord.shutdown({name!r}), which loses nothing then, and start again."
+            f"died, call {advise('shutdown', name)}, which loses nothing then, and start again."
         )
     if not (run.is_guest or run.is_owner):
         doing = "claiming" if run.is_claiming else "releasing"
@@ -155,7 +155,7 @@ def stop(plan: Plan, until_s: float, guest_timeout_s: float = 0.0) -> None:
         kill(plan)
         return
     if run.is_owner:
-        archive_requests.await_writer(run.plan, until_s, _NOT_STOPPED)
+        archive_requests.await_writer(run.plan, until_s, _not_stopped(plan))
         if not _await_guest(run, guest_timeout_s):
             detach(plan.name)  # The next cluster need not wait for this process's lease.
     with _requesting(plan, DesiredState.LEAVE):
@@ -198,11 +198,16 @@ def _await_stop(plan: Plan, until_s: float) -> Run | None:
     return run
 
 
+def _not_stopped(plan: Plan) -> str:
+    forced = advise("shutdown", plan.name, force=True)
+    return f"It was not stopped. With {forced} it stops, and what the archive lacks is lost."
+
+
 def _not_stopped_error(run: Run) -> Exception:
     plan = run.plan
     if run.is_owner:
-        return archive_requests.lag_error(plan, archive_requests.find_report(plan), _NOT_STOPPED)
-    again = f"Call concoord.shutdown({plan.name!r}) again; with force=True it stops at once"
+        return archive_requests.lag_error(plan, archive_requests.find_report(plan), _not_stopped(plan))
+    again = f"Call {advise('shutdown', plan.name)} again; with force=True (--force) it stops at once"
     is_releasing = not (run.is_guest or run.is_claiming)
     if is_releasing:
         report = archive_requests.find_report(plan)

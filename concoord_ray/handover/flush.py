@@ -21,7 +21,9 @@ def await_archive(client: Client, timeout_s: float) -> None:
     until_s = time.monotonic() + timeout_s
     name = client.boot.name
     if not client.boot.config.archive:
-        raise ConfigurationError(f"The ensemble {name!r} has no archive to flush to. Start it with archive=.")
+        raise ConfigurationError(
+            f"The ensemble {name!r} has no archive to flush to. Start it with archive= (--archive)."
+        )
     slot = client.call(Flush(), timeout_s=timeout_s)
     sleeper = Sleeper()
     while True:

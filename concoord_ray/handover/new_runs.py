@@ -13,6 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from concoord_ray.advice import advise
 from concoord_ray.archive import ownership
 from concoord_ray.archive.chain import Chain
 from concoord_ray.archive.manifest import Manifest, ManifestKind
@@ -100,9 +101,9 @@ def _unanswered_error(observer: Observer, last: Manifest) -> ConfigurationError:
     )
     hosts = ", ".join(last.hosts)
     return ConfigurationError(
-        f"{observer.chain} {finding}: its ensemble still runs on {hosts}, and does not answer here. To start "
-        f"another ensemble from a copy, call concoord.recover({name!r}, source={url!r}, archive=...) with a new "
-        f"URL, or '' for none. If it is no copy, see concoord.status({name!r}) there: its head needs the store too."
+        f"{observer.chain} {finding}: its ensemble still runs on {hosts}, and does not answer here. To start another "
+        f"ensemble from a copy, call {advise('recover', name, source=url, archive=...)} with a new URL, or '' for "
+        f"none. If it is no copy, see concoord.status({name!r}) there: its head needs the store too."
     )
 
 
@@ -228,8 +229,8 @@ def _find_outdated_data(step: Begin, name: str, storage: str, chain: Chain) -> t
     generation, ensembles = find_replaced(storage, name)
     if generation > max(0, step.above_generation):
         raise ConfigurationError(
-            f"The ensemble {name!r} in {storage} has gone on without {chain}. To keep what the disks have, "
-            f"call concoord.recover({name!r}, storage=..., archive=..., force=True). To start from the archive, move "
+            f"The ensemble {name!r} in {storage} has gone on without {chain}. To keep what the disks have, call "
+            f"{advise('recover', name, storage=..., archive=..., force=True)}. To start from the archive, move "
             f"{storage}/{name} away on every node."
         )
     return ensembles

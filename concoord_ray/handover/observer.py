@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
+from concoord_ray.advice import advise
 from concoord_ray.archive.chain import Chain, time_text
 from concoord_ray.archive.manifest import Manifest, Successor
 from concoord_ray.archive.ownership import DesiredState, Facts, Reason, Writing
@@ -302,7 +303,7 @@ class Observation(Facts):
         hosts = ", ".join(self.last.hosts)
         text = f"{self._observer.chain} belongs to an ensemble that runs in another cluster, on {hosts}"
         if self.can_call_owner:
-            return f"{text}. Call concoord.shutdown({name!r}) there first, or give another archive=."
+            return f"{text}. Call {advise('shutdown', name)} there first, or give another archive= (--archive)."
         if not self.last.owner.can_hand_over:
             return (
                 f"{text}, with a release of concoord_ray before {OLDEST_RELEASE}, which this cluster can neither call "
@@ -310,8 +311,8 @@ class Observation(Facts):
             )
         return (
             f"{text}, with {self.other_version}. So this cluster cannot call it. To take over now, call "
-            f"concoord.take_over({name!r}) here. Or call concoord.shutdown({name!r}) there, and then "
-            f"concoord.init({name!r}) here again."
+            f"concoord.take_over({name!r}) (or: concoord init --take-over --name {name}) here. Or call "
+            f"{advise('shutdown', name)} there, and then {advise('init', name)} here again."
         )
 
     def _about_holders(self, label: str) -> str:

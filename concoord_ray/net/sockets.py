@@ -104,7 +104,7 @@ def bind_first(host: str, ports: Sequence[int]) -> socket.socket:
             reason = error.__cause__
     raise ConfigurationError(
         f"none of the ports from {min(ports)} to {max(ports)} is free on {host} ({reason}). Each member and gateway "
-        f"needs one: give a wider range to init(ports=(low, high))."
+        f"needs one: give a wider range to init(ports=(low, high)) (--ports LOW-HIGH)."
     )
 
 

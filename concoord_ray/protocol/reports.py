@@ -250,7 +250,9 @@ class UpgradeReport:
         if self.n_migrated:
             lines.append("migrate would run" + ("." if self.n_migrated == 1 else f" for {self.n_migrated:,} keys."))
         if self.skips_migrate:
-            lines.append("migrate would be skipped, though it has not run for this class. To run it, pass force=True.")
+            lines.append(
+                "migrate would be skipped, though it has not run for this class. To run it, pass force=True (--force)."
+            )
         if self.n_cancelled:
             lines.append(f"Calls and tasks of another version of Python would be cancelled: {self.n_cancelled:,}.")
         if self.older:

@@ -96,8 +96,8 @@ class SavedState(msgspec.Struct, frozen=True):
         if self.python != sys.version_info.minor and any(_COMPILED_CODE in value for value in self.values):
             raise ConfigurationError(
                 f"The saved state ends with a log that has code for Python 3.{self.python}, and this is "
-                f"3.{sys.version_info.minor}. Nothing was changed. Restore it with Python 3.{self.python}, and call "
-                f"concoord.shutdown() or concoord.backup() there: any Python can go on from what these leave."
+                f"3.{sys.version_info.minor}. Nothing was changed. Restore it with Python 3.{self.python}, and shut "
+                f"that ensemble down or take a backup of it: any Python can go on from what these leave."
             )
 
     def below(self, slot: int) -> SavedState:

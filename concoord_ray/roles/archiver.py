@@ -20,6 +20,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from concoord_ray.advice import advise
 from concoord_ray.archive.chain import Chain, fenced_name, time_text
 from concoord_ray.archive.manifest import Contact, Manifest, RunInfo, SnapshotRef, Successor, numeric_settings
 from concoord_ray.archive.upload_policy import ChainWriter
@@ -363,7 +364,10 @@ class Archiver:
         )
         if not self._saved_to:
             return f"{text} Its state is being saved."
-        return f"{text} Its state is in {self._saved_to}: give that as source= to concoord.restore() or recover()."
+        return (
+            f"{text} Its state is in {self._saved_to}: give that as source= (--source) to concoord.restore() or "
+            f"{advise('recover', self._messenger.boot.name, source=...)}."
+        )
 
     def _log(self, text: str) -> None:
         log_event(EventKind.ARCHIVE, self._messenger.boot.name, text)

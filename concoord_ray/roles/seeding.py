@@ -11,6 +11,7 @@ import contextlib
 import time
 from functools import cached_property
 
+from concoord_ray.advice import advise
 from concoord_ray.archive.bucket import Bucket
 from concoord_ray.archive.chain import Chain, key_of
 from concoord_ray.errors import ArchiveUnavailable, ConfigurationError
@@ -72,8 +73,8 @@ class ReplicaSeeding:
         if self.is_too_late:
             name = self._messenger.boot.name
             raise ConfigurationError(
-                f"{self._messenger.me} of the ensemble {name!r} has already started, without "
-                f"the recovered state. Call concoord.recover({name!r}) again."
+                f"{self._messenger.me} of the ensemble {name!r} has already started, without the recovered state. "
+                f"Call {advise('recover', name)} again."
             )
         self.snapshot = snapshot
         self.loaded = None

@@ -169,7 +169,7 @@ class Creation:
             )
             return refuse(ObjectExists(text))
         if existing.is_closed:
-            return refuse(ConfigurationError(f"{command.name!r} is partly deleted. Repeat concoord.delete() first."))
+            return refuse(ConfigurationError(f"{command.name!r} is partly deleted. Repeat its deletion first."))
         if existing.ensembles != command.ensembles:
             return refuse(other_ensembles_error(command.name, existing.ensembles, command.ensembles))
         if not command.get_if_exists:

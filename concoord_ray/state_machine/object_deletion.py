@@ -61,7 +61,10 @@ class Deletion:
         refusal = None
         if info is not None and info.key_text:
             # The holder's release would reach the key's next object, and free another caller's grant.
-            advice = "Even force=True does not delete the object of a key then: release it, or do so with kill_session"
+            advice = (
+                "Even force=True does not delete the object of a key then: release it, or do so with kill_session "
+                "(or: concoord kill-session)"
+            )
             refusal = self.refuse_if_held(command.object_id, advice, counts_expired=True)
         elif not command.force:
             advice = "Wait for its release, or take it from its holder with force=True"

@@ -15,7 +15,7 @@ CALL_IS_KEPT = OutcomeUnknown(
 )
 ADVICE_ON_OTHER_REPLIES = (
     "If a library has changed, put it back. To go on although callers were told something else, use "
-    "concoord.upgrade(..., force=True)."
+    "concoord.upgrade(..., force=True) (--force)."
 )
 
 
@@ -36,9 +36,11 @@ def refuse_quarantined(info: ObjectInfo, fault: FaultRecord, n_others: int) -> A
             f"joins them into a group for good. If you delete this one, resume any of the others."
         )
     text = (
-        f"{describe_quarantine(info, fault)}{sharing} This call was not executed, or is no longer waiting."
-        f"{_explain_losses(fault)} Give it fixed code with concoord.upgrade({_to_upgrade(info)}, NewClass), continue "
-        f"from its last good state with concoord.resume({target}), or concoord.delete({target})."
+        f"{describe_quarantine(info, fault)}{sharing} This call was not executed, or is no longer "
+        f"waiting.{_explain_losses(fault)} Give it fixed code with concoord.upgrade({_to_upgrade(info)}, NewClass), "
+        f"continue from its last good state with concoord.resume({target}), or concoord.delete({target}). The shell "
+        f"has the same commands. Give each of them this object's ensemble as ensemble= (--name), unless that is the "
+        f"default one."
     )
     return refuse(Quarantined(text))
 
@@ -74,7 +76,7 @@ def refuse_command(fault: FaultRecord, command: Command | None) -> Answer:
             Quarantined(
                 f"The object stays quarantined: {text} Install what is missing, restart the replicas and try again; "
                 f"or use concoord.upgrade or concoord.delete. If answered calls cannot be replayed, "
-                f"concoord.resume(..., discard_calls=True) drops them."
+                f"concoord.resume(..., discard_calls=True) (--discard-calls) drops them."
             )
         )
     if fault.is_missing_code:

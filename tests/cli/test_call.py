@@ -134,7 +134,7 @@ def test_any_exception_of_the_method_gives_exit_code_1_and_its_own_traceback(she
         (["orders[1]", "name"], "no public method 'name'"),
         (["orders", "approve"], "Name one of its keys"),
         (["books", "holding"], "use 'concoord lock'"),
-        (["odrers[1]", "approve"], "No object is called 'odrers[1]'. 'concoord ls --name "),
+        (["odrers[1]", "approve"], "No object is called 'odrers[1]'. concoord.list_objects() (or: concoord ls)"),
     ],
 )
 def test_a_wrong_object_or_method_gives_exit_code_2(shell: Shell, orders: Any, words: list[str], text: str) -> None:

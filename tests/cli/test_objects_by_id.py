@@ -12,7 +12,6 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.cli import make_parser
-from concoord_ray.cli.wording import for_shell
 
 Run = Callable[..., str]
 
@@ -46,7 +45,7 @@ def test_an_object_without_a_name_is_listed_inspected_and_deleted(run: Run) -> N
             gone()
     with pytest.raises(concoord.ObjectHeld) as refusal:
         run("delete", "locks")
-    assert for_shell(str(refusal.value), None).endswith("as in 'concoord delete locks --force'.")
+    assert str(refusal.value).endswith("concoord.delete('locks', force=True) (or: concoord delete locks --force).")
     run("delete", "locks", "--force")
     assert json.loads(run("ls", "--all", "--json")) == []
 
@@ -70,7 +69,7 @@ def test_the_advice_of_a_refused_deletion_can_be_pasted(options: dict[str, Any])
     lock.acquire()
     with pytest.raises(concoord.ObjectHeld) as refusal:
         concoord.delete(lock)
-    (call,) = re.findall(r"concoord\.delete\(.*\)", str(refusal.value))
+    (call,) = re.findall(r"concoord\.delete\(.*?\)", str(refusal.value))
     exec(call)
     with pytest.raises(concoord.NoSuchObject):
         lock.locked()

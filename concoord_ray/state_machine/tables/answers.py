@@ -125,7 +125,9 @@ def _explain_missing(attribute: str, called: Any) -> str:
 
 def no_such_name(name: str) -> Answer:
     """Return the refusal for a name that no object has."""
-    return refuse(NoSuchObject(f"No object is called {name!r}. concoord.list_objects() lists those that exist."))
+    return refuse(
+        NoSuchObject(f"No object is called {name!r}. concoord.list_objects() (or: concoord ls) lists those that exist.")
+    )
 
 
 def refuse(error: ConcoordError, *, was_idle: bool = False) -> Answer:

@@ -152,7 +152,7 @@ def _refuse_for(reasons: Sequence[str], record: Record, command: Upgrade) -> Non
     paragraphs = [
         f"This upgrade would break {named(record.info)}. Nothing has changed.",
         *reasons,
-        "To upgrade all the same, pass check=False.",
+        "To upgrade all the same, pass check=False (--no-check).",
     ]
     raise UpgradeRefused("\n\n".join(paragraphs))
 

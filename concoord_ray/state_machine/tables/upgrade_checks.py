@@ -222,7 +222,7 @@ def _explain_attributes(missing: Sequence[str], removed: Sequence[str]) -> str:
     names = ", ".join(f"self.{name}" for name in missing)
     text = f"The new __init__ assigns {names}, which the object lacks, since an upgrade does not run __init__."
     if not removed:
-        return f"{text} Set what is missing in a migrate function."
+        return f"{text} Set what is missing in a migrate function (--migrate)."
     return f"{text} It no longer assigns {', '.join(f'self.{name}' for name in removed)}. {_MOVE_VALUES}"
 
 

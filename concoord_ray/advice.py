@@ -1,0 +1,21 @@
+"""Word the advice in an error for both of its readers: one who writes Python, and one at a shell."""
+
+from __future__ import annotations
+
+import shlex
+
+
+def advise(function: str, ensemble: str, **options: object) -> str:
+    """Return a call and its command, as in ``concoord.shutdown('shop') (or: concoord shutdown --name shop)``.
+
+    Both name the ensemble, since advice to stop or recover one must not reach the default one instead. An option with
+    the value ``...`` is for the reader to fill in.
+    """
+    arguments = [repr(ensemble)]
+    words = ["concoord", function, "--name", ensemble]
+    for keyword, value in options.items():
+        arguments.append(f"{keyword}={'...' if value is ... else repr(value)}")
+        words.append(f"--{keyword.replace('_', '-')}")
+        if value is not True:
+            words.append("..." if value is ... else str(value))
+    return f"concoord.{function}({', '.join(arguments)}) (or: {shlex.join(words)})"

@@ -1,0 +1,39 @@
+"""The advice in errors can be followed in Python and in the shell, and names its ensemble."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import concoord_ray as concoord
+from concoord_ray.advice import advise
+from concoord_ray.cli import main, make_parser
+
+SOURCE = "".join(path.read_text(encoding="utf-8") for path in Path(concoord.__file__).parent.rglob("*.py"))
+
+
+def test_advice_has_the_call_and_the_command() -> None:
+    assert advise("recover", "shop", source="a b", at=..., archive="", force=True) == (
+        "concoord.recover('shop', source='a b', at=..., archive='', force=True) "
+        "(or: concoord recover --name shop --source 'a b' --at ... --archive '' --force)"
+    )
+
+
+def test_the_shell_accepts_every_command_that_is_advised() -> None:
+    uses = re.findall(r"""advise\(['"](\w+)['"], ([^)]*)\)""", SOURCE)
+    assert len(uses) > 20
+    parser = make_parser()
+    for function, arguments in uses:
+        keywords = re.findall(r"(\w+)=(True)?", arguments)
+        options: dict[str, Any] = {keyword: bool(is_switch) or "10m ago" for keyword, is_switch in keywords}
+        _, _, command = advise(function, "shop", **options).removesuffix(")").partition("(or: concoord ")
+        assert parser.parse_args(shlex.split(command)).name == "shop"
+
+
+def test_an_error_in_the_shell_begins_with_its_ensemble(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["init", "--name", "shop", "--timeout", "0"]) == 2
+    assert capsys.readouterr().err.startswith("concoord init --name shop: --timeout 0")
