@@ -79,7 +79,6 @@ nav:
       - docs/details.md
       - docs/glossary.md
       - CHANGELOG.md
-      - docs/earlier-releases.md
   - Contributing:
       - CONTRIBUTING.md
       - ARCHITECTURE.md

@@ -80,5 +80,7 @@ def tagged(tag: str, version: int) -> Any:
         if tag not in _by_tag:
             importlib.import_module(f"{PACKAGE}.{module}")
     if tag not in _by_tag or version > _by_tag[tag].version:
-        raise pickle.UnpicklingError(f"version {version} of {tag} is from a later release: update {PACKAGE} here")
+        raise pickle.UnpicklingError(
+            f"version {version} of {tag} is from another release of {PACKAGE}: use that one here"
+        )
     return _by_tag[tag].code

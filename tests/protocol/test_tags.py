@@ -24,5 +24,5 @@ def test_a_copied_class_cannot_keep_the_tag_of_its_original() -> None:
 
 @pytest.mark.parametrize(("tag", "version"), [("Owner", 4), ("Unheard of", 1)])
 def test_a_tag_or_version_of_a_later_release_is_refused(tag: str, version: int) -> None:
-    with pytest.raises(pickle.UnpicklingError, match="later release"):
+    with pytest.raises(pickle.UnpicklingError, match="another release"):
         tagged(tag, version)
