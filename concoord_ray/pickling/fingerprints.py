@@ -12,7 +12,7 @@ import enum
 from collections.abc import Callable, Iterator
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from types import CodeType, FunctionType
-from typing import Any
+from typing import Any, cast
 
 import cloudpickle
 
@@ -47,9 +47,6 @@ from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory, or_no
 _MAX_REPEATS = 200_000
 #: It also gives up once those visits have read this many items.
 _MAX_REPEATED_ITEMS = 5_000_000
-#: A long text is read once for each reference to it, up to this many characters in all. Without sharing, no call could
-#: carry so many.
-_MAX_REPEATED_CHARACTERS = 256 << 20
 #: Where pydantic 2 and 1 note which fields were given.
 _FIELDS_SET = frozenset({"__pydantic_fields_set__", "__fields_set__"})
 _UNROUNDED = Context(MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX, traps=[])
@@ -69,10 +66,6 @@ class NoFingerprint(ValueError):
     """A value is nested too deeply, has too many cycles, or has a part that cannot be read."""
 
 
-class _RepeatedTexts(NoFingerprint):
-    pass
-
-
 def fingerprint(value: Any, instead: Instead) -> bytes:
     """Return the hash of a call's arguments for an idempotency key. Raises NoFingerprint.
 
@@ -83,15 +76,7 @@ def fingerprint(value: Any, instead: Instead) -> bytes:
         (name,) = instead(cls) or (cls.__name__,)
         return qualified_name(cls) if name == cls.__name__ else str(name)
 
-    hasher = ExactHasher(name_class, instead=instead, ignores_json_trip=True)
-    try:
-        value_hash = hasher.hashed([value])
-    except _RepeatedTexts:
-        hasher = ExactHasher(
-            name_class, instead=instead, normalize=LongTexts(strong_hash_of).shortened, ignores_json_trip=True
-        )
-        value_hash = hasher.hashed([value])
-    return value_hash if hasher.is_all_builtin else hash_tokens([value_hash])
+    return ExactHasher(name_class, instead=instead, ignores_json_trip=True).hashed([value])
 
 
 def qualified_name(cls: type) -> str:
@@ -117,8 +102,6 @@ class ExactHasher:
         ``normalize`` may replace each value, at any depth. ``instead`` may replace the parts of an object, whose class
         still counts. With ``ignores_json_trip`` a request equals the one that a retry has read back from its JSON.
         """
-        #: Whether the values so far had only plain values, builtin containers, and objects that ``instead`` replaced.
-        self.is_all_builtin = True
         self._name_class = name_class
         self._instead = instead
         self._normalize = normalize
@@ -139,14 +122,14 @@ class ExactHasher:
         self._n_cycles = 0
         self._n_repeats = 0
         self._n_repeated_items = 0
-        self._n_repeated_characters = 0
+        self._texts = LongTexts(strong_hash_of)
 
     def hashed(self, value: Any) -> bytes:
-        """Return the hash of a value, or its encoding if it is of a plain type. Raises NoFingerprint."""
+        """Return the hash of a value, or its encoding if it is short and plain. Raises NoFingerprint."""
         if self._normalize is not None:
             value = self._normalize(value)
         if identity(type(value)) in PLAIN:
-            return self._text_token(value) if is_long_text(value) else plain_token(value)
+            return cast("bytes", self._texts.shortened(value)) if is_long_text(value) else plain_token(value)
         key = identity(value)
         if key in self._visited:
             _, known_hash = self._visited[key]
@@ -185,14 +168,6 @@ class ExactHasher:
         self._lowest_level = min(self._lowest_level, lowest_before)
         return value_hash
 
-    def _text_token(self, text: Any) -> bytes:
-        if identity(text) in self._visited:
-            self._n_repeated_characters += len(text)
-            if self._n_repeated_characters > _MAX_REPEATED_CHARACTERS:
-                raise _RepeatedTexts("they repeat a long text too often")
-        self._visited[identity(text)] = text, None
-        return plain_token(text)
-
     def _tokens(self, value: Any) -> list[bytes]:
         """Return the bytes for an object's class, its parts and its items."""
         info = self._types.of(type(value))
@@ -202,7 +177,6 @@ class ExactHasher:
                 return [info.token, *self._item_tokens(list, replacement)]
         tokens = [info.token]
         if not info.has_only_items:
-            self.is_all_builtin = False
             tokens += self._item_tokens(list, self._parts(value, info))
         if info.container is not None:
             tokens += self._item_tokens(info.container, value)

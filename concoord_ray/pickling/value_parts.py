@@ -347,7 +347,7 @@ class LongTexts:
         if not is_long_text(value):
             return value
         if identity(value) not in self._hashes:
-            self._hashes[identity(value)] = value, TOKEN_MARK + self._hash_of(plain_token(value))
+            self._hashes[identity(value)] = value, TOKEN_MARK + b"t" + self._hash_of(plain_token(value))
         _, text_hash = self._hashes[identity(value)]
         return text_hash
 

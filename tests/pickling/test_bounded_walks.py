@@ -154,7 +154,6 @@ def check_work(walk: Callable[[], object]) -> None:
 @pytest.mark.parametrize("walk", WALKS)
 def test_a_walk_does_little_work(monkeypatch: pytest.MonkeyPatch, walk: str, shape: str) -> None:
     monkeypatch.setattr(fingerprints, "_MAX_REPEATS", 500)
-    monkeypatch.setattr(fingerprints, "_MAX_REPEATED_CHARACTERS", 1 << 20)
     monkeypatch.setattr(code_parts, "_MOST_REPEATED_ITEMS", 500)
     monkeypatch.setattr(brief_repr, "_MOST_PARTS", 500)
     value = SHAPES[shape]()
@@ -172,8 +171,7 @@ def test_a_value_that_grows_while_it_is_read_is_given_up(monkeypatch: pytest.Mon
     check_work(lambda: WALKS["result"](Endless()))
 
 
-def test_arguments_with_a_text_that_thousands_share_are_told_apart(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fingerprints, "_MAX_REPEATED_CHARACTERS", 1 << 20)
+def test_arguments_with_a_text_that_thousands_share_are_told_apart() -> None:
     first, same, other = (fingerprints.fingerprint(["x" * 9999 + end] * 2000, lambda _: None) for end in "aab")
     assert first == same != other
 
