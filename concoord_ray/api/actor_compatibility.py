@@ -15,7 +15,7 @@ import ray
 
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, ObjectExists
 from concoord_ray.protocol.commands import FURTHER_REF, MethodFlag
-from concoord_ray.runtime.class_members import find_definition
+from concoord_ray.runtime.class_members import find_definition, once_if_shipped
 
 #: Ray's options that are accepted with any value and ignored, because a replicated object does not need them.
 _NEEDLESS = frozenset(
@@ -133,13 +133,17 @@ def with_call_order(cls: type, methods: dict[str, int], options: Mapping[str, An
     """Return the flags of a class's methods with ``allow_out_of_order_execution``, if it is given or Ray implies it."""
     is_allowed = options.get("allow_out_of_order_execution")
     if is_allowed is None:
-        members = (getattr(member, "__func__", member) for base in cls.__mro__ for member in vars(base).values())
-        is_async = any(type(member) is FunctionType and inspect.iscoroutinefunction(member) for member in members)
-        if not is_async and (options.get("max_concurrency") or 1) <= 1:
+        if not _has_async_methods(cls) and (options.get("max_concurrency") or 1) <= 1:
             return methods
         is_allowed = True
     order = int(MethodFlag.OUT_OF_ORDER if is_allowed else MethodFlag.IN_ORDER)
     return {name: flags | order for name, flags in methods.items()}
+
+
+@once_if_shipped
+def _has_async_methods(cls: type) -> bool:
+    members = (getattr(member, "__func__", member) for base in cls.__mro__ for member in vars(base).values())
+    return any(type(member) is FunctionType and inspect.iscoroutinefunction(member) for member in members)
 
 
 def check_methods(cls: type, methods: Iterable[str]) -> None:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from concoord_ray.api.actor_compatibility import option_of_method, with_num_returns
-from concoord_ray.api.class_warnings import is_shipped, warn_of_settings
+from concoord_ray.api.class_warnings import warn_of_settings
 from concoord_ray.api.timed_reads import timed_reads
 from concoord_ray.coroutines.checks import async_functions, check_asyncio, edits, with_its_file, without_source
 from concoord_ray.coroutines.source import has_async_code, has_source, needs_source
@@ -20,7 +20,7 @@ from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.pickling.tracebacks import forget_sources, with_source
 from concoord_ray.pickling.values import encode_class
 from concoord_ray.protocol.commands import About, Help, MethodFlag, encode_message
-from concoord_ray.runtime.class_members import OnClass, functions_in, nested_code
+from concoord_ray.runtime.class_members import OnClass, functions_in, is_shipped, nested_code
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import method_help, with_declarations
 from concoord_ray.runtime.typed import Typed
@@ -63,9 +63,11 @@ def _refused_methods(cls: type) -> dict[str, str]:
 
 def encode_for_ensemble(cls: type) -> DescribedClass:
     """Encode a class as it is now, so that a new object sees the latest values of the class's attributes."""
+    last = _last_encoded.get(cls)
+    if last is not None and is_shipped(cls):  # It is sent by name, so its pickle never changes.
+        return last
     pin(cls.__module__)
     pickled = encode_class(cls)
-    last = _last_encoded.get(cls)
     if last is None or last.encoded != pickled:
         last = _last_encoded[cls] = _describe(cls, pickled)
     return last

@@ -16,6 +16,7 @@ from concoord_ray.pickling.code_versions import required_packages
 from concoord_ray.pickling.constructor_arguments import differing_fields, is_field, texts_differ
 from concoord_ray.protocol.commands import Create, ObjectInfo
 from concoord_ray.protocol.family_keys import IDLE_TTL
+from concoord_ray.runtime.class_members import is_shipped
 
 
 class EditedClassWarning(UserWarning):
@@ -44,11 +45,6 @@ _MOST_FIELDS = 5
 _warned: WeakSet[type] = WeakSet()
 #: For each class, the ``run_id`` of the last ensemble that was checked for the libraries that the class uses.
 _compared: WeakKeyDictionary[type, str] = WeakKeyDictionary()
-
-
-def is_shipped(cls: type) -> bool:
-    """Return whether a class is one of this package's own."""
-    return str(cls.__module__).startswith("concoord_ray.")
 
 
 def warn_of_edit(cls: type, creation: Create, info: ObjectInfo) -> None:

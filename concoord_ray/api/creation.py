@@ -14,7 +14,6 @@ from concoord_ray.api.actor_compatibility import check_class_options, with_call_
 from concoord_ray.api.class_encoding import encode_for_ensemble, may_call_ray
 from concoord_ray.api.class_warnings import (
     has_compared_libraries,
-    is_shipped,
     warn_caller,
     warn_of_edit,
     warn_of_libraries,
@@ -42,7 +41,7 @@ from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.protocol.version_compatibility import addition_in
 from concoord_ray.ray_private.worker import own_job, own_process
 from concoord_ray.runtime.accepted_calls import cannot_create
-from concoord_ray.runtime.class_members import OnClass
+from concoord_ray.runtime.class_members import OnClass, is_shipped
 from concoord_ray.runtime.context import executing, sandboxed_call
 from concoord_ray.runtime.typed import Family, Options
 

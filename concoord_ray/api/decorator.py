@@ -63,7 +63,7 @@ class _Attribute(OnClass):
             # ``inspect.signature`` and ``inspect.getsource`` follow ``__wrapped__``, and must see the class itself.
             if self.name == "__wrapped__" and sys._getframe(1).f_globals.get("__name__") == inspect.__name__:
                 raise AttributeError("inspect would take the class for a wrapper, and look at something else")
-            return getattr(ReplicatedClass[..., Handle[Any]](owner, **self._options), self.name)
+            return getattr(ReplicatedClass(owner, **self._options), self.name)
         return self.of_class(instance, owner)
 
 

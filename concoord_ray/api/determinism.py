@@ -22,10 +22,10 @@ from typing import Literal
 
 import ray.util.metrics  # noqa: F401  # The check knows only imported modules, and a method may import this one itself.
 
-from concoord_ray.api.class_warnings import is_shipped
 from concoord_ray.api.determinism_rules import RAYS_METRICS
 from concoord_ray.api.determinism_scan import findings
 from concoord_ray.errors import ConfigurationError, NotDeterministic
+from concoord_ray.runtime.class_members import is_shipped
 
 #: The modes of the check: "refuse" raises for certain errors and warns of possible ones, "warn" warns of both, and
 #: "ignore" skips the check.

@@ -54,7 +54,7 @@ from concoord_ray.cluster import (
 from concoord_ray.cluster.gcs import Phase, Run
 from concoord_ray.cluster.initial_snapshot import (
     check_kept_calls,
-    open_snapshot,
+    find_quarantined,
     replay_log,
     retry_missing_code,
 )
@@ -266,12 +266,12 @@ def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
         raise QuorumLost("No replica answers.")
     saved = _recent_state(old, replicas, until_s)
     check_kept_calls(saved, f"the ensemble {old.name!r}")
-    quarantined_before = {quarantine.object_id for quarantine in open_snapshot(saved).quarantined}
+    quarantined_before = {quarantine.object_id for quarantine in find_quarantined(saved)}
     with_empty_slot = replace(
         saved, values=(encode_slot_of_records(()),)
     )  # Faults are found only when a slot is executed.
-    tried = open_snapshot(SavedState.of(replay_log(plan, 0, with_empty_slot, until_s)))
-    failed = [quarantine for quarantine in tried.quarantined if quarantine.object_id not in quarantined_before]
+    tried = find_quarantined(SavedState.of(replay_log(plan, 0, with_empty_slot, until_s)))
+    failed = [quarantine for quarantine in tried if quarantine.object_id not in quarantined_before]
     if failed:
         raise ConfigurationError(
             f"The new members cannot load {len(failed)} of its objects. With them, {failed[0]} Give them what they "

@@ -18,12 +18,11 @@ import re
 from collections.abc import Iterator, Mapping
 from types import BuiltinFunctionType, CodeType, FunctionType
 
-from concoord_ray.api.class_warnings import is_shipped
 from concoord_ray.api.determinism_scan import called_names
 from concoord_ray.pickling.code_versions import sent_functions
 from concoord_ray.pickling.sent_by_value import goes_by_value
 from concoord_ray.protocol.commands import MethodFlag
-from concoord_ray.runtime.class_members import find_definition, functions_in, nested_code, without_additions
+from concoord_ray.runtime.class_members import find_definition, functions_in, is_shipped, nested_code, without_additions
 
 _CLOCKS = re.compile(r"(time|monotonic|perf_counter)(_ns)?|now|utcnow|today")
 _SAVING = re.compile(

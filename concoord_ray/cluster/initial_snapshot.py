@@ -20,7 +20,7 @@ from concoord_ray.cluster.progress import OnProgress, ignore_progress
 from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, NoSuchObject, OtherVersion, Quarantined
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.commands import ListMissingCode, Resume
+from concoord_ray.protocol.commands import ListMissingCode, Quarantine, Resume
 from concoord_ray.protocol.saved_state import EarlierState, SavedState
 from concoord_ray.protocol.snapshots import STATE_FORMAT, format_of
 from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE
@@ -63,11 +63,32 @@ def restore_state(plan: Plan, saved: SavedState, until_s: float, progress: OnPro
     if saved.values:
         index = min(index for role, index in gcs.members_of(plan) if role is Role.REPLICA)
         saved = SavedState.of(replay_log(plan, index, saved, until_s, progress))
+    if not is_copy and (restored := _continue_unopened(plan, saved)) is not None:
+        return restored
     machine = open_snapshot(saved)
     for quarantine in machine.quarantined:
         logger.warning("in the restored state of %r, %s", plan.name, quarantine)
     seed = machine.moved_to(plan.ensemble, plan.generation, plan.first_run_id, is_copy=is_copy)
     return Restored(seed, machine.next_slot, machine.state.clock.wall_ns, bool(machine.quarantined))
+
+
+def _continue_unopened(plan: Plan, saved: SavedState) -> Restored | None:
+    """Return the initial state if no object needs a look, as in most restarts and hand-overs, for which calls wait."""
+    from concoord_ray.state_machine import snapshot  # noqa: PLC0415  # It would slow every first call.
+
+    if not saved.snapshot:
+        return None
+    stored = snapshot.read_stored(saved.snapshot)
+    if stored.quarantines.cases or stored.ensemble != plan.ensemble or format_of(saved.snapshot) != STATE_FORMAT:
+        return None
+    return Restored(snapshot.for_next_run(saved.snapshot, plan.first_run_id), stored.next_slot, stored.wall_ns)
+
+
+def find_quarantined(saved: SavedState) -> tuple[Quarantine, ...]:
+    """Return the quarantined objects in the snapshot of ``saved``. It is opened only if there are any."""
+    from concoord_ray.state_machine.snapshot import read_stored  # noqa: PLC0415  # It would slow every first call.
+
+    return open_snapshot(saved).quarantined if read_stored(saved.snapshot).quarantines.cases else ()
 
 
 def retry_missing_code(client: Client) -> None:

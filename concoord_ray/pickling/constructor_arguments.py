@@ -29,6 +29,7 @@ from concoord_ray.pickling.ray_tasks import is_task_of_ray, task_parts
 from concoord_ray.pickling.tracebacks import own_constants
 from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
 from concoord_ray.runtime.brief_repr import BriefRepr, has_repr, shown_attributes
+from concoord_ray.runtime.class_members import once_if_shipped
 from concoord_ray.runtime.context import executing
 from concoord_ray.runtime.safe_repr import ADDRESS, read_signature
 
@@ -48,6 +49,8 @@ InfoOf = Callable[[Any], "ObjectInfo | None"]
 
 def argument_texts(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], info_of: InfoOf) -> dict[str, str]:
     """Return the texts of the arguments that are given, by parameter name. One that cannot be read is left out."""
+    if not args and not kwargs:
+        return {}
     try:
         given = dict(read_signature(cls).bind(*args, **kwargs).arguments)
     except (TypeError, ValueError):  # The class has no signature, or its constructor will refuse the arguments.
@@ -62,6 +65,7 @@ def with_default_texts(cls: type, texts: dict[str, str]) -> dict[str, str]:
     return {name: text for name, text in defaults.items() if _parameter_of(name) not in texts or name in texts} | texts
 
 
+@once_if_shipped
 def default_texts(cls: type) -> dict[str, str]:
     """Return the texts of the values that the constructor's parameters have if no argument is given."""
     try:

@@ -59,6 +59,11 @@ class SetRecorder:
         """The values, of any type, that the pickler has met, once for each reference."""
         return self._met
 
+    @property
+    def has_met_sets(self) -> bool:
+        """Whether any of these values is a set."""
+        return any(map(issubclass, set(map(type, self._met)), repeat((set, frozenset))))
+
     def dump_layouts(self, pickler: Any) -> None:
         """Write the pickle for ``load_layouts``. The pickler's memo must still have all that was noted."""
         sets = _sets_among(self._met) if _can_read_tables() else []

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property, partial, partialmethod
 from types import CodeType, FunctionType, MethodType
 from typing import Any, TypeVar
@@ -11,6 +12,7 @@ from typing import Any, TypeVar
 #: Unwrapping stops after so many steps, since an object with a ``__getattr__`` may have an endless ``__wrapped__``.
 _MOST_WRAPPERS = 8
 
+_Found = TypeVar("_Found")
 _Function = TypeVar("_Function")
 _added_methods: set[Any] = set()
 
@@ -130,3 +132,19 @@ def getter_of(attribute: Any) -> Any:
     if isinstance(attribute, cached_property):
         return attribute.func
     return attribute.fget if isinstance(attribute, property) else attribute
+
+
+def is_shipped(cls: type) -> bool:
+    """Return whether a class is one of this package's own."""
+    return str(cls.__module__).startswith("concoord_ray.")
+
+
+def once_if_shipped(read: Callable[[type], _Found]) -> Callable[[type], _Found]:
+    """Cache what a function finds in this package's own classes. A user's class may change, so it is read each time."""
+    read_once: Callable[[type], _Found] = functools.cache(read)
+
+    @functools.wraps(read)
+    def read_class(cls: type) -> _Found:
+        return read_once(cls) if is_shipped(cls) else read(cls)
+
+    return read_class

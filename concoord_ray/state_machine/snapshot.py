@@ -134,6 +134,16 @@ class _Core(msgspec.Struct, kw_only=True):
     codes: list[StoredCode]
 
 
+class _CoreOutline(msgspec.Struct, kw_only=True):
+    """A ``_Core`` whose objects stay encoded, which saves seconds if there are many."""
+
+    state: StoredState
+    next_object: int
+    groups: msgspec.Raw
+    interfaces: msgspec.Raw
+    codes: msgspec.Raw
+
+
 class _ExportedGroup(msgspec.Struct, array_like=True):
     """The content of ``Reinstate.group``."""
 
@@ -147,6 +157,7 @@ class _ExportedGroup(msgspec.Struct, array_like=True):
 
 _decode_exported = msgspec.msgpack.Decoder(_ExportedGroup).decode
 _decode_core = msgspec.msgpack.Decoder(_Core).decode
+_decode_outline = msgspec.msgpack.Decoder(_CoreOutline).decode
 
 
 # Writing.
@@ -403,16 +414,10 @@ class _Draft:
 def read(data: bytes | ChunkedBytes, ensemble: str, effects: TableEffects) -> ReplicatedState:
     """Return the state in a snapshot, with all groups still pickled. Raises SnapshotUnusable."""
     chunks = ChunkedBytes.of(data)
-    header, offset = split_header(chunks)
+    header, _ = split_header(chunks)
     if header.ensemble != ensemble:
         raise SnapshotUnusable(f"This is a snapshot of the ensemble {header.ensemble}, not of {ensemble}.")
-    try:
-        (core_bytes,) = _CORE_LENGTH.unpack(chunks.cut(offset, _CORE_LENGTH.size))
-        offset += _CORE_LENGTH.size
-        core = _decode_core(chunks.cut(offset, core_bytes))
-        offset += core_bytes
-    except (struct.error, ValueError) as error:  # ValueError: also msgspec's errors.
-        raise SnapshotUnusable(f"The snapshot of slot {header.next_slot} is damaged: {error}") from error
+    core, offset = _read_core(chunks, _decode_core)
     table = ObjectTable(ensemble, effects, Library(core.codes))
     records: list[Record] = []
     for stored in core.groups:
@@ -425,6 +430,17 @@ def read(data: bytes | ChunkedBytes, ensemble: str, effects: TableEffects) -> Re
         raise SnapshotUnusable(f"The snapshot of slot {header.next_slot} has {len(chunks)} bytes instead of {offset}.")
     table.restore(records, core.next_object)
     return ReplicatedState.from_stored(core.state, table)
+
+
+def _read_core(chunks: ChunkedBytes, decode: Callable[[bytes], _T]) -> tuple[_T, int]:
+    """Return the core of a snapshot, and where the groups' data begin. Raises SnapshotUnusable."""
+    header, offset = split_header(chunks)
+    try:
+        (core_bytes,) = _CORE_LENGTH.unpack(chunks.cut(offset, _CORE_LENGTH.size))
+        offset += _CORE_LENGTH.size
+        return decode(chunks.cut(offset, core_bytes)), offset + core_bytes
+    except (struct.error, ValueError) as error:  # ValueError: also msgspec's errors.
+        raise SnapshotUnusable(f"The snapshot of slot {header.next_slot} is damaged: {error}") from error
 
 
 def _restore_group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface], library: Library) -> Group:
@@ -547,6 +563,31 @@ class _Loader:
                 raise
             self.failures[group] = summary_of(error) + raised_in(error)
             return None
+
+
+# The state apart from its objects.
+
+
+@without_collections()
+def read_stored(data: bytes) -> StoredState:
+    """Return the state in a snapshot without a look at its objects. Raises SnapshotUnusable."""
+    core, _ = _read_core(ChunkedBytes.of(data), _decode_outline)
+    return core.state
+
+
+@without_collections()
+def for_next_run(data: bytes, site: str) -> bytes:
+    """Return what ``StateMachine.moved_to`` makes of a snapshot for its own ensemble, without a look at its objects."""
+    chunks = ChunkedBytes.of(data)
+    header, _ = split_header(chunks)
+    core, offset = _read_core(chunks, _decode_outline)
+    core.state.dispatchers.move_to(site, is_orderly=True)
+    core.state = msgspec.structs.replace(core.state, stop_sign=b"", size=None, resized_slot=-1)
+    encoded_core = encode_message(core)
+    header = SnapshotHeader(header.ensemble, header.next_slot, gaps=header.gaps, sizes=header.sizes)
+    return b"".join(
+        [encode_header(header), _CORE_LENGTH.pack(len(encoded_core)), encoded_core, memoryview(data)[offset:]]
+    )
 
 
 # Single groups, for another state machine.

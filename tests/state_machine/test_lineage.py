@@ -5,9 +5,12 @@ from __future__ import annotations
 import pytest
 
 from concoord_ray.objects import Counter, Lock
+from concoord_ray.paxos.membership import Size
 from concoord_ray.protocol.commands import NO_SLOT_AFTER, Entry, ExpireSession, HasGrants, KeptUntil, encode_message
 from concoord_ray.protocol.fencing_tokens import LOST_TOKENS
 from concoord_ray.protocol.lineage import recovered_id
+from concoord_ray.protocol.snapshots import header
+from concoord_ray.state_machine.snapshot import for_next_run, read_stored
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.state_machine.log import Log, result
 
@@ -70,3 +73,20 @@ def test_a_process_can_ask_whether_its_earlier_session_held_anything(log: Log) -
         for client in (holder, idle):
             assert result(log.look(HasGrants(client.session))) is (client is holder)
             log.decide(Entry(0, 0, (), encode_message(ExpireSession(client.session, NO_SLOT_AFTER))))
+
+
+def test_a_restart_rewrites_a_snapshot_as_if_it_had_opened_it(log: Log) -> None:
+    holder = log.open()
+    holder.call(lock := holder.create(Lock), "acquire")
+    log.open().park(lock, "acquire")
+    state = log.machines[0].state
+    state.resize(Size(5, 5))
+    state.stop_sign = b"the last view"
+    state.dispatchers.former_sites = ["this site", "another"]
+    snapshot = bytes(log.machines[0].snapshot(state.stop_sign))
+    opened, unopened = StateMachine(FIRST), StateMachine(FIRST)
+    opened.restore(snapshot, load=False)
+    seed = for_next_run(snapshot, "this site")
+    unopened.restore(seed, load=False)
+    assert bytes(unopened.snapshot(header(seed).extra)) == opened.moved_to(FIRST, 7, "this site")
+    assert read_stored(seed).size is None

@@ -342,7 +342,7 @@ class Rebuild(Reader):
         return whole_digest(before) == whole_digest(value)  # Only this one sees where iterators are.
 
     @override
-    def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:
+    def _unpickler(self, file: ChunkedReader | io.BytesIO, makers: Makers) -> Any:
         makers = {**makers, pickled_name(OpaqueValue): self._opaque, IMPORTED: partial(_imported, makers[IMPORTED])}
         makers[pickled_name(make_function)] = partial(self._noting_globals, makers[pickled_name(make_function)])
         if self._fills_defaults:

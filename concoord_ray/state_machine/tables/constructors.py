@@ -6,6 +6,7 @@ adds something unpicklable, the next snapshot finds that, and the object's group
 
 from __future__ import annotations
 
+from concoord_ray.pickling.arguments import plain_arguments
 from concoord_ray.pickling.trial_pickling import by_identity, check_picklable
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Call, Construct, Create, ObjectInfo
@@ -50,7 +51,8 @@ class Constructors:
             record.set_instance(Blueprint(cls, args, kwargs, others) if command.is_family else cls(*args, **kwargs))
         if command.idle_ttl_s is not None:
             record.instance.idle_ttl_s = command.idle_ttl_s
-        check_picklable(record.instance, by_identity(others))
+        if not record.code.is_shipped or plain_arguments(command.args) is None:  # Else it has no value of a user's.
+            check_picklable(record.instance, by_identity(others))
         if record.code.users == 1:  # This check is slow, so do it only for the class's first object.
             record.code.check_variables(record.instance)
         record.code.shared.check(context, "__init__", self._objects.effects.time_ns)

@@ -8,6 +8,8 @@ The data are a series of pickles that share one memo:
 4. the instances of deleted objects that are still referred to, by object id;
 5. the layouts of the sets in all of these (``pickling.set_layouts``).
 
+The last three are mostly empty. Then a single None takes their place, since each pickle costs microseconds.
+
 Where the data refer to code, they contain (id of the ``Code``, reference). The things that can be referred to in this
 way are the **exports** of the ``Code``. A reference is one of:
 
@@ -21,6 +23,7 @@ way are the **exports** of the ``Code``. A reference is one of:
 
 from __future__ import annotations
 
+import io
 import marshal
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
@@ -65,6 +68,9 @@ from concoord_ray.state_machine.tables.group_picklers import (
 )
 from concoord_ray.state_machine.tables.groups import Group, Record, object_id_of
 from concoord_ray.state_machine.tables.user_code import Code, Library, StoredCode
+
+#: Smaller data are copied for the unpickler. They load too soon to need the marks of an ``_Input``.
+_SMALL_BYTES = 64 << 10
 
 _T = TypeVar("_T")
 
@@ -361,6 +367,8 @@ class Reader:
         return loaded.targets
 
     def _by_new_id(self, by_id: dict[int, Any]) -> dict[int, Any]:
+        if not self._new_ids:
+            return by_id
         return {self._new_ids.get(object_id, object_id): value for object_id, value in by_id.items()}
 
     def _prepare(self, group: Group) -> None:
@@ -376,16 +384,22 @@ class Reader:
         value = unpickler.load()
         while type(following := unpickler.load()) is tuple:
             fill(*following)
-        correct(following)
-        deleted = unpickler.load()
+        has_more = following is not None
+        deleted = {}
+        if has_more:
+            correct(following)
+            deleted = unpickler.load()
         if n_keys:  # This is a trial, and that is ``DataPickler.n_keys``.
             check_keys(unpickler.memo.copy().values(), n_keys)
-        load_layouts(unpickler)
+        if has_more:
+            load_layouts(unpickler)
         if self._new_ids:
             self._renumber(_made_by(unpickler))
         return value, deleted
 
-    def _input(self, data: ChunkedBytes) -> _Input:
+    def _input(self, data: ChunkedBytes) -> _Input | io.BytesIO:
+        if len(data) < _SMALL_BYTES:
+            return io.BytesIO(bytes(data))
         file = _Input(data, 0)
         file.object_id = self._object_id
         return file
@@ -403,7 +417,7 @@ class Reader:
             if self._shift_ns is not None and issubclass(type(obj), KeepsTimes):
                 obj._shift_times(self._shift_ns)
 
-    def _unpickler(self, file: ChunkedReader, makers: Makers) -> Any:
+    def _unpickler(self, file: ChunkedReader | io.BytesIO, makers: Makers) -> Any:
         return Unpickler(file, makers, self._resolve)
 
     def _supply(self, kind: str, *args: Any) -> Any:

@@ -46,6 +46,7 @@ _NEW: Any = vars(copyreg)["__newobj__"]
 _COPIED = "part", "cell"
 #: Stands for the corrections at the end of a code's pickle.
 _CORRECTIONS = object()
+_PICKLED_NONE = pickle.NONE + pickle.STOP
 
 
 class CodeReferences:
@@ -212,10 +213,17 @@ class DataPickler(StatePickler):
         self.through_primitives = set()
         try:
             self.dump(value)
-            self.dump(self._corrections.of(self._sets.met, self.exports))
-            self.dump({object_id: self.reached[object_id] for object_id in alive if object_id in self.reached})
+            corrections = self._corrections.of(self._sets.met, self.exports)
+            deleted = {object_id: self.reached[object_id] for object_id in alive if object_id in self.reached}
+            has_more = corrections or deleted or self._sets.has_met_sets
+            if has_more:
+                self.dump(corrections)
+                self.dump(deleted)
             self.n_keys = count_keys(self._sets.met) if self.restores_itself else 0
-            self._sets.dump_layouts(self)
+            if has_more:
+                self._sets.dump_layouts(self)
+            else:
+                self._output.data.write(_PICKLED_NONE)
         finally:
             self._sets.clear()
             self._corrections.clear()
