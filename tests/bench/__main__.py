@@ -35,6 +35,7 @@ from tests.bench.durable_maps import durable_maps
 from tests.bench.floor import DIRECT_CALL_TARGET, next_to_the_floor
 from tests.bench.many import many_callers, many_objects
 from tests.bench.measure import Row, Samples, latencies, rows, throughput_rows, throughputs
+from tests.bench.object_calls import MEASURES, object_calls
 from tests.bench.others import Etcd, Redis, others
 from tests.bench.outgoing_calls import outgoing_calls
 from tests.bench.pollers import beside_pollers
@@ -373,6 +374,7 @@ def main() -> None:
     parser.add_argument("--values", action="store_true", help="only calls with rows, dataclasses, models and arrays")
     parser.add_argument("--callers", action="store_true", help="only the calls of up to 16 processes")
     parser.add_argument("--keys", type=int, nargs="?", const=100_000, metavar="N", help="only a restart with N keys")
+    parser.add_argument("--objects", nargs="?", const="all", choices=["all", *MEASURES], help="only objects' calls")
     parser.add_argument("--others", action="store_true", help="only calls next to actors, etcd, ZooKeeper and Redis")
     parser.add_argument("--network", type=float, nargs="?", const=40, metavar="MS", help="only a delayed network")
     options = parser.parse_args()
@@ -389,6 +391,7 @@ def main() -> None:
         "map": lambda: durable_maps("bench", rounds),
         "values": lambda: ordinary_values("bench", rounds),
         "callers": lambda: many_callers("bench", rounds),
+        "objects": lambda: object_calls("bench", rounds, options.objects),
         "keys": lambda: many_objects("bench", options.keys),
     }
     if chosen := [part for flag, part in parts.items() if getattr(options, flag)]:
@@ -430,6 +433,8 @@ def main() -> None:
             with _ensemble("bench-stored", storage=str(disk / "data")):
                 found += _next_to_others(rounds, disk, is_durable=True)
                 found += outgoing_calls("bench-stored", rounds, is_durable=True)
+            with _ensemble("bench"):
+                found += object_calls("bench", rounds)
             found += _starts(rounds)
     finally:
         ray.shutdown()
