@@ -54,8 +54,8 @@ def restore(
 
     The copy is a new object called ``to``, by default ``name`` again. It has no holders and no waiters, and timers that
     have come due since ``at`` fire now. If the state is another ensemble's, or from before a recovery, each timer and
-    ``ttl`` goes on with the time that it had left. Objects that shared state with it are copied with it, without names.
-    Its calls of Ray tasks and actors are held until ``resume``.
+    ``ttl`` goes on with the time that it had left. A condition is copied with its lock. The copy's handles name the
+    originals, and its calls of tasks, actors and other objects are held until ``resume``.
 
     The state comes from the ensemble's archive, or from a ``source`` as in ``recover``; a backup needs no ``at``. A
     replica needs memory for a second copy of the whole state meanwhile. ``progress`` is as for ``backup``.

@@ -33,7 +33,7 @@ def resume(
     If the fault appeared during a replay of the log, later calls to the object may have been answered already. These
     calls were kept, and are executed first. ``discard_calls=True`` drops them instead, **which loses their changes**.
 
-    After ``restore``, or a ``recover`` that went back in time, this also lets the object's calls of Ray leave.
+    After ``restore``, or a ``recover`` that went back in time, this also lets the object's held calls leave.
     Calls that wait for a job with files go too: with this job's files if it has any, and else without.
 
     Raises Quarantined if the state still cannot be loaded, or a kept call still fails.

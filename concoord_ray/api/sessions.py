@@ -50,6 +50,8 @@ def kill_session(session: int, *, ensemble: str | None = None, limit: int = 100)
     waiting calls. The process itself keeps running: its waiting calls, or else its next call, fail with SessionExpired,
     and the call after that opens a new session. Until then only a fencing token keeps the process from writing as if it
     still held a lock. Raises ConfigurationError if there is no such session.
+
+    A replicated object loses its grants, and its calls that wait for one. Its other calls go on.
     """
     command = EndSession(checked_positive(session), checked_positive(limit), own_site())
     _, answer = ask(or_default(ensemble), command, readonly=False)

@@ -110,7 +110,7 @@ def report_as_text(report: ObjectReport) -> str:
         lines = [*lines, "", printable(report.difference)]
     if (failure := report.timer_failure) is not None:
         at = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(failure.at_s))
-        heading = f"Exceptions in its timers: {failure.count}. The last, at {at}:"
+        heading = f"Exceptions in the background: {failure.count}. The last, at {at}:"
         lines = [*lines, "", heading, *map(printable, failure.traceback.splitlines())]
     _, *use_lines = object_lines([report.use])  # Without the empty line that begins a block.
     use_lines += outgoing_lines(report.outgoing, report.n_outgoing)

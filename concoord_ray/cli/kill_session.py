@@ -13,6 +13,7 @@ from concoord_ray.cli.output import columns, duration, show
 from concoord_ray.cli.ps import grant_of, line_of, title_of
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.logs import printable
+from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.protocol.reports import SessionUses
 
 
@@ -23,10 +24,11 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         anywhere,
         "kill-session",
         _kill_session,
-        help="take from a process what it holds, as if it had died",
+        help="take from a process or an object what it holds",
         description="End a session, as if its process had died: what it holds is released and goes to those who wait. "
         "The process itself goes on, and its calls fail with SessionExpired; end it first if you can. A fencing token "
-        "is all that keeps it from writing on until then. On a terminal you are asked before.",
+        "is all that keeps it from writing on until then. A replicated object loses only its grants, and its waits "
+        "for more. On a terminal you are asked before.",
     )
     parser.add_argument("session", type=int, metavar="ID", help="its number, as 'concoord ps' shows it")
     parser.add_argument("-y", "--yes", action="store_true", help="do not ask")
@@ -50,6 +52,8 @@ def _kill_session(options: argparse.Namespace) -> int:
 
 def ended_as_text(uses: SessionUses) -> str:
     """Return the output of ``kill-session``: what the ended session held, and how many of its calls were waiting."""
+    if object_of(uses.session):
+        return _session_lines(uses, "has lost", "Waiting calls, of which those for a grant ended with SessionExpired")
     return _session_lines(uses, "is ended. It held", "Waiting calls that ended with SessionExpired")
 
 

@@ -15,6 +15,7 @@ from concoord_ray.cli.output import columns, duration, show
 from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.logs import printable
 from concoord_ray.protocol.callers import DETACHED, IN_TASK
+from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.protocol.reports import Deadlock, Holder, ObjectUse, OlderTasks, OutgoingCall, Uses, Waiting
 
 #: Enough of a Ray task's id to tell it from others; ``--json`` has the whole id.
@@ -176,8 +177,10 @@ def call_of(waiting: Waiting) -> str:
 
 
 def _name_of(who: Holder | Waiting) -> str:
-    """Return what people know a holder or waiter as: its ``name``, and its actor, its task or else its program."""
-    if who.actor:
+    """Return what people know a holder or waiter as: its ``name``, and its object, actor, task or program."""
+    if object_of(who.session):
+        runs_in = who.process
+    elif who.actor:
         runs_in = f"actor {who.actor}"
     elif who.task:
         runs_in = f"task {who.task}"
@@ -195,6 +198,8 @@ def _session_of(who: Holder | Waiting) -> str:
     """Return the session of a holder or waiter, with its process and its thread or task in that process."""
     if who.session == DETACHED.session:
         return "detached: it ends by a call of release, or by its ttl"
+    if object_of(who.session):
+        return f"session {who.session}: {who.owner}"
     own, _, ray_task = who.owner.partition(IN_TASK)
     thread, _, task = own.partition("/")
     parts = [who.process.rpartition(", ")[2], f"thread {thread}" if thread else "", f"task {task}" if task else ""]

@@ -28,6 +28,8 @@ class Holder:
     ``process`` names the holder's program, pid and host, and ``owner`` names its thread or task in that process.
     ``task``, ``actor``, ``file`` and ``function`` are empty if there is none, or if the method that acquired is not
     marked as one that may wait. A detached grant has the ``session`` 0.
+
+    If the holder is a replicated object, ``process`` has its class and name, and ``owner`` its asyncio task.
     """
 
     process: str
@@ -178,6 +180,8 @@ class WaitGraph:
 class OutgoingCall:
     """A call of a Ray task or actor that a replicated object has made, and whose outcome is not in the log yet.
 
+    A call of another object is listed only until it is executed. If it then has to wait, it is a ``Waiting``.
+
     ```py
     for call in concoord.inspect("ingest").outgoing:
         print(call.target, call.state, call.age_s)
@@ -301,7 +305,7 @@ class SessionUses:
     """
 
     session: int
-    #: The process's program, pid and host.
+    #: The process's program, pid and host; or the object's class and name.
     process: str
     n_waiting: int
     n_used: int

@@ -15,7 +15,8 @@ from concoord_ray.pickling.references import ids_of_handles
 from concoord_ray.pickling.values import Objects
 from concoord_ray.protocol.commands import PLAIN, Call, CloseSession, Command, Outcome
 from concoord_ray.protocol.object_sessions import object_of, session_of
-from concoord_ray.runtime.context import CallContext, Effects, entered
+from concoord_ray.protocol.printed_text import TextKind
+from concoord_ray.runtime.context import CallContext, Effects, current, entered
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, refuse
@@ -23,6 +24,7 @@ from concoord_ray.state_machine.tables.groups import Record
 
 #: The method that a fault record names, if taking an answer is at fault.
 RECEIVING = "the answer of another object"
+CALLS_ARE_HELD = "is a copy of an earlier state, so its calls of other objects wait until you resume it."
 _NOT_REPLAYED = OutcomeUnknown(
     "The called object was quarantined while the log was replayed, and has not replayed this call. Check that object "
     "before a retry."
@@ -72,9 +74,20 @@ class CallSender:
                 f"The arguments have over {self._max_payload_bytes} bytes, so the call was not made. Pass less at a "
                 f"time, or raise max_frame_bytes with concoord.restart()."
             )
+        if self._state.sent_calls.held and type(command) is Call:
+            self._warn_if_held(object_id)
         self._state.sent_calls.add(object_id, entry)
         self.due[object_id] = None
         return entry.seq
+
+    def _warn_if_held(self, object_id: int) -> None:
+        """Warn of a copy's first call, or the method that awaits it would hang without a word."""
+        sent = self._state.sent_calls
+        info = self._state.objects[object_id].info
+        if sent.is_held(info) and object_id not in sent.waiting:
+            copy = self._effects.named(object_id if object_id in sent.held else info.family)
+            text = f"Warning: {copy} {CALLS_ARE_HELD}\n"
+            self._effects.take_output(current(), text.encode(), is_stderr=True, kind=TextKind.WARNING)
 
     def note_call(self, object_id: int, call: Call, arguments: Any) -> None:
         """Add a call to the digests by which replicas and replays are compared, as if it were a reply."""

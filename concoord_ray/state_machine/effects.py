@@ -20,7 +20,7 @@ from concoord_ray.protocol.applied import Audited, NotesChanged
 from concoord_ray.protocol.callers import DETACHED, Scope
 from concoord_ray.protocol.commands import CallKey, MethodFlag, ObjectInfo
 from concoord_ray.protocol.execution_marker import Marker, mark
-from concoord_ray.protocol.family_keys import IDLE_TTL
+from concoord_ray.protocol.family_keys import IDLE_TTL, shorten_name
 from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.protocol.printed_text import Printed, TextKind
 from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, FaultKind
@@ -324,10 +324,17 @@ class LogEffects:
         if session == DETACHED.session:
             return "a detached grant"
         if object_id := object_of(session):
-            is_quarantined = object_id in self.state.quarantines.cases
-            return (self.named(object_id) or "a deleted object") + (", quarantined" if is_quarantined else "")
+            return self._describe_caller(object_id)
         live = self.state.sessions.get(session)
         return "a process that has ended" if live is None else live.description
+
+    def _describe_caller(self, object_id: int) -> str:
+        info = self.state.objects.info(object_id)
+        if info is None:
+            return "a deleted object"
+        name = f"#{object_id}" if info.name is None else repr(shorten_name(info.name))
+        quarantine = ", quarantined" if object_id in self.state.quarantines.cases else ""
+        return f"{info.class_name} {name}{quarantine}"
 
     # Objects and their groups.
 

@@ -26,10 +26,12 @@ from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.executor_results import TimedNote
 from concoord_ray.protocol.reports import SessionUses, Uses
 from concoord_ray.runtime.context import Effects, Primitive
+from concoord_ray.state_machine.call_sender import CALLS_ARE_HELD
 from concoord_ray.state_machine.outgoing_reports import (
     count_calls,
     count_unsent,
     describe_outgoing,
+    find_held_callers,
     find_refs,
     list_calls,
     list_unsent,
@@ -76,7 +78,7 @@ def uses_of_session(
 
 
 def find_status_notes(state: ReplicatedState, effects: Effects) -> tuple[TimedNote, ...]:
-    """Return the notes on calls that hold up all others, and on the keys that unfinished tasks keep."""
+    """Return the notes on calls that hold up all others or are held, and on the keys that unfinished tasks keep."""
     obstacles = [
         TimedNote(f"{effects.named(primitive.object_id)} is stuck. {note.text}", note.from_ns)
         for primitive in in_use(session for session in state.sessions.values() if session.parked)
@@ -91,7 +93,8 @@ def find_status_notes(state: ReplicatedState, effects: Effects) -> tuple[TimedNo
         for family_id, rounds in state.rounds.items()
         if rounds.with_tasks
     ]
-    return *obstacles[:_MOST_NOTES], *kept_keys[:_MOST_NOTES]
+    held = [TimedNote(f"{effects.named(copy_id)} {CALLS_ARE_HELD}") for copy_id in sorted(find_held_callers(state))]
+    return *obstacles[:_MOST_NOTES], *held[:_MOST_NOTES], *kept_keys[:_MOST_NOTES]
 
 
 def _all_in_use(state: ReplicatedState) -> dict[Primitive, None]:

@@ -80,7 +80,7 @@ def describe_outgoing(state: ReplicatedState, _: DescribeOutgoing) -> bytes:
     summary = OutgoingSummary(
         jobs=[name for name, job in table.jobs.items() if job.objects],
         stalled_jobs=[name for name in table.unserved if count_calls(state, table.jobs[name].objects)],
-        held=_name_objects(state, (table.held.keys() & table.job_of.keys()) | _find_held_callers(state)),
+        held=_name_objects(state, (table.held.keys() & table.job_of.keys()) | _find_calling_copies(state)),
         without_files=_name_objects(state, list(filter(table.waits_for_files, table.histories))),
         with_refs=_name_objects(state, {ref.holder_id for ref in list(watched.values()) if ref.kept_keys()}),
         working_jobs=[name for name, job in table.jobs.items() if _has_lasting_work(state, job)],
@@ -88,9 +88,17 @@ def describe_outgoing(state: ReplicatedState, _: DescribeOutgoing) -> bytes:
     return encode_message(summary)
 
 
-def _find_held_callers(state: ReplicatedState) -> set[int]:
+def _find_calling_copies(state: ReplicatedState) -> set[int]:
+    """Return the copies that wait for a ``resume``, and are known to call other objects."""
+    have_called = {copy_id for copy_id in state.sent_calls.held if find_mailbox(state.objects.record(copy_id))}
+    return have_called | find_held_callers(state)
+
+
+def find_held_callers(state: ReplicatedState) -> set[int]:
     """Return the copies, or their families, whose calls of other objects wait for a ``resume``."""
     sent = state.sent_calls
+    if not sent.held:
+        return set()
     return sent.held.keys() & {*sent.waiting, *map(state.objects.family_or_own, sent.waiting)}
 
 

@@ -267,7 +267,7 @@ def test_a_report_as_text_has_the_holders_and_the_class() -> None:
 def test_a_report_has_the_last_traceback_of_a_timer() -> None:
     failed = dataclasses.replace(report(), timer_failure=TimerFailure(2, 0.0, "  in _tick\nKeyError: \x1b\n"))
     heading, *traceback = report_as_text(failed).splitlines()[-3:]
-    assert heading.startswith("Exceptions in its timers: 2.")
+    assert heading.startswith("Exceptions in the background: 2.")
     assert traceback == ["  in _tick", r"KeyError: \x1b"]
     assert report_as_plain(failed)["timer_failure"]["count"] == 2
 

@@ -185,7 +185,7 @@ def test_values_are_shown_only_on_loopback_or_on_request(
         body = get(server, "object?id=1", Host=host)[2]
         assert "swordfish" not in get(server, "objects", Host=host)[2]
     shown = json.loads(body)
-    assert "Exceptions in its timers: 1" in shown["text"]
+    assert "Exceptions in the background: 1" in shown["text"]
     assert ("password  'swordfish'" in body, "swordfish" in body, not shown["note"]) == (has_values,) * 3
 
 

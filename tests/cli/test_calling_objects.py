@@ -1,0 +1,72 @@
+"""What operators see of objects that hold, wait and call."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import msgspec
+import pytest
+
+import concoord_ray
+from concoord_ray.cli.kill_session import ended_as_text
+from concoord_ray.cli.ps import uses_as_text
+from concoord_ray.objects import Counter
+from concoord_ray.protocol.commands import DescribeOutgoing, Resume
+from concoord_ray.protocol.outgoing import OutgoingSummary
+from concoord_ray.state_machine.effects import LogEffects
+from concoord_ray.state_machine.outgoing_reports import describe_outgoing
+from tests.state_machine.log import Handle, Log, result
+from tests.state_machine.test_reinstate import copy_of
+
+concoord: Any = concoord_ray
+
+
+class Order:
+    async def take_both(self, first: Any, second: Any, ready: Any) -> None:
+        async with first:
+            await ready.wait.remote()
+            async with second:
+                pass
+
+    def count(self, counter: Any) -> None:
+        counter.increment.remote()
+
+
+@pytest.mark.usefixtures("concoord_local")
+def test_ps_and_kill_session_name_an_object_and_its_task() -> None:
+    orders = concoord.replicated(Order)
+    a, b = (concoord.Lock.options(name=name).remote() for name in "ab")
+    ready = concoord.Barrier.remote(2)
+    _refs = (
+        orders.options(name="tea, milk").remote().take_both.remote(a, b, ready),
+        orders.remote().take_both.remote(b, a, ready),
+    )
+    text = uses_as_text(concoord.ps())
+    place = r"test_calling_objects.py:\d+ in take_both +session (\d+): task 1\n"
+    assert re.search(rf"Order #\d+ +waits for a \(Lock\) +{place} +Order 'tea, milk' +holds it", text), text
+    holder = re.search(rf"Order 'tea, milk' +held .* {place}", text)
+    assert holder, text
+    assert "(Order 'tea, milk') has lost:\n  a (Lock)" in ended_as_text(concoord.kill_session(int(holder[1])))
+
+
+def test_restore_the_caller_and_the_status_say_that_a_copys_calls_are_held(monkeypatch: pytest.MonkeyPatch) -> None:
+    printed: list[bytes] = []
+    monkeypatch.setattr(LogEffects, "take_output", lambda _self, _call, data, **_: printed.append(data))
+    log = Log()
+    client = log.open()
+    counter = Handle(client.create(Counter))
+    client.call(client.create(Order, name="order"), "count", counter)
+    log.settle()
+    copy = result(client.ask(copy_of(log, "order"))).object_id
+    client.ask(Resume(copy))
+    summary = describe_outgoing(log.machines[0].state, DescribeOutgoing())
+    assert f"object {copy}" in msgspec.msgpack.decode(summary, type=OutgoingSummary).held
+
+    for _ in range(2):
+        client.call(copy, "count", counter)
+    (note,) = log.machines[0].usage().notes_at(0)
+    assert re.search(f"object {copy} .* wait until you resume it", note)
+    assert printed == [f"Warning: {note}\n".encode()] * len(log.machines)
+    client.ask(Resume(copy, releases_calls=True))
+    assert not log.machines[0].usage().notes_at(0)
