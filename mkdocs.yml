@@ -38,6 +38,7 @@ nav:
       - docs/from-ray.md
       - docs/durable-map.md
       - docs/calling-ray.md
+      - docs/calling-objects.md
       - docs/locks.md
       - docs/keys.md
       - docs/work-queues.md

@@ -17,6 +17,7 @@ from tests.integration.drivers import ROOT, Driver, Drivers
 
 #: It starts clusters of its own.
 INGEST = ROOT / "examples" / "durable_ingest.py"
+PROGRAMS = sorted({*ROOT.glob("examples/*.py")} - {INGEST, *ROOT.glob("examples/test_*.py")})
 EXPECTED = {
     "data_connection_cap": "1000 rows stored over at most [12] connections",
     "feature_flags": "price: 70.*price: 100",
@@ -30,7 +31,7 @@ EXPECTED = {
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("example", sorted({*(ROOT / "examples").glob("*.py")} - {INGEST}), ids=lambda path: path.stem)
+@pytest.mark.parametrize("example", PROGRAMS, ids=lambda path: path.stem)
 def test_an_example_survives_killed_leaders(example: Path, concoord_faults: Faults, tmp_path: Path) -> None:
     assert f"(examples/{example.name})" in (ROOT / "README.md").read_text(encoding="utf-8")
     shutil.copy(example, tmp_path)

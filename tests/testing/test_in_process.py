@@ -368,12 +368,14 @@ def test_the_documented_tests_pass_without_ray(tmp_path: Path) -> None:
         if code.startswith("# ") and "(concoord_faults)" not in code:
             with (tmp_path / code.split()[1].rstrip(",")).open("a") as file:
                 file.write(code)
+    for example in ROOT.glob("examples/*transfer.py"):
+        (tmp_path / example.name).write_text(example.read_text())
     (tmp_path / "conftest.py").write_text("import ray\ndef pytest_sessionfinish(): assert not ray.is_initialized()\n")
     command, environment = [sys.executable, "-m", "pytest", "-q", "-W", "error"], os.environ | {"PYTHONPATH": str(ROOT)}
     done = subprocess.run(
         command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=100, check=False
     )
-    assert (done.returncode, "10 passed" in done.stdout) == (0, True), done.stdout + done.stderr
+    assert (done.returncode, "14 passed" in done.stdout) == (0, True), done.stdout + done.stderr
 
 
 def test_real_time_does_not_end_the_timeout_of_a_method() -> None:

@@ -20,7 +20,13 @@ def test_the_readme_and_typed_uses_pass(checker: tuple[str, ...], tmp_path: Path
     of_readme = [block for block in blocks("python", README) if "class " not in block]  # Its classes are not ``Typed``.
     (typed,) = (block for block in blocks("python", TEXTS[ROOT / "docs" / "objects.md"]) if "concoord.Typed" in block)
     (tmp_path / "pages.py").write_text("\n".join(["import ray, concoord_ray as concoord", typed, *of_readme]))
-    for source in ("tests/types/uses.py", "examples/transfer.py", "examples/work_queue.py"):
+    (tmp_path / "guide.py").write_text("\n".join(blocks("python", TEXTS[ROOT / "docs" / "calling-objects.md"])))
+    for source in (
+        "tests/types/uses.py",
+        "examples/transfer.py",
+        "examples/test_transfer.py",
+        "examples/work_queue.py",
+    ):
         shutil.copy(ROOT / source, tmp_path)
     command = [sys.executable, "-m", *checker, "."]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=280, check=False)
