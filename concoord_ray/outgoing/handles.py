@@ -322,7 +322,7 @@ class StoredMethod(AlwaysPicklable):
         call = mailbox.call(self.handle, label, command, flags, releases)
         current().effects.sender().note_call(mailbox.object_id, command, (args, kwargs))
         if info is not None and flags & _TAKES and block is None and not kwargs.get("detach"):
-            call.expects_release = any(other & _GIVES_BACK for other in info.methods.values())
+            call.expects_release = _is_like_lock(info)
         call.ref.is_direct = is_direct
         call.ref.ends_with_await = bool(is_direct or flags & _TAKES) and not flags & _GIVES_BACK
         if self.timeout_s is not None:
@@ -357,6 +357,11 @@ class StoredMethod(AlwaysPicklable):
             block=block,
             was_read=True,  # If the method is a read, it has to be run as one.
         )
+
+
+def _is_like_lock(info: ObjectInfo) -> bool:
+    """Return whether an object's grants are released. A container hands out items, which their taker keeps."""
+    return not info.about.stores and any(flags & _GIVES_BACK for flags in info.methods.values())
 
 
 def _resolved(argument: Any) -> Any:

@@ -417,6 +417,20 @@ def test_kill_session_ends_grants_and_a_late_release_frees_nothing(kind: str, ho
     runner.run(holding, lock, until)
 
 
+def test_an_item_can_be_finished_after_kill_session() -> None:
+    async def work(self: Any, items: Any, until: Any) -> None:
+        await items.get.remote()
+        await until.wait.remote()
+        await items.task_done.remote()
+
+    items, until = concoord.Queue.remote(), concoord.Event.remote()
+    items.put(1)
+    ref = Runner.remote().run.remote(work, items, until)
+    concoord.kill_session(until.inspect().waiting[0].session)
+    until.set()
+    ray.get(ref, timeout=5)
+
+
 def test_a_deadlock_between_objects_is_found() -> None:
     async def both(self: Any, first: Any, second: Any, ready: Any) -> None:
         async with first:
