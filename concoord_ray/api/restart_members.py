@@ -70,7 +70,7 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.saved_state import SavedState, encode_slot_of_records
-from concoord_ray.protocol.snapshots import format_of
+from concoord_ray.protocol.snapshots import format_of, header
 from concoord_ray.protocol.version_compatibility import RELEASE, is_older
 from concoord_ray.ray_private.cluster import session_directory
 from concoord_ray.roles.archiver import contacts, run_info
@@ -260,12 +260,17 @@ def _switch(plan: Plan, old: Plan, timeout_s: float) -> None:
 
 
 def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
-    """Raise ConfigurationError if the members of ``plan`` would quarantine an object that works now."""
+    """Raise ConfigurationError if the members of ``plan`` would lose an object, or quarantine one that works."""
     replicas = _describe(old, _running_with_role(old, Role.REPLICA))
     if not replicas:
         raise QuorumLost("No replica answers.")
     saved = _recent_state(old, replicas, until_s)
     check_kept_calls(saved, f"the ensemble {old.name!r}")
+    if reason := header(saved.snapshot).only_in_memory:
+        raise ConfigurationError(
+            f"A restart would lose all data of an object, which no snapshot can keep: {reason.rstrip('.')}. Resume it, "
+            f"and call a method that removes the cause, or that returns its data. Deleting it gives its data up."
+        )
     quarantined_before = {quarantine.object_id for quarantine in find_quarantined(saved)}
     with_empty_slot = replace(
         saved, values=(encode_slot_of_records(()),)

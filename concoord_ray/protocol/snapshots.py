@@ -60,6 +60,8 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     #: Why groups have incomplete data in this snapshot: the first few reasons, each of which names an object.
     gaps: tuple[str, ...] = ()
     sizes: Sizes = Sizes()
+    #: One of those reasons for an object that has no data at all here, although the replica has them; else empty.
+    only_in_memory: str = ""
 
 
 _decode_header = msgspec.msgpack.Decoder(SnapshotHeader).decode

@@ -199,12 +199,18 @@ def write(
     )
     encoded_core = encode_message(core)
     gaps = dict.fromkeys(group.gap for group in groups if group.gap)
+    only_in_memory = (
+        stored.gap
+        for group, stored in zip(draft.data, groups, strict=True)
+        if group.unloaded is None and not draft.data[group]
+    )
     header = SnapshotHeader(
         ensemble=state.ensemble,
         next_slot=state.next_slot,
         extra=extra,
         gaps=tuple(islice(gaps, _GAPS_IN_HEADER)),
         sizes=Sizes(state.clock.wall_ns / 1e9, _find_largest(table, draft.data, len(encoded_core))),
+        only_in_memory=next(only_in_memory, ""),
     )
     pieces = [encode_header(header) + _CORE_LENGTH.pack(len(encoded_core)), encoded_core]
     for data in draft.data.values():
