@@ -102,7 +102,8 @@ def _check_new_name(client: Client, name: str, ensemble: str) -> None:
     """Raise ObjectExists if a name is taken, and ConfigurationError if it is a key that belongs in another ensemble."""
     with suppress(NoSuchObject):  # The log checks this too, but only after all the work.
         client.call(Lookup(name), readonly=True)
-        raise ObjectExists(f"An object called {name!r} exists. Delete it, or give another name as to= (--to).")
+        advice = "Give another name as to= (--to). Deleting the object would lose its present data."
+        raise ObjectExists(f"An object called {name!r} exists. {advice}")
     family_name, key_text = split_name(name)
     with suppress(NoSuchObject):
         _check_home(client.call(Lookup(family_name), readonly=True), key_text, ensemble)

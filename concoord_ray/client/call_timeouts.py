@@ -192,5 +192,5 @@ class CallTimeouts:
         return OutcomeUnknown(
             f"The ensemble has not confirmed this release yet. Do not repeat it: a second one might free what another "
             f"caller holds by then. This process keeps retrying until it is executed, or until the process ends, which "
-            f"releases all that it holds.{cause} concoord.status() shows the leader."
+            f"releases all that it holds, except detached grants.{cause} concoord.status() shows the leader."
         )

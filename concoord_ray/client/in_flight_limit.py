@@ -186,6 +186,6 @@ class Window:
         kind = "calls that may wait" if self._is_for_parking else "calls"
         return Overloaded(
             f"Too many {kind} are in flight in this process, or too large ones, and they have not ended in time. This "
-            f"one was not sent: await some of them first, or start the ensemble with a larger max_calls_per_process or "
-            f"max_bytes_per_process."
+            f"one was not sent: await some of them first, or raise max_calls_per_process or max_bytes_per_process "
+            f"with concoord.restart(), and start this process again."
         )

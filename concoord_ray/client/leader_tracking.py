@@ -206,7 +206,8 @@ class Leadership:
         return Absence(
             "a majority of its acceptors cannot be reached",
             "concoord.status() names the missing members and their faults, such as a full disk; retry when they are "
-            f"back. If their data are lost for good, {advise('recover', self._name)} starts again from what is left.",
+            f"back. If their data are lost for good, {advise('recover', self._name)} starts again from what is left, "
+            "which may lack the latest answered calls.",
         )
 
     def _choose_leader(self, now_s: float) -> None:

@@ -48,7 +48,8 @@ _HANDED_OUT_WITHIN_S = 3.0
 _NEW_FOR_S = 0.002
 _CANCELLED = (
     "An await of this ref was cancelled, as by asyncio.wait_for, and that has cancelled its call. To await the ref "
-    "again after a timeout, write asyncio.wait_for(asyncio.shield(ref), seconds)."
+    "again after a timeout, write asyncio.wait_for(asyncio.shield(ref), seconds). The call then goes on, so what it "
+    "takes is lost unless you do read the ref."
 )
 _NOT_TAKEN = (
     "The result of %s.remote() has waited for %g s, because the event loop that awaits it is blocked or stopped. "

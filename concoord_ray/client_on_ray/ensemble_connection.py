@@ -500,7 +500,8 @@ def _explain_missing(name: str) -> ConcoordError:
         if known is not None and known.client.tracker.is_recovered:
             return known.client.tracker.closed_error(may_have_run=False)
         return ConfigurationError(
-            f"The ensemble {name!r} is being stopped. Call {advise('init', name)} to start it again after that."
+            f"The ensemble {name!r} is being stopped. Call {advise('init', name)} to start it again after that. "
+            f"It starts empty unless it gets the storage or the archive that it had."
         )
     return NoEnsemble(
         f"There is no ensemble called {name!r} on this Ray cluster. Start it with {advise('init', name)}; those that "

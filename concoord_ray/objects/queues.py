@@ -41,7 +41,7 @@ def no_more_puts() -> ShutDown:
     """Return the error for a put into a queue that was shut down."""
     return ShutDown(
         "The queue was shut down, and accepts no more items. Nothing was put. To begin again, delete the queue and "
-        "create it anew."
+        "create it anew, which loses all that is still in it."
     )
 
 

@@ -972,5 +972,5 @@ def _id_of(letter: DeadLetter[Any] | int) -> int:
 def _cannot_detach() -> ValueError:
     return ValueError(
         "detach=True needs a visibility timeout, since nothing else would bring back the item of a lost delivery. Give "
-        "the queue one: WorkQueue.remote(visibility_timeout=...), or queue.configure(visibility_timeout=...)."
+        "the queue one: queue.configure(visibility_timeout=...)."
     )

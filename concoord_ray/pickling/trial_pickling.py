@@ -89,7 +89,7 @@ def check_picklable(instance: Any, given: dict[int, Any]) -> None:
     if fault is not None and not fault.is_depth:
         text = (
             f"{fault.text}. The attributes of a replicated object must be picklable, for its snapshots; a __getstate__ "
-            f"can leave some out."
+            f"can leave some out, which are then lost whenever a replica loads a snapshot."
         )
         raise TypeError(text)
 

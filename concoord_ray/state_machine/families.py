@@ -78,7 +78,11 @@ class Families:
             return refuse(NoSuchObject(text))
         name = keyed_name(family.info.name, key_text)
         if objects.find(name) is not None:
-            return refuse(ObjectExists(f"An object called {name!r} exists, and is not of that family. Delete it."))
+            text = (
+                f"An object called {name!r} exists, and is not of that family. Deleting it frees the key, but loses "
+                f"its data: read them first, through concoord.get({name!r})."
+            )
+            return refuse(ObjectExists(text))
         shown_key = key_text[1:-1]  # Without the quotes of a string.
         if refusal := self._creation.refuse_if_no_room() or refuse_if_too_long("key", shown_key):
             return refusal

@@ -116,7 +116,8 @@ class Creation:
         if count + n_new <= self._max_objects:
             return None
         text = f"There are {count} objects in the ensemble, and max_objects is {self._max_objects}."
-        return refuse(Overloaded(f"{text} Delete some, or raise it with concoord.restart(max_objects=...)."))
+        advice = "Raise it with concoord.restart(max_objects=...), or delete objects whose data you no longer need."
+        return refuse(Overloaded(f"{text} {advice}"))
 
     def _delete_leftover(self, command: Create) -> None:
         """Delete the object that has the wanted name, if it should have ended with a process of a former cluster.
@@ -174,8 +175,9 @@ class Creation:
             return refuse(other_ensembles_error(command.name, existing.ensembles, command.ensembles))
         if not command.get_if_exists:
             text = (
-                f"An object called {command.name!r} exists. Use get_if_exists=True to share it, or another name. "
-                f"ray.get_actor does not find replicated objects: write concoord.get({command.name!r})."
+                f"An object called {command.name!r} exists. Use get_if_exists=True to share it, or another name for "
+                f"a new, empty one. ray.get_actor does not find replicated objects: write "
+                f"concoord.get({command.name!r})."
             )
             return refuse(ObjectExists(text))
         record = self._state.objects[existing.object_id]

@@ -79,9 +79,8 @@ class ObjectRestore:
         by_name = {record.info.name: record for record in records if record.info.name is not None}
         for name in by_name:
             if state.objects.find(name) is not None:
-                return refuse(
-                    ObjectExists(f"An object called {name!r} exists. Delete it, or give another as to= (--to).")
-                )
+                advice = "Give another name as to= (--to). Deleting the object would lose its present data."
+                return refuse(ObjectExists(f"An object called {name!r} exists. {advice}"))
         if (refusal := self._creation.refuse_if_no_room(len(by_name))) is not None:
             return refusal
 

@@ -17,6 +17,10 @@ ADVICE_ON_OTHER_REPLIES = (
     "If a library has changed, put it back. To go on although callers were told something else, use "
     "concoord.upgrade(..., force=True) (--force)."
 )
+_ONLY_IN_MEMORY = (
+    " If pickling crashes, or its own __getstate__ fails, no snapshot has its data, and they are lost when the "
+    "replicas stop. Then resume it, and call a method that removes the cause."
+)
 
 
 def describe_quarantine(info: ObjectInfo, fault: FaultRecord) -> Quarantine:
@@ -38,10 +42,12 @@ def refuse_quarantined(info: ObjectInfo, fault: FaultRecord, n_others: int) -> A
     text = (
         f"{describe_quarantine(info, fault)}{sharing} This call was not executed, or is no longer "
         f"waiting.{_explain_losses(fault)} Give it fixed code with concoord.upgrade({_to_upgrade(info)}, NewClass), "
-        f"continue from its last good state with concoord.resume({target}), or concoord.delete({target}). The shell "
-        f"has the same commands. Give each of them this object's ensemble as ensemble= (--name), unless that is the "
-        f"default one."
+        f"continue from its last good state with concoord.resume({target}), or lose its data with "
+        f"concoord.delete({target}). The shell has the same commands. Give each of them this object's ensemble as "
+        f"ensemble= (--name), unless that is the default one."
     )
+    if fault.kind is FaultKind.PICKLING:
+        text += _ONLY_IN_MEMORY
     return refuse(Quarantined(text))
 
 
@@ -75,8 +81,9 @@ def refuse_command(fault: FaultRecord, command: Command | None) -> Answer:
         return refuse(
             Quarantined(
                 f"The object stays quarantined: {text} Install what is missing, restart the replicas and try again; "
-                f"or use concoord.upgrade or concoord.delete. If answered calls cannot be replayed, "
-                f"concoord.resume(..., discard_calls=True) (--discard-calls) drops them."
+                f"or use concoord.upgrade; or lose its data with concoord.delete. If answered calls cannot be "
+                f"replayed, concoord.resume(..., discard_calls=True) (--discard-calls) drops them, and loses their "
+                f"changes."
             )
         )
     if fault.is_missing_code:

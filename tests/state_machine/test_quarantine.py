@@ -141,6 +141,7 @@ def test_a_crash_costs_only_the_object_that_was_called(log: JudgedLog, client: C
     ("more", "is_frozen", "text"),
     [
         ({}, False, "no longer waiting. Give it fixed code with concoord.upgrade('bad',"),
+        ({}, False, "lose its data with concoord.delete('bad')"),
         ({"answered_below": 9}, False, "in slots 3 to 8, their changes are undone"),
         ({"kind": FaultKind.REPLY}, True, "All answered calls are kept. If a library"),
         ({"kind": FaultKind.PICKLING, "method": "pickling"}, True, "None in place of a generator"),

@@ -70,5 +70,6 @@ def _digest(value: Any) -> bytes:
 def _warning(name: str) -> str:
     return (
         f"Warning: a method has changed {describe_variable(name)}. All objects of this class share that value, while "
-        f"each Ray actor would have its own. Unless they should share it, create or copy it in __init__.\n"
+        f"each Ray actor would have its own. Unless they should share it, create or copy it in __init__. An "
+        f"upgrade to that class drops the shared value, so read it first, and assign it in migrate.\n"
     )

@@ -114,6 +114,35 @@ def test_a_library_comes_and_cannot_go(own_ensemble: MakeEnsemble, tmp_path: Pat
     concoord.flush(NAME)
 
 
+def test_a_restart_refuses_to_lose_an_object_that_is_only_in_memory(own_ensemble: MakeEnsemble) -> None:
+    class Spoilable:
+        def __init__(self) -> None:
+            self.history = [False]
+
+        def set_spoiled(self, *, is_spoiled: bool) -> list[bool]:
+            self.history.append(is_spoiled)
+            return self.history
+
+        def __getstate__(self) -> dict[str, Any]:
+            if self.history[-1]:
+                raise ValueError("spoiled")
+            return vars(self)
+
+    own_ensemble(NAME, acceptors=1, replicas=1)
+    kept = named(concoord.replicated(Spoilable), "kept")
+    kept.set_spoiled(is_spoiled=True)
+    with pytest.raises(concoord.ConfigurationError, match=r"has its old members.*would lose all data.*'kept'"):
+        concoord.restart(NAME)
+
+    def repair() -> Any:
+        with contextlib.suppress(concoord.Quarantined):  # A snapshot may come between the two calls.
+            return concoord.resume(kept).set_spoiled(is_spoiled=False)
+
+    until(repair)
+    concoord.restart(NAME)
+    assert until(repair) == [False, True, False, False]
+
+
 def test_a_second_restart_waits_for_the_first(own_ensemble: MakeEnsemble) -> None:
     own_ensemble(NAME, acceptors=1, replicas=1)
     counter = named(concoord.Counter, "count")
