@@ -22,7 +22,8 @@ from concoord_ray.cluster.node_disk import (
 from concoord_ray.cluster.placement_groups import can_hold_members
 from concoord_ray.cluster.ray_nodes import alive_nodes
 from concoord_ray.cluster.restart import _answer, _scanned
-from concoord_ray.errors import ConfigurationError, StorageError
+from concoord_ray.errors import ConfigurationError, OtherVersion, StorageError
+from concoord_ray.protocol.version_compatibility import CARRY_OVER, OLDEST_RELEASE, RELEASE
 
 logger = logging.getLogger(__name__)
 
@@ -85,14 +86,24 @@ def scan_nodes(
     """
     alive = alive_nodes()
     results, silent = ask_nodes(_scanned, dict.fromkeys(alive, (storage, name, patience_s)), timeout_s)
-    finds = [
-        (node, data) for node in sorted(results) for data in msgspec.msgpack.decode(results[node], type=list[NodeData])
-    ]
+    finds = [(node, data) for node in sorted(results) for data in _decode_scan(node, storage, results[node])]
     with_room = {node for node in alive if can_hold_members(alive[node])}
     return DiskScan(
         select_usable(finds, with_room, data_name),
         {f"{node} ({alive[node]['NodeManagerAddress']})": reason for node, reason in silent.items()},
     )
+
+
+def _decode_scan(node: str, storage: str, result: bytes) -> list[NodeData]:
+    """Return the data that a node has found. Raises OtherVersion if its release describes them in another way."""
+    try:
+        return msgspec.msgpack.decode(result, type=list[NodeData])
+    except msgspec.ValidationError as error:
+        raise OtherVersion(
+            f"Node {node:.8} has data in {storage}, and a release of concoord_ray that {RELEASE} cannot work with. "
+            f"Nothing was changed. Install {RELEASE} on every node. It reads no data from before {OLDEST_RELEASE}. "
+            f"{CARRY_OVER}"
+        ) from error
 
 
 def select_usable(finds: Finds, with_room: Collection[str], data_name: str = "") -> Finds:

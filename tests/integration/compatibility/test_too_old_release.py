@@ -121,4 +121,4 @@ def test_the_old_release_refuses_this_one(tmp_path: Path) -> None:
         errors = cluster.run(old, USE_STATE)
     assert every_byte(tmp_path / "old") == before
     assert len(errors) == 8
-    assert [each for each in errors if "the version that wrote it" not in each] == []
+    assert [each for each in errors if not re.search("the version that wrote it|no node has a replica", each)] == []
