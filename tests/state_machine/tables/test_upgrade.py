@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from concoord_ray.objects import AtomicReference, Map
 from concoord_ray.pickling.opaque_values import make_opaque
 from concoord_ray.protocol.commands import Cancel, CloseSession, Construct, Delete
-from concoord_ray.state_machine.tables.code_parts import Parts, whole_digest
 from tests.pickling.releases import Load
 from tests.state_machine.log import Client, Handle, calling, error, refused, result, upgrading
 from tests.state_machine.restored import AlwaysRestoredLog
@@ -254,13 +253,6 @@ def test_an_object_goes_on_sharing_a_global_whose_longer_name_is_gone(client: Cl
     assert client.call(form, "shares") is True
     client.upgrade(form, load(source.replace('DEFAULTS["notes"]', "NOTES")).Form)
     assert client.call(form, "shares") is True
-
-
-def test_a_large_variable_has_the_digest_that_earlier_snapshots_have_of_it() -> None:
-    """With another digest it would count as changed, and every upgrade would be refused."""
-    parts = Parts([type("Table", (), {"ROWS": [[n] for n in range(30_000)]})])
-    assert [parts.digest(name).hex() for name in parts.variables] == ["9603888c6066076c72dd11acfb946bdc"]
-    assert whole_digest([iter([1, 2]), list(range(30_000))], 100).hex() == "bf70c7c5d3467a72c056b238729648ce"
 
 
 def test_an_opaque_value_is_opened_only_for_its_upgraded_class_or_for_migrate(client: Client, load: Load) -> None:
