@@ -366,16 +366,6 @@ def test_a_postponed_item_goes_behind_the_others_and_the_last_rejection_ends_a_j
     assert story.read("dead_letters") == [DeadLetter("b", b.id, 1, ""), DeadLetter("a", a.id, 1, "no")]
 
 
-def test_a_delivery_in_a_snapshot_of_the_second_release_can_be_finished() -> None:
-    story = RestoredStory(WorkQueue)
-    _, item_id = story.call("p", "put_many", "ab")
-    _, delivery = story.call("c", "receive_many", 2)
-    del story.log.machines[0].objects.instances()[0][1]._receipts  # That release has not stored them.
-    story.log.decide()
-    story.log.machines.reverse()
-    assert (story.call("c", "state", item_id), story.call("c", "ack", delivery)) == ("in_flight", True)
-
-
 def test_a_job_that_is_always_interrupted_holds_up_no_other_and_becomes_a_dead_letter() -> None:
     story = Story(WorkQueue, max_attempts=2, retry_delay=0)
     story.call("p", "put_many", ["hangs", "good"])

@@ -99,15 +99,14 @@ def test_the_old_release_is_refused_and_its_values_are_carried_over(tmp_path: Pa
     with contextlib.closing(OneNode(old, tmp_path)) as cluster:
         cluster.run(old, WRITE + read_values)
         before = every_byte(tmp_path / "old")
-        *errors, of_handle = cluster.run(new, USE_STATE + USE_ENSEMBLE + USE_HANDLE)
+        errors = cluster.run(new, USE_STATE + USE_ENSEMBLE + USE_HANDLE)
         assert cluster.run(old, STILL_RUNS) == ["1"]
     with contextlib.closing(OneNode(new, tmp_path)) as cluster:
         errors += cluster.run(new, USE_STATE)
         assert cluster.run(new, write_values + SHOW) == ["7 3"]
     assert every_byte(tmp_path / "old") == before
-    assert len(errors) == 22
+    assert len(errors) == 23
     assert [each for each in errors if not re.match("OtherVersion.*read them with the old release", each)] == []
-    assert "another release" in of_handle
 
 
 def test_the_old_release_refuses_this_one(tmp_path: Path) -> None:

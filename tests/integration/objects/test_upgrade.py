@@ -1,4 +1,4 @@
-"""An application goes through releases while it runs, and data of earlier releases of this package start."""
+"""An application goes through releases while it runs, and a backup of another Python starts."""
 
 from __future__ import annotations
 
