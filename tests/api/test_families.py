@@ -33,14 +33,14 @@ class Account(concoord.Typed):
         return self._balance
 
     @concoord.method
-    def pay(self, other: Account, amount: int) -> Account:
+    async def pay(self, other: Any, amount: int) -> Any:
         self._balance -= amount
-        other.deposit(amount)
+        await other.deposit.remote(amount)
         return other
 
     @concoord.readonly
-    def whose(self, *others: Account) -> list[str | int]:
-        return [concoord.key(), *(other.whose()[0] for other in others)]
+    def whose(self) -> str | int:
+        return concoord.key()
 
     @concoord.method
     def note(self, text: str) -> list[str]:
@@ -50,8 +50,8 @@ class Account(concoord.Typed):
 
     @concoord.method
     @concoord.readonly
-    def balance(self, *others: Account) -> int:
-        return sum(account._balance for account in (self, *others))
+    def balance(self) -> int:
+        return self._balance
 
 
 @pytest.fixture
@@ -68,11 +68,7 @@ def test_the_first_call_creates_the_object_in_each_way_to_call(accounts: concoor
     assert ("accounts['a']" in repr(accounts["a"]), concoord.list_objects()) == (True, ["accounts"])
     assert [accounts[1].deposit(1), ray.get(accounts[2].deposit.remote(2))] == [101, 102]
     assert asyncio.run(accounts[3].deposit.aio(3)) == 103
-    assert [accounts[4].balance(), ray.get(accounts[5].balance.remote()), accounts[1].balance(accounts[6])] == [
-        100,
-        100,
-        201,
-    ]
+    assert [accounts[4].balance(), ray.get(accounts[5].balance.remote()), accounts[6].balance()] == [100] * 3
     assert asyncio.run(accounts[7].balance.aio()) == 100
     assert concoord.list_objects() == ["accounts", *(f"accounts[{key}]" for key in range(1, 8))]
     assert [accounts[key].note("own") for key in (1, 2)] == [["own"], ["own"]]
@@ -171,7 +167,7 @@ def test_mistakes_are_refused_at_once(accounts: Any) -> None:
         (cls.options(name="later").keyed(1)[1].balance, concoord.ObjectExists, "not of that family"),
         (lambda: cls.options(name="accounts[1]").remote(1), concoord.ObjectExists, "belongs to the family"),
         (lambda: accounts.deposit(1), AttributeError, r"family\[key\]"),
-        (lambda: accounts[2].pay(accounts, 1), TypeError, r"family\[key\]"),
+        (lambda: accounts[2].pay(accounts, 1), AttributeError, r"family\[key\]"),
         (accounts.__enter__, TypeError, r"family\[key\]"),
         (lambda: list(accounts), TypeError, "iterable"),
         (lambda: 1.5 in accounts, TypeError, "a string or an integer"),
@@ -205,7 +201,7 @@ def test_keys_are_asked_for_and_listed_without_creating_any(accounts: Any, monke
         for _ in range(2):
             concoord.Counter.options(lifetime="detached").remote()
     assert (1 in accounts, 2 in accounts, ray.get(accounts.contains.remote("2"))) == (True, False, False)
-    assert list(accounts.keys()) == asyncio.run(listed()) == [accounts[key].whose()[0] for key in keys] == keys
+    assert list(accounts.keys()) == asyncio.run(listed()) == [accounts[key].whose() for key in keys] == keys
     concoord.delete(accounts)
     for use in (lambda: 1 in accounts, lambda: list(accounts.keys())):
         with pytest.raises(concoord.NoSuchObject):
@@ -221,8 +217,11 @@ def test_an_object_knows_its_key_even_if_another_calls_it(accounts: Any, concoor
         def keys(self) -> list[Any]:
             return [self._key]
 
-        def rename_later(self, other: Any = None) -> Any:
-            other.rename_later() if other else concoord.call_later(1, lambda: setattr(self, "_key", concoord.key() * 2))
+        async def rename_later(self, other: Any = None) -> Any:
+            if other:
+                return await other.rename_later.remote()
+            concoord.call_later(1, lambda: setattr(self, "_key", concoord.key() * 2))
+            return None
 
     @concoord.replicated
     class Labelled(Lock):
@@ -234,7 +233,6 @@ def test_an_object_knows_its_key_even_if_another_calls_it(accounts: Any, concoor
             return super()._is_as_new(new)
 
     assert Labelled.options(name="labelled").keyed()["a"].acquire()
-    assert accounts["a"].whose(accounts[2], accounts["c"]) == ["a", 2, "c"]
     named: Any = Named.options(name="named").keyed(accounts["a"])  # type: ignore[attr-defined]
     assert named[7].keys() == [7]
     concoord.upgrade(named, Named, lambda it: setattr(it, "_key", -int(concoord.key())), force=True)

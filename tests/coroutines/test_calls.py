@@ -21,7 +21,7 @@ from concoord_ray.runtime.timer import call_later
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.state_machine.tables.answers import value
 from tests.coroutines.restored import RebornLog
-from tests.state_machine.log import Client, Handle, Log, calling, error, refused, result
+from tests.state_machine.log import Client, Log, calling, error, refused, result
 
 
 class Gate:
@@ -97,8 +97,8 @@ class Gate:
         asyncio.create_task(self.fail()).add_done_callback(self.notes.append)
         await asyncio.sleep(math.inf)
 
-    def start(self, method: str, other: Any = None) -> None:
-        asyncio.create_task(self._run(getattr(other or self, method)))  # noqa: RUF006
+    def start(self, method: str) -> None:
+        asyncio.create_task(self._run(getattr(self, method)))  # noqa: RUF006
 
     async def _run(self, method: Any) -> None:
         await method()
@@ -226,14 +226,6 @@ def test_a_new_construction_replaces_the_tasks(client: Client) -> None:
     client.log.pass_time(1)
     assert len(client.call(ticker, "seen")) == 2
     assert len(client.log.machines[0].state.timers.live()) == 1
-
-
-def test_the_task_of_a_deleted_object_releases_the_lock_of_another(client: Client, gate: int) -> None:
-    starter = client.create(Gate)
-    client.call(starter, "start", "hold", Handle(gate))
-    assert client.call(gate, "state")[1]
-    client.ask(Delete(starter))
-    assert not client.call(gate, "state")[1]
 
 
 def test_a_tasks_exception_is_reported_with_its_lines_unless_it_is_awaited(client: Client, gate: int) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from concoord_ray.objects import Queue
 from concoord_ray.protocol.commands import Cancel
 from concoord_ray.protocol.reports import decode_upgrade_report
 from concoord_ray.runtime.methods import takes
@@ -128,16 +129,16 @@ def test_migrate_may_start_the_first_task_from_a_function_of_its_own(client: Cli
 
 def test_a_class_without_public_methods_may_start_a_task(client: Client) -> None:
     class Ticker:
-        def __init__(self, other: Base) -> None:
+        def __init__(self, other: Any) -> None:
             self._task = asyncio.create_task(self._tick(other))
 
-        async def _tick(self, other: Base) -> None:
-            other.events.append(await asyncio.sleep(1, "tick"))
+        async def _tick(self, other: Any) -> None:
+            other.put.remote(await asyncio.sleep(1, "tick"))
 
-    worker = client.create(New)
-    client.create(Ticker, Handle(worker))
+    ticks = client.create(Queue)
+    client.create(Ticker, Handle(ticks))
     client.log.pass_time(2)
-    assert client.call(worker, "submit") == ("new", ["tick"])
+    assert client.finish(calling(ticks, "get")) == "tick"
 
 
 class Topic:

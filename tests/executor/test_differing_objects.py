@@ -16,7 +16,6 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.errors import ConcoordError, Quarantined
-from concoord_ray.objects import Map
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import DescribeObject, Resume
 from concoord_ray.protocol.decoding import decode_batch
@@ -27,7 +26,7 @@ from concoord_ray.runtime.methods import readonly
 from tests.executor.test_captured_stdout import caller
 from tests.executor.test_quarantine import QUICK, call, leader_of, others_unharmed, quarantined
 from tests.integration.waiting import until
-from tests.state_machine.log import Handle, calling, creation, upgrading
+from tests.state_machine.log import calling, creation, upgrading
 from tests.state_machine.test_families import of_key
 from tests.support.members import Members, members
 
@@ -60,9 +59,6 @@ class Pids:
     def count(self) -> int:
         self.calls += 1
         return self.calls
-
-    def store_in(self, other: Any) -> None:
-        other["pid"] = os.getpid()
 
     @readonly
     def look_up(self) -> None:
@@ -199,12 +195,6 @@ def test_an_upgrade_that_changes_nothing_leaves_the_warning(here: Members) -> No
     followers_object(here, pids)
     here.client.call(upgrading(pids, Pids))  # As each start of a program may do. It has removed no cause.
     assert "in self.pids" in warning_on(here, "declared")
-
-
-def test_an_object_among_the_arguments_is_repaired(here: Members) -> None:
-    pids, other = create(here), here.create(Map).object_id
-    call(here, pids, "store_in", Handle(other, here.ensemble))
-    assert followers_object(here, other)["pid"] == call(here, pids, "tell")
 
 
 def test_a_read_that_changes_its_object_is_found_at_the_next_call(here: Members) -> None:

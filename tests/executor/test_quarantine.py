@@ -227,7 +227,7 @@ def test_calls_before_the_bad_one_in_its_slot_stay(here: Members) -> None:
     assert call(here, bad, "read") == 20
 
 
-def test_objects_that_share_state_with_a_bad_one_go_on(here: Members) -> None:
+def test_objects_that_have_the_handle_of_a_bad_one_go_on(here: Members) -> None:
     bad, other, lock, table = (here.create(cls).object_id for cls in (Buggy, Buggy, Lock, Map))
     for each in (bad, other):
         call(here, each, "add", "", Handle(lock, here.ensemble))
@@ -590,7 +590,8 @@ def test_answered_calls_outlive_a_library_that_is_broken_for_a_while(
         assert call(here, counter, "increment") == 1
         library.release(*release)
         here.restart(Role.REPLICA)
-        for each in (jobs, counter, made):
+        assert call(here, counter, "getvalue") == 1
+        for each in (jobs, made):
             with pytest.raises(Quarantined):
                 call(here, each, "qsize")
         with pytest.raises(Quarantined, match="stays quarantined"):
@@ -618,7 +619,7 @@ def test_calls_that_cannot_be_replayed_are_dropped_only_on_request(library: Libr
         assert call(here, rows, "keys") == ["a"]
 
 
-def test_a_replay_with_faults_keeps_ids_tokens_and_the_calls_of_a_deleted_object(library: Library) -> None:
+def test_a_replay_with_faults_keeps_ids_and_tokens(library: Library) -> None:
     with members(**QUICK) as here:
         with pytest.raises(TypeError):
             here.create(Map, library.row(0), name="rows")
@@ -633,7 +634,6 @@ def test_a_replay_with_faults_keeps_ids_tokens_and_the_calls_of_a_deleted_object
         here.client.call(Delete(rows))
         library.release("Row")
         here.restart(Role.REPLICA)
-        here.client.call(Resume(counter))
         assert call(here, counter, "increment") == 6
 
 

@@ -21,7 +21,7 @@ from concoord_ray.threadingobject import (
     DSemaphore,
 )
 from tests.objects.calls import Story
-from tests.state_machine.log import Handle, Log, creation, error
+from tests.state_machine.log import Log, creation, error
 
 
 class SignalActor:
@@ -168,21 +168,15 @@ def test_a_subclass_gets_the_command_and_shows_its_own_name() -> None:
 
 
 class Producer:
-    """Puts items into a queue, if it was given one."""
+    def __init__(self) -> None:
+        self.output: Any = DQueue()
 
-    def __init__(self, output: Any = None) -> None:
-        self.output = output
-
-    def produce(self, item: str) -> None:
-        if self.output:
-            self.output.put(item)
+    def has_output(self) -> bool:
+        return bool(self.output)
 
 
 def test_an_empty_queue_is_true_in_a_method_as_its_handle_is() -> None:
-    story = Story(DQueue)
-    client = story.session("a")
-    client.call(client.create(Producer, Handle(story.object_id)), "produce", "job")
-    assert story.read("qsize") == 1
+    assert Story(Producer).call("a", "has_output") is True
 
 
 class BarrierWithoutAbort(DBarrier):

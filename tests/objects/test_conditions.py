@@ -223,7 +223,7 @@ def test_a_waiter_that_leaves_after_its_timeout_passes_no_notification_on() -> N
 def test_a_condition_refuses_a_value_that_is_no_lock() -> None:
     story = Story(Semaphore)
     for lock in (3, "lock", Condition, Handle(story.object_id)):
-        with pytest.raises(AssertionError, match=r"TypeError.*a Lock or RLock of this ensemble is needed"):
+        with pytest.raises(AssertionError, match=r"TypeError.*(a Lock or RLock of this ensemble|cannot be shared)"):
             story.session("a").create(Condition, lock)
 
 

@@ -14,7 +14,7 @@ from concoord_ray.protocol.commands import CallKey, CloseSession
 from concoord_ray.runtime.methods import blocking, readonly
 from concoord_ray.runtime.timer import call_later
 from tests.objects.calls import RestoredStory, Story
-from tests.state_machine.log import Handle, Log, calling, error
+from tests.state_machine.log import Log, calling, error
 from tests.state_machine.test_families import ask, family, names
 
 
@@ -96,8 +96,8 @@ class Registry:
     def __init__(self) -> None:
         self.servers = values.Map[str, int]()
 
-    def join(self, name: str, others: Any = None) -> None:
-        self.servers.set(name, 1, ephemeral=True) if others is None else others.add(name, ephemeral=True)
+    def join(self, name: str) -> None:
+        self.servers.set(name, 1, ephemeral=True)
 
     def join_later(self, name: str) -> None:
         call_later(1, self.join, name)
@@ -135,21 +135,17 @@ def test_a_timer_a_read_and_an_idempotent_call_write_no_ephemeral_item() -> None
     story.call("server", "join", "a")
 
 
-@pytest.mark.parametrize("through_another", [False, True])
-def test_the_object_of_a_key_stays_as_long_as_its_ephemeral_item(through_another: bool) -> None:
+def test_the_object_of_a_key_stays_as_long_as_its_ephemeral_item() -> None:
     log = Log()
     creator, server = log.open(), log.open()
-    sets, registry = family(creator, Set, idle_ttl_s=8), creator.create(Registry)
-    if through_another:
-        server.ask(replace(calling(registry, "join", "a", Handle((sets, "1"))), family_keys=((sets, "1"),)))
-    else:
-        ask(server, sets, 1, "add", "a", ephemeral=True)
+    sets = family(creator, Set, idle_ttl_s=8)
+    ask(server, sets, 1, "add", "a", ephemeral=True)
     for _ in range(30):
         log.pass_time(1.001)
     assert ask(creator, sets, 1, "members") == {"a"}
     server.send(CloseSession())
     assert ask(creator, sets, 1, "members") == set()
-    assert through_another or "all[1]" not in names(log)
+    assert "all[1]" not in names(log)
 
 
 class Checked(values.Map[str, int]):

@@ -20,11 +20,11 @@ from concoord_ray.protocol import callers
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.commands import Cancel, CloseSession, Entry, encode_message
 from concoord_ray.runtime import stack_and_memory_limits
-from concoord_ray.runtime.methods import readonly
+from concoord_ray.runtime.methods import blocking, readonly
 from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.threadingobject import DLock, DMultiLock
 from tests.objects.calls import Story, outcome
-from tests.state_machine.log import Client, Handle, Log, calling, error, result
+from tests.state_machine.log import Client, Log, calling, error, result
 from tests.state_machine.restored import RestoredLog
 
 #: Every primitive that the package has. A new one is subject to these laws at once.
@@ -280,8 +280,12 @@ def test_a_call_costs_no_more_with_a_thousand_waiters_than_with_ten(cls: type) -
 
 
 class Reader:
-    def __init__(self, other: Any) -> None:
-        self.other = other
+    def __init__(self, cls: type, *args: Any) -> None:
+        self.other = cls(*args)
+
+    @blocking
+    def change(self, method: str, *args: Any) -> Any:
+        return getattr(self.other, method)(*args)
 
     @readonly
     def call(self, method: str, *args: Any) -> Any:
@@ -299,9 +303,9 @@ class Reader:
     ],
 )
 def test_a_readonly_method_cannot_change_a_primitive(made: Any, first: Any, changes: Any) -> None:
-    story = Story(*made)
-    story.call("a", *first)
-    reader = story.session("a").create(Reader, Handle(story.object_id))
+    story = Story(Reader, *made)
+    story.call("a", "change", *first)
+    reader = story.object_id
     before = bytes(story.log.machines[0].snapshot())
     for change in changes:
         assert "a @readonly method cannot" in str(error(story.session("a").read(reader, "call", *change))), change

@@ -169,17 +169,6 @@ class Buffer:
             return [self.items.pop(0) for _ in range(n)]
 
 
-class Feeder:
-    """Fills the buffer among its arguments, or else the one that its constructor got."""
-
-    def __init__(self, kept: Buffer) -> None:
-        self.kept = kept
-
-    @takes
-    async def feed(self, item: Any, buffer: Buffer | None = None) -> None:
-        await (buffer or self.kept).put(item)
-
-
 FAMILIES = {
     "lock": Family(((objects.Lock,),), _mutex(1)),
     "rlock": Family(((objects.RLock,),), _mutex(1)),
@@ -246,12 +235,10 @@ FAMILIES = {
         ),
     ),
     "async": Family(
-        ((Buffer, 2), (Feeder, Handle(1)), (Buffer, 1)),
+        ((Buffer, 2), (Buffer, 1)),
         (
-            *(Use(at, "put", lambda rng: {"item": rng.random()}, 3) for at in (1, 3)),
-            *(Use(at, "take", lambda rng: {"n": rng.choice((1, 1, 2))}, 3) for at in (1, 3)),
-            Use(2, "feed", lambda _: {"item": "kept"}),
-            Use(2, "feed", lambda _: {"item": "given", "buffer": Handle(3)}),
+            *(Use(at, "put", lambda rng: {"item": rng.random()}, 3) for at in (1, 2)),
+            *(Use(at, "take", lambda rng: {"n": rng.choice((1, 1, 2))}, 3) for at in (1, 2)),
         ),
     ),
     "counter": Family(((objects.Counter, 5),), (Use(1, "increment"), Use(1, "decrement", _number("by", 3)))),

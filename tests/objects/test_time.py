@@ -14,13 +14,14 @@ from typing import Any
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.objects import Counter, Map, Queue, RateLimiter
+from concoord_ray.objects import Counter, Map, RateLimiter
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.applied import TimerRaised
 from concoord_ray.protocol.commands import Construct, Delete, DescribeObject
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.reports import decode_report
 from concoord_ray.roles.metric_definitions import TIMER_ERRORS
+from concoord_ray.threadingobject import DQueue
 from tests.objects.calls import RestoredStory, Story
 from tests.state_machine.log import Handle, calling, creation, error, upgrading
 from tests.support.members import NO_ELECTION, PATIENCE_S, members
@@ -61,7 +62,7 @@ def test_a_timer_runs_once_when_it_is_due_and_wakes_waiting_calls() -> None:
 
 
 @pytest.mark.parametrize("is_constructed_again", [False, True])
-def test_timers_end_with_their_object_though_its_group_lives(is_constructed_again: bool) -> None:
+def test_timers_end_with_their_object(is_constructed_again: bool) -> None:
     story = RestoredStory(Counter)
     client = story.session("a")
     clock = client.create(Clock, Handle(story.object_id))
@@ -123,11 +124,13 @@ class Careless(Clock):
             self.start(every_s, step)
         raise step
 
-    def start_other(self, other: Careless) -> None:
-        other.start(1, KeyError())
+    def put_later(self) -> None:
+        self.queue: Any = DQueue(1)
+        self.queue.put_nowait("first")
+        concoord.call_later(1, lambda: self.queue.put("late"))
 
-    def put_later(self, queue: Any) -> None:
-        concoord.call_later(1, lambda: queue.put("late"))
+    def take(self) -> Any:
+        return self.queue.get_nowait(), self.queue.qsize()
 
 
 @pytest.mark.parametrize("raised", [KeyError("sku"), SystemExit("sku")], ids=repr)
@@ -149,25 +152,11 @@ def test_a_callback_that_raises_keeps_its_changes_and_is_reported(
 
 
 def test_a_callback_that_would_wait_raises_and_harms_no_queue() -> None:
-    story = RestoredStory(Queue, 1)
-    client = story.session("a")
-    story.call("a", "put", "first")
-    client.call(client.create(Careless), "put_later", Handle(story.object_id))
+    story = RestoredStory(Careless)
+    story.call("a", "put_later")
     story.passes(1)
     assert "cannot wait" in story.log.applied.events_of(TimerRaised)[0].traceback
-    assert (story.call("a", "get"), story.call("a", "qsize")) == ("first", 0)
-
-
-def test_a_timer_belongs_to_the_object_whose_method_it_calls() -> None:
-    story = RestoredStory(Careless)
-    client = story.session("a")
-    other = client.create(Careless)
-    client.call(other, "start_other", Handle(story.object_id))
-    story.passes(1)
-    story.passes(0)
-    for machine in story.log.machines:
-        records = [machine.objects.record(each) for each in (story.object_id, other)]
-        assert [record is not None and record.timer_failure is not None for record in records] == [True, False]
+    assert story.call("a", "take") == ("first", 0)
 
 
 class Renamed:

@@ -441,20 +441,20 @@ def test_ids_do_not_repeat_in_a_queue_that_is_made_again_or_recovered_or_in_anot
 
 
 class Stage:
-    """Finishes a job and puts the next one, in one step."""
+    """Finishes a job and puts the next one."""
 
-    def hand_on(self, source: Any, delivery: Delivery[str], target: Any) -> None:
-        if source.ack(delivery):
-            target.put(delivery.item.upper())
+    async def hand_on(self, source: Any, delivery: Delivery[str], target: Any) -> None:
+        if await source.ack.remote(delivery):
+            await target.put.remote(delivery.item.upper())
 
 
-def test_a_method_can_acknowledge_and_have_its_effect_in_one_step() -> None:
+def test_a_method_can_acknowledge_and_have_its_effect_once() -> None:
     story = RestoredStory(WorkQueue)
     client, jobs = story.session("c"), Handle(story.object_id)
     story.call("p", "put", "a")
     stage, delivery = client.create(Stage), story.call("c", "receive")
     for _ in range(2):
-        client.call(stage, "hand_on", jobs, delivery, jobs)
+        client.finish(calling(stage, "hand_on", jobs, delivery, jobs))
     assert drain(story) == [("A", 1)]
 
 

@@ -272,7 +272,7 @@ def test_what_the_decorator_cannot_see_is_refused_at_the_call(ensemble: LocalEns
             getattr(ray, name)([])
 
         def count(self, counter: Any) -> None:
-            counter.increment.remote()
+            counter.increment()
 
         @concoord.readonly
         def read(self) -> None:
@@ -283,7 +283,7 @@ def test_what_the_decorator_cannot_see_is_refused_at_the_call(ensemble: LocalEns
         hidden.use_ray("get")
     with pytest.raises(TypeError, match="in a task"):
         hidden.use_ray("init")
-    with pytest.raises(AttributeError, match=r"directly, as in increment\("):
+    with pytest.raises(TypeError, match=r"increment\.remote\("):
         hidden.count(concoord.Counter.remote())
     with pytest.raises(TypeError, match="@readonly method cannot call Ray"):
         hidden.read()

@@ -130,12 +130,12 @@ def test_what_a_method_cannot_do_with_an_actors_class_has_a_remedy(ensemble: Loc
         replicated(Reading).remote().limit()
 
 
-def test_an_upgrade_and_a_merger_of_groups_keep_the_actors(ensemble: LocalEnsemble) -> None:
+def test_an_upgrade_keeps_the_actors(ensemble: LocalEnsemble) -> None:
     keeper = Keeper.options(name="keeper").remote()
     keeper.create(Tally, 1)
     concoord.upgrade(keeper, Keeper, force=True)
     other = Keeper.remote()
-    other.create(Tally, keeper)  # It gets a handle of the keeper, whose group it joins.
+    other.create(Tally, keeper)
     dropped = keeper.create(Tally)
     assert not is_dead(dropped)
     keeper.drop(dropped)

@@ -9,15 +9,14 @@ from typing import Any
 
 import msgspec
 import pytest
-import ray
 
 from concoord_ray.outgoing import outbox
 from concoord_ray.pickling.actor_handles import ActorHandle
 from concoord_ray.pickling.ray_tasks import RemoteTask
-from concoord_ray.protocol.commands import Attach, Delete, Exchange, FindRefs
+from concoord_ray.protocol.commands import Attach, Exchange, FindRefs
 from concoord_ray.protocol.outgoing import CallNews, Order, Orders, RefKey, RefResult, RefsInUse, ResultKind
 from concoord_ray.state_machine.outgoing_calls import find_outbox
-from tests.state_machine.log import Handle, Log, calling, error, result
+from tests.state_machine.log import Log, calling, error, result
 from tests.state_machine.restored import RestoredLog
 
 FAILURE = RefResult(ResultKind.FAILED, pickle.dumps(KeyError("lost")), "lost")
@@ -44,9 +43,6 @@ class Worker:
 
     def ask_actor(self) -> None:
         self.refs.append(ActorHandle(b"id", "Server", "cluster", b"").serve.remote())
-
-    def take_refs(self, other: Worker) -> None:
-        self.refs = other.refs
 
     def drop(self) -> None:
         self.refs = []
@@ -246,11 +242,3 @@ def test_an_actors_call_cannot_be_cancelled_by_force(story: Story) -> None:
 def test_awaits_that_time_out_leave_nothing_in_the_ref(story: Story) -> None:
     story.call("start")
     assert story.call("time_out") == 1
-
-
-def test_the_calls_of_a_deleted_object_fail_for_those_who_have_their_refs(story: Story) -> None:
-    story.call("start")
-    other = story.caller.create(Worker)
-    story.caller.call(other, "take_refs", Handle(story.worker))
-    story.caller.ask(Delete(story.worker))
-    assert isinstance(error(story.caller.ask(calling(other, "get"))), ray.exceptions.TaskCancelledError)

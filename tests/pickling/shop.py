@@ -96,13 +96,12 @@ class Shop:
         def __init__(self, name: str) -> None:
             self.name = name
 
-    def __init__(self, other: Shop | None = None) -> None:
+    def __init__(self) -> None:
         Shop.opened += 1
-        self.other = other
-        self.lock: DLock = DLock() if other is None else other.lock
-        self.items: list[Item] = [] if other is None else other.items
-        self.by_key: dict[Key, Item] = {} if other is None else other.by_key
-        self.is_stocked: asyncio.Event = asyncio.Event() if other is None else other.is_stocked
+        self.lock: DLock = DLock()
+        self.items: list[Item] = []
+        self.by_key: dict[Key, Item] = {}
+        self.is_stocked: asyncio.Event = asyncio.Event()
         self.rights = Right.READ | Right.WRITE
         self.clerk = Shop.Clerk("Ann")
         self.box: Box[Shape] = Box(Square(3))
@@ -154,8 +153,6 @@ class Shop:
             "pick": self.pick is cheapest and self.pick(self.items).name,
             "rank": self.rank(first),
             "step": self.step.__self__ is self,
-            "other": self.other is None or (self.other.lock is self.lock and self.other.items is self.items),
-            "same class": self.other is None or type(self.other) is type(self),
             "error": self.last_error is None or isinstance(self.last_error, OutOfStock),
             "opened": Shop.opened,
             "orders": list(ORDERS_SEEN),

@@ -60,7 +60,8 @@ class Right(enum.Flag):
 
 class Service:
     def __init__(self, table=None): self.table = table
-    def look(self, n): return self.table.get(Key(n))
+    def look(self, n): self.found = self.table.get.remote(Key(n))
+    def seen(self): return self.found.result()
     def is_key(self, key): return isinstance(key, Key)
 """
 SECOND = FIRST.replace("# more", "def twice(self): return 2 * self.n").replace("# member", "NEW = enum.auto()")
@@ -150,7 +151,7 @@ def test_classes_of_one_name_in_other_groups_and_in_reads_do_not_count(client: C
 
 
 @pytest.mark.parametrize("folder", ["/somewhere", "/site-packages"])
-def test_stored_values_get_the_classes_of_an_object_that_joins_them(client: Client, load: Load, folder: str) -> None:
+def test_an_object_finds_a_key_of_another_version_in_a_map(client: Client, load: Load, folder: str) -> None:
     module = load(FIRST, folder=folder)
     table = client.create(Map, {module.Key(1): "found"})
     if folder == "/somewhere":
@@ -159,7 +160,9 @@ def test_stored_values_get_the_classes_of_an_object_that_joins_them(client: Clie
     create, get = creation(module.Service, Handle(table), name="a"), calling(table, "get", module.Key(1))
     forget(module.__name__)  # Replicas pin nothing.
     assert result(client.ask(get)) == "found"
-    assert client.call(result(client.ask(create)).object_id, "look", 1) == "found"
+    service = result(client.ask(create)).object_id
+    client.finish(calling(service, "look", 1))
+    assert client.call(service, "seen") == "found"
     assert client.call(table, "get", module.Key(1)) == "found"
 
 
@@ -253,9 +256,12 @@ def test_a_group_forgets_deleted_members_of_which_it_has_nothing() -> None:
     client = RestoredLog().open()
     lock = client.create(Lock)
     condition = client.create(Condition, Handle(lock))
+    second = client.create(Lock)
+    client.call(second, "acquire_all", [Handle(lock)])
+    client.ask(calling(second, "release_all", [Handle(lock)]), (1, client.seq))
     client.ask(Delete(lock))
     for _ in range(2 * FIRST_SEARCH):
-        client.ask(Delete(client.create(AtomicReference, Handle(condition))))
+        client.ask(Delete(client.create(Condition, Handle(second))))
     table = client.log.machines[0].objects
-    assert table.ids_in_group(lock) == (condition,)
-    assert table.ids_in_group(condition + 1) == ()
+    assert table.ids_in_group(lock) == (condition, second)
+    assert table.ids_in_group(second + 1) == ()

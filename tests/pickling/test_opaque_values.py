@@ -172,24 +172,16 @@ def test_an_idempotency_key_compares_the_values(library: Any) -> None:
 
 
 class Reader:
-    def __init__(self, table: Any = None, queue: Any = None) -> None:
-        self.table, self.queue = table, queue
+    async def note(self, table: Any, key: str, text: str) -> Any:
+        job = await table.get.remote(key)
+        job.notes.append(text)
+        return job
 
-    def note(self, key: str, text: str) -> None:
-        self.table[key].notes.append(text)
+    async def take_payload(self, queue: Any) -> Any:
+        return (await queue.get.remote())[1].payload
 
-    def take(self) -> Any:
-        return self.queue.get()
-
-    def take_payload(self) -> Any:
-        return self.queue.get_nowait()[1].payload
-
-    def receive_payload(self) -> Any:
-        return self.queue.receive(0).item.payload
-
-    @concoord.readonly
-    def payloads(self, table: Any) -> list[Any]:
-        return [job.payload for job in table.values() if isinstance(job, Job)]
+    async def receive_payload(self, queue: Any) -> Any:
+        return (await queue.receive.remote()).item.payload
 
 
 class Unwrapping(Map[str, Any]):
@@ -201,18 +193,17 @@ class Unwrapping(Map[str, Any]):
 
 
 @pytest.mark.usefixtures("concoord_local")
-def test_a_users_method_gets_real_values_and_may_change_them_in_place() -> None:
+def test_a_users_method_gets_copies_of_the_real_values() -> None:
     table, queue = concoord.Map.remote({"a": Job(1), "b": Job(2)}), concoord.PriorityQueue.remote()
-    assert concoord.replicated(Reader).remote().payloads(table) == [1, 2]
-    reader = concoord.replicated(Reader).remote(table, queue)
-    reader.note("a", "seen")
-    assert table.values() == [Job(1, ["seen"]), Job(2)]
-    waiting = reader.take.remote()
+    reader = concoord.replicated(Reader).remote()
+    assert reader.note(table, "a", "seen") == Job(1, ["seen"])
+    assert table.values() == [Job(1), Job(2)]
+    waiting = reader.take_payload.remote(queue)
     queue.put_many([(1, Job(3)), (2, Job(4))])
-    assert (ray.get(waiting), reader.take_payload()) == ((1, Job(3)), 4)
+    assert (ray.get(waiting), reader.take_payload(queue)) == (3, 4)
     jobs = concoord.WorkQueue.remote()
     jobs.put(Job(6))
-    assert concoord.replicated(Reader).remote(None, jobs).receive_payload() == 6
+    assert reader.receive_payload(jobs) == 6
     assert concoord.AtomicReference.remote(Job(5)).apply(lambda job: job.payload) == 5
 
 
@@ -223,15 +214,6 @@ def test_a_users_subclass_gets_real_values_also_from_before_an_upgrade() -> None
     concoord.upgrade("table", Unwrapping)
     stale_set("new", Job(2))
     assert (table.get("old"), table.get("new")) == (1, 3)
-
-
-def test_an_item_stays_in_its_queue_if_a_users_method_cannot_unpickle_it(library: Any) -> None:
-    queue = concoord.Queue.remote()
-    queue.put(library.Thing(-1))
-    library.is_broken = True
-    with pytest.raises(ValueError, match="no thing is -1"):
-        concoord.replicated(Reader).remote(None, queue).take()
-    assert queue.qsize() == 1
 
 
 # Values that the caller cannot unpickle.

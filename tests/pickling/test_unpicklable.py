@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.objects import Lock
+from concoord_ray.objects import Condition, Lock
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.commands import Delete, encode_message
 from concoord_ray.protocol.snapshots import SnapshotFailed
@@ -19,7 +19,7 @@ from tests.objects.test_primitives import calls_of
 from tests.pickling.shop import Place
 from tests.state_machine.log import Client, Handle, Log, calling, creation, error
 from tests.state_machine.restored import RestoredLog
-from tests.state_machine.samples import Blocker, Register
+from tests.state_machine.samples import Register
 
 
 def closed_over() -> Callable[[], Any]:
@@ -114,7 +114,7 @@ def _full(client: Client, size: int) -> int:
     return client.create(Register, *(Place(n, "x") for n in range(size)))
 
 
-@pytest.mark.parametrize(("cls", "shared"), [(Blocker, _waited_for), (Register, _full)])
+@pytest.mark.parametrize(("cls", "shared"), [(Condition, _waited_for), (Register, _full)])
 def test_the_cost_of_creating_an_object_is_independent_of_its_arguments(
     cls: type, shared: Callable[[Client, int], int]
 ) -> None:

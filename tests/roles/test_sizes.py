@@ -18,7 +18,7 @@ from concoord_ray.protocol.commands import Delete
 from concoord_ray.protocol.snapshots import header
 from concoord_ray.replication.snapshot_schedule import SnapshotSchedule
 from tests.integration.waiting import until
-from tests.state_machine.log import Handle, Log, calling
+from tests.state_machine.log import Log, calling
 from tests.state_machine.test_families import ask, family
 from tests.support.members import members
 
@@ -28,9 +28,8 @@ MB = 1 << 20
 def test_a_snapshot_lists_its_largest_objects_and_families() -> None:
     log = Log()
     client = log.open()
-    inner, large, maps = client.create(Map), client.create(Map, name="large"), family(client, Map)
-    client.call(inner, "set", 1, bytes(900_000))
-    client.call(large, "set", "inner", Handle(inner))
+    large, maps = client.create(Map, name="large"), family(client, Map)
+    client.call(large, "set", 1, bytes(900_000))
     for key in (1, 2):
         ask(client, maps, key, "set", 1, bytes(key * 200_000))
     for number in range(60):
@@ -38,9 +37,9 @@ def test_a_snapshot_lists_its_largest_objects_and_families() -> None:
     log.pass_time(1)
     sizes = header(log.machines[0].snapshot()).sizes
     rows = [(each.name, each.size_bytes // 100_000, each.n_objects) for each in sizes.largest if each.object_id]
-    assert rows[:4] == [("large", 9, 2), ("all", 6, 2), ("all[2]", 4, 1), ("all[1]", 2, 1)]
+    assert rows[:4] == [("large", 9, 1), ("all", 6, 2), ("all[2]", 4, 1), ("all[1]", 2, 1)]
     assert len(sizes.largest) == 50
-    assert sizes_as_text(sizes).splitlines()[1].split()[1:] == ["kB", "large", "Map", "2"]
+    assert sizes_as_text(sizes).splitlines()[1].split()[1:] == ["kB", "large", "Map", "1"]
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,6 @@ from concoord_ray.threadingobject import (
     DSemaphore,
 )
 from tests.objects.calls import Story
-from tests.state_machine.log import Handle
 
 
 def counted(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -72,8 +71,8 @@ def take_and_book(ledger: Ledger) -> Any:
 class Ledger:
     """The "good" methods return an acquire, and the "bad" ones would go on past one."""
 
-    def __init__(self, lock: Any = None) -> None:
-        self.lock: Any = DLock() if lock is None else lock
+    def __init__(self) -> None:
+        self.lock: Any = DLock()
         self.total = self.n_calls = 0
 
     def state(self) -> tuple[int, bool]:
@@ -300,14 +299,6 @@ def test_a_method_that_would_go_on_raises_with_advice_and_has_no_effect(method: 
     assert "asyncio.Lock" in str(failure)
     assert "'with limit:' inside the task" in str(failure)
     assert story.call("a", "state") == (0, is_held)
-
-
-def test_a_lock_that_was_passed_in_is_checked_too() -> None:
-    story = Story(DLock)
-    story.call("holder", "acquire")
-    ledger = story.session("a").create(Ledger, Handle(story.object_id))
-    assert story.does("a", "bad_statement", of=ledger) == {"a": TypeError}
-    assert [holder.session for holder in story.read("inspect").holders] == [story.session("holder").session]
 
 
 def test_behind_a_decorator_a_call_that_waits_cannot_release_the_holders_lock() -> None:

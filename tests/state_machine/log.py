@@ -183,6 +183,10 @@ class Client:
         """Call a method that answers at once."""
         return result(self.ask(calling(object_id, method, *args, **kwargs)))
 
+    def finish(self, command: Command) -> Any:
+        """Return the result of a call that awaits other objects."""
+        return result(self.only(self.send(command) + self.log.settle()))
+
     def upgrade(self, object_id: int, cls: type, migrate: Any = None, *classes: type, **options: bool) -> int:
         """Upgrade an object, and return its version. ``options`` are those of ``upgrading``."""
         return int(result(self.ask(upgrading(object_id, cls, migrate, *classes, **options)))[0].version)

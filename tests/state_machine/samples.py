@@ -95,10 +95,10 @@ def _have_second_thoughts(_: object) -> None:
 
 
 class Blocker:
-    """Methods that block in every way, right and wrong. Two objects may share one lock."""
+    """Methods that block in every way, right and wrong."""
 
-    def __init__(self, lock: Any = None, *, wait: bool = False) -> None:
-        self.lock = DLock() if lock is None else lock
+    def __init__(self, *, wait: bool = False) -> None:
+        self.lock = DLock()
         self.semaphore = DSemaphore(0)
         if wait:
             self.semaphore.acquire()

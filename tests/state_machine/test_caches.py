@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.state_machine.state_machine import StateMachine
 from tests.pickling.releases import Load
-from tests.state_machine.log import Client, Handle, refused, result
+from tests.state_machine.log import Client, refused, result
 from tests.state_machine.restored import AlwaysRestoredLog, RestoredLog
 from tests.state_machine.test_quarantine import JudgedLog
 
@@ -111,16 +111,16 @@ def test_cache_clear_reaches_the_results_of_all_objects_also_across_an_upgrade(l
             def total(self): return sum(self.amounts) * RATE[0]
             def add(self, amount, rate=1): self.amounts.append(amount); RATE[0] = rate; self.total.cache_clear()
             def add_quietly(self): self.amounts.append(100)
-            def ask(self, other=None): return (other or self).total()
+            def ask(self): return self.total()
             @concoord_ray.readonly
             def look(self): return self.total() + 0
     """
     client, cls = AlwaysRestoredLog().open(), load(source).Account
-    a, b, apart = (client.create(cls) for _ in range(3))
-    assert (client.call(a, "ask", Handle(b)), client.call(apart, "ask")) == (1, 1)
+    b, apart = (client.create(cls) for _ in range(2))
+    assert (client.call(b, "ask"), client.call(apart, "ask")) == (1, 1)
     client.call(b, "add", 2, 10)
     assert refused(client.read(apart, "look")) == "ProtocolViolation", "only a command can forget the old result"
-    assert (client.call(a, "ask", Handle(b)), client.call(apart, "ask")) == (30, 10)
+    assert (client.call(b, "ask"), client.call(apart, "ask")) == (30, 10)
     client.call(apart, "add_quietly")
     client.upgrade(apart, load(source.replace("+ 0", "+ 5")).Account, check=False)
     assert result(client.read(apart, "look")) == 15

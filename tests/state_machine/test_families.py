@@ -214,7 +214,7 @@ def test_an_idempotency_key_keeps_its_object_until_it_expires(log: JudgedLog, cl
     assert names(log) == ["all"]
 
 
-def test_a_lock_stays_while_another_object_refers_to_it(log: JudgedLog, client: Client) -> None:
+def test_a_lock_stays_while_a_condition_has_it(log: JudgedLog, client: Client) -> None:
     locks = family(client, Lock)
     making = replace(creation(Condition, Handle((locks, "1")), name="condition"), family_keys=((locks, "1"),))
     condition = result(client.ask(making)).object_id
@@ -246,17 +246,6 @@ def test_a_chain_of_locks_that_are_taken_in_pairs_leaves_few_behind() -> None:
         )
     group = client.log.machines[0].objects[id_of(client.log, "all[-1]")].group
     assert len(group.objects) + len(group.deleted) < 150
-
-
-def test_a_call_that_waits_still_has_the_key_among_its_arguments(client: Client) -> None:
-    class Gate(Worker):
-        async def look(self, lock: Lock) -> bool:
-            await asyncio.sleep(1)
-            return lock.locked()
-
-    locks, gate = family(client, Lock), client.create(Gate)
-    assert client.send(replace(calling(gate, "look", Handle((locks, "1"))), family_keys=((locks, "1"),))) == []
-    assert [result(each) for each in client.log.pass_time(2)] == [False]
 
 
 def test_a_queue_stays_while_a_cancellation_could_return_its_item(log: JudgedLog, client: Client) -> None:
@@ -420,27 +409,21 @@ def test_an_idle_key_stays_while_it_is_needed(log: JudgedLog, client: Client, wh
     assert idle(log, 13) == []
 
 
-def test_an_idle_key_stays_while_another_object_needs_it(log: JudgedLog, client: Client) -> None:
-    class Friend(Worker):
-        def know(self, others: list[Any]) -> None:
-            self.others = others
+def test_a_stored_handle_does_not_keep_an_idle_key(log: JudgedLog, client: Client) -> None:
+    workers = family(client, Worker, idle_ttl_s=8)
+    ask(client, workers, 1, "add")
+    client.create(Worker, Handle((workers, "1")), name="friend")
+    assert idle(log, 10) == ["friend"]
 
-        async def greet(self, others: list[Any]) -> int:
-            await asyncio.sleep(100)
-            return int(others[0].total)
 
-    friends = family(client, Friend, Handle(client.create(Lock, name="shared")), idle_ttl_s=8)
-    for key, known in ((1, 2), (2, 1), (3, 4)):
-        ask(client, friends, key, "know", given=(known,))
-    ask(client, friends, 6, "add", 7)
-    assert client.send(of_key(friends, 5, "greet", given=(6,))) == []
-    for _ in range(3):
-        idle(log, 5)
-        ask(client, friends, 1, "add")
-    assert names(log)[2:] == ["all[1]", "all[2]", "all[6]", "all[5]"]
-    assert [result(each) for each in log.pass_time(100)] == [7]
-    ask(client, family(client, Friend, name="pair", idle_ttl_s=8), 1, "know", given=(2,))
-    assert idle(log, 10) == ["all", "pair"]
+def test_idle_conditions_go_and_the_lock_that_they_share_stays(log: JudgedLog, client: Client) -> None:
+    locks = family(client, Lock, idle_ttl_s=8)
+    ask(client, locks, 1, "acquire")
+    conditions = family(client, Condition, Handle((locks, "1")), name="changed", idle_ttl_s=8)
+    assert [ask(client, conditions, key, "locked") for key in (1, 2)] == [True, True]
+    client.ask(of_key(locks, 1, "release"), (1, client.seq))
+    assert idle(log, 20) == ["all[1]", "changed"]
+    assert (ask(client, conditions, 3, "acquire"), ask(client, locks, 1, "locked")) == (True, True)
 
 
 def test_an_upgrade_is_no_call_of_the_keys(log: JudgedLog, client: Client) -> None:
@@ -575,22 +558,18 @@ def test_a_creation_uses_up_its_id_even_if_a_key_among_its_arguments_is_refused(
 
 def test_an_upgrade_reaches_all_keys_or_none(log: JudgedLog, client: Client) -> None:
     class Needy(Fixed):
-        def __init__(self, lock: Any, more: Any) -> None: ...
+        def __init__(self, other: Any, more: Any) -> None: ...
 
     workers = family(client, Worker, Handle(client.create(Lock)))
-    lonely = family(client, Worker, name="lonely")
-    for each in (workers, lonely):
-        for key in range(3):
-            ask(client, each, key, "add", key)
-            ask(client, each, key, "add_later", 1)
-        failing = upgrading(each, Fixed, lambda it: setattr(it, "total", 1 / (it.total - 2)))
-        assert isinstance(error(client.ask(failing)), ZeroDivisionError)
-        assert isinstance(error(client.ask(upgrading(each, Needy))), TypeError)
-        assert [client.upgrade(each, Fixed, in_cents) for _ in range(2)] == [2, 2]
-        log.pass_time(2)
-        assert [ask(client, each, key, "add") for key in range(4)] == [1100, 1200, 1300, 100]
-    assert ask(client, workers, 0, "acquire") is True
-    assert client.send(of_key(workers, 9, "acquire")) == []
+    for key in range(3):
+        ask(client, workers, key, "add", key)
+        ask(client, workers, key, "add_later", 1)
+    failing = upgrading(workers, Fixed, lambda it: setattr(it, "total", 1 / (it.total - 2)))
+    assert isinstance(error(client.ask(failing)), ZeroDivisionError)
+    assert isinstance(error(client.ask(upgrading(workers, Needy))), TypeError)
+    assert [client.upgrade(workers, Fixed, in_cents) for _ in range(2)] == [2, 2]
+    log.pass_time(2)
+    assert [ask(client, workers, key, "add") for key in range(4)] == [1100, 1200, 1300, 100]
 
 
 @pytest.mark.parametrize("of_migrate", [False, True])
@@ -659,9 +638,8 @@ def test_a_restored_key_joins_its_family_again(log: JudgedLog, client: Client) -
     assert ask(client, workers, 1, "add") == 105
 
 
-@pytest.mark.parametrize("is_shared", [False, True])
-def test_a_family_is_restored_with_all_its_keys(log: JudgedLog, client: Client, is_shared: bool) -> None:
-    workers = family(client, Worker, Handle(client.create(Lock)) if is_shared else None)
+def test_a_family_is_restored_with_all_its_keys(log: JudgedLog, client: Client) -> None:
+    workers = family(client, Worker, Handle(client.create(Lock)))
     for key in range(3):
         ask(client, workers, key, "add", key)
         ask(client, workers, key, "add_later", 1)

@@ -52,7 +52,7 @@ def log() -> FreezingLog:
 
 
 def test_every_use_of_a_frozen_group_gets_its_answer(log: FreezingLog, client: Client) -> None:
-    lock, table = client.create(Lock, name="lock"), client.create(Map)
+    lock, apart = client.create(Lock, name="lock"), client.create(Lock)
     condition = client.create(Condition, Handle(lock))
     client.call(lock, "acquire")
     client.park(condition, "acquire", timeout=1)
@@ -60,12 +60,12 @@ def test_every_use_of_a_frozen_group_gets_its_answer(log: FreezingLog, client: C
     uses: tuple[Any, ...] = (
         calling(condition, "notify"),
         Construct(lock, "", b""),
-        calling(table, "set", 1, Handle(lock)),
+        calling(apart, "acquire_all", [Handle(lock)]),
     )
     replies += map(client.ask, (*uses, creation(Condition, Handle(lock))))
     assert [reply.payload for reply in replies] == [ANSWER.payload] * 6
     assert log.pass_time(5) == []
-    assert client.call(table, "size") == 0
+    assert client.call(apart, "locked") is False
     assert refused(client.ask(creation(Lock, name="lock"))) == "ObjectExists"
     client.ask(Delete(lock))
     log.thaw(condition)
@@ -238,30 +238,25 @@ def test_a_group_that_cannot_be_unpickled_for_a_while_is_saved_whole(load: Load,
 
 
 def test_a_group_is_adopted_from_an_executor_that_has_executed_its_calls(
-    log: FreezingLog, client: Client, other: Client, load: Load
+    log: FreezingLog, client: Client, other: Client
 ) -> None:
-    table = client.create(Map)
+    lock = client.create(Lock)
     temporary = StateMachine("here")
     temporary.restore(log.machines[0].snapshot())
-    create, account = creation(load(FIRST).Account, name="a"), table + 1
-    commands: tuple[Any, ...] = (
-        create,
-        calling(account, "add"),
-        calling(account, "acquire"),
-        calling(account, "meet", Handle(table)),
-    )
+    create, condition = creation(Condition, Handle(lock), name="a"), lock + 1
+    commands: tuple[Any, ...] = (create, calling(condition, "acquire"))
     temporary.apply_batch(temporary.next_slot, Batch(0, 0, tuple(map(client.entry, commands))))
-    temporary.quarantine_modes.freeze(account, ANSWER)
+    temporary.quarantine_modes.freeze(condition, ANSWER)
     for machine in log.machines:
-        assert machine.state.constructors.reserve(create) == account
-        machine.quarantine_modes.freeze(account, ANSWER)
+        assert machine.state.constructors.reserve(create) == condition
+        machine.quarantine_modes.freeze(condition, ANSWER)
         with pytest.raises(ValueError, match="cannot replace"):
-            machine.quarantine_modes.adopt(temporary.effects, account)
-        machine.quarantine_modes.freeze(table, ANSWER)
+            machine.quarantine_modes.adopt(temporary.effects, condition)
+        machine.quarantine_modes.freeze(lock, ANSWER)
     log.restore()
     for machine in log.machines:
-        machine.quarantine_modes.adopt(temporary.effects, account)
-    log.thaw(table)
-    assert client.call(account, "add") == 2
-    other.park(account, "acquire")
+        machine.quarantine_modes.adopt(temporary.effects, condition)
+    log.thaw(lock)
+    assert client.call(condition, "locked") is True
+    other.park(condition, "acquire")
     assert result(other.only(client.send(CloseSession()))) is True

@@ -15,7 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 import concoord_ray as concoord
-from concoord_ray.objects import Condition, Lock, Map, Queue, Semaphore, WorkQueue
+from concoord_ray.objects import Condition, Lock, Map, Semaphore, WorkQueue
 from concoord_ray.protocol.applied import FaultRecordsExecuted, QuarantinesChanged
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Reply
@@ -34,6 +34,7 @@ from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.user_code_faults import AFTER_ENTRIES, FaultKind, FaultRecord
 from concoord_ray.state_machine.quarantine import CannotExecute
 from concoord_ray.state_machine.state_machine import StateMachine
+from concoord_ray.threadingobject import DLock, DQueue
 from tests.state_machine.log import Client, Handle, calling, creation, describe, error, refused, result, upgrading
 from tests.state_machine.restored import AlwaysRestoredLog, comparable
 
@@ -93,16 +94,12 @@ def log() -> JudgedLog:
 
 
 class Worker:
-    def __init__(self, lock: Any = None) -> None:
-        self.lock, self.total = lock, 0
+    def __init__(self, other: Any = None) -> None:
+        self.other, self.lock, self.total = other, DLock(), 0
 
     def add(self, amount: int = 1) -> int:
         self.total += amount
         return self.total
-
-    def pay(self, other: Worker) -> None:
-        self.total -= 1
-        other.add(1)
 
     def add_later(self, seconds: float) -> None:
         concoord.call_later(seconds, lambda: self.add(10))
@@ -121,16 +118,14 @@ class Fixed(Worker):
 
 
 def test_a_crash_costs_only_the_object_that_was_called(log: JudgedLog, client: Client) -> None:
-    lock, table = client.create(Lock), client.create(Map)
-    bad, good = (client.create(Worker, Handle(lock)) for _ in range(2))
-    client.call(table, "update", {"bad": Handle(bad), "good": Handle(good)})
+    lock = client.create(Lock)
+    bad, good = (client.create(Condition, Handle(lock)) for _ in range(2))
     client.call(lock, "acquire")
     dropped, served = client.park(bad, "acquire"), client.park(good, "acquire")
-    replies = log.blame(bad, client.entry(calling(bad, "add")))
+    replies = log.blame(bad, client.entry(calling(bad, "notify")))
     assert {each.seq: refused(each) for each in replies} == {dropped: "Quarantined", client.seq: "Quarantined"}
     assert [each.seq for each in client.send(calling(lock, "release"))] == [served, client.seq]
-    assert (client.call(good, "add"), client.call(table, "size")) == (1, 2)
-    assert refused(client.ask(calling(table, "set", "again", Handle(bad)))) == "Quarantined"
+    client.call(client.create(Map), "set", "bad", Handle(bad))
     client.ask(Resume(good))
     assert log.quarantined() == {bad}
     client.ask(Delete(bad))
@@ -153,8 +148,8 @@ def test_a_fault_has_the_mildest_effect_that_avoids_it_and_callers_learn_what_to
     log: JudgedLog, client: Client, more: dict[str, Any], is_frozen: bool, text: str
 ) -> None:
     lock = client.create(Lock)
-    log.blame(bad := client.create(Worker, Handle(lock), name="bad"), **more)
-    told = describe(client.ask(calling(bad, "add")))
+    log.blame(bad := client.create(Condition, Handle(lock), name="bad"), **more)
+    told = describe(client.ask(calling(bad, "notify")))
     assert (log.quarantined(), text in told) == ({lock, bad} if is_frozen else {bad}, True)
     assert re.findall(r"share state with it \((.+?)\)", told) == ["1"] * is_frozen
 
@@ -208,23 +203,15 @@ def test_the_timers_of_a_suspended_object_wait(log: JudgedLog, client: Client, e
         assert client.call(bad, "add", 0) == (10 if ending == "resume" else 1000)
 
 
-def test_the_timer_of_a_deleted_object_costs_no_other(log: JudgedLog, client: Client) -> None:
-    bad = client.create(Worker, Handle(client.create(Lock)))
-    client.call(bad, "add_later", 1)
-    client.ask(Delete(bad))
-    log.blame(bad)
-    assert (log.quarantined(), log.machines[0].state.timers.live()) == (set(), [])
-
-
-def test_a_group_is_frozen_over_a_suspension_and_resumes_as_a_whole(log: JudgedLog, client: Client) -> None:
+def test_one_resume_ends_a_freeze_and_the_suspension_before_it(log: JudgedLog, client: Client) -> None:
     lock = client.create(Lock)
     bad = client.create(Worker, Handle(lock))
     client.call(bad, "add_later", 1)
     log.blame(bad)
     log.pass_time(2)
     log.blame(bad, kind=FaultKind.PICKLING)
-    assert log.quarantined() == {lock, bad}
-    client.ask(Resume(lock))
+    assert log.quarantined() == {bad}
+    client.ask(Resume(bad))
     log.pass_time(1)
     assert client.call(bad, "add") == 11
 
@@ -264,14 +251,14 @@ def test_a_release_through_a_suspended_object_frees_a_shared_lock_unless_it_is_a
     log: JudgedLog, client: Client
 ) -> None:
     lock = client.create(Lock)
-    bad = client.create(Worker, Handle(lock))
+    bad = client.create(Condition, Handle(lock))
     client.call(bad, "acquire")
     result(*log.blame(bad, client.entry(calling(bad, "release")), method="a task"))
     client.call(lock, "acquire")
     client.call(bad, "release")
     client.ask(Resume(bad))
     assert client.call(bad, "acquire") is True
-    replies = log.blame(bad, client.entry(calling(bad, "release")), method="Worker.release")
+    replies = log.blame(bad, client.entry(calling(bad, "release")), method="Condition.release")
     assert [refused(each) for each in (*replies, client.ask(calling(bad, "release")))] == ["Quarantined"] * 2
     assert result(client.read(lock, "locked")) is True
 
@@ -359,20 +346,19 @@ def test_a_trial_replays_the_kept_calls_on_a_copy(log: JudgedLog, client: Client
 
 
 def test_the_fixed_class_gets_the_kept_calls(log: JudgedLog, client: Client) -> None:
-    lock = client.create(Lock)
-    bad = client.create(Worker, Handle(lock))
+    bad = client.create(Worker)
     client.call(bad, "add", 1)
     slot = len(log.batches)
     client.call(bad, "add", 2)
     client.upgrade(bad, Worker)
-    client.call(lock, "acquire")
+    client.call(bad, "acquire")
     client.call(bad, "add", 4)
     log.replay_with_fault(bad, slot)
-    client.call(lock, "release")
-    assert (client.upgrade(bad, Worker), log.quarantined()) == (1, {lock, bad})
+    client.call(bad, "release")
+    assert (client.upgrade(bad, Worker), log.quarantined()) == (1, {bad})
     assert isinstance(error(client.ask(upgrading(bad, Fixed, lambda _: 1 / 0))), ZeroDivisionError)
     assert (client.upgrade(bad, Fixed, in_cents, force=True), log.quarantined()) == (2, set())
-    assert (client.call(bad, "add", 0), client.call(lock, "acquire", False)) == (700, True)
+    assert (client.call(bad, "add", 0), client.call(bad, "acquire")) == (700, True)
 
 
 @pytest.mark.parametrize(("keeps", "total"), [(False, 1), (True, 3)])
@@ -430,23 +416,23 @@ def test_a_quarantine_lasts_while_its_own_kept_call_ends_otherwise_than_its_call
     assert client.call(bad, "add", 0) == (6 if is_forced else 2)
 
 
-@pytest.mark.parametrize("method", ["pay", "misspelt"], ids=["in one group", "in their own groups"])
+@pytest.mark.parametrize("method", ["acquire_all", "misspelt"], ids=["in one group", "in their own groups"])
 @pytest.mark.parametrize("resumed", range(4))
-def test_objects_that_kept_calls_have_joined_resume_together_as_if_nothing_had_failed(
+def test_locks_that_kept_calls_have_joined_resume_together_as_if_nothing_had_failed(
     log: JudgedLog, client: Client, resumed: int, method: str
 ) -> None:
-    *chain, apart = (client.create(Worker) for _ in range(5))
+    *chain, apart = (client.create(Lock) for _ in range(5))
     slot = len(log.batches)
-    client.call(chain[0], "add", 5)
-    for payer, payee in itertools.pairwise(chain):
-        client.ask(calling(payer, method, Handle(payee)))
-        client.call(apart, "add")
-    totals = [client.call(each, "add", 0) for each in (*chain, apart)]
+    client.call(chain[0], "acquire")
+    for first, second in itertools.pairwise(chain):
+        client.ask(calling(first, method, [Handle(second)], timeout=0))
+        client.call(apart, "acquire", False)
+    locked = [client.call(each, "locked") for each in (*chain, apart)]
     log.replay_with_fault(chain[0], slot)
     assert log.quarantined() == set(chain)
     client.ask(Resume(chain[resumed]))
     assert log.quarantined() == set()
-    assert [client.call(each, "add", 0) for each in (*chain, apart)] == totals
+    assert [client.call(each, "locked") for each in (*chain, apart)] == locked
 
 
 @pytest.mark.parametrize("fate", ["executed", "refused", "kept"])
@@ -477,7 +463,7 @@ def delicate(obstacle: Path) -> type:
 def test_the_fixed_class_gets_the_kept_calls_of_an_object_that_cannot_be_loaded(
     log: JudgedLog, client: Client, tmp_path: Path
 ) -> None:
-    bad = client.create(delicate(tmp_path / "obstacle"), Handle(client.create(Lock)))
+    bad = client.create(delicate(tmp_path / "obstacle"))
     client.call(bad, "acquire")
     client.park(bad, "acquire")
     saved, slot = log.machines[0].snapshot(), len(log.batches)
@@ -552,16 +538,15 @@ def test_a_migration_starts_a_timer_in_an_object_that_cannot_be_loaded(
 @pytest.mark.parametrize("cls", [Lock, Semaphore])
 def test_a_release_among_kept_calls_is_made_once(log: JudgedLog, client: Client, cls: type, discards: bool) -> None:
     lock = client.create(cls)
-    bad = client.create(Worker, Handle(lock))
     client.call(lock, "acquire")
     slot = len(log.batches)
-    client.call(bad, "add")
+    client.call(lock, "acquire", False)
     for method in ("release", "acquire", "release"):
         client.call(lock, method)
-    log.replay_with_fault(bad, slot)
+    log.replay_with_fault(lock, slot)
     if discards:
-        client.ask(DiscardCalls(bad))
-    client.ask(Resume(bad))
+        client.ask(DiscardCalls(lock))
+    client.ask(Resume(lock))
     assert [client.call(lock, "acquire", False) for _ in range(2)] == [True, False]
 
 
@@ -599,11 +584,13 @@ class Reader(Worker):
         concoord.call_later(5, self.read, (n for n in range(3)))
 
     def in_waiter(self) -> Any:
-        return self.lock.put(n for n in range(3))
+        self.queue: Any = DQueue(1)
+        self.queue.put_nowait("first")
+        return self.queue.put(n for n in range(3))
 
     def in_queue(self) -> None:
-        self.lock.get()
-        self.lock.put(n for n in range(3))
+        self.queue = DQueue()
+        self.queue.put_nowait(n for n in range(3))
 
     def read(self, rows: Any) -> None: ...
 
@@ -624,31 +611,17 @@ def spoil(log: JudgedLog, client: Client, object_id: int, method: str) -> FaultR
 @pytest.mark.parametrize(
     ("method", "text"),
     [
-        ("in_attribute", "Reader, object 2: self.rows (generator)"),
-        ("in_timer", "Reader, object 2: a value of a pending timer (generator)"),
-        ("in_waiter", "Queue, object 1: self._putters"),
-        ("in_queue", "Queue, object 1: self._items"),
+        ("in_attribute", "Reader, object 1: self.rows (generator)"),
+        ("in_timer", "Reader, object 1: a value of a pending timer (generator)"),
+        ("in_waiter", "Reader, object 1: self.queue._putters"),
+        ("in_queue", "Reader, object 1: self.queue._items"),
     ],
 )
 def test_a_value_that_cannot_be_pickled_is_found_anywhere(
     log: JudgedLog, client: Client, method: str, text: str
 ) -> None:
-    queue = client.create(Queue, 1)
-    bad = client.create(Reader, Handle(queue))
-    client.call(queue, "put", "first")
+    bad = client.create(Reader)
     assert text in spoil(log, client, bad, method).cause
-
-
-def test_an_object_does_not_go_on_with_none_because_another_is_upgraded(log: JudgedLog, client: Client) -> None:
-    lock = client.create(Lock)
-    good, bad = client.create(Worker, Handle(lock)), client.create(Reader, Handle(lock))
-    log.blame(bad, kind=FaultKind.HOOK)
-    assert (client.upgrade(good, Reader), log.quarantined()) == (2, set()), "this fault has spoilt no value"
-    spoil(log, client, bad, "in_attribute")
-    client.upgrade(good, Fixed)
-    assert (log.quarantined(), refused(client.ask(calling(bad, "add")))) == ({bad}, "Quarantined")
-    client.upgrade(bad, Fixed)
-    assert (log.quarantined(), client.call(bad, "add")) == (set(), 100)
 
 
 class Copying(Reader):

@@ -37,8 +37,9 @@ def log() -> RestoredLog:
 
 def test_restored_values_have_the_classes_that_methods_use(log: RestoredLog, client: Client) -> None:
     one = client.create(shop.Shop)
-    other = client.create(shop.Shop, Handle(one))
-    client.call(other, "stock", "a")
+    other = client.create(shop.Shop)
+    for each in (one, other):
+        client.call(each, "stock", "a")
     assert isinstance(error(client.ask(calling(one, "fail"))), shop.OutOfStock)
     for _ in range(3):
         log.restore()
@@ -131,16 +132,17 @@ def run_in_new_process(
 def test_new_processes_continue_from_snapshots_without_the_users_modules(tmp_path: Path, log: RestoredLog) -> None:
     first, second = log.open(), log.open()
     one = first.create(shop.Shop, name="one")
-    other = second.create(shop.Shop, Handle(one))
+    other = second.create(shop.Shop)
     second.send(calling(one, "sell"))
     cuts = [len(log.batches)]
     first.call(one, "stock", "a", shop.Colour.GREEN)
     second.send(calling(other, "fail"))
     first.call(one, "take")
-    second.send(calling(other, "take"))
+    second.send(calling(one, "take"))
     cuts.append(len(log.batches))
-    first.call(other, "stock", "b")
-    first.send(calling(other, "stock", "c"))  # This lets ``sell`` go on.
+    for each in (one, other):
+        first.call(each, "stock", "b")
+    first.send(calling(one, "stock", "c"))  # This lets ``sell`` go on.
     first.send(calling(one, "judge"))
     second.send(calling(other, "judge"))
     first.send(calling(one, "is_item", shop.Item("b")))

@@ -38,7 +38,7 @@ class Ledger:
 
 
 @gives(["TypeError", "TypeError", 0, False, "TypeError", 0, True])
-def a_method_does_not_go_on_past_an_acquire() -> list[Any]:
+def a_method_cannot_block_on_a_handle() -> list[Any]:
     lock = concoord.Lock.remote()
     ledger = concoord.replicated(Ledger).remote(lock)
     seen = [outcome(ledger.add, 1), outcome(ledger.add_later), ledger.read(), lock.locked()]

@@ -23,7 +23,7 @@ class Account(concoord.Typed):
     @concoord.method
     @concoord.takes
     async def empty_into(self, other: "Account") -> str:
-        return str(other.deposit(self._balance))
+        return str(await other.deposit.aio(self._balance))
 
 
 async def own_classes() -> None:

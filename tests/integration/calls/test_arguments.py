@@ -36,21 +36,18 @@ class PairState:
         self.left = left
         self.right = right
 
-    def add_to_both(self, by: int) -> tuple[int, int]:
-        return self.left.increment(by), self.right.increment(by)
+    async def add_to_both(self, by: int) -> tuple[int, int]:
+        return await self.left.increment.remote(by), await self.right.increment.remote(by)
 
-    def kind_of(self, other: Any) -> str:
-        return type(other).__name__
-
-    def add_to(self, other: Any, by: int) -> int:
-        result: int = other.increment(by)
+    async def add_to(self, other: Any, by: int) -> int:
+        result: int = await other.increment.remote(by)
         return result
 
-    def add_to_all(self, others: dict[str, Any]) -> list[int]:
-        return [other.increment() for other in others.values()]
+    async def add_to_all(self, others: dict[str, Any]) -> list[int]:
+        return [await other.increment.remote() for other in others.values()]
 
     def same(self, other: Any) -> bool:
-        return other is self.left
+        return bool(other == self.left)
 
 
 Pair = concoord.replicated(PairState)
@@ -110,10 +107,9 @@ def test_a_constructor_takes_refs_too() -> None:
 
 
 @every_path
-def test_a_handle_reaches_the_method_as_the_object(call: Call) -> None:
+def test_a_handle_reaches_the_method_as_a_handle(call: Call) -> None:
     left, right = Tally.remote(1), Tally.remote(10)
     pair = Pair.remote(left, right=right)
-    assert call(pair.kind_of, left) == "TallyState"
     assert call(pair.same, left) is True
     assert call(pair.same, right) is False
     assert call(pair.add_to, left, by=5) == 6
@@ -122,7 +118,7 @@ def test_a_handle_reaches_the_method_as_the_object(call: Call) -> None:
     assert (left.get(), right.get()) == (107, 111)
 
 
-def test_a_handle_in_a_ref_reaches_the_method_as_the_object() -> None:
+def test_a_handle_in_a_ref_reaches_the_method_as_a_handle() -> None:
     tally = Tally.remote(1)
     pair = Pair.remote(None)
     assert ray.get(pair.add_to.remote(ray.put(tally), 2)) == 3
@@ -139,7 +135,7 @@ def small_frames(cluster: str) -> Iterator[str]:
 def test_a_handle_of_another_ensemble_is_refused(small_frames: str) -> None:
     stranger: Handle[Any] = Tally.options(ensemble=small_frames).remote()
     with pytest.raises(ValueError, match="another ensemble"):
-        Pair.remote(None).kind_of(stranger)
+        Pair.remote(None).same(stranger)
     with pytest.raises(ValueError, match="another ensemble"):
         Pair.remote(stranger)
     assert stranger.increment() == 1

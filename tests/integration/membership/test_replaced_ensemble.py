@@ -195,7 +195,8 @@ def test_handles_outlive_recoveries_and_reach_only_their_own_objects(
     box.put(users[1])
     with lock, pytest.raises(concoord.HistoryLost):
         next(watch)
-    for use in (lost.increment, partial(box.put, lost), partial(concoord.delete, lost)):
+    box.put(lost)
+    for use in (lost.increment, lambda: box.take().increment(), partial(concoord.delete, lost)):
         with pytest.raises(concoord.NoSuchObject):
             use()
     assert (late.getvalue(), late == lost) == (100, False)

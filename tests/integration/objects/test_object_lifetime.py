@@ -117,7 +117,7 @@ def test_an_actor_keeps_an_unnamed_object_that_a_result_brought() -> None:
     queue.put(tally)
     ray.get(keeper.take.remote(queue.get.remote()), timeout=60)
     assert ray.get(keeper.use.remote(), timeout=60) == 1  # Until then it is kept only here.
-    concoord.delete(queue)  # Else its group would keep the tally until a search.
+    concoord.delete(queue)  # Else it would keep the tally until a search.
     del tally
     assert is_kept(after)
     assert ray.get(keeper.use.remote(), timeout=60) == 2

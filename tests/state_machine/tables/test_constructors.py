@@ -42,13 +42,13 @@ def test_a_class_is_dropped_with_its_last_object(log: Log, client: Client) -> No
 class Gate:
     """It is open while the given counter is above zero."""
 
-    def __init__(self, counter: Counter) -> None:
+    def __init__(self, counter: Any) -> None:
         if counter is None:
             raise ValueError("no counter")
         self.counter = counter
 
-    def is_open(self) -> bool:
-        return bool(self.counter.getvalue() > 0)
+    async def is_open(self) -> bool:
+        return bool(await self.counter.getvalue.remote() > 0)
 
 
 def construct_again(object_id: int, *args: Any, **kwargs: Any) -> Construct:
@@ -74,7 +74,7 @@ def test_calls_that_wait_in_a_reconstructed_object_fail(client: Client, other: C
 def test_a_reconstruction_that_raises_keeps_the_old_object(client: Client) -> None:
     gate = client.create(Gate, Handle(client.create(Counter, 1)))
     assert type(error(client.ask(construct_again(gate, None)))) is ValueError
-    assert client.call(gate, "is_open") is True
+    assert client.finish(calling(gate, "is_open")) is True
 
 
 def test_a_reconstruction_that_waits_keeps_the_old_object(client: Client, other: Client) -> None:
@@ -85,9 +85,9 @@ def test_a_reconstruction_that_waits_keeps_the_old_object(client: Client, other:
     assert [result(each) for each in replies if (each.session, each.seq) == (other.session, seq)] == [True]
 
 
-def test_a_reconstructed_object_shares_state_with_its_new_arguments(client: Client) -> None:
+def test_a_reconstructed_object_calls_its_new_arguments(client: Client) -> None:
     first, second = client.create(Counter), client.create(Counter)
     gate = client.create(Gate, Handle(first))
     client.ask(construct_again(gate, Handle(second)))
     client.call(second, "increment")
-    assert client.call(gate, "is_open") is True
+    assert client.finish(calling(gate, "is_open")) is True

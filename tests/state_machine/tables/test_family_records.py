@@ -31,26 +31,30 @@ class Note:
     def __init__(self, lines: Any = None, counter: Any = None) -> None:
         self.lines, self.counter, self.key = lines, counter, concoord.key()
 
-    def write(self) -> tuple[list[int], int]:
+    async def write(self) -> tuple[list[int], int]:
         self.lines.append(self.key)
-        return self.lines, self.counter.increment()
+        return self.lines, await self.counter.increment.remote()
 
     @concoord.readonly
-    def whose(self, others: Any = ()) -> list[Any]:
-        return [concoord.key(), *(each.whose()[0] for each in others)]
+    def whose(self) -> Any:
+        return concoord.key()
 
 
-def test_each_key_has_its_own_copy_of_the_arguments_but_shares_replicated_objects(client: Client) -> None:
+def test_each_key_has_its_own_copy_of_the_arguments_and_their_handles_name_one_object(client: Client) -> None:
     notes = family(client, Note, [], Handle(client.create(Counter)))
-    assert [ask(client, notes, key, "write") for key in (1, 2, 1)] == [([1], 1), ([2], 2), ([1, 1], 3)]
+    assert [client.finish(of_key(notes, key, "write")) for key in (1, 2, 1)] == [([1], 1), ([2], 2), ([1, 1], 3)]
     client.call(notes, CONFIGURE, [0], counter=Handle(client.create(Counter, 10, name="other")))
-    assert [ask(client, notes, key, "write") for key in (2, 3, 4)] == [([2, 2], 4), ([0, 3], 11), ([0, 4], 12)]
+    assert [client.finish(of_key(notes, key, "write")) for key in (2, 3, 4)] == [
+        ([2, 2], 4),
+        ([0, 3], 11),
+        ([0, 4], 12),
+    ]
 
 
 def test_keys_know_their_names_and_are_found_without_being_created(client: Client) -> None:
     notes = family(client, Note)
     client.create(Counter, name="no key")
-    assert ask(client, notes, 1, "whose", given=(2, 3)) == [1, 2, 3]
+    assert [ask(client, notes, key, "whose") for key in (1, 2, 3)] == [1, 2, 3]
     assert [result(client.read(notes, CONTAINS, key)) for key in (1, "1", 4)] == [True, False, False]
     read_page = partial(list_page, client.log.machines[0].objects)
     assert [key for _, key in list_all(read_page, ListObjects(family=notes))] == list("123")

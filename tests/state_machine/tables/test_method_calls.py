@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from concoord_ray.objects import Counter, Lock, Queue
+from concoord_ray.objects import Condition, Counter, Lock, Queue
 from concoord_ray.pickling import caller_classes
 from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.pickling.class_resolution import ClassTable
@@ -33,18 +33,18 @@ from tests.state_machine.samples import Blocker, Huge, Register
 # Arguments.
 
 
-def test_handles_among_the_arguments_become_the_objects_themselves(client: Client, other: Client) -> None:
+def test_a_condition_gets_its_lock_itself(client: Client, other: Client) -> None:
     lock = client.create(Lock)
-    one, two = client.create(Blocker, Handle(lock)), client.create(Blocker, Handle(lock))
+    one, two = client.create(Condition, Handle(lock)), client.create(Condition, Handle(lock))
     client.call(one, "acquire")
     assert result(client.read(lock, "locked")) is True
     other.park(two, "acquire")
     assert [r.session for r in client.send(calling(lock, "release"))] == [other.session, client.session]
 
 
-def test_handles_of_missing_or_foreign_objects_raise_an_error(client: Client) -> None:
-    assert type(error(client.ask(creation(Blocker, Handle(77))))).__name__ == "NoSuchObject"
-    assert type(error(client.ask(creation(Blocker, Handle(1, "elsewhere"))))) is ValueError
+def test_handles_of_missing_locks_or_foreign_objects_raise_an_error(client: Client) -> None:
+    assert type(error(client.ask(creation(Condition, Handle(77))))).__name__ == "NoSuchObject"
+    assert type(error(client.ask(creation(Register, Handle(1, "elsewhere"))))) is ValueError
 
 
 def test_undecodable_arguments_raise_an_error(client: Client) -> None:
@@ -289,14 +289,12 @@ def test_a_replicated_object_in_a_result_becomes_a_handle(log: Log, client: Clie
     assert [returned(each) for each in replies if each.seq == seq] == [counter]
 
 
-def test_a_deleted_object_that_is_still_stored_stays_a_handle_when_its_group_joins_a_larger_one() -> None:
+def test_a_deleted_object_that_is_still_stored_stays_a_handle() -> None:
     log = RestoredLog()
     client = log.open()
     deleted = client.create(Counter)
     keeper = client.create(Register, Handle(deleted))
     client.ask(Delete(deleted))
-    larger = client.create(Register, *(Handle(client.create(Counter)) for _ in range(3)))
-    client.call(larger, "append", Handle(keeper))
     log.restore()
     for machine in log.machines:
         reply = machine.read(client.again(-1, calling(keeper, "get")))

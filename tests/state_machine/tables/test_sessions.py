@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from concoord_ray.objects import Counter, Lock, Semaphore
+from concoord_ray.objects import Condition, Counter, Lock, Semaphore
 from concoord_ray.protocol.applied import SessionEnded
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
@@ -169,7 +169,7 @@ def test_calls_that_wait_in_a_deleted_object_fail_and_do_not_time_out(client: Cl
 def test_a_lock_that_was_taken_through_a_deleted_object_is_still_released(log: Log) -> None:
     dead, other = log.open(), log.open()
     lock = dead.create(Lock)
-    door = dead.create(Blocker, Handle(lock))
+    door = dead.create(Condition, Handle(lock))
     dead.call(door, "acquire")
     dead.send(Delete(door))
     waiting = other.park(lock, "acquire")

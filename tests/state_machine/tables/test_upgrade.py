@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.objects import AtomicReference, Map
+from concoord_ray.objects import Map
 from concoord_ray.pickling.opaque_values import make_opaque
 from concoord_ray.protocol.commands import Cancel, CloseSession, Construct, Delete
 from tests.pickling.releases import Load
@@ -75,12 +75,10 @@ def double(account: Any) -> None:
 def test_the_object_and_all_in_it_get_the_new_code_and_keep_their_state(client: Client, load: Load) -> None:
     old = load(FIRST).Account
     account, other = client.create(old), client.create(old)
-    holder = client.create(AtomicReference, Handle(account))
     client.call(account, "add")
     client.call(account, "share", "before")
     assert client.upgrade(account, load(SECOND).Account, double, check=False) == 2
     assert client.call(account, "add") == 102
-    assert client.call(holder, "apply", lambda held: held.add()) == 202
     assert client.call(account, "steps") == (100,) * 5
     assert client.call(account, "is_sound") is True
     assert client.call(account, "most") == (5, 6)
@@ -88,7 +86,7 @@ def test_the_object_and_all_in_it_get_the_new_code_and_keep_their_state(client: 
     assert client.call(other, "steps") == (1,) * 5
     client.ask(Construct(account, "main", b""))
     assert client.call(account, "add") == 100
-    for each in (account, other, holder):
+    for each in (account, other):
         client.ask(Delete(each))
     assert [executor.objects.library.by_id for executor in client.log.machines] == [{}, {}]
 
@@ -113,6 +111,7 @@ def test_holders_waiters_deadlines_and_grants_stay(client: Client, load: Load) -
     [
         (lambda account: 1 // 0, "by zero"),
         (lambda account: account.lock.release(), "migrate cannot"),
+        (lambda account: account.other.clear.remote(), "migrate cannot"),
         (lambda account: setattr(account, "local", threading.local()), "self.local"),
     ],
 )
@@ -121,7 +120,6 @@ def test_a_failed_migration_changes_nothing(client: Client, load: Load, last_ste
         account.total = 7
         account.states.clear()
         account.limits.clear()
-        account.other.clear()
         last_step(account)
 
     old = load(FIRST).Account
@@ -209,7 +207,7 @@ def test_an_object_goes_on_sharing_a_cached_result(client: Client, load: Load) -
     assert client.call(form, "shares") == (True, 2)
 
 
-def test_other_members_keep_their_class_until_their_own_upgrade(client: Client, load: Load) -> None:
+def test_other_objects_keep_their_class_until_their_own_upgrade(client: Client, load: Load) -> None:
     old = load(FIRST).Account
     one, other = client.create(old), client.create(old)
     client.call(one, "meet", Handle(other))
