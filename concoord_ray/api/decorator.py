@@ -180,9 +180,8 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
     If a call leaves different states on the replicas, as ``id()`` may, the leader's counts, and the others take it
     over. The object's values may then change in a failover, so the status and the object's callers are warned.
 
-    If the arguments contain a handle, the method receives the object itself. If a result contains a replicated object,
-    including ``self``, the caller receives a handle of it. An object without a name lives as long as another replicated
-    object refers to it.
+    A handle stays a handle in a method, which calls it as an actor would: ``await other.method.remote()``. In arguments
+    and results, ``self`` becomes its handle. An object without a name lives as long as another one has its handle.
 
     A subclass must be decorated too if it is to be replicated. Calling the class creates an ordinary object in methods
     of replicated classes, and raises TypeError elsewhere. For unit tests, ``Counter.__wrapped__(...)`` creates an

@@ -79,8 +79,7 @@ class Callback(Primitive):
 
     @override
     def _rings(self, alarm: Alarm) -> None:
-        if not self.owner.has_ended:
-            current().effects.schedule(self)
+        current().effects.schedule(self)
 
 
 def _refusal(facility: str) -> Callable[..., NoReturn]:

@@ -323,8 +323,6 @@ class Tasks(Primitive):
     """The tasks of one object, and the calls that wait for them."""
 
     _AFTER_CANCELLATION = "The await at which it was suspended raises CancelledError."
-    #: Whether the object is deleted.
-    has_ended = False
     #: Whether the last upgrade has left a task in older code. Otherwise ``ps`` need not look at the tasks.
     may_run_older_code = False
     #: The object's ``outgoing.outbox.CallOutbox``, once it has called Ray.
@@ -365,7 +363,7 @@ class Tasks(Primitive):
         return future
 
     def create_task(self, coroutine: Any, name: object, context: Context | None) -> Task:
-        """Start a task. That of another object's method belongs to that object."""
+        """Start a task."""
         wrapped = asyncio_private.awaitable_in(coroutine)
         if hasattr(type(wrapped), "concoord_future"):  # ``ensure_future`` of a ref, which needs no task.
             coroutine.close()
@@ -374,24 +372,18 @@ class Tasks(Primitive):
             if wrapped is None:
                 raise TypeError(f"a coroutine was expected, got {coroutine!r}")
             coroutine = _await(wrapped)  # Up to Python 3.11, asyncio's own wrapper is a generator.
-        effects = current().effects
-        receiver = None if coroutine.cr_frame is None else coroutine.cr_frame.f_locals.get("self")
-        owner = self if receiver is None else effects.tasks_of(effects.id_of(self.object_id, receiver))
-        if len(owner.pending) >= _MOST_TASKS:
+        if len(self.pending) >= _MOST_TASKS:
             coroutine.close()
             raise Overloaded(f"This object has {_MOST_TASKS} tasks, and cannot start more until some have ended.")
-        task = Task(owner, coroutine, coroutine.__name__)
+        task = Task(self, coroutine, coroutine.__name__)
         starter: Any = asyncio.current_task(LOOP)
-        if isinstance(starter, Task) and starter.owner is owner:
-            task.starter = starter.starter
         if isinstance(starter, Task):
+            task.starter = starter.starter
             starter.new_futures.append(task)
         if context is not None:
             task.context = context
         if name is not None:
             task.set_name(name)
-        if owner.has_ended:
-            task.cancel()
         LOOP.call_soon(task.step)
         return task
 
@@ -450,17 +442,9 @@ class Tasks(Primitive):
             self._queue.remove(waiter)
             effects.answer(waiter, task.outcome())
         task.waiters = []
-        if task.key is not None and not self.has_ended:
+        if task.key is not None:
             del self.keyed[task.key.text]
             effects.store_result(self.object_id, task.method, task.key, task.outcome())
-
-    def end(self) -> None:
-        """Cancel all tasks, since the object is deleted. They may hold locks that other objects of its group use."""
-        self.has_ended = True
-        for task in list(self.pending.values()):
-            task.cancel()
-        if self.outbox is not None:
-            self.outbox.end()
 
     # The hooks of the wait queue.
 
@@ -476,7 +460,7 @@ class Tasks(Primitive):
     def _gone(self, waiter: Waiter) -> None:
         task: CallTask = waiter.note
         self._forget(waiter)
-        if not task.waiters and not self.has_ended:
+        if not task.waiters:
             with entered(CallContext(current().effects, 0, 0, "", self.object_id)):
                 task.cancel()
 

@@ -20,6 +20,6 @@ With ``storage=`` each replica also appends the decided log to its directory, on
 (``protocol.saved_state``): a snapshot and the log after it, as in a backup or an archive.
 
 All saved state is restored in one way. ``cluster.initial_snapshot`` has it replayed beside a replica
-(``roles.replay``), and the resulting snapshot seeds a new run. ``restore`` instead takes one group from that snapshot,
+(``roles.replay``), and the resulting snapshot seeds a new run. ``restore`` instead takes one object from that snapshot,
 and the command ``Reinstate`` adds it to the running state with new ids.
 """

@@ -217,9 +217,7 @@ class AtomicLong(AtomicReference[int]):
 class _EphemeralKeys(Primitive):
     """The keys of a map's ephemeral items. The scope that has written such an item holds it, as it would a lock."""
 
-    def __init__(self, items: Map[Any, Any], container: object) -> None:
-        """``container`` is the map itself, or the set that is made of it."""
-        self.object_id = current().effects.id_of(self.object_id, container)
+    def __init__(self, items: Map[Any, Any]) -> None:
         self._map = items
         #: The writer of each key, and the keys of each writer.
         self.writers: dict[Any, Scope] = {}
@@ -511,11 +509,8 @@ class Map(Watchable[K, V], KeepsTimes):
         self._write(key, value, _checked_ttl(ttl), self._writer(ephemeral=ephemeral))
         return before
 
-    def _writer(self, *, ephemeral: bool, container: object = None) -> Scope | None:
-        """Return the scope with which the items of the present write end, or None if they are not ephemeral.
-
-        ``container`` is the ``Set`` that is made of this map, if there is one.
-        """
+    def _writer(self, *, ephemeral: bool) -> Scope | None:
+        """Return the scope with which the items of the present write end, or None if they are not ephemeral."""
         if not ephemeral:
             return None
         call = current()
@@ -527,7 +522,7 @@ class Map(Watchable[K, V], KeepsTimes):
                 "An ephemeral item cannot be written with an idempotency key: it ends with its writer, and a later "
                 "caller with the same key would not write it again. Call without a key."
             )
-        self._ephemeral = self._ephemeral or _EphemeralKeys(self, self if container is None else container)
+        self._ephemeral = self._ephemeral or _EphemeralKeys(self)
         return call.owner.scope
 
     def _write(self, key: K, value: V, ttl: float | None, writer: Scope | None) -> None:
@@ -627,15 +622,12 @@ class Set(ShippedContainer, Generic[K]):
     def add(self, member: K, ttl: float | None = None, *, ephemeral: bool = False) -> bool:
         """Add an element, with ``ttl`` and ``ephemeral`` as in a ``Map``, and return whether it is new."""
         is_new = not self._members.contains(member)
-        self._members._write(
-            member, None, _checked_ttl(ttl), self._members._writer(ephemeral=ephemeral, container=self)
-        )
+        self._members._write(member, None, _checked_ttl(ttl), self._members._writer(ephemeral=ephemeral))
         return is_new
 
     @method
     def update(self, members: Iterable[K], ttl: float | None = None, *, ephemeral: bool = False) -> None:
         """Add several elements."""
-        self._members._writer(ephemeral=ephemeral, container=self)  # Tell the map whose part it is.
         self._members.update(((member, None) for member in members), ttl, ephemeral=ephemeral)
 
     @method

@@ -140,10 +140,6 @@ class CreatedActor(OwnedHandle):
         return self._life.birth.to_send()
 
     @override
-    def concoord_outbox(self) -> CallOutbox:
-        return self._life.outbox
-
-    @override
     def concoord_is_killed(self) -> bool:
         return self._life.cancel is not None
 

@@ -12,7 +12,7 @@ from typing import Any
 from typing_extensions import override
 
 from concoord_ray.errors import FrameTooLarge, Overloaded
-from concoord_ray.outgoing.refs import Ref, cancelled_result
+from concoord_ray.outgoing.refs import Ref
 from concoord_ray.pickling.actor_handles import OwnedHandle
 from concoord_ray.pickling.ray_tasks import RemoteTask
 from concoord_ray.pickling.references import mentions_objects
@@ -38,7 +38,6 @@ MOST_CALLS = 250_000
 _MOST_UNREAD = 1000
 #: The beginnings of the names of the modules whose lines would tell a user nothing.
 _MACHINERY = f"{PACKAGE}.", "asyncio.", "contextlib"
-_DELETED = "The replicated object that has made the call is deleted."
 
 
 @stored("OutboxCall")
@@ -182,7 +181,6 @@ class CallOutbox(Primitive):
         self._served_by = "", 0, 0
         #: The text of each result's key, with a place for the ref's id.
         self._key_format = ""
-        self._has_ended = False
 
     def __len__(self) -> int:
         return len(self._calls)
@@ -268,10 +266,7 @@ class CallOutbox(Primitive):
             if actor_id in left.actors:
                 left.calls[call_id] = call
                 break
-        if self._has_ended:
-            self.end()
-        else:
-            self._revise(call)
+        self._revise(call)
         return call
 
     def _revise(self, call: OutboxCall) -> None:
@@ -345,11 +340,9 @@ class CallOutbox(Primitive):
     def _forget_former(self, job: str) -> None:
         self._left = {other: left for other, left in self._left.items() if other != job}
 
-    def end(self) -> None:
-        """Fail all calls, since the object is deleted. Other objects of its group may have their refs."""
-        self._has_ended = True
-        for call in list(self._calls.values()):
-            self.fail(call, cancelled_result(_DELETED))
+    def number_after(self, former: CallOutbox) -> None:
+        """Use no id of the object's former outbox, whose results may still come."""
+        self._n_made = former._n_made
 
     def fail(self, call: OutboxCall, result: RefResult) -> None:
         """End a call with an error, without its dispatcher."""
@@ -434,7 +427,7 @@ class CallOutbox(Primitive):
         is_heeded = ref.is_awaited or ref.is_passed_on or call.is_meant_to_fail or call.target is None
         ref.settle(result)
         call.note_result(index, result)
-        if ref.has_failed and not is_heeded and not self._has_ended:
+        if ref.has_failed and not is_heeded:
             self._unread[ref.id] = f"{call.label} at {call.file}:{call.line}", result
         if all(other.outcome is not None for other in reversed(call.results)):
             self._remove(call)

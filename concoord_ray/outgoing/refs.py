@@ -17,7 +17,7 @@ from typing_extensions import override
 
 from concoord_ray.errors import UnreadableValue
 from concoord_ray.pickling.ray_refs import ReplicatedRef
-from concoord_ray.pickling.task_errors import errors_of_ray, task_error
+from concoord_ray.pickling.task_errors import task_error
 from concoord_ray.pickling.values import encode
 from concoord_ray.protocol.outgoing import RefKey, RefResult, ResultKind, SentRef, keys_in
 from concoord_ray.protocol.tags import stored
@@ -68,7 +68,7 @@ class Ref(ReplicatedRef):
         #: The futures of the awaits, and the one that ``asyncio.wait`` looks at.
         self._waiting: list[Any] = []
         self._shared: Any = None
-        #: An object of the group that has the ref. It is only reported, and replicas may differ in it.
+        #: The object that has the ref. It is only reported, and replicas may differ in it.
         call = executing()
         self.holder_id = 0 if call is None else call.object_id
 
@@ -289,8 +289,3 @@ class Ref(ReplicatedRef):
 
 def _unpickled_by_user(_ref_id: str) -> None:
     raise TypeError("An ObjectRef cannot be unpickled from a method's own pickle. Store the ref itself.")
-
-
-def cancelled_result(reason: str) -> RefResult:
-    """Return the result of a call that no dispatcher will finish."""
-    return RefResult(ResultKind.FAILED, encode(errors_of_ray().TaskCancelledError(None, reason)), reason)

@@ -96,10 +96,6 @@ class OwnedHandle(ActorHandle):
         """Return the ref of Ray's handle, as a dispatcher needs it."""
         raise NotImplementedError
 
-    def concoord_outbox(self) -> Any:
-        """Return the outbox of the object that has created the actor."""
-        raise NotImplementedError
-
     def concoord_is_killed(self) -> bool:
         """Return whether a method has given the actor to ``ray.kill``."""
         raise NotImplementedError

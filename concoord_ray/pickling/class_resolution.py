@@ -1,17 +1,17 @@
 """Decide which class a replica uses for a class that arrives in a pickle.
 
 Say that release 1 of a program has stored a ``shop.Key`` in a map, and release 2 looks it up with its own, edited
-``shop.Key``. The lookup must find the item. So within a group of objects, a class is identified by its **full name**:
-its module and qualified name. An arriving value becomes an instance of the group's class of that name. If the called
-object's code uses a class of that name, that class is chosen. Otherwise the first version that the group received is
-chosen. Only an upgrade changes this choice. Each group chooses for itself, so the ``__main__.Key`` classes of two teams
-are never mixed up. A class that was defined in a function has no full name, and is identified by its version.
+``shop.Key``. The lookup must find the item. So within an object, a class is identified by its **full name**:
+its module and qualified name. An arriving value becomes an instance of the object's class of that name. If the called
+object's code uses a class of that name, that class is chosen. Otherwise the first version that the object received is
+chosen. Only an upgrade changes this choice. Each object chooses for itself, so the ``__main__.Key`` classes of two
+teams are never mixed up. A class that was defined in a function has no full name, and is identified by its version.
 
 A value **fits** into another version of its class if all fields that only one version has are at their defaults.
 Otherwise different values would compare equal after the conversion. A value that does not fit keeps its own version of
-the class if the group only stores it. The value is refused if the object's code uses the class.
+the class if the object only stores it. The value is refused if the object's code uses the class.
 
-Groups that have the same version of a class share one class object. Plain cloudpickle would share it with the whole
+Objects that have the same version of a class share one class object. Plain cloudpickle would share it with the whole
 process, and would reset its attributes whenever the class arrived again.
 """
 
@@ -72,7 +72,7 @@ class _ViewReader(io.RawIOBase):
 
 
 class ClassTable:
-    """Unpickles values for one group, and chooses which class object to use for each class in the pickle.
+    """Unpickles values for one object, and chooses which class object to use for each class in the pickle.
 
     It never modifies the mappings that it is given, so ``@readonly`` calls can use it too.
     """
@@ -87,23 +87,23 @@ class ClassTable:
     ) -> None:
         """``by_id`` has all loaded classes of the state machine, by the id of their version.
 
-        ``names`` has the group's classes, in order of preference; the first mapping is for the called object's own
-        code. ``installed`` lists the packages from which the group has imported classes. With ``replaces``, as in an
+        ``names`` has the object's classes, in order of preference; the first mapping is for the called object's own
+        code. ``installed`` lists the packages from which the object has imported classes. With ``replaces``, as in an
         upgrade, the preferred class of a name is used whatever its fields are.
         """
         self._by_id = by_id
         self._names = names
         self._installed = installed
         self._replaces = replaces
-        #: The group's classes that were used in place of a class that the pickle would have imported by name.
+        #: The object's classes that were used in place of a class that the pickle would have imported by name.
         self.replacements: list[type] = []
-        #: The classes that arrived by value and were not replaced by one of the group's, by the id of their version.
+        #: The classes that arrived by value and were not replaced by one of the object's, by the id of their version.
         self.received: dict[Any, Any] = {}
         #: The packages from which classes were imported.
         self.imported: dict[str, None] = {}
         #: Classes that were created here and do not have their attributes yet.
         self._empty: set[type] = set()
-        #: Maps a full name to the group's classes of that name, in order of preference. A name is here if a class has
+        #: Maps a full name to the object's classes of that name, in order of preference. A name is here if a class has
         #: arrived with other fields than the first of these classes.
         self._edited: dict[str, list[type]] = {}
 
@@ -118,7 +118,7 @@ class ClassTable:
         }
 
     def classes(self) -> list[type]:
-        """Return the classes that have arrived by value and were not replaced by one of the group's classes."""
+        """Return the classes that have arrived by value and were not replaced by one of the object's classes."""
         return [code for code in self.received.values() if issubclass(type(code), type)]  # Others are TypeVars.
 
     def load(self, data: bytes, resolve: Resolve | None = None) -> Any:
@@ -154,7 +154,7 @@ class ClassTable:
         return args, kwargs
 
     def _import(self, module: str, name: str) -> Any:
-        """Return the class or function that a pickle names, or the group's class of that name if it has one."""
+        """Return the class or function that a pickle names, or the object's class of that name if it has one."""
         full_name = f"{module}:{name}"
         if is_of_library(module) or package_of(module) == "cloudpickle":  # Which rebuilds a function sent by value.
             unpickling_user_code()
@@ -168,7 +168,7 @@ class ClassTable:
         return code
 
     def _named(self, full_name: str) -> list[Any]:
-        """Return the group's classes with a full name, in order of preference."""
+        """Return the object's classes with a full name, in order of preference."""
         named = [names[full_name] for names in self._names if full_name in names]
         if not named and package_of(full_name) in self._installed:
             return [import_name(*full_name.split(":"))]
@@ -182,29 +182,29 @@ class ClassTable:
         if named and known is not named[0]:
             self._edited[version.full_name] = named
         if known is None:
-            id_ = self._in_group(version).id
+            id_ = self._in_object(version).id
             known = self.received.get(id_, self._by_id.get(id_))
             if known is not None:
                 self.received[id_] = known
         return known
 
-    def _in_group(self, version: Version) -> Version:
-        """Return the version that an arriving class has in this group.
+    def _in_object(self, version: Version) -> Version:
+        """Return the version that an arriving class has in this object.
 
-        Say that ``Order`` uses ``Key``, and the group has another version of ``Key``. The arriving ``Order`` then uses
-        the group's ``Key``. So it differs from the class that was sent, and gets a different id.
+        Say that ``Order`` uses ``Key``, and the object has another version of ``Key``. The arriving ``Order`` then uses
+        the object's ``Key``. So it differs from the class that was sent, and gets a different id.
         """
         if not self._names:
             return version
-        uses = tuple((full_name, self._id_in_group(full_name, sent_id)) for full_name, sent_id in version.uses)
+        uses = tuple((full_name, self._id_in_object(full_name, sent_id)) for full_name, sent_id in version.uses)
         other_ids = [id_ for full_name, id_ in uses if (full_name, id_) not in version.uses]
         if not other_ids:
             return version
         id_ = hashlib.blake2b(b"".join([version.id, *other_ids]), digest_size=16).digest()
         return version._replace(id=id_, uses=uses)
 
-    def _id_in_group(self, full_name: str, sent_id: bytes) -> bytes:
-        """Return the id of the version of the group's class with this name, or ``sent_id`` if the group has none."""
+    def _id_in_object(self, full_name: str, sent_id: bytes) -> bytes:
+        """Return the id of the version of the object's class with this name, or ``sent_id`` if the object has none."""
         named = self._named(full_name)
         if not named:
             return sent_id
@@ -218,7 +218,7 @@ class ClassTable:
         known = self._known(version)
         if known is None:
             maker = _OWN_MAKERS.get(make, make)
-            version = self._in_group(version)
+            version = self._in_object(version)
             # Without an id, cloudpickle does not add the class to its table, which the whole process shares.
             known = self.received[version.id] = maker(*args[:position], None, *args[position + 1 :])
             self._empty.add(known)
@@ -234,7 +234,7 @@ class ClassTable:
         return cls
 
     def _converted(self, value: Any) -> Any:
-        """Convert ``value`` to the most preferred version of its class in the group that can hold all its fields.
+        """Convert ``value`` to the most preferred version of its class in the object that can hold all its fields.
 
         If the called object's code uses the class, only that version is tried, and ValueError is raised if the value
         does not fit. Otherwise a value that fits no version is returned unchanged.

@@ -75,7 +75,7 @@ class OpaqueValue(Closed):
 
     @override
     def open(self, object_id: int = 0) -> Any:
-        """Return the value on a replica. It gets the classes of the called object's group, or else of ``object_id``."""
+        """Return the value on a replica. It gets the classes of the called object, or else of ``object_id``."""
         if self.data is None:
             return self.parts[0]
         context = executing()

@@ -88,7 +88,7 @@ class ResultHasher:
         #: The versions of the packages whose pickles were read. With other versions, equal values may look different.
         self.versions: dict[str, str] = {}
         self._seed = seed
-        self._replicated = replicated
+        self._replicated_identities = set(map(identity, replicated))
         self._types = TypeInfos(lambda cls: describe_on_replica(cls, counts_as(cls).__name__))
         #: The answers of ``_package_versions``, by the identity of the class.
         self._versions_by_class: dict[int, dict[str, str]] = {}
@@ -282,11 +282,6 @@ class ResultHasher:
         if key not in self._versions_by_class:
             self._versions_by_class[key] = _package_versions(cls)
         return self._versions_by_class[key]
-
-    @functools.cached_property
-    def _replicated_identities(self) -> set[int]:
-        """Collected on first use, since most results have only builtin values, and a group may have many objects."""
-        return set(map(identity, self._replicated))
 
 
 def _split_by_kind(column: Sequence[Any], kinds: dict[type, Any]) -> _Split | None:

@@ -78,14 +78,12 @@ class Fault(NamedTuple):
     is_depth: bool = False
 
 
-def check_picklable(instance: Any, given: dict[int, Any]) -> None:
+def check_picklable(instance: Any, *, even_if_shipped: bool = False) -> None:
     """Raise TypeError if a new or upgraded object cannot be pickled or unpickled, as snapshots require.
 
-    ``given`` has, by identity, other replicated objects that ``instance`` may refer to, such as those in its
-    constructor's arguments. They are not checked. An object that is merely nested too deeply is accepted (see
-    ``Fault.is_depth``).
+    An object that is merely nested too deeply is accepted (see ``Fault.is_depth``).
     """
-    fault = fault_of(instance, given)
+    fault = fault_of(instance, by_identity([instance]) if even_if_shipped else {})
     if fault is not None and not fault.is_depth:
         text = (
             f"{fault.text}. The attributes of a replicated object must be picklable, for its snapshots; a __getstate__ "
@@ -105,9 +103,8 @@ def fault_of(instance: Any, others: dict[int, Any], *, includes_ours: bool = Fal
 
     The object is pickled alone. The check skips the replicated objects in ``others``, and classes that were sent by
     value. Without ``includes_ours`` it also skips instances of this package's classes, which can be pickled unless a
-    user has put something unpicklable into them. So the cost of creating an object does not depend on the size of the
-    objects that it was given. If ``place`` is given, the ``Fault`` shows that text instead of the path to the
-    unpicklable value.
+    user has put something unpicklable into them. If ``place`` is given, the ``Fault`` shows that text instead of the
+    path to the unpicklable value.
     """
     file = ChunkedBytes()
     pickler = SingleObjectPickler(file, instance, others, includes_ours=includes_ours)

@@ -48,8 +48,8 @@ Reads and time:
 
 Snapshots:
 
-- R14. A snapshot has one pickle for each group of objects, so that what they share stays shared, such as the lock
-  of two conditions. Each group can be saved and loaded, or fail, alone. Sessions, timers and code are stored apart from
+- R14. A snapshot has one pickle for each group: one object, or shipped locks and conditions that share
+  state. Each group can be saved and loaded, or fail, alone. Sessions, timers and code are stored apart from
   groups. A group that cannot be pickled is quarantined. From then on a snapshot is valid even though it lacks part of
   that group.
 - R15. Followers take the regular snapshots. The leader takes them too while it has fewer than two followers.
@@ -60,8 +60,8 @@ Waiting calls:
 
 - R17. A waiting call leaves its queue in the same step that answers or cancels it, so that nothing is granted to a
   call that is gone. Queues are in log order, so every replica wakes the same call.
-- R18. After each command, the tasks and callbacks that it has made ready run before the next command. Only those of a
-  group that has used up its turn, or of a quarantined object, are put off (``state_machine.async_calls``).
+- R18. After each command, the tasks and callbacks that it has made ready run before the next command. Only those of an
+  object that has used up its turn, or is quarantined, are put off (``state_machine.async_calls``).
 - R19. Fencing tokens come from one counter for the whole ensemble, which starts higher after each recovery
   (``fencing_tokens``). They never repeat or fall, even if a lock is deleted and created again.
 
@@ -73,7 +73,7 @@ Faults of user code:
   applies from there on every replica. A leader proposes no fault record while it knows of a replica that has executed
   that slot without a fault, unless that replica's state is wrong. A new leader executes nothing before it has learned
   the fault records of earlier leaders. A crash or hang quarantines only the object that was called, since the rollback
-  has left its group in a good state. A call that gives a grant back, such as ``release``, still takes effect on a
+  has left it in a good state. A call that gives a grant back, such as ``release``, still takes effect on a
   quarantined object: at once, or when the quarantine ends.
 - R22. A fault record says which of the skipped calls may have been answered. If the log shows that a leader has
   executed them, they are stored, and run when the object is resumed or upgraded. Otherwise the error names the slots in

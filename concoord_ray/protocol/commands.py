@@ -436,7 +436,7 @@ class Lookup(_Command, frozen=True, array_like=True, tag=9):
 
     name: str
     object_id: int = 0
-    #: Whether to return instead the classes that the object's group has received in arguments, as "module:Class".
+    #: Whether to return instead the classes that the object has received in arguments, as "module:Class".
     stored_classes: bool = False
 
 
@@ -627,7 +627,7 @@ class Reinstate(_Command, frozen=True, array_like=True, tag=40):
     """Add a copy of a group from an earlier state, quarantined until a ``Resume`` loads it. No user code runs.
 
     The object that had ``object_id`` in that state is now called ``name``, and the result is its ``ObjectInfo``. The
-    other objects of the group have no names. All get new ids. A family comes with the groups of all its keys.
+    locks that it shares have no names. All get new ids. A family comes with the groups of all its keys.
     """
 
     name: str
@@ -827,7 +827,7 @@ class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Quarantine(msgspec.Struct, frozen=True):
-    """A quarantined object. ``method`` and ``cause`` may be those of another object in its group."""
+    """A quarantined object. ``method`` and ``cause`` may be those of a lock that it shares state with."""
 
     object_id: int
     name: str | None

@@ -1,7 +1,7 @@
 """Decide when a replica takes a trial snapshot, which only checks that its state can still be pickled.
 
-A method may put an unpicklable value into its object. Any snapshot that meets the value gets the object's group
-quarantined, and later snapshots succeed although they lack part of that group. Trials find the value soon after the
+A method may put an unpicklable value into its object. Any snapshot that meets the value gets the object
+quarantined, and later snapshots succeed although they lack part of that object. Trials find the value soon after the
 call that stored it. Followers take them, since pickling would delay the leader's calls.
 """
 

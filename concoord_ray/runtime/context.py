@@ -9,12 +9,10 @@ hooks of ``Primitive``, and a primitive calls the state machine's ``Effects``.
 
 from __future__ import annotations
 
-import sys
 from _thread import get_ident
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import Context, ContextVar
 from random import Random
-from types import FrameType
 from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
 
 from typing_extensions import override
@@ -202,28 +200,13 @@ def key() -> str | int:
     visitors = Visitor.options(name="visitors").keyed()
     print(visitors["Ada"].greet())  # Hello, Ada
     ```
-
-    If one replicated object calls a method of another, that method gets the other object's key.
     """
     call = current()
-    key_text = call.effects.key_text(call.object_id, _receivers(sys._getframe(1)))
-    if not key_text:
+    info = call.effects.find_object(call.object_id)
+    if info is None or not info.family:
         raise RuntimeError("concoord.key() works only in an object of a family: create it with keyed(), not remote().")
-    return key_of(key_text)
-
-
-def _receivers(frame: FrameType | None) -> Iterator[Any]:
-    """Yield the ``self`` of each method, or lambda in one, that the executing call is in, the innermost first."""
-    while frame is not None and frame.f_code is not CallContext.run.__code__:
-        code = frame.f_code
-        if "self" in code.co_freevars:
-            yield frame.f_locals.get("self")
-        elif code.co_argcount:
-            first_argument = frame.f_locals.get(code.co_varnames[0])
-            is_method = hasattr(type(first_argument), code.co_name)
-            if is_method:
-                yield first_argument
-        frame = frame.f_back
+    # A family itself runs the constructor only to learn what an unused object is like.
+    return "" if info.is_family else key_of(info.key_text)
 
 
 #: The calls that are executing, the innermost last.
@@ -642,7 +625,7 @@ class Effects(Protocol):
         """Do ``changing`` for a task or a callback of the event loop, which ``migrate`` may change too."""
 
     def tasks_of(self, object_id: int) -> Any:
-        """Return the ``coroutines.tasks.Tasks`` of an object. Those of a deleted object have ended."""
+        """Return the ``coroutines.tasks.Tasks`` of an object."""
 
     def schedule(self, callback: Any) -> None:
         """Have a ``coroutines.loop.Callback`` run before the next command."""
@@ -669,7 +652,7 @@ class Effects(Protocol):
         """Record that an object's outbox has something new for its dispatcher."""
 
     def load_result(self, object_id: int, ref_id: str, data: bytes) -> Any:
-        """Unpickle a ref's result, with the classes of an object's group. Raises ``outgoing.refs.FatalResult``."""
+        """Unpickle a ref's result, with the classes of an object. Raises ``outgoing.refs.FatalResult``."""
 
     def store_result(self, object_id: int, method: str, key: CallKey, result: Any) -> None:
         """Store the result of an async call that was suspended, for the repeats of its idempotency key."""
@@ -707,20 +690,11 @@ class Effects(Protocol):
     def describe(self, session: int) -> str:
         """Return the description of a session's process."""
 
-    def is_deleted(self, object_id: int, instance: Any) -> bool:
-        """Return whether ``instance`` was a replicated object in ``object_id``'s group, and has been deleted."""
-
-    def id_of(self, object_id: int, instance: Any) -> int:
-        """Return the id of ``instance`` if it is a replicated object in ``object_id``'s group, else ``object_id``."""
-
     def copy(self, object_id: int, value: Any) -> Any:
-        """Return a deep copy of a value that an object stores. Replicated objects in the value are not copied."""
+        """Return a deep copy of a value that an object stores. The object itself is not copied."""
 
     def is_object(self, object_id: int, instance: Any) -> bool:
         """Return whether ``instance`` is the replicated object ``object_id`` itself."""
-
-    def key_text(self, object_id: int, receivers: Iterable[Any]) -> str:
-        """Return the key text of the first replicated object among ``receivers``, or else that of ``object_id``."""
 
     def has_idle_ttl(self, object_id: int) -> bool:
         """Return whether an object is that of a key, in a family with ``idle_ttl``."""
@@ -729,7 +703,7 @@ class Effects(Protocol):
         """Record that a call has set what the constructor sets, so that a family's ``configure`` does not undo it."""
 
     def open_opaque(self, object_id: int, opaque: Any, *, for_good: bool = True) -> Any:
-        """Return the value in an ``OpaqueValue``, with the classes of ``object_id``'s group.
+        """Return the value in an ``OpaqueValue``, with the classes of the object.
 
         With ``for_good`` it stays open from now on. Code that may change nothing always gets a copy.
         """

@@ -181,7 +181,7 @@ def gives_back(method: _F) -> _F:
     Ctrl-C or lack of a leader cancels it. The call is executed once. Do not repeat it after OutcomeUnknown.
 
     The call is executed even if its object is suspended, unless a call of a ``@gives_back`` method caused that
-    quarantine. If the object's whole group is frozen, the call returns None, and the method runs later, when the
+    quarantine. If the object is frozen, the call returns None, and the method runs later, when the
     quarantine ends. An exception that the method raises then is lost.
 
     The ensemble never calls the method by itself, not even for a holder that was killed.
@@ -238,9 +238,8 @@ def audited(method: _F) -> _F:
         result = method(self, *args, **kwargs)
         if result is not False and (call := executing()) is not None:
             effects = call.effects
-            object_id = effects.id_of(call.object_id, self)
-            if effects.is_object(object_id, self):
-                effects.audit(call, f"{method.__name__} of {effects.named(object_id)}")
+            if effects.is_object(call.object_id, self):
+                effects.audit(call, f"{method.__name__} of {effects.named(call.object_id)}")
         return result
 
     setattr(call_and_audit, _AUDITED, True)

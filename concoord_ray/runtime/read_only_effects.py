@@ -64,8 +64,7 @@ class ReadOnlyEffects(Effects):
     lead_ns, caches, can_snapshot = map(_passed_on, ("lead_ns", "caches", "can_snapshot"))
     find_object, ensemble_id = map(_passed_on, ("find_object", "ensemble_id"))
     keeps_variable, may_write = map(_passed_on, ("keeps_variable", "may_write"))
-    describe, is_deleted, is_object = map(_passed_on, ("describe", "is_deleted", "is_object"))
-    id_of, copy, key_text, named = map(_passed_on, ("id_of", "copy", "key_text", "named"))
+    describe, is_object, copy, named = map(_passed_on, ("describe", "is_object", "copy", "named"))
 
     def __init__(self, effects: Effects, *, is_in_log: bool = True) -> None:
         self._effects = effects

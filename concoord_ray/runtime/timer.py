@@ -47,8 +47,6 @@ class Timer(Primitive):
     def __init__(self, seconds: float, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
         effects = current().effects
         self._lead_ns = effects.lead_ns(self.object_id)
-        if inspect.ismethod(callback):  # The timer of another object's method belongs to that object.
-            self.object_id = effects.id_of(self.object_id, callback.__self__)
         self._callback = callback
         self._args = args
         self._alarm = effects.alarm(self, seconds)
@@ -74,11 +72,8 @@ class Timer(Primitive):
 
     @override
     def _rings(self, alarm: Alarm) -> None:
-        effects = current().effects
-        if inspect.ismethod(self._callback) and effects.is_deleted(self.object_id, self._callback.__self__):
-            return
         mark(self.object_id, self._name)
-        context = CallContext(effects, session=0, seq=0, caller="", object_id=self.object_id)
+        context = CallContext(current().effects, session=0, seq=0, caller="", object_id=self.object_id)
         context.begin_user_code()
         result = context.run(self._callback, self._args)
         # ``call_later`` refuses an async function, but a lambda may still return a coroutine.
@@ -108,8 +103,8 @@ def call_later(seconds: float, callback: Callable[..., object], *args: Any) -> T
     Call this function from a replicated method. The callback is usually a method of ``self``.
 
     Every replica runs the callback in the same slot, like a call, even if members have failed in the meantime.
-    The callback never runs early, and the time in which the whole ensemble was stopped is not counted. If the callback
-    is a method of an object that was deleted, it does not run.
+    The callback never runs early, and the time in which the whole ensemble was stopped is not counted. If the object
+    is deleted first, the callback does not run.
 
     The callback has no caller, so it cannot wait. If the callback raises, its changes remain and the object stays
     usable, as after a method that raises. The traceback is logged, and ``concoord.inspect`` shows it.

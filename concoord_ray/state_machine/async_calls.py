@@ -2,7 +2,7 @@
 
 Each callback, such as a step of a task, runs as a timer's does: as code of its object, without a caller.
 
-A group's callbacks run in rounds, as in asyncio, until none is left. Tasks may keep waking each other for ever, as by
+An object's callbacks run in rounds, as in asyncio, until none is left. Tasks may keep waking each other for ever, as by
 ``sleep(0)``. So after ``_STEPS_PER_TURN`` the rest is put off by an alarm, and other commands run meanwhile.
 """
 
@@ -22,7 +22,6 @@ from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import run
 from concoord_ray.state_machine.tables.deadlines import ON_HOLD_NS
-from concoord_ray.state_machine.tables.groups import Group
 
 #: No new round begins after this many steps, which take some 15 ms.
 _STEPS_PER_TURN = 500
@@ -72,14 +71,14 @@ class CallbackRunner:
 
     def run_ready(self) -> None:
         """Run the callbacks that are ready, and those that these make ready. ``ready`` is empty afterwards."""
-        by_group: dict[Group, list[coroutines.Callback]] = {}
+        by_owner: dict[coroutines.Tasks, list[coroutines.Callback]] = {}
         for callback in self._take_ready():
-            group = self._state.objects.group(callback.owner.object_id)
-            if group is not None:  # Else its object is gone.
-                by_group.setdefault(group, []).append(callback)
+            by_owner.setdefault(callback.owner, []).append(callback)
         with coroutines.running():
-            for callbacks in by_group.values():
-                self._run_turn(callbacks)
+            for owner, callbacks in by_owner.items():
+                record = self._state.objects.record(owner.object_id)
+                if record is not None and record.tasks is owner:  # Else it is deleted, or its constructor has failed.
+                    self._run_turn(callbacks)
 
     def _take_ready(self) -> list[coroutines.Callback]:
         ready = self.ready
@@ -87,7 +86,7 @@ class CallbackRunner:
         return ready
 
     def _run_turn(self, callbacks: list[coroutines.Callback]) -> None:
-        """Run one group's callbacks. Each group has its own budget, so that it does not depend on the others."""
+        """Run one object's callbacks. Each object has its own budget, so that it does not depend on the others."""
         n_steps = 0
         n_callbacks = 0
         quarantined: list[coroutines.Callback] = []

@@ -111,6 +111,14 @@ class Cancellation:
         for waiter in waiters:
             self._outbox.reply_and_keep(self._state.sessions[waiter.session], waiter.seq, refusal)
 
+    def fail_without_hooks(self, waiters: Collection[Waiter], refusal: Answer) -> None:
+        """Do ``fail`` for calls that wait in discarded data, whose code must not run any more."""
+        for waiter in waiters:
+            session = self._state.sessions[waiter.session]
+            self._parked_calls.unpark(session, waiter.seq)
+            waiter.queue.remove(waiter)
+            self._outbox.reply_and_keep(session, waiter.seq, refusal)
+
     def give_back(self, grants: Sequence[RevocableGrant]) -> None:
         """Undo the grants of a call, the last first."""
         with entered(self._effects.own_context()):

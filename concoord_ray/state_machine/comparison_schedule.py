@@ -34,13 +34,8 @@ _TIMERS_PAUSE_NS = 200_000_000
 
 def may_differ(record: Record, method: str) -> bool:
     """Return whether a method may run code of a user's or a library's."""
-    group = record.group
-    if not group.has_user_code:
-        return method in CALLING_BACK
-    if not record.code.is_shipped or group.installed or method in CALLING_BACK:
-        return True
     # A shipped object may store a value of a user's class, and call its ``__eq__`` or the like.
-    return len(group.codes) > 1 and not all(code.is_shipped for code in group.codes)
+    return record.group.has_user_code or method in CALLING_BACK
 
 
 class ComparisonSchedule(msgspec.Struct, kw_only=True):

@@ -38,7 +38,6 @@ from concoord_ray.state_machine.parked_calls import ParkedCalls
 from concoord_ray.state_machine.random_seeds import RandomSeeds
 from concoord_ray.state_machine.state import ReplicatedState, StoredState
 from concoord_ray.state_machine.tables.answers import RevocableGrant, raised
-from concoord_ray.state_machine.tables.groups import Group
 from concoord_ray.state_machine.tables.inbound_references import InboundReferences
 from concoord_ray.state_machine.tables.inner_values import places_in
 from concoord_ray.state_machine.tables.object_table import ObjectTable
@@ -202,13 +201,9 @@ class LogEffects:
     # Async methods.
 
     def tasks_of(self, object_id: int) -> coroutines.Tasks:
-        """Return the tasks of an object. Those of a deleted object have ended."""
+        """Return the tasks of an object. Without one, as in a finalizer, they never run."""
         record = self.state.objects.record(object_id)
-        if record is None:
-            ended = coroutines.Tasks(object_id)
-            ended.has_ended = True
-            return ended
-        return record.own_tasks()
+        return coroutines.Tasks(object_id) if record is None else record.own_tasks()
 
     def store_result(self, object_id: int, method: str, key: CallKey, result: Any) -> None:
         """Store the result of an async call that was suspended, for the repeats of its idempotency key."""
@@ -336,35 +331,16 @@ class LogEffects:
         quarantine = ", quarantined" if object_id in self.state.quarantines.cases else ""
         return f"{info.class_name} {name}{quarantine}"
 
-    # Objects and their groups.
+    # Objects.
 
     def is_object(self, object_id: int, instance: Any) -> bool:
         """Return whether ``instance`` is the replicated object ``object_id`` itself."""
         record = self.state.objects.record(object_id)
         return record is not None and record.instance is instance
 
-    def is_deleted(self, object_id: int, instance: Any) -> bool:
-        """Return whether ``instance`` was a replicated object in ``object_id``'s group, and has been deleted."""
-        group = self.state.objects.group(object_id) or Group()
-        return any(deleted.instance() is instance for deleted in group.deleted.values())
-
-    def id_of(self, object_id: int, instance: Any) -> int:
-        """Return the id of ``instance`` if it is a replicated object in ``object_id``'s group, else ``object_id``."""
-        records = (self.state.objects.group(object_id) or Group()).objects
-        if object_id in records and records[object_id].instance is instance:
-            return object_id
-        return next((other_id for other_id, record in records.items() if record.instance is instance), object_id)
-
     def copy(self, object_id: int, value: Any) -> Any:
-        """Return a deep copy of a value that an object stores. Replicated objects in the value are not copied."""
-        group = self.state.objects.group(object_id) or Group()
-        instances = [record.instance for record in group.objects.values()]
-        instances += [deleted.instance() for deleted in group.deleted.values()]
-        return copy.deepcopy(value, memo_keeping(instances))
-
-    def key_text(self, object_id: int, receivers: Iterable[Any]) -> str:
-        """Return the key text of the first replicated object among ``receivers``, or else that of ``object_id``."""
-        return self.state.keyed_objects.key_text(object_id, receivers, ())
+        """Return a deep copy of a value that an object stores. The object itself is not copied."""
+        return copy.deepcopy(value, memo_keeping([self.state.objects[object_id].instance]))
 
     def has_idle_ttl(self, object_id: int) -> bool:
         """Return whether an object is that of a key, in a family with ``idle_ttl``."""
@@ -376,7 +352,7 @@ class LogEffects:
         self.state.keyed_objects.forget_blueprint(object_id)
 
     def open_opaque(self, object_id: int, opaque: Any, *, for_good: bool = True) -> Any:
-        """Return the value in an ``OpaqueValue``, with the classes of ``object_id``'s group."""
+        """Return the value in an ``OpaqueValue``, with the classes of the object."""
         return self.state.arguments.open_opaque(object_id, opaque, for_good=for_good)
 
 

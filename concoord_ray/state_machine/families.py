@@ -6,7 +6,7 @@ its target and for the locks of a ``MultiLock``, and the missing objects are cre
 Invariants:
 
 - A key has at most one object, and callers refer to it only by its key. An object is dropped between two commands, and
-  only if no other object refers to it. So no call can tell the next object of that key from the last.
+  only if no condition has it as its lock. So no call can tell the next object of that key from the last.
 - A command uses up one id for each key that it lists, whether or not it creates anything. So a replay gives other
   objects the same ids again, even if a quarantine keeps an object from being dropped.
 """

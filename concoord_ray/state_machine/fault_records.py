@@ -6,7 +6,7 @@ A fault record takes effect just before the entry at fault. It has the mildest o
 - Caches lose the results that no snapshot can hold (``tables.cache_sweep``).
 - The result of an outgoing call becomes an error, if unpickling it is at fault (``outgoing_calls``).
 - Only that entry is refused, if it creates, upgrades or resumes an object, or brings a class that is not installed.
-- The object is suspended, if its code has crashed or hung. The rollback has left the state of its group good.
+- The object is suspended, if its code has crashed or hung. The rollback has left its state good.
 - The object's group is frozen, if the group's state cannot be saved, loaded or replayed.
 
 If the fault has appeared only in a replay, the later calls of the frozen objects are kept in an incident
@@ -37,7 +37,6 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.decoding import command_of
 from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.protocol.user_code_faults import (
-    BEFORE_ENTRIES,
     FaultKind,
     FaultRecord,
     costs_only_result,
@@ -55,7 +54,7 @@ from concoord_ray.state_machine.tables.object_table import TableEffects
 
 #: The commands that run code of an existing object, or change its quarantine.
 _ON_OBJECT = (Call, Construct, Upgrade, Resume, DiscardCalls)
-#: The kinds of fault that would recur if only one object were suspended, so that its whole group must be frozen.
+#: The kinds of fault that would recur if the object were only suspended, so that its group must be frozen.
 _OF_GROUP = (FaultKind.PICKLING, FaultKind.UNPICKLING, FaultKind.HOOK, FaultKind.REPLY)
 #: Objects whose finalizers crash or hang. This list keeps them alive, so that the finalizers never run.
 _never_finalized: list[Any] = []
@@ -169,13 +168,10 @@ class FaultRecords:
         if group is None:
             return
         record = state.objects.record(object_id)
-        is_timer_at_fault = fault.entry == BEFORE_ENTRIES
-        if _freezes_group(fault) or group.frozen is not None or (record is None and not is_timer_at_fault):
+        if _freezes_group(fault) or group.frozen is not None or record is None:
             self._quarantines.freeze(object_id, fault)
         elif state.unreadable:
             raise cannot_execute_unreadable(state)
-        elif record is None:
-            state.cancel_timers_of(object_id)
         else:
             self._quarantines.suspend(record, fault, command)
 
@@ -263,8 +259,6 @@ class FaultRecords:
             involved_ids = [*involved_ids, new_id]
             if command.ends_with is not None:
                 state.non_detached.begin(entry.session, new_id, command.ends_with)
-        elif isinstance(command, Construct):
-            objects.take_ids()  # It used up an id when it first ran, and later objects must get the same ids again.
         existing_ids = list(filter(objects.info, involved_ids))
         self._quarantines.freeze_together(existing_ids, fault)
         state.quarantines.count_call(existing_ids[-1])
@@ -292,7 +286,7 @@ class FaultRecords:
         family_id = family.info.object_id
         self._state.keyed_objects.reserve(object_id, family, key_text)
         blueprint = self._state.keyed_objects.blueprint(family_id)
-        # The family goes on, unless it is frozen already, or the key would have joined its group.
+        # The family goes on, unless it is frozen already, or its keys share a lock.
         is_alone = blueprint is not None and not blueprint.shared
         self._quarantines.freeze_together((object_id,) if is_alone else (family_id, object_id), fault)
 

@@ -98,8 +98,8 @@ class IdleKeys:
     def _find_idle(self, rounds: Rounds) -> None:
         """Look at the objects that have just become idle, and once in every ``idle_ttl`` at those that had to stay.
 
-        One that is alone in its group is added to ``rounds.overdue``. One that shares its group stays while another
-        refers to it. Only a search of the group can tell, and what that does not reach is deleted at once.
+        One that is alone in its group is added to ``rounds.overdue``. A shared lock stays while a condition
+        has it. Only a search of the group can tell, and what that does not reach is deleted at once.
         """
         objects = self._state.objects
         due_ids = []
@@ -134,7 +134,7 @@ class IdleKeys:
         for target in state.inbound.all():
             in_use.add(object_id_of(target))
             if type(target) is Waiter:
-                in_use.add(target.primitive.object_id)  # A call may wait in a primitive of another object.
+                in_use.add(target.primitive.object_id)  # A condition's call may wait in its lock.
         for primitive in held_or_awaited(session for session in state.sessions.values() if object_of(session.id)):
             if state.objects.group(primitive.object_id) is not None:
                 _, grants = primitive._held()

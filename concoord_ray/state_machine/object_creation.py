@@ -10,14 +10,18 @@ from concoord_ray.protocol.commands import Construct, Create, Delete, LinkShards
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.family_keys import LONGEST_NAME, other_ensembles_error, split_name
 from concoord_ray.protocol.user_code_faults import FaultKind
-from concoord_ray.runtime.context import CallContext
+from concoord_ray.runtime.context import Alarm, CallContext
 from concoord_ray.state_machine.cancellation import Cancellation
 from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.object_deletion import Deletion
+from concoord_ray.state_machine.outgoing_calls import find_outbox
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, raised, refuse, value
+from concoord_ray.state_machine.tables.groups import Record, object_id_of
 from concoord_ray.state_machine.tables.handle_references import IN_CODE
+from concoord_ray.state_machine.tables.keyed_objects import not_one_object
+from concoord_ray.state_machine.tables.object_table import refuse_unusable
 from concoord_ray.state_machine.tables.sessions import Session
 
 
@@ -56,34 +60,56 @@ class Creation:
         return answer
 
     def construct_again(self, session: Session, seq: int, command: Construct) -> Answer:
-        """Run an object's constructor again: create a new object, and give it the id and name of the existing one."""
-        state = self._state
+        """Run an object's constructor again, and fail the calls that wait in its old data."""
         object_id = command.object_id
-        creation = state.constructors.command_to_create_again(command)
-        if isinstance(creation, Answer):
-            self._notes.note_if_raised(object_id, "__init__", creation)
-            return creation
-        if (refusal := self._deletion.refuse_if_held(object_id, "Wait for its release")) is not None:
-            return refusal
-        mark(object_id, f"{creation.class_name}.__init__", FaultKind.CONSTRUCTOR)
-        answer = self._create_or_get(session, seq, creation)
-        if answer.outcome is not Outcome.VALUE:
+        record = self._state.objects.record(object_id)
+        if record is None or not record.is_usable:
+            return refuse_unusable(object_id, record)
+        if record.info.is_family:
+            answer = raised(not_one_object(record.info))
             self._notes.note_if_raised(object_id, "__init__", answer)
             return answer
+        if (refusal := self._deletion.refuse_if_held(object_id, "Wait for its release")) is not None:
+            return refusal
+        mark(object_id, f"{record.info.class_name}.__init__", FaultKind.CONSTRUCTOR)
         waiters = self._deletion.find_waiters((object_id,))
-        unused_id = state.constructors.replace_by_last(object_id)
-        self._notes.note_run(object_id, "__init__")
-        state.keepers.forget((unused_id,))
-        self._effects.outgoing.forget((unused_id,))
-        self._effects.outgoing.rename_objects((object_id,), {unused_id: state.objects[object_id].info})
+        context = CallContext(self._effects, session.id, seq, command.owner, object_id)
+        error = self._replace_data(record, session, context, command.args)
         self._effects.outgoing.look_at((object_id,))
-        state.share_handles(unused_id, object_id)
-        self._effects.call_sender.note_change(unused_id)
-        self._effects.call_sender.look_at((object_id,))
+        self._notes.note_run(object_id, "__init__")
+        if error is not None:
+            self._notes.note_if_raised(object_id, "__init__", error)
+            return error
+        record.forget_arguments()
         gone = NoSuchObject("The object was constructed again while this call waited in it.")
-        self._cancellation.fail(waiters, refuse(gone))
-        self._deletion.collect_garbage((unused_id,))
+        self._cancellation.fail_without_hooks(waiters, refuse(gone))
         return value(None)
+
+    def _replace_data(self, record: Record, session: Session, context: CallContext, arguments: bytes) -> Answer | None:
+        """Give an object new data, timers and calls. If its constructor fails, put the old ones back."""
+        state = self._state
+        object_id = context.object_id
+
+        def is_own_alarm(timer: object) -> bool:
+            return isinstance(timer, Alarm) and object_id_of(timer) == object_id
+
+        old_outbox = find_outbox(record)
+        old_alarms = state.timers.remove(is_own_alarm)
+        old_data = record.replace_data(instance=None, tasks=None, caches=None)
+        last_seq = state.sent_calls.last_seq(object_id)
+        if last_seq:
+            self._effects.call_sender.start_over(object_id)
+        if old_outbox is not None:
+            self._effects.outbox_of(object_id).number_after(old_outbox)
+        error = state.constructors.construct_again(context, record, arguments)
+        error = self._end_wait(session, context) or error
+        if error is not None:
+            record.replace_data(*old_data)
+            state.sent_calls.drop_after(object_id, last_seq)
+            state.timers.remove(is_own_alarm)
+            for alarm in old_alarms:
+                state.timers.set(alarm)
+        return error
 
     def link_shards(self, command: LinkShards) -> Answer:
         """Record where the other shards of a family are."""
@@ -95,20 +121,23 @@ class Creation:
 
     def finish_constructor(self, session: Session, context: CallContext, error: Answer | None) -> Answer | None:
         """Clean up after a constructor that has raised ``error``, or has begun to wait. Return its error, if any."""
-        waiter = session.parked.get(context.seq)
-        if waiter is not None or error is not None:
-            self._effects.outgoing.forget((context.object_id,))
-            self._state.sent_calls.drop_waiting(context.object_id)
-            self._effects.call_sender.note_change(context.object_id)
-        if waiter is not None:
-            self._cancellation.withdraw((waiter,))
-            self._state.delete_object(context.object_id)
-            self._state.cancel_timers_of(context.object_id)
-            return raised(RuntimeError("a constructor cannot wait: the object that it waits in does not exist yet"))
+        state = self._state
+        error = self._end_wait(session, context) or error
         if error is not None:
-            self._state.cancel_timers_of(context.object_id)
+            state.delete_object(context.object_id)
+            state.timers.note_deletions(1, state.objects.group)
+            state.sent_calls.drop_waiting(context.object_id)
+            self._effects.outgoing.forget((context.object_id,))
+            self._effects.call_sender.note_change(context.object_id)
             self._deletion.collect_garbage((context.object_id,))
         return error
+
+    def _end_wait(self, session: Session, context: CallContext) -> Answer | None:
+        """If a constructor has begun to wait, withdraw its call and return an error."""
+        if context.seq not in session.parked:
+            return None
+        self._cancellation.withdraw((session.parked[context.seq],))
+        return raised(RuntimeError("a constructor cannot wait: the object that it waits in does not exist yet"))
 
     def refuse_if_no_room(self, n_new: int = 1) -> Answer | None:
         """Return a refusal if so many new objects would exceed ``max_objects``, else None."""

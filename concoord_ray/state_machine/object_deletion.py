@@ -2,7 +2,7 @@
 
 - somebody asks for it;
 - it ends with the process that has created it, which has ended;
-- it has no name, and neither a handle nor another object refers to it;
+- it has no name, and neither a handle nor a condition refers to it;
 - it is the object of a key, and is as new, or has been idle for too long (``idle_keys``).
 """
 
@@ -55,7 +55,7 @@ class Deletion:
     # On request.
 
     def delete(self, command: Delete) -> Answer:
-        """Delete an object, and the nameless objects that only it referred to. A family goes with its keys."""
+        """Delete an object, and a nameless lock that only it had. A family goes with its keys."""
         objects = self._state.objects
         info = objects.info(command.object_id)
         refusal = None
@@ -174,7 +174,7 @@ class Deletion:
             group = objects.group(object_id)
             if group is None or object_id in garbage:
                 continue
-            if self._state.quarantines.has_kept_calls(object_id):  # Those calls may store it in another object.
+            if self._state.quarantines.has_kept_calls(object_id):  # Those calls may pass it on.
                 continue
             unreachable = find_garbage(objects, self._effects.own_context(), group, self._is_kept, n_lost)
             garbage.update(dict.fromkeys(unreachable))
@@ -202,7 +202,7 @@ class Deletion:
     # The objects of keys.
 
     def drop_as_new(self, object_ids: Iterable[int]) -> None:
-        """Delete those of these objects that are of keys and as new, unless other objects refer to them."""
+        """Delete those of these objects that are of keys and as new, unless a condition has them."""
         objects = self._state.objects
         for object_id in object_ids:
             record = objects.record(object_id)
@@ -215,7 +215,7 @@ class Deletion:
                 self._state.delete_object(object_id)
 
     def delete_idle(self, object_ids: Collection[int]) -> None:
-        """Delete idle objects of keys, and the nameless objects that only they referred to."""
+        """Delete idle objects of keys, and the nameless locks that only they had."""
         one_per_group = {self._state.objects[object_id].group: object_id for object_id in object_ids}
         self._remove(object_ids)
         self.collect_garbage(one_per_group.values(), n_lost=len(object_ids))
@@ -249,8 +249,6 @@ class Deletion:
         waiters = self.find_waiters(set(filter(state.objects.record, object_ids)))
         for object_id in object_ids:
             mark(object_id, "__del__", FaultKind.FINALIZER)
-            if state.is_suspended(object_id):
-                state.cancel_timers_of(object_id)
             if (record := state.objects.record(object_id)) is not None:
                 self._effects.call_sender.note_deletion(record)
             if state.delete_object(object_id):

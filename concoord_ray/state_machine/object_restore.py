@@ -74,7 +74,7 @@ class ObjectRestore:
         try:
             groups = snapshot.import_groups(command.group, state.objects.next_id, command.object_id, command.name)
         except (ValueError, LookupError) as error:  # ValueError: also msgspec's errors.
-            return refuse(ProtocolViolation(f"The group to restore cannot be decoded: {error}"))
+            return refuse(ProtocolViolation(f"The object to restore cannot be decoded: {error}"))
         records = [record for group in groups for record in group.objects.values()]
         by_name = {record.info.name: record for record in records if record.info.name is not None}
         for name in by_name:
@@ -91,13 +91,13 @@ class ObjectRestore:
         new_ids = (pair for group in groups if group.frozen is not None for pair in group.frozen.new_ids.items())
         enlisted_ids = [new_id for former_id, new_id in new_ids if former_id in enlisted]
         self._effects.outgoing.enlist_copy(copy, command.served_as, enlisted_ids)
-        self._effects.outgoing.hold(dict.fromkeys(record.info.object_id for record in records))
+        named_ids = tuple(record.info.object_id for record in by_name.values())
+        self._effects.outgoing.hold(dict.fromkeys(named_ids))
         state.sent_calls.hold(copy.info.object_id)
         state.keep_handles(copy.info.object_id, ids_of_handles(command.group), IN_CODE)
         for record in records:
-            if record.info.name is None:  # No process has a handle of it, so only the copy keeps it alive.
+            if record.info.name is None:  # A lock or condition that only the copy keeps alive.
                 state.keepers.begin_unkept(record.info.object_id)
-        named_ids = tuple(record.info.object_id for record in by_name.values())
         fault = FaultRecord(named_ids, RESTORING, _NOT_LOADED, kind=FaultKind.UNPICKLING)
         self._quarantines.freeze_together(named_ids, fault)
         return value(copy.info)

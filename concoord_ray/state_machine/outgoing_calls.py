@@ -15,7 +15,6 @@ from concoord_ray.errors import FrameTooLarge
 from concoord_ray.outgoing.actors import ActorLife, create_actor
 from concoord_ray.outgoing.outbox import CallOutbox, OutboxCall
 from concoord_ray.outgoing.refs import FatalResult
-from concoord_ray.pickling.actor_handles import ActorMethod, OwnedHandle
 from concoord_ray.pickling.ray_tasks import RemoteClass
 from concoord_ray.pickling.references import ids_of_handles
 from concoord_ray.pickling.values import encode
@@ -99,18 +98,13 @@ class OutgoingCalls:
         parts = args, kwargs, options
         if type(target) is RemoteClass:
             return create_actor(self.outbox_of(object_id), target, parts, objects, self._order_bytes)
-        # Other objects of the group may have an actor's handle. Their calls too must not overtake its creation.
-        is_owned = type(target) is ActorMethod and isinstance(target.actor, OwnedHandle)
-        outbox = target.actor.concoord_outbox() if is_owned else self.outbox_of(object_id)
-        return outbox.call(target, parts, objects, self._order_bytes)
+        return self.outbox_of(object_id).call(target, parts, objects, self._order_bytes)
 
     def outbox_of(self, object_id: int) -> CallOutbox:
-        """Return an object's outbox. That of a deleted object has ended."""
+        """Return an object's outbox."""
         tasks = self._effects.tasks_of(object_id)
         if tasks.outbox is None:
             tasks.outbox = CallOutbox(object_id)
-            if tasks.has_ended:
-                tasks.outbox.end()
             self.look_at((object_id,))
         outbox: CallOutbox = tasks.outbox
         return outbox
@@ -243,15 +237,12 @@ class OutgoingCalls:
                     table.forget_unused()
                     self.report_unserved()
 
-    def rename_objects(self, object_ids: Iterable[int], infos: dict[int, ObjectInfo]) -> None:
-        """Let the unfinished calls of these objects name other objects than before, given by the ids of the former."""
-        copies = {
-            former_id: CopiedObject(info.object_id, info.name, info.family, info.key_text)
-            for former_id, info in infos.items()
-        }
-        for object_id in object_ids:
-            for call in find_outbox(self._state.objects.record(object_id)) or ():
-                call.rename_objects(copies)
+    def rename_self(self, copy: Record, former_id: int) -> None:
+        """Let the unfinished calls of a copy name the copy, where they have named its original."""
+        info = copy.info
+        copies = {former_id: CopiedObject(info.object_id, info.name, info.family, info.key_text)}
+        for call in find_outbox(copy) or ():
+            call.rename_objects(copies)
 
     def _name_keys(self, object_id: int, outbox: CallOutbox) -> None:
         job = self._state.dispatchers.job_of[object_id]
@@ -285,9 +276,9 @@ class OutgoingCalls:
                 table.hold(info.object_id)
 
     def release(self, object_id: int) -> None:
-        """Let the calls of an object leave, with those of its keys and of their groups."""
-        groups = dict.fromkeys(record.group for record in self._state.keyed_objects.with_members(object_id))
-        self.look_at(self._state.dispatchers.release(member_id for group in groups for member_id in group.objects))
+        """Let the calls of an object leave, with those of its keys."""
+        records = self._state.keyed_objects.with_members(object_id)
+        self.look_at(self._state.dispatchers.release(record.info.object_id for record in records))
 
     def forget(self, object_ids: Collection[int]) -> None:
         """Have the calls of deleted objects cancelled."""

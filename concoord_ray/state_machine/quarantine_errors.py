@@ -31,20 +31,16 @@ def describe_quarantine(info: ObjectInfo, fault: FaultRecord) -> Quarantine:
 
 
 def refuse_quarantined(info: ObjectInfo, fault: FaultRecord, n_others: int) -> Answer:
-    """Return the answer to the calls of a quarantined object. ``n_others`` counts the objects that share its state."""
+    """Return the answer to the calls of a quarantined object. ``n_others`` counts the locks that share its state."""
     target = "handle" if info.name is None else repr(info.name)
-    sharing = ""
-    if n_others:
-        sharing = (
-            f" So are the objects that may share state with it ({n_others}): passing one object to a method of another "
-            f"joins them into a group for good. If you delete this one, resume any of the others."
-        )
+    sharing = f" So are the locks and conditions that share state with it ({n_others})." if n_others else ""
+    # Such a lock cannot be upgraded.
+    advice = "You can" if n_others else f"Give it fixed code with concoord.upgrade({_to_upgrade(info)}, NewClass),"
     text = (
         f"{describe_quarantine(info, fault)}{sharing} This call was not executed, or is no longer "
-        f"waiting.{_explain_losses(fault)} Give it fixed code with concoord.upgrade({_to_upgrade(info)}, NewClass), "
-        f"continue from its last good state with concoord.resume({target}), or lose its data with "
-        f"concoord.delete({target}). The shell has the same commands. Give each of them this object's ensemble as "
-        f"ensemble= (--name), unless that is the default one."
+        f"waiting.{_explain_losses(fault)} {advice} continue from its last good state with concoord.resume({target}), "
+        f"or lose its data with concoord.delete({target}). The shell has the same commands. Give each of them this "
+        f"object's ensemble as ensemble= (--name), unless that is the default one."
     )
     if fault.kind is FaultKind.PICKLING:
         text += _ONLY_IN_MEMORY
@@ -65,7 +61,7 @@ def _explain_losses(fault: FaultRecord) -> str:
     if fault.keeps_calls:
         return " Its data and all answered calls are kept; if a library has changed, put back what is missing."
     if fault.method == REFUSED_BY_PICKLE:
-        return " After an upgrade of any object in its group, it has None in place of a generator, a file or the like."
+        return " After an upgrade it has None in place of a generator, a file or the like."
     if fault.answered_below:
         return (
             f" The leader changed meanwhile: if the last one answered calls of this object in slots {fault.slot} to "

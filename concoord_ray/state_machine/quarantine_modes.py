@@ -1,8 +1,7 @@
 """Suspend one object, or freeze a whole group, and undo that. These are the two forms of quarantine.
 
 Suspending an object answers its parked calls, refuses new ones, and postpones each of its timers that comes due. The
-object's state stays in use: the other objects of its group can access it, and its locks and other grants are still
-released as usual.
+object's state stays in use: its locks and other grants are still released as usual.
 
 Freezing a group stops all of its code. The group's parked calls are answered, and its alarms and the grants that
 sessions have in it move into a ``Frozen`` record. So neither a timeout nor the end of a session runs code of the group.
@@ -58,7 +57,7 @@ class QuarantineModes:
         """Suspend an object whose group is not frozen. Its parked calls, and all later calls, get ``answer``.
 
         With ``runs_releases``, calls that give back a grant still run. The parked calls are withdrawn like cancelled
-        ones, since they may wait in a primitive that other objects use.
+        ones, since they may wait in a lock that others share.
         """
         state = self._state
         record.suspend(answer, runs_releases=runs_releases)
@@ -112,10 +111,9 @@ class QuarantineModes:
         if group is not None and group.frozen is not None:
             mark(object_id, "__setstate__")
             Reader(objects.library, objects.effects).load_in_place(group)
-            if new_ids := group.frozen.new_ids:
-                members = group.deleted | group.objects
-                infos = {former_id: members[new_id].info for former_id, new_id in new_ids.items() if new_id in members}
-                self._effects.outgoing.rename_objects(group.objects, infos)
+            for former_id, new_id in group.frozen.new_ids.items():
+                if new_id in group.objects:
+                    self._effects.outgoing.rename_self(group.objects[new_id], former_id)
             self._thaw_loaded(group)
             self._effects.outgoing.look_at(group.objects)
             self._effects.call_sender.look_at(group.objects)
@@ -184,7 +182,7 @@ class QuarantineModes:
     def adopt(self, source: LogEffects, object_id: int) -> None:
         """Replace an object's frozen group, and the group's idempotency keys, by copies from another state machine.
 
-        The group in ``source`` must be frozen too. It may have more objects, and so replace several groups. The stored
+        The group in ``source`` must be frozen too. It may have more locks, and so replace several groups. The stored
         releases of the replaced groups carry over if they are from slots that ``source`` has not executed.
 
         Raises ValueError, and changes nothing, if a group to be replaced is not frozen, or has objects that the copy

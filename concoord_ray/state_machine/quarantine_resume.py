@@ -26,7 +26,6 @@ from concoord_ray.state_machine.execution_notes import ExecutionNotes
 from concoord_ray.state_machine.quarantine import CannotExecute, Quarantines, cannot_execute
 from concoord_ray.state_machine.quarantine_errors import ADVICE_ON_OTHER_REPLIES, CALL_IS_KEPT, refuse_quarantined
 from concoord_ray.state_machine.quarantine_modes import QuarantineModes
-from concoord_ray.state_machine.snapshot import REFUSED_BY_PICKLE
 from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, refuse, value
 from concoord_ray.state_machine.tables.group_picklers import saving
@@ -105,8 +104,6 @@ class Resumption:
         quarantines = self._state.quarantines
         by_id = {record.info.object_id: record for record in records}
         quarantined_ids = list(filter(self._quarantines.is_quarantined, by_id))
-        frozen_ids = filter(self._state.is_frozen, quarantined_ids)
-        frozen_cases = [quarantines.cases[object_id] for object_id in frozen_ids if object_id in quarantines.cases]
 
         # The objects that have kept calls are upgraded in their replay.
         replayed_ids = dict.fromkeys(filter(quarantines.has_kept_calls, quarantined_ids))
@@ -125,7 +122,6 @@ class Resumption:
         if command.is_trial:
             return None
         self._thaw(quarantined_ids, blamed_id=command.object_id)
-        self._suspend_unpicklable([case for case in frozen_cases if case.component not in by_id])
         return None
 
     def _upgrade_in_place(self, records: Sequence[Record], command: Upgrade, findings: Findings) -> Answer | None:
@@ -136,18 +132,6 @@ class Resumption:
                 cause = f"failed: its data are missing. {unloaded.gap}"
                 raise cannot_execute(command.object_id, FaultKind.REPLAY, "unpickling", cause)
         return upgrade_objects(self._state.objects, self._effects.own_context(), records, command, findings)
-
-    def _suspend_unpicklable(self, cases: Iterable[QuarantineCase]) -> None:
-        """Suspend the objects at fault in these cases, if pickle had refused them. They were not upgraded themselves.
-
-        The upgrade of another object has thawed their group. They now have None in place of the unpicklable value, so
-        they stay suspended until they are upgraded or resumed too.
-        """
-        for case in cases:
-            at_fault = self._state.objects.record(case.component)
-            if at_fault is not None and case.fault.method == REFUSED_BY_PICKLE:
-                self._quarantines.suspend(at_fault, case.fault, None)
-                self._quarantines.report()
 
     def _thaw(self, object_ids: Collection[int], blamed_id: int) -> None:
         """Thaw objects. A fault is blamed on the command's own object, so that it only refuses the command."""
@@ -240,7 +224,7 @@ class Resumption:
                 self._modes.freeze(successor.object_id, refuse(CALL_IS_KEPT))
 
     def _adopt_component(self, component: _Component, temporary: TemporaryMachine) -> None:
-        """Copy the groups of a component's objects from the temporary state machine, where they may have merged."""
+        """Copy the groups of a component's objects from the temporary state machine, where locks may have merged."""
         objects = self._state.objects
         existing_ids = set(filter(objects.info, component))
         first_ids = set()
@@ -248,7 +232,8 @@ class Resumption:
             in_same_group = existing_ids.intersection(temporary.state.objects.ids_in_group(object_id))
             first_ids.add(min(in_same_group, default=object_id))
         for object_id in sorted(first_ids):
-            refusal = refuse_quarantined(objects[object_id].info, component[object_id].fault, len(component) - 1)
+            n_others = len(temporary.state.objects.ids_in_group(object_id)) - 1
+            refusal = refuse_quarantined(objects[object_id].info, component[object_id].fault, n_others)
             temporary.quarantine_modes.freeze(object_id, refusal)
             self._modes.adopt(temporary.effects, object_id)
 

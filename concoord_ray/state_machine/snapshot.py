@@ -46,7 +46,6 @@ from concoord_ray.state_machine.state import ReplicatedState, StoredState
 from concoord_ray.state_machine.tables.code_parts import is_state
 from concoord_ray.state_machine.tables.group_data import Reader, Writer
 from concoord_ray.state_machine.tables.groups import (
-    Deleted,
     Frozen,
     Group,
     Record,
@@ -88,8 +87,7 @@ class _StoredObject(msgspec.Struct, array_like=True):
     interface: int
     given: dict[str, str]
     version: int
-    #: None if the object is deleted.
-    code: bytes | None = None
+    code: bytes
     past_classes: tuple[tuple[bytes, str], ...] = ()
     timer_failure: TimerFailure | None = None
     suspension: Suspension | None = None
@@ -107,6 +105,7 @@ class _StoredGroup(msgspec.Struct, array_like=True):
     """A ``Group`` without its data, which follow the core and have ``size_bytes``."""
 
     objects: list[_StoredObject]
+    deleted: list[int]
     codes: list[bytes]
     installed: tuple[str, ...]
     size_bytes: int
@@ -362,20 +361,10 @@ class _Draft:
 
     def store_group(self, group: Group) -> _StoredGroup:
         """Return the core's entry for a group that was added. Call this after ``pickle_codes``, which may add gaps."""
-        objects = [self._store_info(deleted.info) for deleted in group.deleted.values()]
-        for record in group.objects.values():
-            stored = self._store_info(record.info)
-            stored.code = record.code.id
-            stored.past_classes = record.past_classes
-            stored.timer_failure = record.timer_failure
-            stored.suspension = record.suspension
-            stored.created_ns = record.created_ns
-            stored.creator = record.creator
-            stored.migrations = record.migrations
-            objects.append(stored)
         gap = "" if group.unloaded is None else group.unloaded.gap
         return _StoredGroup(
-            objects=objects,
+            objects=list(map(self._store_object, group.objects.values())),
+            deleted=list(group.deleted),
             codes=[code.id for code in group.codes],
             installed=group.installed,
             size_bytes=len(self.data[group]),
@@ -385,7 +374,8 @@ class _Draft:
             gap=str(self._faults[group]) if group in self._with_gaps else gap,
         )
 
-    def _store_info(self, info: ObjectInfo) -> _StoredObject:
+    def _store_object(self, record: Record) -> _StoredObject:
+        info = record.info
         key = info.class_name, identity(info.methods), identity(info.about)
         if key not in self._interface_indexes:
             self._interface_indexes[key] = len(self.interfaces)
@@ -401,6 +391,13 @@ class _Draft:
             ensembles=info.ensembles,
             shards=info.shards,
             is_closed=info.is_closed,
+            code=record.code.id,
+            past_classes=record.past_classes,
+            timer_failure=record.timer_failure,
+            suspension=record.suspension,
+            created_ns=record.created_ns,
+            creator=record.creator,
+            migrations=record.migrations,
         )
 
     def list_faults(self) -> list[FaultRecord]:
@@ -455,6 +452,7 @@ def _restore_group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_I
     if stored.frozen is not None:
         state = SetAside(stored.frozen.replaced(lambda key: Stub(*key)), Unloaded(data, stored.gap))
     group = Group(
+        deleted=dict.fromkeys(stored.deleted),
         codes=tuple(library.codes[code_id] for code_id in stored.codes),
         installed=stored.installed,
         state=state,
@@ -462,22 +460,18 @@ def _restore_group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_I
         unreached=stored.unreached,
     )
     for member in stored.objects:
-        info = _restore_info(member, interfaces[member.interface])
-        if member.code is None:
-            group.add_stored(Deleted.of(info))
-        else:
-            record = Record(
-                info=info,
-                code=library.codes[member.code],
-                group=group,
-                past_classes=member.past_classes,
-                timer_failure=member.timer_failure,
-                suspension=member.suspension,
-                created_ns=member.created_ns,
-                creator=member.creator,
-                migrations=member.migrations,
-            )
-            group.add_stored(record)
+        record = Record(
+            info=_restore_info(member, interfaces[member.interface]),
+            code=library.codes[member.code],
+            group=group,
+            past_classes=member.past_classes,
+            timer_failure=member.timer_failure,
+            suspension=member.suspension,
+            created_ns=member.created_ns,
+            creator=member.creator,
+            migrations=member.migrations,
+        )
+        group.add_stored(record)
     return group
 
 
@@ -622,20 +616,23 @@ def import_groups(data: bytes, first_id: int, former_id: int, name: str) -> list
     """Decode the result of ``export_groups`` to frozen groups that are not loaded. Raises ValueError or LookupError.
 
     The objects get new ids, from ``first_id`` on. The one that had ``former_id`` is called ``name``. If it is a family,
-    the objects for its keys belong to it again. All other objects get no name.
+    the objects for its keys belong to it again. The locks and conditions that come with it get no name.
     """
     exported = _decode_exported(data)
     parts = [(exported.group, exported.data), *exported.others]
     library = Library(exported.codes)
     members = [member for stored, _ in parts for member in stored.objects]
-    if not any(member.id == former_id and member.code is not None for member in members):
+    if not any(member.id == former_id for member in members):
         raise ValueError("it lacks the object")
-    all_new_ids = {member.id: new_id for new_id, member in enumerate(members, first_id)}
+    old_ids = [member.id for member in members] + [old_id for stored, _ in parts for old_id in stored.deleted]
+    all_new_ids = {old_id: new_id for new_id, old_id in enumerate(old_ids, first_id)}
     groups = []
     for stored, pickled in parts:
         if stored.frozen is None:
             raise ValueError("it is not frozen")
         new_ids = {member.id: all_new_ids[member.id] for member in stored.objects}
+        new_ids |= {old_id: all_new_ids[old_id] for old_id in stored.deleted}
+        stored.deleted = [new_ids[old_id] for old_id in stored.deleted]
         for member in stored.objects:
             _rename(member, all_new_ids, former_id, name)
         stored.frozen = stored.frozen.renumbered(new_ids)

@@ -70,7 +70,7 @@ class StoredState(msgspec.Struct, kw_only=True):
     time_ns: int = 0
     wall_ns: int = 0
     lead_ns: int = 0
-    group_leads_ns: dict[int, int] = {}
+    own_leads_ns: dict[int, int] = {}
     horizon_ns: int | None = None
 
     uncompared: dict[int, None] = {}
@@ -231,11 +231,6 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
         self.differing.forget(object_id)
         return self.objects.remove(object_id)
 
-    def cancel_timers_of(self, object_id: int) -> None:
-        """Cancel the timers of an object that is gone. They would otherwise fire if the object's group survives."""
-        if self.objects.group(object_id) is not None:
-            self.timers.cancel_timers_of(object_id)
-
     def touch_later(self, object_id: int, delay_ns: int) -> None:
         """Set an alarm that does nothing but add an object to ``touched``."""
         reminder = Primitive()
@@ -348,7 +343,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
         ended.restore(ended_calls, has_forgotten=has_forgotten)
         keepers = Keepers()
         keepers.restore(*stored.keepers, stored.keepers_jobs)
-        clock = LogClock(objects=objects, **_stored_fields(LogClock, stored))
+        clock = LogClock(**_stored_fields(LogClock, stored))
         differing = DifferingObjects(objects, stored.differing)
         given_up = GivenUpChecks(objects, stored.given_up_checks)
         keyed_objects = KeyedObjects(objects)

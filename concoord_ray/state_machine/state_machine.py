@@ -365,7 +365,6 @@ class StateMachine:
         self.deletion.drop_as_new(touched)
         self.deletion.drop_unused_handles(touched)
         self._idle_keys.end_slot(touched, batch.applied_below)
-        self._run_ready()  # The tasks of a deleted object clean up.
 
     def _end_slot_of_objects(self, batch: Batch) -> None:
         """Drop what only objects' calls have kept. The deletions may touch keys, and those may have made calls."""
@@ -649,7 +648,7 @@ class StateMachine:
             effects.undo_assignments()
             result = refuse(ProtocolViolation(f"{command.method} fills a cache, which a read cannot do."))
         if effects.by_address and record is not None:
-            roots = [each.instance for each in record.group.objects.values()]
+            roots = [record.instance]
             roots += (code.find_variables().by_name for code in record.group.codes if code.classes)
             context.run(effects.keep_stored_hashes, (roots,))
         return result

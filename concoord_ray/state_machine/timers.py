@@ -119,7 +119,10 @@ class Timers:
         """Run the callback of a ``call_later``. That of a suspended object is put on hold until it is resumed."""
         state = self._state
         object_id = timer.object_id
-        if state.is_suspended(object_id):
+        record = state.objects.record(object_id)
+        if record is None:
+            return
+        if record.suspension is not None:
             alarm.deadline_ns = ON_HOLD_NS
             state.timers.set(alarm)
             return
@@ -127,7 +130,6 @@ class Timers:
         self._notes.note_run(object_id, timer._name.rpartition(".")[2])
         # The callback must not seem early to the call that has set the timer.
         state.clock.tick_until(object_id, timer._lead_ns)
-        record = state.objects.record(object_id)
         context = self._effects.own_context()
         with loop_for(record):
             error = run(context, timer._rings, (alarm,))

@@ -72,7 +72,7 @@ class Restarts:
 
     def _put_off(self, machine: StateMachine, callbacks: list[coroutines.Callback]) -> bool:
         """Put a round off until after a restart, if that is of use. Return whether it is."""
-        if self._is_fresh or self._n_rounds >= _MOST_ROUNDS or callbacks[0].owner.has_ended:
+        if self._is_fresh or self._n_rounds >= _MOST_ROUNDS:
             self._is_fresh = False
             return False
         if all(task is not None and task.n_spins > _MOST_SPINS for task in map(coroutines.task_of, callbacks)):

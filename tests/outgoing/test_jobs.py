@@ -442,4 +442,4 @@ def test_self_is_a_handle_in_the_constructor_of_an_object_and_of_a_key(jobs: Job
     assert [info.name for info in labels(jobs.first.exchange())] == ["plain", "all[7]"]
     jobs.caller.ask(Construct(plain, "main", arguments))
     (order,) = jobs.first.exchange()
-    assert spec_of(order).copies[argument_of(order).object_id].object_id == plain
+    assert argument_of(order).object_id == plain

@@ -297,7 +297,7 @@ def test_a_method_that_would_go_on_raises_with_advice_and_has_no_effect(method: 
         failure, {"bad_remote": AttributeError, "bad_after_a_suspension": RuntimeError}.get(method, TypeError)
     )
     assert "asyncio.Lock" in str(failure)
-    assert "'with limit:' inside the task" in str(failure)
+    assert "'async with limit:'" in str(failure)
     assert story.call("a", "state") == (0, is_held)
 
 

@@ -14,7 +14,7 @@ def find_crowded(*kept_bytes: int) -> tuple[int, ...]:
     """Return the crowded ones among sessions 1, 2 and so on, which keep so many bytes."""
     state = StateMachine("here").state
     for session_id, size in enumerate(kept_bytes, 1):
-        state.sessions[session_id] = Session(session_id, session_id, 1, "a test")
+        state.sessions._add(Session(session_id, session_id, 1, "a test"))
         state.sessions[session_id].kept_bytes = size
     state.sessions.kept_bytes = sum(kept_bytes)
     return AnswerLimits(state, CONFIG).find_crowded()

@@ -35,8 +35,11 @@ class Tidy:
     def __init__(self) -> None:
         self.cache = values.Map[str, int]()
 
-    def clear(self, other: Any = None) -> None:
-        (self.cache if other is None else other).clear()
+    def clear(self) -> None:
+        self.cache.clear()
+
+    async def clear_other(self, other: Any) -> None:
+        await other.clear.remote()
 
 
 class Tidier(Tidy):
@@ -79,7 +82,7 @@ def test_what_is_routine_or_refused_is_no_line(lines: list[str]) -> None:
     with pytest.raises(ValueError, match="max_attempts"):
         concoord.WorkQueue.remote().configure(max_attempts=0)
     assert lines == []
-    tidy.clear(concoord.Map.remote())
+    tidy.clear_other(concoord.Map.remote())
     assert len(lines) == 1
 
 

@@ -188,14 +188,14 @@ def test_the_time_that_both_clocks_have_moved_uses_up_the_common_lead_and_then_t
     passed_ns: int, wall_passed_ns: int, after: Any
 ) -> None:
     state = StateMachine("here").state
-    state.clock.lead_ns, state.clock.group_leads_ns = 5, {1: 1, 2: 3}
+    state.clock.lead_ns, state.clock.own_leads_ns = 5, {1: 1, 2: 3}
     state.clock.time_ns = state.clock.wall_ns = 100
     state.clock.advance(Batch(100 + passed_ns, 100 + wall_passed_ns, ()))
     assert (
         state.clock.time_ns - 100,
         state.clock.wall_ns - 100,
         state.clock.lead_ns,
-        state.clock.group_leads_ns,
+        state.clock.own_leads_ns,
     ) == after
 
 

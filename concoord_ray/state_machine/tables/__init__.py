@@ -10,9 +10,9 @@
 ``log_clock``, ``deadlines``, ``pending_grants``, ``idempotency_keys``, ``handle_references``, ``quarantine_cases``,
 ``given_up_checks`` and ``differing_objects`` own the other parts. ``state_machine.state`` lists all.
 
-Objects that were passed to one another form a **group** (``groups``), the unit of storage and of class identity: within
-it a class is its module and name (``pickling.class_resolution``). A snapshot (``state_machine.snapshot``) keeps three
-things apart:
+A **group** (``groups``) is one object, or shipped locks and conditions that share state. It is the unit of storage and
+of class identity: within it a class is its module and name (``pickling.class_resolution``). A snapshot
+(``state_machine.snapshot``) keeps three things apart:
 
 - The **core**, in MessagePack, has sessions, timers, idempotency keys, and the names of objects. Waiters and held
   primitives are inside objects, so the core has only indexes into their groups' data.
@@ -30,6 +30,6 @@ A family is a named object with the code of its class, whose instance keeps only
 (``family_records``). A handle ``users[17]`` refers to the family's id and the key, never to an object's id. Its call
 lists the keys that it needs, and ``state_machine.families`` creates the missing objects just before the call. A read
 that finds none is sent again through the log. After each slot, ``state_machine.object_deletion`` asks the objects that
-were touched whether they are as new. One that is counts as an object without a handle: it is deleted at once if it is
-alone in its group, and otherwise when nothing refers to it (``garbage_collection``).
+were touched whether they are as new. One that is counts as an object without a handle: it is deleted at once, but a
+lock that shares its group only when nothing refers to it (``garbage_collection``).
 """

@@ -38,19 +38,18 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 class _ArgumentTable(GroupTable):
-    """Also turns Ray's handle of an actor that the group has created back into the group's own."""
+    """Also turns Ray's handle of an actor that the object has created back into the object's own."""
 
-    group: Group
+    record: Record
 
     @override
     def makers(self) -> Makers:
         return {**super().makers(), pickled_name(ActorHandle): self._actor_handle}
 
     def _actor_handle(self, actor_id: bytes, *fields: Any) -> ActorHandle:
-        for record in self.group.objects.values():
-            outbox = None if record.tasks is None else record.tasks.outbox
-            if outbox is not None and (own := own_handle(outbox, actor_id)) is not None:
-                return own
+        outbox = None if self.record.tasks is None else self.record.tasks.outbox
+        if outbox is not None and (own := own_handle(outbox, actor_id)) is not None:
+            return own
         return ActorHandle(actor_id, *fields)
 
 
@@ -140,7 +139,7 @@ class ArgumentDecoder:
         """Return the table that resolves the classes in arguments: first by the object's code, then by its group's."""
         names = [record.code.names, *(code.names for code in record.group.codes)]
         classes = _ArgumentTable(self._objects.library.by_id, names, record.group.installed)
-        classes.group = record.group
+        classes.record = record
         classes.receiver = record.code.cls
         return classes
 

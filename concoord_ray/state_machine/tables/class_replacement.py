@@ -1,6 +1,4 @@
-"""Give the instances in a group other classes: pickle the group, load a copy with the new classes, and swap it in.
-
-An ``upgrade`` does that, and so does the merge of two groups that have different versions of a class.
+"""Give objects and their values other classes, for an ``upgrade``: pickle them, load a copy, and swap that in.
 
 Data may refer to the old code. A class becomes the new class of its name, and so does a function that the data hold. A
 variable becomes the new one if that is equal, and else a copy. The function of a suspended frame, or a stored lambda,
@@ -21,7 +19,7 @@ from typing_extensions import override
 from concoord_ray import coroutines
 from concoord_ray.coroutines.source import OLDER
 from concoord_ray.pickling.bytecode import assigns_to_global, changed_by
-from concoord_ray.pickling.class_resolution import ClassTable, Resolve, package_of
+from concoord_ray.pickling.class_resolution import ClassTable, Resolve
 from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler, make_function, pickled_name
 from concoord_ray.pickling.code_versions import OtherPython, behaviour_of, behaviour_of_globals, fields_of, sent_version
 from concoord_ray.pickling.opaque_values import GroupTable, OpaqueValue
@@ -47,29 +45,8 @@ from concoord_ray.state_machine.tables.group_data import Loaded, Reader, Writer
 from concoord_ray.state_machine.tables.group_picklers import Reference, loading
 from concoord_ray.state_machine.tables.groups import Group, Record, Stub
 from concoord_ray.state_machine.tables.inner_values import values_in
-from concoord_ray.state_machine.tables.object_table import TableEffects
-from concoord_ray.state_machine.tables.user_code import LOCAL, Code, Library
-
-
-def align_classes(group: Group, names: dict[str, Any], library: Library, effects: TableEffects) -> None:
-    """Prepare a group for a merge with another group, whose classes are ``names``.
-
-    Say that both groups have a class with the same full name and the same fields, and that this group only stores
-    instances of the class, without using it in its code. These instances are then converted to the other group's
-    version of the class. So keys that were equal in the two groups are still equal after the merge.
-    """
-    own = {full_name: cls for code in group.codes for full_name, cls in code.names.items()}
-    changes = {}
-    for full_name, cls in names.items():
-        if full_name in own:
-            is_other_version = own[full_name] is not cls and fields_of(own[full_name]) == fields_of(cls)
-        else:  # The group may have the class from an installed package, while the other was sent it by value.
-            is_other_version = package_of(full_name) in group.installed
-        if is_other_version and not any(record.code.uses(full_name) for record in group.objects.values()):
-            changes[full_name] = cls
-    if changes:
-        rebuild = Rebuild([group], library, effects, changes, dict(library.by_id))
-        rebuild.swap(rebuild.load_again())
+from concoord_ray.state_machine.tables.object_table import ObjectTable
+from concoord_ray.state_machine.tables.user_code import LOCAL, Code
 
 
 class _NeedsDefaults(Exception):
@@ -80,39 +57,41 @@ class _NeedsDefaults(Exception):
 
 
 class WouldShare(Exception):
-    """Raised to copy groups one by one, because each needs its own copy of a variable of the old code."""
+    """Raised to copy keys one by one, because each needs its own copy of a variable of the old code."""
 
 
 class Rebuild(Reader):
-    """Loads a copy of a group with other classes, and then replaces the group's data by the copy."""
+    """Loads a copy of objects with other classes, and then replaces their data by the copy."""
 
     def __init__(
         self,
-        groups: list[Group],
-        library: Library,
-        effects: TableEffects,
+        records: Sequence[Record],
+        objects: ObjectTable,
+        codes: Sequence[Code],
         names: dict[str, Any],
         by_id: dict[Any, Any],
     ) -> None:
-        """Several ``groups`` must be running, and have the same codes.
+        """Each of ``records`` is alone in its group. Several must be running, and have the same codes.
 
-        ``names`` are the new classes, by "module:Class". ``by_id`` is a copy of ``Library.by_id``, to which the classes
-        that arrive are added.
+        The first of ``codes`` has their new class, and ``names`` are all new classes, by "module:Class". ``by_id`` is a
+        copy of ``Library.by_id``, to which the classes that arrive are added.
         """
-        super().__init__(library, effects)
-        self._groups = groups
+        super().__init__(objects.library, objects.effects)
+        self._records = records
+        group = records[0].group
+        if len(records) > 1:
+            group = Group({record.info.object_id: record for record in records}, codes=group.codes)
         #: The one group, or a stand-in with the objects of all.
-        self.group = group = groups[0] if len(groups) == 1 else _union(groups)
-        self._inbound = effects.inbound
+        self.group = group
+        self._inbound = objects.effects.inbound
+        self._codes = list(codes)
         self._names = dict(names)
         self._by_id = by_id
         self._table = ClassTable(self._by_id, [self._names], replaces=True)
-        #: The ``Code`` that each object will have.
-        self._code_of: dict[int, Code] = {}
         #: The id of the code that is replaced.
-        self._replaced = b""
-        #: The full names of the classes that an upgrade has sent.
-        self._upgraded: frozenset[str] = frozenset()
+        self._replaced = records[0].code.id
+        #: The full names of the classes that the upgrade has sent.
+        self._upgraded = frozenset(names)
         #: Whether a ``migrate`` function will run on the copy.
         self._migrates = False
         #: Whether the group was loaded, and has a suspended task.
@@ -121,7 +100,7 @@ class Rebuild(Reader):
         #: Each comes with the id of the code whose helpers it has.
         self._old_globals: dict[int, tuple[dict[str, Any], bytes]] = {}
         #: For the identity of a new function or module: the names of the old ones in whose place it was loaded, by the
-        #: ids of their codes. The objects of a group may have several versions of one class.
+        #: ids of their codes.
         self._superseded: defaultdict[int, dict[bytes, str]] = defaultdict(dict)
         #: The old helpers that do something else than the new ones, by the identities of their globals and of the new.
         self._old_helpers: dict[tuple[int, int], Any] = {}
@@ -135,31 +114,22 @@ class Rebuild(Reader):
         self._old_targets: list[Any] = []
         self._object_id = group.first_id
 
-    def load_upgraded(self, records: Sequence[Record], codes: Sequence[Code], *, migrates: bool) -> Loaded:
-        """Load a copy of the group with new code. The first of ``codes`` has the new class of ``records``."""
-        self._codes += codes
-        self._code_of.update((record.info.object_id, codes[0]) for record in records)
-        self._replaced = records[0].code.id
-        self._migrates = migrates
-        self._upgraded = frozenset(self._names)
-        return self.load_again()
-
-    def load_again(self) -> Loaded:
+    def load_upgraded(self, *, migrates: bool) -> Loaded:
         """Pickle the group if it is loaded, and return a copy that is unpickled with the new classes.
 
         If the group is frozen, the copy has None in place of values that cannot be pickled, as in a snapshot.
         """
         group = self.group
+        self._migrates = migrates
         data = self._write() if group.unloaded is None else group.unloaded.data
         try:
             loaded = self._load_with_old_helpers(data)
         except _NeedsDefaults:
             self._fills_defaults = True
             loaded = self._load_with_old_helpers(data)
-        for object_id, code in self._code_of.items():
-            instance = loaded.instances[object_id]
-            has_new_code = code.id != group.objects[object_id].code.id
-            if has_new_code and type(instance) not in (code.cls, Blueprint, NoneType):
+        code = self._codes[0]
+        for instance in loaded.instances.values():
+            if code.id != self._replaced and type(instance) not in (code.cls, Blueprint, NoneType):
                 object.__setattr__(instance, "__class__", code.cls)  # Its own ``__reduce__`` has named the old class.
         self._move_frames(loaded)
         return loaded
@@ -188,8 +158,8 @@ class Rebuild(Reader):
         for namespace, _ in self._old_globals.values():
             if OLDER in namespace:
                 namespace[OLDER] = self._codes[0].id
-        # The groups would share what old functions store only until their next snapshot.
-        if len(self._groups) > 1 and self._old_globals and self._may_old_code_store():
+        # The keys would share what old functions store only until their next snapshot.
+        if len(self._records) > 1 and self._old_globals and self._may_old_code_store():
             raise WouldShare
         return loaded
 
@@ -208,17 +178,17 @@ class Rebuild(Reader):
 
     def _move_frames(self, loaded: Loaded) -> None:
         """Let the suspended frames whose code is unchanged run the functions that the copy has."""
-        new_codes: dict[Code, coroutines.NewCode] = {}
+        if not loaded.tasks:
+            return
+        own = self._codes[0]
+        # A stored value may keep another version of the object's class.
+        full_names = own.stored.full_name, self._stored[self._replaced].full_name
+        codes = [own, *(code for code in self._codes if code.stored.full_name not in full_names)]
+        functions = [function for code in codes for function in self.parts(code).functions]
+        new_code = coroutines.NewCode(functions, behaviour_of_globals, self._old_helper)
         for object_id, tasks in loaded.tasks.items():
-            own = self._code_of[object_id]
-            if own not in new_codes:
-                # Another object of the group may have another version of this one's class.
-                full_names = own.stored.full_name, self.group.objects[object_id].code.stored.full_name
-                codes = [own, *(code for code in self._codes if code.stored.full_name not in full_names)]
-                functions = [function for code in codes for function in self.parts(code).functions]
-                new_codes[own] = coroutines.NewCode(functions, behaviour_of_globals, self._old_helper)
             with loading(self._effects, object_id):
-                new_codes[own].adopt(tasks)
+                new_code.adopt(tasks)
 
     def _write(self) -> ChunkedBytes:
         """Pickle the loaded group, and the functions and variables that its copy needs."""
@@ -284,13 +254,12 @@ class Rebuild(Reader):
         """Replace the group's data and code by those of the copy."""
         for cls in self._table.replacements:
             self._use(cls)
-        for group in self._groups:
+        self._redirect_references(loaded.targets)
+        for record in self._records:
+            group = record.group
             group.set_codes(self._codes, self._library)
             group.add_installed(package for code in group.codes for package in code.stored.installed)
-        for object_id, record in self.group.objects.items():
-            record.set_code(self._library.codes[self._code_of[object_id].id])
-        self._redirect_references(loaded.targets)
-        for group in self._groups:
+            record.set_code(group.codes[0])
             group.install(*loaded)
 
     def _redirect_references(self, new_targets: list[Any]) -> None:
@@ -312,15 +281,9 @@ class Rebuild(Reader):
 
     @override
     def _prepare(self, group: Group) -> None:
-        """Choose the code of the objects that are not upgraded. Give the new code the results in caches."""
-        kept: dict[Code, Code] = {}
-        for object_id, record in group.objects.items():
-            if object_id not in self._code_of:
-                if record.code not in kept:
-                    kept[record.code] = self._keep(record.code)
-                self._code_of[object_id] = kept[record.code]
+        """Give the new code the results in caches."""
         # If other objects use the new code already, copies would overwrite what they rely on.
-        if self._replaced and self._codes[0].users == 1:
+        if self._codes[0].users == 1:
             self._keep_cached_results(self._codes[0])
 
     def _keep_cached_results(self, new: Code) -> None:
@@ -355,16 +318,6 @@ class Rebuild(Reader):
             self._old_globals.setdefault(identity(namespace), (namespace, namespace[OLDER]))
         return make(code, namespace, *more)
 
-    def _keep(self, code: Code) -> Code:
-        """Return the ``Code`` for an object that is not upgraded: its old code, changed to use the new classes."""
-        full_name = code.stored.full_name
-        if not code.is_runnable and full_name in self._names:
-            code = self._library.code_of(self._names[full_name])
-        elif self._library.load(code).classes:
-            code = self._library.code_of(self._rebound(code.cls))
-        self._names.update({**code.names, **self._names})
-        return self._add(code)
-
     def _rebound(self, cls: Any) -> Any:
         """Return the old class ``cls``. If it uses a class that is replaced, return a copy that uses the new class."""
         pickled = ChunkedBytes()
@@ -376,22 +329,18 @@ class Rebuild(Reader):
         self._by_id.update(table.received)
         return rebound
 
-    def _add(self, code: Code) -> Code:
-        """Add a ``Code`` to those that the group will have, and return it."""
-        if all(known.id != code.id for known in self._codes):
-            self._codes.append(code)
-        return code
-
     def _use(self, cls: Any) -> Any:
         """Make sure that the group will have a class among its codes, if it was sent by value. Return the class."""
         version = sent_version(cls)
         if version is not None and all(version.id not in code.classes for code in self._codes):
-            self._add(self._library.code_of(cls))
+            code = self._library.code_of(cls)
+            if all(known.id != code.id for known in self._codes):
+                self._codes.append(code)
         return cls
 
     @override
-    def _class_of(self, object_id: int, code_id: bytes) -> Any:
-        return (self._code_of.get(object_id) or self._keep(self._library.codes[code_id])).cls
+    def _class_of(self, code_id: bytes) -> Any:
+        return self._codes[0].cls
 
     @override
     def _resolve(self, code_id: bytes, reference: Reference) -> Any:
@@ -461,7 +410,7 @@ class Rebuild(Reader):
             if self._is_as_before(code_id, name, value):
                 return value
         copy = self._copy(code_id, name)
-        if len(self._groups) > 1 and not is_code(copy) and not self._is_constant(code_id, name):
+        if len(self._records) > 1 and not is_code(copy) and not self._is_constant(code_id, name):
             raise WouldShare
         return copy
 
@@ -476,7 +425,7 @@ class Rebuild(Reader):
     def _is_constant(self, code_id: bytes, name: str) -> bool:
         """Return whether only old functions have a variable, and none of them writes to it.
 
-        Several groups may then share its copy. To copy a family's keys one by one takes ten times as long.
+        Several keys may then share its copy. To copy a family's keys one by one takes ten times as long.
         """
         variable = name.partition("[")[0]
         if variable in self._stored[code_id].changed or last_name(variable) in self._written_names:
@@ -506,7 +455,7 @@ class Rebuild(Reader):
                 continue
             if cell.cell_contents is value or self._is_as_before(code_id, name, cell.cell_contents):
                 return cell
-        if len(self._groups) > 1:
+        if len(self._records) > 1:
             raise WouldShare
         return CellType(value)
 
@@ -554,12 +503,6 @@ def _imported(find: Callable[[str, str], Any], module: str, name: str) -> Any:
         if not module.startswith("asyncio."):
             raise
         return coroutines.Vanished
-
-
-def _union(groups: Sequence[Group]) -> Group:
-    objects = {object_id: record for group in groups for object_id, record in group.objects.items()}
-    deleted = {object_id: former for group in groups for object_id, former in group.deleted.items()}
-    return Group(objects, deleted, groups[0].codes)
 
 
 def _check_fields(name: str, old: tuple[str, ...], cls: Any) -> None:

@@ -1,21 +1,21 @@
 """Run the constructor of a new object, of a family, or of the object for a key.
 
 Invariant: an object is not created if its constructor raises, or if a snapshot could not hold it. If a method later
-adds something unpicklable, the next snapshot finds that, and the object's group is quarantined.
+adds something unpicklable, the next snapshot finds that, and the object is quarantined.
 """
 
 from __future__ import annotations
 
 from concoord_ray.pickling.arguments import plain_arguments
-from concoord_ray.pickling.trial_pickling import by_identity, check_picklable
+from concoord_ray.pickling.trial_pickling import check_picklable
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import Call, Construct, Create, ObjectInfo
+from concoord_ray.protocol.commands import Call, Create, ObjectInfo, shares_locks
 from concoord_ray.runtime.context import UNPICKLING, CallContext
-from concoord_ray.state_machine.tables.answers import Answer, raised, run, value
+from concoord_ray.state_machine.tables.answers import Answer, run, value
 from concoord_ray.state_machine.tables.argument_decoding import ArgumentDecoder
 from concoord_ray.state_machine.tables.family_records import Blueprint
 from concoord_ray.state_machine.tables.groups import Group, Record, Unloaded
-from concoord_ray.state_machine.tables.keyed_objects import KeyedObjects, not_one_object
+from concoord_ray.state_machine.tables.keyed_objects import KeyedObjects
 from concoord_ray.state_machine.tables.method_calls import loop_for
 from concoord_ray.state_machine.tables.object_table import ObjectTable, refuse_unusable
 from concoord_ray.state_machine.tables.user_code import Code, StoredCode
@@ -40,23 +40,40 @@ class Constructors:
 
     def _construct(self, object_id: int, context: CallContext, command: Create) -> ObjectInfo:
         record = self._add(object_id, command, self._objects.library.code_for(command.class_id, command.cls), Group())
+        self._run_constructor(record, context, command.args)
+        if command.idle_ttl_s is not None:
+            record.instance.idle_ttl_s = command.idle_ttl_s
+        return record.info
+
+    def construct_again(self, context: CallContext, record: Record, arguments: bytes) -> Answer | None:
+        """Run the constructor of an object whose data are put aside. Return its error, if any."""
+        library = self._objects.library
+        old_codes = list(map(library.retain, record.group.codes))
+        if not shares_locks(record.info.methods):  # The classes that came in arguments go with the old data.
+            record.group.set_codes((record.code,), library)
+        error: Answer | None = run(context, self._run_constructor, (record, context, arguments))
+        if error is not None and not shares_locks(record.info.methods):
+            record.group.set_codes(old_codes, library)
+        for code in old_codes:
+            library.release(code)
+        return error
+
+    def _run_constructor(self, record: Record, context: CallContext, arguments: bytes) -> None:
+        info = record.info
         record.note_caller(context.session)
         locks: list[Record] = []
         context.begin_user_code(UNPICKLING)  # Only some replicas may have had to unpickle the class.
-        args, kwargs = self._arguments.decode_for_write(record, Call(object_id, "__init__", "", command.args), locks)
+        args, kwargs = self._arguments.decode_for_write(record, Call(info.object_id, "__init__", "", arguments), locks)
         context.begin_user_code()
         cls = record.code.cls
-        others = [lock.instance for lock in locks]
+        shared = [lock.instance for lock in locks]
         with loop_for(record):
-            record.set_instance(Blueprint(cls, args, kwargs, others) if command.is_family else cls(*args, **kwargs))
-        if command.idle_ttl_s is not None:
-            record.instance.idle_ttl_s = command.idle_ttl_s
-        if not record.code.is_shipped or plain_arguments(command.args) is None:  # Else it has no value of a user's.
-            check_picklable(record.instance, by_identity(others))
+            record.set_instance(Blueprint(cls, args, kwargs, shared) if info.is_family else cls(*args, **kwargs))
+        if not record.code.is_shipped or plain_arguments(arguments) is None:  # Else it has no value of a user's.
+            check_picklable(record.instance)
         if record.code.users == 1:  # This check is slow, so do it only for the class's first object.
             record.code.check_variables(record.instance)
         record.code.shared.check(context, "__init__", self._objects.effects.time_ns)
-        return record.info
 
     def reserve(self, command: Create) -> int:
         """Add an object with an id and a name but no data, without running user code. Return its id.
@@ -94,7 +111,7 @@ class Constructors:
         if not family.is_usable:
             return refuse_unusable(family.info.object_id, family)
         blueprint: Blueprint = family.instance
-        # An object that gets replicated objects as arguments shares them with its family, and so must be in its group.
+        # The conditions of a family may all have one lock, and are then in that lock's group.
         group = family.group if blueprint.shared else None
         record = self._keyed_objects.add(context.object_id, family, key_text, group)
         error: Answer | None = run(context, _construct_keyed, (record, context, blueprint))
@@ -103,47 +120,6 @@ class Constructors:
             self._objects.remove(context.object_id)
         return error
 
-    # Running the constructor of an existing object again: a new object is created, and then takes its place.
-
-    def command_to_create_again(self, command: Construct) -> Create | Answer:
-        """Return a ``Create`` command for a new, unnamed object of the same class as an existing object.
-
-        Return a refusal instead if the existing object is deleted, frozen, suspended or not loaded.
-        """
-        record = self._objects.record(command.object_id)
-        if record is None or not record.is_usable:
-            return refuse_unusable(command.object_id, record)
-        info = record.info
-        if info.is_family:
-            return raised(not_one_object(info))
-        return Create(
-            name=None,
-            get_if_exists=False,
-            class_id=record.code.id,
-            class_name=info.class_name,
-            cls=b"",  # The library has the class.
-            methods=info.methods,
-            args=command.args,
-            owner=command.owner,
-            about=info.about,
-        )
-
-    def replace_by_last(self, object_id: int) -> int:
-        """Move the instance of the most recently created object into the object ``object_id``.
-
-        The most recently created object is then deleted, and its id is returned.
-        """
-        objects = self._objects
-        record = objects[object_id]
-        last = objects[objects.next_id - 1]
-        # The old instance is discarded, so the group no longer needs the classes that it received in arguments.
-        if len(record.group.objects) == 1 and len(last.group.objects) == 1:
-            record.group.set_codes(last.group.codes, objects.library)
-        objects.merge_groups(record.group, last.group)
-        record.take_data_of(last)
-        objects.remove(last.info.object_id)
-        return last.info.object_id
-
 
 def _construct_keyed(record: Record, context: CallContext, blueprint: Blueprint) -> None:
     if record.group.has_user_code:
@@ -151,6 +127,6 @@ def _construct_keyed(record: Record, context: CallContext, blueprint: Blueprint)
     with loop_for(record):
         record.set_instance(blueprint.construct(record.code.cls))
     if not blueprint.is_checked:
-        check_picklable(record.instance, by_identity(blueprint.shared))
+        check_picklable(record.instance)
         record.code.check_variables(record.instance)
         blueprint.is_checked = True

@@ -13,7 +13,6 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from concoord_ray.runtime.context import Alarm, Pin, Primitive, RepeatedAlarm, Waiter
-from concoord_ray.runtime.timer import Timer
 from concoord_ray.state_machine.tables.fair_order import FairOrder
 from concoord_ray.state_machine.tables.groups import object_id_of
 
@@ -176,13 +175,6 @@ class Deadlines:
                 alarm.deadline_ns = deadline_ns
         # Rebuild the heap. Its old ``ON_HOLD_NS`` entries would become live again in another suspension.
         self.reset(alarms)
-
-    def cancel_timers_of(self, object_id: int) -> None:
-        """Cancel the timers that an object has set with ``call_later``."""
-        for alarm in self.live():
-            if type(alarm.primitive) is Timer and object_id_of(alarm) == object_id:
-                alarm.deadline_ns = None
-                self._offers = None
 
     def note_deletions(self, count: int, group_of: Callable[[int], object]) -> None:
         """Record that ``count`` objects were deleted, and from time to time drop the alarms of deleted objects.

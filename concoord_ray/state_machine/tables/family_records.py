@@ -115,7 +115,7 @@ class Blueprint:
     earlier: dict[str, Blueprint] = {}  # noqa: RUF012  # Nothing is added to this one.
 
     def __init__(self, cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], shared: list[Any]) -> None:
-        """``shared`` are the replicated objects in the arguments. Raises what ``prepare`` raises."""
+        """``shared`` has the lock of a family of conditions. Raises what ``prepare`` raises."""
         self._args = args
         self._kwargs = kwargs
         self.shared = shared
@@ -163,7 +163,7 @@ class Blueprint:
                 self.earlier[key_text] = blueprint
 
     def construct(self, cls: type) -> Any:
-        """Return a new instance. It gets its own copy of each argument, except for replicated objects."""
+        """Return a new instance. It gets its own copy of each argument, except for a shared lock."""
         args = self._args
         kwargs = self._kwargs
         if not _IMMUTABLE.issuperset(map(type, (*args, *kwargs.values()))):

@@ -1,7 +1,7 @@
-"""Find the objects of a group that neither a handle nor another object refers to.
+"""Search a group's pickle for the handles that it no longer has, or for the locks that nothing refers to.
 
-An object without a name lives while a process has a handle of it (``handle_references``), or another object of its
-group refers to it. To find out the latter, the group is pickled, beginning with the objects that are kept anyway.
+An object without a name lives while a process or an object has a handle of it (``handle_references``). A lock also
+lives while a condition or a ``MultiLock`` has the lock itself.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def find_unreached(objects: ObjectTable, context: CallContext, group: Group, is_
     """Return the ids of the objects that cannot be reached from any object that is kept.
 
     Return none if the group cannot be pickled, which the next snapshot reports. Also forget the deleted objects whose
-    instance and primitives are no longer referred to.
+    primitives are no longer referred to.
     """
     ids_or_error = run(context, _search, (objects, group, is_kept))
     return [] if type(ids_or_error) is Answer else ids_or_error
@@ -71,7 +71,7 @@ def _search(objects: ObjectTable, group: Group, is_kept: IsKept) -> list[int]:
     targets = objects.effects.inbound.of(group)
     if group.deleted:
         from_all = writer.reached_from(group, group.objects, targets)
-        for object_id in group.deleted.keys() - from_all.objects - from_all.through_primitives:
+        for object_id in group.deleted.keys() - from_all.through_primitives:
             objects.forget_deleted(object_id)
     from_kept = writer.reached_from(group, filter(is_kept, group.objects), targets)
     return [object_id for object_id in group.objects if object_id not in from_kept.objects]

@@ -5,10 +5,9 @@ The data are a series of pickles that share one memo:
 1. (instances by object id, targets of inbound references, ``Record.caches`` and ``Record.tasks`` by object id);
 2. any number of (object, attributes), if ``OutOfOrderPickler`` wrote the data;
 3. the list of ``pickling.corrections``;
-4. the instances of deleted objects that are still referred to, by object id;
-5. the layouts of the sets in all of these (``pickling.set_layouts``).
+4. the layouts of the sets in all of these (``pickling.set_layouts``).
 
-The last three are mostly empty. Then a single None takes their place, since each pickle costs microseconds.
+The last two are mostly empty. Then a single None takes their place, since each pickle costs microseconds.
 
 Where the data refer to code, they contain (id of the ``Code``, reference). The things that can be referred to in this
 way are the **exports** of the ``Code``. A reference is one of:
@@ -78,7 +77,7 @@ _T = TypeVar("_T")
 class Loaded(NamedTuple):
     """The unpickled data of a group."""
 
-    #: By object id, including deleted objects.
+    #: By object id.
     instances: dict[int, Any]
     targets: list[Any]
     caches: dict[int, Any]
@@ -154,7 +153,7 @@ class Writer:
         pickler = self._out_of_order()
         value = _contents({object_id: group.objects[object_id] for object_id in roots}, targets)
         self._retried(partial(pickler.write_apart_from_code, group, value), group, targets)
-        return Reached(set(pickler.reached), pickler.through_primitives)
+        return Reached(pickler.reached, pickler.through_primitives)
 
     def pickled(self, group: Group, targets: Sequence[Any]) -> bytes:
         """Return a group's data, only to search them. Raises whatever pickling raises."""
@@ -338,9 +337,9 @@ class Reader:
         mark(self._object_id, "__setstate__")
         with loading(self._effects, self._object_id), numbering(f"{self._object_id}/{self._effects.wall_ns}"):
             self._prepare(group)
-            (instances, targets, caches, tasks), deleted = self._unpickle(data, n_keys=n_keys)
+            instances, targets, caches, tasks = self._unpickle(data, n_keys=n_keys)
         return Loaded(
-            instances=self._by_new_id({**instances, **deleted}),
+            instances=self._by_new_id(instances),
             targets=targets,
             caches=self._by_new_id(caches),
             tasks=self._by_new_id(tasks),
@@ -378,24 +377,22 @@ class Reader:
             if code.is_runnable:  # Code for another Python is an error only if the data refer to it.
                 self._library.load(code)
 
-    def _unpickle(self, data: ChunkedBytes, *, n_keys: int = 0) -> tuple[Any, dict[int, Any]]:
-        """Read a series of pickles. Return its first value, and the instances of deleted objects by their ids."""
+    def _unpickle(self, data: ChunkedBytes, *, n_keys: int = 0) -> Any:
+        """Read a series of pickles, and return its first value."""
         unpickler = self._unpickler(self._input(data), self._makers)
         value = unpickler.load()
         while type(following := unpickler.load()) is tuple:
             fill(*following)
         has_more = following is not None
-        deleted = {}
         if has_more:
             correct(following)
-            deleted = unpickler.load()
         if n_keys:  # This is a trial, and that is ``DataPickler.n_keys``.
             check_keys(unpickler.memo.copy().values(), n_keys)
         if has_more:
             load_layouts(unpickler)
         if self._new_ids:
             self._renumber(_made_by(unpickler))
-        return value, deleted
+        return value
 
     def _input(self, data: ChunkedBytes) -> _Input | io.BytesIO:
         if len(data) < _SMALL_BYTES:
@@ -406,8 +403,7 @@ class Reader:
 
     def _unpickle_value(self, data: bytes) -> Any:
         """Read the copy of a function, a variable or cached results."""
-        value, _ = self._unpickle(ChunkedBytes.of(data))
-        return value
+        return self._unpickle(ChunkedBytes.of(data))
 
     def _renumber(self, loaded: Iterable[Any]) -> None:
         """Give the values of a group that was copied from another state the ids and the clocks of this one."""
@@ -432,8 +428,8 @@ class Reader:
                 return self._recompiled(name, python)
             return self._own_bytecode(name, marshal.loads(marshalled))
         # A replicated object, which is made by its class's ``__new__`` or by a call of the class.
-        object_id, code_id, *arguments = args
-        cls = self._class_of(self._new_ids.get(object_id, object_id), code_id)
+        code_id, *arguments = args
+        cls = self._class_of(code_id)
         return cls.__new__(cls, *arguments) if kind == "new" else cls(*arguments)
 
     def _own_bytecode(self, name: str, bytecode: CodeType) -> CodeType:
@@ -447,7 +443,7 @@ class Reader:
         """Return a replacement for bytecode of another version of Python. Only an upgrade has one."""
         raise OtherPython(f"the function {name}", python)
 
-    def _class_of(self, object_id: int, code_id: bytes) -> Any:
+    def _class_of(self, code_id: bytes) -> Any:
         return self._library.load(self._library.codes[code_id]).cls
 
     def _resolve(self, code_id: bytes, reference: Reference) -> Any:

@@ -176,15 +176,14 @@ class DataPickler(StatePickler):
         self._runs_to_restore: dict[type, bool] = {}
         #: The functions and classes that are pickled by name, by identity, each with its ``__reduce__`` tuple.
         self.by_name: dict[int, tuple[Any, Any]] = {}
-        #: The records of the group's objects, and the ids of its deleted objects, by the identity of their instances.
+        #: The records of the group's objects, by the identity of their instances.
         self._records: dict[int, Record] = {}
-        self._deleted: dict[int, int] = {}
         #: The values for which only a reference is written.
         self.exports: _Exports = {}
         #: Whether unpickling the most recently written data runs user code.
         self.restores_itself = False
-        #: The replicated objects, including deleted ones, that the most recently written data contain, by object id.
-        self.reached: dict[int, Any] = {}
+        #: The ids of the objects that the most recently written data contain.
+        self.reached: set[int] = set()
         #: The ids of the objects whose primitives the most recently written data contain.
         self.through_primitives: set[int] = set()
         #: The ``count_keys`` of those data, if they have ``restores_itself``.
@@ -202,23 +201,19 @@ class DataPickler(StatePickler):
             return self.write(group, value)
 
     def write(self, group: Group, value: Any) -> ChunkedBytes:
-        """Pickle ``value``, and then the deleted objects of ``group`` that it refers to."""
+        """Pickle ``value``, which is a part of ``group``."""
         self._output.data = ChunkedBytes()
         self._output.object_id = group.first_id
         self._records = {identity(record.instance): record for record in group.objects.values()}
-        alive = {object_id: deleted.instance() for object_id, deleted in group.deleted.items()}
-        self._deleted = {identity(instance): object_id for object_id, instance in alive.items()}
         self.restores_itself = False
-        self.reached = {}
+        self.reached = set()
         self.through_primitives = set()
         try:
             self.dump(value)
             corrections = self._corrections.of(self._sets.met, self.exports)
-            deleted = {object_id: self.reached[object_id] for object_id in alive if object_id in self.reached}
-            has_more = corrections or deleted or self._sets.has_met_sets
+            has_more = corrections or self._sets.has_met_sets
             if has_more:
                 self.dump(corrections)
-                self.dump(deleted)
             self.n_keys = count_keys(self._sets.met) if self.restores_itself else 0
             if has_more:
                 self._sets.dump_layouts(self)
@@ -260,10 +255,8 @@ class DataPickler(StatePickler):
             self._runs_to_restore[kind] = runs_to_restore(obj)
         self.restores_itself |= self._runs_to_restore[kind] or _has_context(obj)
         reduced = NotImplemented if kind in self._ordinary else super().reducer_override(obj)
-        if address in self._deleted:
-            self.reached[self._deleted[address]] = obj
-        elif address in self._records:
-            self.reached[self._records[address].info.object_id] = obj
+        if address in self._records:
+            self.reached.add(self._records[address].info.object_id)
             if reduced is NotImplemented and self.dispatch_table.get(kind) in (None, reduce_container):
                 return _reduce_object(self._records[address], self._reduce_as_pickle_does(obj))
         return reduced
@@ -306,13 +299,12 @@ class _Globals(NamedTuple):
 def _reduce_object(record: Record, reduced: Any) -> Any:
     """Reduce a replicated object without naming its class.
 
-    An upgrade can then change the class of this object, while other objects of the same class keep theirs.
+    An upgrade can then give it a class of any name.
     """
     make, args, *state = reduced
-    whose = record.info.object_id, record.code.id
     if make is _NEW and args[0] is record.code.cls:
-        return supplied, ("new", *whose, *args[1:]), *state
-    return (supplied, ("call", *whose, *args), *state) if make is record.code.cls else reduced
+        return supplied, ("new", record.code.id, *args[1:]), *state
+    return (supplied, ("call", record.code.id, *args), *state) if make is record.code.cls else reduced
 
 
 class CollectionPickler(DataPickler):

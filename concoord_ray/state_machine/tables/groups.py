@@ -1,11 +1,13 @@
-"""Groups: objects that may share state, because one was passed to another. A group is stored as a whole.
+"""Groups: what is pickled, loaded and frozen as a whole. That is nearly always one object, with its code.
+
+Only shipped locks and conditions share a group, from the first ``Condition(lock)`` or ``MultiLock`` that has them both.
 
 Sessions and deadlines refer to waiters, alarms, primitives and grants inside a group. These are the group's *targets*
 (``inbound_references``).
 
 A group is **frozen** when its code must not run, for example since its data cannot be loaded. Its inbound references
 then move into a ``Frozen`` record, so that neither a timeout nor the end of a session runs its code. A single object is
-**suspended** when its calls are refused while the rest of its group goes on.
+**suspended** when its calls are refused while its primitives go on, and so release their grants.
 
 ``Group.state`` says which of these holds, and only three methods of the group change it::
 
@@ -24,7 +26,6 @@ This module owns ``Group``, ``Record`` and ``Frozen``. Others read their fields,
 from __future__ import annotations
 
 import enum
-import weakref
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -210,42 +211,30 @@ class SetAside(NamedTuple):
     underlying: Running | Unloaded
 
 
-class Deleted(NamedTuple):
-    """A deleted object. Other objects of its group may still refer to its instance or to its primitives."""
-
-    info: ObjectInfo
-    #: Returns the instance, or None if nothing refers to it.
-    instance: Callable[[], Any]
-
-    @classmethod
-    def of(cls, info: ObjectInfo, instance: Any = None) -> Deleted:
-        """Return the record of a deleted object. It refers to the instance weakly, if the class allows that."""
-        return cls(info, weakref.ref(instance) if type(instance).__weakrefoffset__ else lambda: instance)
-
-
 @dataclass(slots=True, eq=False)
 class Group:
-    """Objects that may share state, so that a command on one may change any of them. A group never splits."""
+    """One object, or locks and conditions that may share state. A group never splits."""
 
     objects: dict[int, Record] = field(default_factory=dict)
-    deleted: dict[int, Deleted] = field(default_factory=dict)
+    #: The ids of deleted members whose primitives may live on, as the lock of a condition does.
+    deleted: dict[int, None] = field(default_factory=dict)
     #: The code of the objects, and of the values that they were given, in order of arrival.
     codes: tuple[Code, ...] = ()
     #: The installed packages whose classes the group uses.
     installed: tuple[str, ...] = ()
     state: Running | Unloaded | SetAside = RUNNING
-    #: Counts down to the next search for objects that nothing refers to.
+    #: Counts down to the next search, for handles that are gone or for locks that nothing refers to.
     until_search: int = FIRST_SEARCH
     #: The ids of the objects that the last search found unreachable.
     unreached: tuple[int, ...] = ()
-    #: False if the group has one shipped class and no other, not even that of a stored value. Every call asks.
+    #: False if the group has only shipped classes, even among its stored values. Every call asks.
     has_user_code: bool = field(init=False)
 
     def __post_init__(self) -> None:
         self._note_classes()
 
     def _note_classes(self) -> None:
-        self.has_user_code = len(self.codes) != 1 or not self.codes[0].is_shipped or bool(self.installed)
+        self.has_user_code = bool(self.installed) or not all(code.is_shipped for code in self.codes)
 
     @property
     def first_id(self) -> int:
@@ -289,18 +278,14 @@ class Group:
         record.created_ns = wall_ns
         self.objects[record.info.object_id] = record
 
-    def add_stored(self, member: Record | Deleted) -> None:
+    def add_stored(self, record: Record) -> None:
         """Add an object from a snapshot."""
-        if isinstance(member, Deleted):
-            self.deleted[member.info.object_id] = member
-        else:
-            self.objects[member.info.object_id] = member
+        self.objects[record.info.object_id] = record
 
     def remove(self, object_id: int) -> None:
-        """Turn an object into a deleted one. The others may still refer to its instance, or to its primitives."""
-        record = self.objects.pop(object_id)
-        if self.objects:
-            self.deleted[object_id] = Deleted.of(record.info, record.instance)
+        """Turn an object into a deleted one."""
+        del self.objects[object_id]
+        self.deleted[object_id] = None
 
     def forget_deleted(self, object_id: int) -> None:
         """Drop a deleted object to which nothing refers any more."""
@@ -401,8 +386,6 @@ class Group:
             # The class is loaded now, and a shipped one may have more methods than in the release that stored it.
             methods, about = record.code.interface_of(record.info.methods, record.info.about)
             record.info = msgspec.structs.replace(record.info, methods=methods, about=about)
-        for object_id, deleted in self.deleted.items():
-            self.deleted[object_id] = Deleted.of(deleted.info, instances.get(object_id))
         if self.unloaded is not None:
             self.replace_frozen_targets(lambda stub: targets[stub.index])
         self.state = RUNNING if self.frozen is None else SetAside(self.frozen, RUNNING)
@@ -443,15 +426,17 @@ class Record:
         """Keep what the constructor has made."""
         self.instance = instance
 
-    def take_data_of(self, other: Record) -> None:
-        """Become the object that a constructor has just made. ``other`` gets the old data, to be deleted with them."""
-        self.instance, other.instance = other.instance, self.instance
-        self.tasks, other.tasks = other.tasks, self.tasks
-        self.caches = other.caches
-        for owner in (self, other):
-            if owner.tasks is not None:
-                owner.tasks.object_id = owner.info.object_id
-        self.info = msgspec.structs.replace(self.info, given={})  # The first constructor's arguments hold no more.
+    def replace_data(self, instance: Any, tasks: coroutines.Tasks | None, caches: Any) -> tuple[Any, Any, Any]:
+        """Give the object other data, and return the arguments that undo this."""
+        before = self.instance, self.tasks, self.caches
+        self.instance = instance
+        self.tasks = tasks
+        self.caches = caches
+        return before
+
+    def forget_arguments(self) -> None:
+        """Stop reporting the first constructor's arguments, which hold no more."""
+        self.info = msgspec.structs.replace(self.info, given={})
 
     def own_tasks(self) -> coroutines.Tasks:
         """Return ``tasks``, and create them at their first use."""
@@ -474,7 +459,7 @@ class Record:
         self.timer_failure = TimerFailure(n_earlier + 1, at_s, traceback)
 
     def suspend(self, answer: Answer, *, runs_releases: bool) -> None:
-        """Give the object's calls this answer, while the rest of its group goes on."""
+        """Give the object's calls this answer."""
         self.suspension = Suspension(answer.outcome, answer.payload, runs_releases)
 
     def end_suspension(self) -> None:

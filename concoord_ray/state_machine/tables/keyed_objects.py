@@ -6,17 +6,17 @@ decides when one is created.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import msgspec
 
 from concoord_ray.pickling.constructor_arguments import argument_texts, with_default_texts
 from concoord_ray.pickling.references import Reference
-from concoord_ray.pickling.trial_pickling import by_identity, check_picklable
+from concoord_ray.pickling.trial_pickling import check_picklable
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
-from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, IDLE_TTL, FamilyKey, keyed_name, text_of_key
+from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, IDLE_TTL, FamilyKey, keyed_name
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.state_machine.tables.family_records import Blueprint
 from concoord_ray.state_machine.tables.groups import RUNNING, Group, Record, Running, Unloaded
@@ -54,7 +54,7 @@ class KeyedObjects:
         """Return the id of the object that a call is for. If that is a key without an object, return its family's."""
         if not command.family_keys or command.method in FAMILY_METHODS:
             return command.object_id
-        # A call of a key lists that key first. The other keys are those of handles among the arguments.
+        # A call of a key lists that key first. The other keys are those of locks among the arguments.
         family_id, _ = key = command.family_keys[0]
         record = self.find(key) if family_id == command.object_id else None
         return command.object_id if record is None else record.info.object_id
@@ -88,28 +88,6 @@ class KeyedObjects:
         codes = tuple(map(self._objects.library.retain, family.group.codes))
         return Group(codes=codes, installed=family.group.installed, state=state)
 
-    def key_text(self, object_id: int, receivers: Iterable[Any], argument_ids: Iterable[int]) -> str:
-        """Return the key text of the first replicated object among ``receivers``, or else that of ``object_id``.
-
-        A receiver is looked for in the group of ``object_id``, and in those of ``argument_ids``, since a read
-        reaches the groups of its arguments without joining them.
-        """
-        called = self._objects.record(object_id)
-        if called is None:
-            return ""
-        groups = dict.fromkeys(filter(None, map(self._objects.group, (object_id, *argument_ids))))
-        for receiver in receivers:
-            # While the constructor runs, the record has no instance yet.
-            is_constructed = called.instance is None and type(receiver) is called.code.cls
-            if receiver is called.instance or is_constructed:
-                break
-            for group in groups:
-                for record in group.objects.values():
-                    if record.instance is receiver:
-                        return record.info.key_text
-        # A family runs the constructor for ``Blueprint.new``, which has no key.
-        return text_of_key("") if called.info.is_family else called.info.key_text
-
     # Blueprints.
 
     def blueprint(self, family_id: int) -> Blueprint | None:
@@ -122,12 +100,11 @@ class KeyedObjects:
     ) -> None:
         """Give a family other arguments for its next objects. If they are refused, it keeps the present ones.
 
-        ``shared`` are the replicated objects among the arguments.
+        ``shared`` are the locks among the arguments.
         """
         cls = family.code.cls
-        instances = [record.instance for record in shared]
-        blueprint = Blueprint(cls, args, kwargs, instances)
-        check_picklable(blueprint, by_identity(instances))
+        blueprint = Blueprint(cls, args, kwargs, [record.instance for record in shared])
+        check_picklable(blueprint)
         infos = {identity(record.instance): record.info for record in shared}
 
         def info_of(argument: Any) -> ObjectInfo | None:

@@ -6,20 +6,18 @@ import msgspec
 
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.clocks import SKEW_NS, TICK_NS
-from concoord_ray.state_machine.tables.object_table import ObjectTable
 
 
 class LogClock(msgspec.Struct, kw_only=True):
     """Only the stamps of batches move the time (Rule R13). Ensemble time never falls, with or without a lead."""
 
-    objects: ObjectTable
     #: Ensemble time, and the wall time of ``concoord.now()``.
     time_ns: int
     wall_ns: int
     #: The lead of the clocks that users' code reads (``protocol.clocks``). Timers and tasks have no entry. They
-    #: add to a further lead of their own group, so that no call's time depends on whether other groups are quarantined.
+    #: add to a further lead of their own object, so that no call's time depends on whether others are quarantined.
     lead_ns: int
-    group_leads_ns: dict[int, int]
+    own_leads_ns: dict[int, int]
     #: The ``Batch.horizon_ns`` that came with the last stamp.
     horizon_ns: int | None
 
@@ -37,31 +35,25 @@ class LogClock(msgspec.Struct, kw_only=True):
         if wall_passed_ns > 0:
             left_ns = self.lead_ns - (passed_ns if passed_ns < wall_passed_ns else wall_passed_ns)
             self.lead_ns = left_ns if left_ns > 0 else 0  # Faster than min and max.
-            if self.group_leads_ns and left_ns < 0:
-                # The time that the common lead has not used up comes off the groups' own.
-                leads_ns = self.group_leads_ns.items()
-                self.group_leads_ns = {key: lead_ns + left_ns for key, lead_ns in leads_ns if lead_ns > -left_ns}
+            if self.own_leads_ns and left_ns < 0:
+                # The time that the common lead has not used up comes off the objects' own.
+                leads_ns = self.own_leads_ns.items()
+                self.own_leads_ns = {key: lead_ns + left_ns for key, lead_ns in leads_ns if lead_ns > -left_ns}
 
     def lead_ns_of(self, object_id: int) -> int:
         """Return how far the clocks of an object's code are ahead of ``time_ns`` and ``wall_ns``."""
-        if not self.group_leads_ns:
+        if not self.own_leads_ns:
             return self.lead_ns
-        return self.lead_ns + self.group_leads_ns.get(self._first_of_group(object_id), 0)
+        return self.lead_ns + self.own_leads_ns.get(object_id, 0)
 
     def tick_all(self, by_ns: int = TICK_NS) -> None:
         """Move on the clocks that all code reads, as after each entry."""
         self.lead_ns += by_ns
 
     def tick(self, object_id: int, by_ns: int = TICK_NS) -> None:
-        """Move on the clocks that the code of an object's group reads, around code that has no entry of its own."""
-        first_id = self._first_of_group(object_id)
-        self.group_leads_ns[first_id] = self.group_leads_ns.get(first_id, 0) + by_ns
+        """Move on the clocks that the code of an object reads, around code that has no entry of its own."""
+        self.own_leads_ns[object_id] = self.own_leads_ns.get(object_id, 0) + by_ns
 
     def tick_until(self, object_id: int, lead_ns: int) -> None:
-        """Move on the clocks of an object's group until their lead is at least ``lead_ns``."""
+        """Move on the clocks of an object until their lead is at least ``lead_ns``."""
         self.tick(object_id, max(0, lead_ns - self.lead_ns_of(object_id)))
-
-    def _first_of_group(self, object_id: int) -> int:
-        """Return the key of an object's group in ``group_leads_ns``."""
-        group = self.objects.group(object_id)
-        return object_id if group is None else next(iter(group.objects))

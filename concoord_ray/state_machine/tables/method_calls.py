@@ -85,7 +85,7 @@ class MethodCaller:
             return run(context, self._invoke, (record, context, command))
 
     def encode_result(self, object_id: int, result: Any) -> Answer:
-        """Return the result of an object's method as an answer; replicated objects in it become handles."""
+        """Return the result of an object's method as an answer; ``self`` in it becomes a handle."""
         if result is None or result is True:
             return _TRUE if result else _NONE
         if type(result) in PLAIN_TYPES or object_id not in self._objects.by_id:

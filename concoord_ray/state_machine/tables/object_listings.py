@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from concoord_ray.pickling.trial_pickling import by_identity, size_of
+from concoord_ray.pickling.trial_pickling import size_of
 from concoord_ray.protocol.callers import Creator, job_id_of
 from concoord_ray.protocol.commands import DescribeObject, ListObjects, ObjectInfo, encode_message
 from concoord_ray.protocol.execution_marker import mark
@@ -114,10 +114,9 @@ def describe_object(
 
 
 def _measure(record: Record) -> tuple[int | None, str]:
-    """Return ``ObjectReport.size_bytes`` and ``ObjectReport.fault``. The group's other objects do not count."""
-    others = by_identity(other.instance for other in record.group.objects.values())
+    """Return ``ObjectReport.size_bytes`` and ``ObjectReport.fault``."""
     try:
-        return size_of(record.instance, others, MOST_BYTES), ""
+        return size_of(record.instance, {}, MOST_BYTES), ""
     except BaseException as error:  # Pickling runs user code, which may raise anything.
         if is_out_of_memory(error):
             raise

@@ -24,7 +24,7 @@ from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
 from concoord_ray.protocol.family_keys import CONFIGURE, FamilyKey, keyed_name
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS, object_of
-from concoord_ray.runtime.context import CallContext, Effects, entered
+from concoord_ray.runtime.context import CallContext, Effects
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, refuse
 from concoord_ray.state_machine.tables.groups import Group, Record
 from concoord_ray.state_machine.tables.inbound_references import InboundReferences
@@ -199,13 +199,10 @@ class ObjectTable:
             self._compact()
         group = record.group
         group.remove(object_id)
-        if not group.objects:
+        if group.objects:
+            self._group_of_deleted[object_id] = group
+        else:
             self._dissolve(group)
-            return True
-        self._group_of_deleted[object_id] = group
-        if record.tasks is not None and group.is_running:
-            with entered(CallContext(self.effects, 0, 0, "", object_id)):
-                record.tasks.end()
         return True
 
     def _compact(self) -> None:
@@ -227,7 +224,7 @@ class ObjectTable:
     def group(self, object_id: int) -> Group | None:
         """Return the group of an object, None if it has none.
 
-        For a deleted object, return its former group for as long as that group may still refer to the object's state.
+        For a deleted lock or condition, return its former group for as long as that may still refer to it.
         """
         record = self.by_id.get(object_id)
         return self._group_of_deleted.get(object_id) if record is None else record.group
@@ -238,9 +235,7 @@ class ObjectTable:
         return () if group is None else tuple(sorted(group.objects))
 
     def merge_groups(self, group: Group, joining: Group) -> None:
-        """Merge two groups. The smaller joins the larger, so that no object changes its group often."""
-        if group is joining:
-            return
+        """Merge two groups of locks. The smaller joins the larger, so that no object changes its group often."""
         if len(group.objects) + len(group.deleted) < len(joining.objects) + len(joining.deleted):
             group, joining = joining, group
         group.absorb(joining, self.library)
@@ -261,7 +256,7 @@ class ObjectTable:
         self._insert(new)
 
     def add_group(self, new: Group) -> None:
-        """Add a group from another state machine. Its ids must start at ``next_id``, and its names must be unused."""
+        """Add a group from another state machine. Its ids must be the next ones, and its names must be unused."""
         new.move_to(self.library)
         for object_id, record in new.objects.items():
             if record.info.name:

@@ -22,7 +22,6 @@ from concoord_ray.protocol.commands import PLAIN, Outcome
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.state_machine.tables.answers import Answer
 from concoord_ray.state_machine.tables.given_up_checks import GivenUpChecks
-from concoord_ray.state_machine.tables.groups import Group
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 
 _CAUSE = "answers differently in a replay than it did when it was called, and leaves another state"
@@ -67,8 +66,8 @@ class OwnDigests(msgspec.Struct, array_like=True, gc=False):
             kind, _, _ = error_summary(answer.payload).partition(":")
             *_, class_name = kind.replace(" ", ".").split(".")
             return class_name.encode()
-        records = (checks.objects.group(object_id) or Group()).objects.values()
-        hasher = ResultHasher(self.digests.slot, (record.instance for record in records))
+        record = checks.objects.record(object_id)
+        hasher = ResultHasher(self.digests.slot, () if record is None else (record.instance,))
         summary = checks.run(object_id, hasher.hashed, result) or b""
         if hasher.versions:
             self.digests.versions.setdefault(object_id, {}).update(hasher.versions)

@@ -62,6 +62,12 @@ class SentCalls(msgspec.Struct):
         """Forget the entries of an object that have never been offered to a leader."""
         self.waiting.pop(object_id, None)
 
+    def drop_after(self, object_id: int, last_seq: int) -> None:
+        """Do ``drop_waiting`` only for the entries after ``last_seq``."""
+        entries = self.waiting.pop(object_id, {})
+        if earlier := {seq: entry for seq, entry in entries.items() if seq <= last_seq}:
+            self.waiting[object_id] = earlier
+
     def adopt(self, object_id: int, replayed: SentCalls) -> None:
         """Add the calls that an object has made in the replay of its kept calls, and that the log does not have."""
         for entry in replayed.waiting.get(object_id, {}).values():

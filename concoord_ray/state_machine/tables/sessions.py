@@ -181,7 +181,7 @@ class Session:
         #: The Ray tasks that ended most recently. A late call from such a task must not acquire anything.
         self.ended_tasks: dict[str, None] = {}
         #: Primitives held by each scope of this session, in the order of acquisition. Primitives of deleted objects
-        #: stay listed: another object may still refer to them.
+        #: stay listed: a condition may still have its lock.
         self.holdings: dict[Scope, dict[Primitive, None]] = {}
 
     def has_executed(self, seqs: Iterable[int]) -> bool:

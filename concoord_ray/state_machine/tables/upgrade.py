@@ -1,23 +1,21 @@
-"""Upgrade an object: pickle its group's data, load a copy with the new classes, migrate the copy, and swap it in.
+"""Upgrade an object: pickle its data, load a copy with the new classes, migrate the copy, and swap it in.
 
-The group does not change before the swap, and the swap runs no user code. So an upgrade has no effect if it fails, if
-``upgrade_checks`` refuse it, or if it is a trial. The objects of a family are upgraded together: no group is swapped
+The object does not change before the swap, and the swap runs no user code. So an upgrade has no effect if it fails, if
+``upgrade_checks`` refuse it, or if it is a trial. The objects of a family are upgraded together: none is swapped
 before all are migrated and checked.
 
-The upgraded object gets the new class, whatever that class is called. The other replicated objects of the group keep
-their classes. Every other instance in the group gets the new class with the same full name, if there is one, or the one
-that has moved to another module. Old code that remains in use is changed to refer to the new classes. An opaque value
-is opened only if it has one of the new classes, or if ``migrate`` reads it.
+The upgraded object gets the new class, whatever that class is called. Every instance in it gets the new class with the
+same full name, if there is one, or the one that has moved to another module. Old code that remains in use is changed to
+refer to the new classes. An opaque value is opened only if it has one of the new classes, or if ``migrate`` reads it.
 """
 
 from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from operator import attrgetter
 from typing import Any, NoReturn
 
 import msgspec
@@ -27,7 +25,7 @@ from concoord_ray import coroutines
 from concoord_ray.errors import UpgradeRefused
 from concoord_ray.pickling.schema_evolution import has_fixed_layout
 from concoord_ray.pickling.state import named
-from concoord_ray.pickling.trial_pickling import by_identity, check_picklable
+from concoord_ray.pickling.trial_pickling import check_picklable
 from concoord_ray.protocol.commands import Upgrade
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
@@ -111,6 +109,8 @@ def upgrade_objects(
 
 def _upgrade(objects: ObjectTable, records: Sequence[Record], command: Upgrade, findings: Findings) -> None:
     """Give objects a new class. If user code raises, or a check refuses, nothing has changed."""
+    for record in records:
+        _refuse_if_shared(record)
     library = objects.library
     codes: list[Code] = []
     copies: list[_Migrating] = []
@@ -145,6 +145,15 @@ def _upgrade(objects: ObjectTable, records: Sequence[Record], command: Upgrade, 
             library.release(code)
 
 
+def _refuse_if_shared(record: Record) -> None:
+    """Raise UpgradeRefused for a lock or condition whose new code could reach another object."""
+    if len(record.group.objects) > 1 or record.group.deleted:
+        raise UpgradeRefused(
+            f"{named(record.info)} cannot be upgraded, since a Condition or a MultiLock has made it share state with "
+            f"another lock or condition. Nothing has changed. Delete it, and create it anew with the new class."
+        )
+
+
 def _refuse_for(reasons: Sequence[str], record: Record, command: Upgrade) -> None:
     """Raise the error that lists these reasons, if there are any."""
     if not reasons:
@@ -160,18 +169,17 @@ def _refuse_for(reasons: Sequence[str], record: Record, command: Upgrade) -> Non
 def _load_copies(
     objects: ObjectTable, records: Sequence[Record], command: Upgrade, codes: Sequence[Code]
 ) -> Iterator[_Migrating]:
-    """Yield copies of the groups of ``records``, in which these objects have the first of ``codes`` as their class."""
+    """Yield copies of the objects of ``records``, which have the first of ``codes`` as their class."""
     names = {name: cls for code in reversed(codes) for name, cls in code.all_names().items()}
     by_id = dict(objects.library.by_id)
-    batches = _batches(records, _batch_key)
+    batches = _batches(records)
     for batch in batches:  # The loop may append to the list.
-        groups = list(dict.fromkeys(record.group for record in batch))
-        rebuild = Rebuild(groups, objects.library, objects.effects, names, by_id)
+        rebuild = Rebuild(batch, objects, codes, names, by_id)
         migrates = bool(command.migrate) and any(_migrates(record, command) for record in batch)
         try:
-            loaded = rebuild.load_upgraded(batch, codes, migrates=migrates)
+            loaded = rebuild.load_upgraded(migrates=migrates)
         except WouldShare:
-            batches += _batches(batch, attrgetter("group"))
+            batches += ([record] for record in batch)
         except AttributeError as error:
             if not any(map(has_fixed_layout, codes[0].names.values())):
                 raise
@@ -184,17 +192,12 @@ def _load_copies(
             yield _Migrating(objects.effects, rebuild, loaded, batch, codes[0])
 
 
-def _batches(records: Iterable[Record], key: Callable[[Record], object]) -> list[list[Record]]:
-    by_key: dict[object, list[Record]] = {}
+def _batches(records: Iterable[Record]) -> list[list[Record]]:
+    """Return lists of objects that one pickle can copy. That is much faster than one for each."""
+    batches: dict[object, list[Record]] = {}
     for record in records:
-        by_key.setdefault(key(record), []).append(record)
-    return list(by_key.values())
-
-
-def _batch_key(record: Record) -> object:
-    """Return a value that is equal for groups which one pickle can copy. That is much faster than one for each."""
-    group = record.group
-    return group.codes if group.is_running else group
+        batches.setdefault(record.group.codes if record.group.is_running else record, []).append(record)
+    return list(batches.values())
 
 
 def _is_recompiled(record: Record, command: Upgrade) -> bool:
@@ -241,8 +244,7 @@ def _migrate(copy: _Migrating, command: Upgrade, library: Library, checks: Check
     for task in going_on:
         mark(task.owner.object_id, "migrate")
         checks.check_task(task, upgraded)
-    deleted = [loaded.instances.get(object_id) for object_id in group.deleted]
-    checks.check_timers((*loaded.targets, *copy.alarms), deleted, upgraded)
+    checks.check_timers((*loaded.targets, *copy.alarms), upgraded)
 
 
 def _check_values(copy: _Migrating, command: Upgrade, checks: Checks, tasks: Sequence[Any]) -> None:
@@ -257,10 +259,9 @@ def _check_values(copy: _Migrating, command: Upgrade, checks: Checks, tasks: Seq
         with saving(copy):
             if checks.check_fields(copy.rebuild, instances, [*tasks, *targets, *copy.alarms]):
                 return  # Pickling may fail for the lack of that field, with an error that says less.
-    others = by_identity(loaded.instances.values())
     for record, instance in zip(copy.records, instances, strict=True):
         mark(record.info.object_id, "__getstate__", FaultKind.PICKLING)
-        check_picklable(instance, others)
+        check_picklable(instance, even_if_shipped=True)
 
 
 def _class_of(code: Code, library: Library) -> type | None:
@@ -294,7 +295,7 @@ def _migrate_object(copy: _Migrating, record: Record, command: Upgrade) -> bool:
         return False
     if not command.migrate or not _migrates(record, command):
         return False
-    # Each object gets its own copy of the function, or groups might come to share one of its variables.
+    # Each object gets its own copy of the function, or keys might come to share one of its variables.
     migrate = copy.rebuild.receive(command.migrate)
     context.begin_user_code()  # Only now, since unpickling may have seeded the generators or drawn from them.
     with loop_for_methods(command.methods):
@@ -327,7 +328,7 @@ def _migrations_after(record: Record, command: Upgrade) -> tuple[bytes, ...] | N
 
 
 class _Migrating(ReadOnlyEffects):
-    """The ``Effects`` for ``migrate``, which may change a copy of the group, and start or cancel timers and tasks."""
+    """The ``Effects`` for ``migrate``, which may change a copy of the object, and start or cancel timers and tasks."""
 
     def __init__(
         self, effects: Effects, rebuild: Rebuild, loaded: Loaded, records: Sequence[Record], code: Code
@@ -364,17 +365,9 @@ class _Migrating(ReadOnlyEffects):
 
     @override
     def tasks_of(self, object_id: int) -> Any:
-        if object_id not in self.rebuild.group.objects:  # It is deleted.
-            return self._effects.tasks_of(object_id)
         if object_id not in self.loaded.tasks:
             self.loaded.tasks[object_id] = coroutines.Tasks(object_id)
         return self.loaded.tasks[object_id]
-
-    @override
-    def id_of(self, object_id: int, instance: Any) -> int:
-        record = self.rebuild.group.objects.get(object_id)
-        others = () if record is None else record.group.objects
-        return next((other_id for other_id in others if self.loaded.instances[other_id] is instance), object_id)
 
     @override
     def open_opaque(self, object_id: int, opaque: Any, *, for_good: bool = True) -> Any:

@@ -145,12 +145,8 @@ class Checks:
                     f"began with. But {obstacle}. Keep what it needs until it has ended, or let {who} cancel it."
                 )
 
-    def check_timers(self, targets: Iterable[Any], deleted: Iterable[Any], upgraded: Mapping[int, Before]) -> None:
-        """Note the pending timers among ``targets`` whose callbacks could not be called.
-
-        A callback that is a method of one of the ``deleted`` instances is not checked, because it is never called.
-        """
-        never_called = {identity(instance) for instance in deleted if instance is not None}
+    def check_timers(self, targets: Iterable[Any], upgraded: Mapping[int, Before]) -> None:
+        """Note the pending timers among ``targets`` whose callbacks could not be called."""
         timers = (
             target.primitive for target in targets if isinstance(target, Alarm) and target.deadline_ns is not None
         )
@@ -158,7 +154,7 @@ class Checks:
         for timer in timers:
             if type(timer) is Timer:
                 callback, args = timer._callback, timer._args
-                is_due = identity(getattr(callback, "__self__", None)) not in never_called
+                is_due = True
             else:  # Most others are of ``loop.call_later``, and asyncio's own.
                 callback, args = getattr(timer, "function", None), getattr(timer, "args", ())
                 is_due = identity(getattr(callback, "__self__", None)) in upgraded

@@ -161,10 +161,6 @@ class Code:
             self.interface = (methods, about), with_shipped_methods(self.cls, methods, about)
         return self.interface[1]
 
-    def uses(self, full_name: str) -> bool:
-        """Return whether this code includes a class called ``full_name``, or uses that class's installed package."""
-        return full_name in self.names or package_of(full_name) in self.stored.installed
-
     def check_variables(self, instance: Any) -> None:
         """Raise TypeError if a class attribute or global refers to the new object ``instance``, or to a primitive."""
         for name, value in Parts(self.classes.values()).values.items():

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
-from concoord_ray.objects import Counter, Semaphore
+import pytest
+
+from concoord_ray import call_later
+from concoord_ray.objects import Counter, Lock, Queue, Semaphore
 from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.protocol.commands import (
     Construct,
@@ -13,6 +17,7 @@ from concoord_ray.protocol.commands import (
     Lookup,
 )
 from tests.state_machine.log import Client, Handle, Log, calling, creation, error, refused, result
+from tests.state_machine.restored import AlwaysRestoredLog
 from tests.state_machine.samples import Blocker, Register
 
 
@@ -91,3 +96,50 @@ def test_a_reconstructed_object_calls_its_new_arguments(client: Client) -> None:
     client.ask(construct_again(gate, Handle(second)))
     client.call(second, "increment")
     assert client.finish(calling(gate, "is_open")) is True
+
+
+class Reporter:
+    """Tells a queue of each part of its code that runs."""
+
+    def __init__(self, queue: Any, name: str) -> None:
+        self.queue, self.name = queue, name
+        self._tell("constructor")
+        call_later(1, lambda: self._tell("timer"))
+        self.task = asyncio.create_task(self._work())
+        if name == "bad":
+            raise ValueError(name)
+
+    def _tell(self, part: str) -> Any:
+        return self.queue.put.remote(f"{self.name} {part}")
+
+    async def _work(self) -> None:
+        await self._tell("start")
+        await asyncio.sleep(2)
+        self._tell("task")
+
+    async def hold(self, lock: Any) -> None:
+        async with lock:
+            try:
+                await asyncio.sleep(100)
+            finally:
+                self._tell("cleanup")
+
+
+@pytest.mark.parametrize(
+    ("name", "later"),
+    [("new", ["new constructor", "new start", "new timer", "new task"]), ("bad", ["old timer", "old task"])],
+)
+def test_timers_tasks_calls_and_grants_are_those_of_the_last_construction_that_worked(name: str, later: Any) -> None:
+    log = AlwaysRestoredLog()
+    client = log.open()
+    queue, lock = client.create(Queue), client.create(Lock)
+    reporter = client.create(Reporter, Handle(queue), "old")
+    client.park(reporter, "hold", Handle(lock))
+    log.settle()
+    client.ask(construct_again(reporter, Handle(queue), name))
+    for _ in range(4):
+        log.settle()
+        log.pass_time(1)
+    told = [client.call(queue, "get") for _ in range(client.call(queue, "qsize"))]
+    assert told == ["old constructor", "old start", *later]
+    assert client.call(lock, "locked") is (name == "bad")
