@@ -598,7 +598,7 @@ def encode(
     pickler = pickler_class(buffer)
     pickler.referred = referred
     pickler.objects = objects
-    with contextlib.suppress(_NeedsFullPickler):
+    with contextlib.suppress(_NeedsFullPickler, RecursionError):  # The full one says that the value is too deep.
         _QuickPickler(buffer, pickler).dump(value)
         return buffer.getvalue()
     buffer.seek(0)
