@@ -58,9 +58,10 @@ def with_shipped_methods(cls: type, methods: dict[str, int], about: About) -> tu
     waits = updated(about.waits, declared.waits)
     in_caller = updated(about.in_caller, declared.in_caller)
     stores = declared.stores if stored_shapes(cls) else {}
-    # The bits of ``allow_out_of_order_execution`` belong to the object, and are the same on all its methods.
-    order = next(iter(methods.values()), 0) & int(MethodFlag.IN_ORDER | MethodFlag.OUT_OF_ORDER)
-    flags = {name: bits | order for name, bits in flags.items()}
+    # These bits are the object's own, and are the same on all its methods. A user's subclass shares no locks.
+    of_object = int(MethodFlag.IN_ORDER | MethodFlag.OUT_OF_ORDER | MethodFlag.SHARES_LOCKS)
+    own_bits = next(iter(methods.values()), 0) & of_object
+    flags = {name: bits & ~of_object | own_bits for name, bits in flags.items()}
     return updated(methods, flags), replace(about, waits=waits, in_caller=in_caller, stores=stores)
 
 
