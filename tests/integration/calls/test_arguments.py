@@ -1,4 +1,4 @@
-"""Arguments as Ray takes them: ObjectRefs are resolved at the top level; handles are the objects themselves."""
+"""Arguments as Ray takes them: ObjectRefs are resolved at the top level; handles stay handles."""
 
 from __future__ import annotations
 
