@@ -15,7 +15,7 @@ from concoord_ray.errors import FrameTooLarge, Overloaded
 from concoord_ray.outgoing.refs import Ref
 from concoord_ray.pickling.actor_handles import OwnedHandle
 from concoord_ray.pickling.ray_tasks import RemoteTask
-from concoord_ray.pickling.references import mentions_objects
+from concoord_ray.pickling.references import Reference, mentions_objects
 from concoord_ray.pickling.values import Objects, ValuePickler, encode
 from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
 from concoord_ray.protocol.outgoing import (
@@ -144,6 +144,10 @@ class _ArgumentPickler(ValuePickler):
         refs: Any = self.referred
         refs.append(obj)
         return None if is_ref else ACTOR_ARGUMENT, len(refs) - 1
+
+    @override
+    def _note_handle(self, handle: Reference) -> None:
+        """List no handle of a replicated object among the refs: all that the task needs of it is in the bytes."""
 
 
 @stored("LeftCalls")

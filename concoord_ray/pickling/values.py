@@ -364,9 +364,12 @@ class _ClassPickler(CodePickler):
             return thread_locks.reduce_as_new(obj)
         return super().reducer_override(obj)
 
-    def _reduce_handle(self, handle: Reference) -> Any:
+    def _note_handle(self, handle: Reference) -> None:
         if self.referred is not None:
             self.referred.append(handle)
+
+    def _reduce_handle(self, handle: Reference) -> Any:
+        self._note_handle(handle)
         ensemble, target = handle.concoord_reference()
         objects = self._objects
         sent = objects.describe(ensemble, target) if type(objects) is DescribedObjects else (ensemble, target)

@@ -177,7 +177,7 @@ class Runner:
         return await callee.remote(*args)
 
     async def call_with_self(self, callee: Any) -> Any:
-        return await callee.remote(self) is self
+        return await callee.remote(self)
 
     async def wait_for_all(self, count: int) -> Any:
         done, _ = await asyncio.wait([echo.remote(n) for n in range(count)])

@@ -60,10 +60,16 @@ def test_a_timer_calls_a_task_which_has_the_tests_variables_and_the_real_clock(e
     assert until(lambda: times)[0] < ensemble.now - 1e5
 
 
-def test_self_arrives_as_a_handle_and_comes_back_as_itself(ensemble: LocalEnsemble) -> None:
+def test_self_arrives_as_a_handle_and_comes_back_as_one(ensemble: LocalEnsemble) -> None:
     runner = Runner.remote()
-    assert runner.call_with_self(remote(lambda handle: (handle.keep([5]), handle)[1]))
+    assert runner.call_with_self(remote(lambda handle: (handle.keep([5]), handle)[1])) == runner
     assert runner.give() == 5
+
+
+def test_a_method_passes_handles_on_to_a_task(ensemble: LocalEnsemble) -> None:
+    counter, counters = concoord.Counter.remote(), concoord.Counter.options(name="counters").keyed(10)
+    count = remote(lambda one, key, family: [each.increment() for each in (one, key, family["a"])])
+    assert Runner.remote().call(count, counter, counters["a"], counters) == [1, 11, 12]
 
 
 def test_a_ref_is_returned_and_stored(ensemble: LocalEnsemble) -> None:

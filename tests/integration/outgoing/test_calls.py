@@ -35,7 +35,7 @@ def test_programs_do_as_in_an_actor(decorate: Any, tmp_path: Path) -> None:
 @pytest.mark.weekly
 def test_actors_handles_and_errors() -> None:
     runner = Runner.remote()
-    assert get(runner.call_with_self.remote(remote(lambda handle: (handle.keep([5]), handle)[1])))
+    assert get(runner.call_with_self.remote(remote(lambda handle: (handle.keep([5]), handle)[1]))) == runner
     worker = get(runner.call.remote(remote(lambda: Worker.options(name="made", lifetime="detached").remote())))
     for number in range(20):
         runner.drop.remote(worker.note, number)
