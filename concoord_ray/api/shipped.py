@@ -15,7 +15,7 @@ from concoord_ray.api.handle import Handle, Method
 from concoord_ray.client.context_managers import ContextManager, ForWith, Taking
 from concoord_ray.client.pending_call import GIVES_BACK
 from concoord_ray.errors import NoSuchObject
-from concoord_ray.outgoing.handles import Block, StoredHandle, block_with, leave_block
+from concoord_ray.outgoing.handles import StoredBlock, StoredHandle, block_with, leave_block
 from concoord_ray.protocol.commands import BlockCalls
 from concoord_ray.runtime.methods import FencedGrant
 
@@ -167,8 +167,8 @@ class _MultiLockInMethod(MultiLock):
     """A ``MultiLock`` that a replicated method has made or received."""
 
     @property
-    def _block(self) -> Block:
-        return Block(self._first, _ALL_LOCKS, self._others)
+    def _block(self) -> StoredBlock:
+        return StoredBlock(self._first, _ALL_LOCKS, self._others)
 
     @property
     @override

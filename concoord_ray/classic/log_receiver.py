@@ -41,7 +41,7 @@ class LogReceiver:
         self._socket = bind(host, port)
         #: The address on which it listens.
         self.address = Address(*self._socket.getsockname()[:2])
-        self._senders: dict[_Sender, None] = {}
+        self._senders: dict[_LogSource, None] = {}
         self._n_junk = 0
         self._is_report_recent = False
         self._loop = asyncio.new_event_loop()
@@ -52,7 +52,7 @@ class LogReceiver:
         self._thread.close(_CLOSE_TIMEOUT_S)
 
     async def _serve(self, is_closed: asyncio.Event) -> None:
-        server = await self._loop.create_server(lambda: _Sender(self), sock=self._socket)
+        server = await self._loop.create_server(lambda: _LogSource(self), sock=self._socket)
         await is_closed.wait()
         server.close()
         for sender in list(self._senders):
@@ -60,7 +60,7 @@ class LogReceiver:
         await asyncio.sleep(0)  # Transports close in the loop's next iteration.
         await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)
 
-    def opened(self, sender: _Sender) -> None:
+    def opened(self, sender: _LogSource) -> None:
         """Add a connection. If there are too many, close an old one, if possible one without a valid log line yet.
 
         A sender connects again for its next line. The newer half is spared, since their first lines may be under way.
@@ -69,7 +69,7 @@ class LogReceiver:
         if len(self._senders) > _MAX_SENDERS:
             min(islice(self._senders, _MAX_SENDERS // 2), key=lambda older: older.has_sent_line).cut()
 
-    def closed(self, sender: _Sender) -> None:
+    def closed(self, sender: _LogSource) -> None:
         """Remove a connection."""
         self._senders.pop(sender, None)
 
@@ -103,7 +103,7 @@ class LogReceiver:
             self._report_junk("further invalid lines")
 
 
-class _Sender(asyncio.Protocol):
+class _LogSource(asyncio.Protocol):
     """One connection to a ``LogReceiver``. It splits what arrives into lines."""
 
     def __init__(self, receiver: LogReceiver) -> None:

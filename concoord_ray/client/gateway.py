@@ -55,7 +55,7 @@ _ORPHANED = (
 )
 
 
-class _Mailbox(msgspec.Struct):
+class _RefMailbox(msgspec.Struct):
     """Holds one call's result for the ``collect`` task that returns it. The task or the result may arrive first."""
 
     #: When the mailbox was created, or its client was last seen connected.
@@ -78,7 +78,7 @@ class GatewayRole(LeaderConnection):
     def __init__(self, boot: Boot, process: ProcessInfo, discovery: Discovery) -> None:
         super().__init__(boot, process, discovery)
         self._node_id = process.node_id
-        self._mailboxes: dict[str, _Mailbox] = {}
+        self._mailboxes: dict[str, _RefMailbox] = {}
         #: The number of ``collect`` tasks that wait.
         self._collecting = 0
         #: Whether no more results are expected, after a shutdown.
@@ -213,9 +213,9 @@ class GatewayRole(LeaderConnection):
         elif session is not None and isinstance(ending, Failed):  # No leader: retry.
             self._client_died(session)
 
-    def _mailbox(self, key: str) -> _Mailbox:
+    def _mailbox(self, key: str) -> _RefMailbox:
         """Return the mailbox with this key, which is created if there is none."""
-        return self._mailboxes.get(key) or self._mailboxes.setdefault(key, _Mailbox(time.monotonic()))
+        return self._mailboxes.get(key) or self._mailboxes.setdefault(key, _RefMailbox(time.monotonic()))
 
     def _discard(self, key: str) -> None:
         mailbox = self._mailboxes.pop(key, None)
@@ -225,7 +225,7 @@ class GatewayRole(LeaderConnection):
                 mailbox.is_discarded.set()
 
     def _discard_orphans(self, now_s: float) -> None:
-        """Discard the ``_Mailbox`` of each call whose client has long been disconnected.
+        """Discard the ``_RefMailbox`` of each call whose client has long been disconnected.
 
         A mailbox whose client is unknown may belong to a connected client that has not announced it yet. So it is
         discarded only once every connected client has been heard from since the mailbox was ``_ORPHANED_AFTER_S`` old.

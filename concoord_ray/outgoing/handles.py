@@ -111,7 +111,7 @@ class StoredHandle(Reference, AlwaysPicklable):
             )
         declared = info.about.in_caller.get(name)
         if isinstance(declared, BlockCalls):
-            return partial(block_with, Block(self, declared), name)
+            return partial(block_with, StoredBlock(self, declared), name)
         return StoredMethod(self, name) if declared is None else _OnlyInProcesses(name)
 
     def _method_of_family(self, name: str) -> Any:
@@ -159,7 +159,7 @@ class StoredHandle(Reference, AlwaysPicklable):
         info = self.concoord_existing()
         if self._is_family(info):
             raise TypeError(f"{self!r} is not a context manager: enter the object for one key, with family[key]")
-        return Block(self, block_calls.default_block(self, info)).enter(self)
+        return StoredBlock(self, block_calls.default_block(self, info)).enter(self)
 
     def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> Awaitable[None]:
         return leave_block(self, self, error)
@@ -394,9 +394,9 @@ async def _wait_with_lock(send: Any) -> Any:
 # Blocks.
 
 
-@stored("Block")
+@stored("StoredBlock")
 @dataclass(slots=True, eq=False)
-class Block(AlwaysPicklable):
+class StoredBlock(AlwaysPicklable):
     """The result of ``lock.holding(...)`` and the like, for ``async with``. It can be entered again and again."""
 
     handle: StoredHandle
@@ -433,7 +433,7 @@ class Block(AlwaysPicklable):
 
 
 @stored("block_with")
-def block_with(block: Block, method: str, /, timeout: Any = None, **kwargs: Any) -> Block:
+def block_with(block: StoredBlock, method: str, /, timeout: Any = None, **kwargs: Any) -> StoredBlock:
     """Do a method such as ``holding``."""
     if kwargs.get("detach"):
         raise TypeError(
@@ -448,7 +448,7 @@ def block_with(block: Block, method: str, /, timeout: Any = None, **kwargs: Any)
 class _Entered(AlwaysPicklable):
     """A block between its acquire and its release."""
 
-    block: Block
+    block: StoredBlock
     manager: object
     id: BlockId
     acquire: Acquire
@@ -456,7 +456,7 @@ class _Entered(AlwaysPicklable):
     grant: Any = None
 
 
-async def _enter(block: Block, manager: object, caller: _Caller) -> Any:
+async def _enter(block: StoredBlock, manager: object, caller: _Caller) -> Any:
     mailbox = caller.mailbox
     acquire = Acquire(mailbox.era, mailbox.last_seq + 1)
     is_exact = block_calls.is_exact(block.calls, block.kwargs)

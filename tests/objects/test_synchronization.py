@@ -27,7 +27,8 @@ from concoord_ray.runtime.methods import method_flags
 )
 def test_each_method_has_its_flags(flags: MethodFlag, of_counter: str, of_semaphore: str, of_lock: str) -> None:
     for cls, names in ((Counter, of_counter), (Semaphore, of_semaphore), (Lock, of_lock)):
-        assert {name for name, each in method_flags(cls).items() if each == flags} == {*names.split()}
+        expected = flags | MethodFlag.SHARES_LOCKS if cls is Lock else flags
+        assert {name for name, each in method_flags(cls).items() if each == expected} == {*names.split()}
 
 
 def test_a_semaphores_arguments_are_named_as_in_threading() -> None:

@@ -626,7 +626,7 @@ def test_a_value_that_cannot_be_pickled_is_found_anywhere(
 
 class Copying(Reader):
     def __getstate__(self) -> Any:
-        return copy.deepcopy(vars(self))
+        return copy.deepcopy({**vars(self), "lock": None})
 
 
 class Refusing(Reader):
