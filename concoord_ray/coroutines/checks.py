@@ -28,11 +28,6 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.runtime.class_members import functions_in, nested_code, without_additions
 from concoord_ray.runtime.methods import can_suspend
 
-#: The methods whose results must not be awaited, each with what it does.
-_OUTSIDE = {
-    "aio": "awaits a call of the ensemble",
-    "run_in_executor": "awaits a thread",
-}
 _PRIMITIVES = asyncio.Event, asyncio.Lock, asyncio.Condition, asyncio.Semaphore, asyncio.Queue
 _IN_A_TASK = "Do that in a function with @ray.remote, and write 'await task.remote(...)'"
 
@@ -152,7 +147,7 @@ def _refusals_of(code: CodeType, *, uses_asyncio: bool) -> Iterator[str]:
     linecache.checkcache(code.co_filename)
     source = attached_source(code) or read_source(code)
     if source is not None:
-        yield from _awaits_of_outside(source)
+        yield from _awaits_of_threads(source)
     if not uses_asyncio:
         return
     where = f"{code.co_filename}:{code.co_firstlineno}"
@@ -177,14 +172,14 @@ def _no_source(code: CodeType) -> str:
     return f"{code.co_name} cannot be suspended, because it {NO_SOURCE}: {where}. {NO_SOURCE_ADVICE}."
 
 
-def _awaits_of_outside(source: AsyncSource) -> Iterator[str]:
+def _awaits_of_threads(source: AsyncSource) -> Iterator[str]:
     for statement in source.parse().body:
         for node in own_nodes(statement):
             if isinstance(node, ast.Await) and isinstance(call := node.value, ast.Call):
                 name = call.func.attr if isinstance(call.func, ast.Attribute) else ""
-                if name in _OUTSIDE:
+                if name == "run_in_executor":
                     where = f"{source.file}:{node.lineno}"
-                    yield f"{source.qualname} {_OUTSIDE[name]}: .{name}() at {where}. {_IN_A_TASK}."
+                    yield f"{source.qualname} awaits a thread: .{name}() at {where}. {_IN_A_TASK}."
 
 
 def _unsupported(source: AsyncSource) -> Iterator[str]:

@@ -119,6 +119,10 @@ def test_a_class_method_for_callers_is_refused_only_through_a_handle() -> None:
         def get(cls) -> Any:
             return concoord.get(cls.name())
 
+        @classmethod
+        def remove(cls) -> None:
+            concoord.delete(cls.name())
+
         @staticmethod
         def name() -> str:
             return "registry"
@@ -137,7 +141,7 @@ def test_a_class_method_for_callers_is_refused_only_through_a_handle() -> None:
 
     registry = concoord.replicated(Registry).options(name="registry").remote()
     assert Registry.get().look_up("a") == registry.double(1) == asyncio.run(Registry.ask(registry)) == 2
-    for name, reason in (("get", "calls Ray"), ("ask", "awaits a call"), ("each", "is a generator")):
+    for name, reason in (("remove", "calls Ray"), ("each", "is a generator")):
         with pytest.raises(concoord.NotDeterministic, match=rf"Write Registry\.{name}\(.*\n.*{reason}"):
             getattr(registry, name)()
 

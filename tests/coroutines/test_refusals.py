@@ -171,12 +171,12 @@ def test_a_function_without_source_runs_until_it_has_to_wait(client: Client) -> 
     assert client.log.applied.next_deadline_ns is None
 
 
-class AwaitsEnsemble:
-    async def ask(self, other: Any) -> Any:
-        return await self._ask(other)
+class AwaitsExecutor:
+    async def ask(self, loop: Any) -> Any:
+        return await self._ask(loop)
 
-    async def _ask(self, other: Any) -> Any:
-        return await other.get.aio()
+    async def _ask(self, loop: Any) -> Any:
+        return await loop.run_in_executor(None, print)
 
 
 class AwaitsThread:
@@ -194,7 +194,7 @@ class AwaitsInGuard:
 @pytest.mark.parametrize(
     ("cls", "text"),
     [
-        (AwaitsEnsemble, "AwaitsEnsemble._ask awaits a call of the ensemble"),
+        (AwaitsExecutor, "AwaitsExecutor._ask awaits a thread"),
         (AwaitsThread, r"asyncio.to_thread\(\)"),
         (AwaitsInGuard, "has an await in the guard of a case"),
     ],

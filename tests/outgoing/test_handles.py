@@ -103,6 +103,14 @@ def test_arguments_are_copied_when_the_call_is_made() -> None:
     assert batches.get_nowait() == [Parcel(1)]
 
 
+def test_the_decorator_lets_a_method_await_aio() -> None:
+    class Saver:
+        async def save(self, store: Any) -> Any:
+            return await store.save.aio("value")
+
+    assert concoord.replicated(Saver).remote().save(Store.remote()) == 1
+
+
 def test_refs_can_be_gathered_waited_for_and_stored() -> None:
     async def begin(self: Any, store: Any) -> Any:
         self.ref = store.save.remote(0)

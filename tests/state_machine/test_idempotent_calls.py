@@ -243,7 +243,7 @@ def test_a_put_that_is_refused_times_out_or_is_cancelled_uses_up_no_key(cls: typ
     client.call(jobs, take, 1)
     assert result(client.ask(keyed("a", jobs, put, "job"))) == result(client.ask(keyed("a", jobs, put, "job")))
     assert client.call(jobs, "qsize") == 1
-    client.send(keyed("b", jobs, "put", "late"))
+    log.open().send(keyed("b", jobs, "put", "late"))  # A process that holds a delivery could still put.
     assert type(error(client.send(calling(jobs, "shutdown"))[0])) is ShutDown
     assert (len(log.machines[0].state.keys), len(log.machines[0].state.waiting_keys)) == (1, 0)
 
