@@ -461,12 +461,14 @@ async def _enter(block: StoredBlock, manager: object, caller: _Caller) -> Any:
     acquire = Acquire(mailbox.era, mailbox.last_seq + 1)
     is_exact = block_calls.is_exact(block.calls, block.kwargs)
     block_id = BlockId(caller.owner, acquire.seq, is_exact=is_exact, job=NO_JOB, is_named=True)
-    grant = await StoredMethod(block.handle, block.calls.enter).send(caller, block.args, block.kwargs, block=block_id)
-    if not block_calls.is_grant(block.calls, grant):
+    entered = _Entered(block, manager, block_id, acquire)
+    del acquire, block_id  # The await would pickle these on trial.
+    method = StoredMethod(block.handle, block.calls.enter)
+    entered.grant = await method.send(caller, block.args, block.kwargs, block=entered.id)
+    if not block_calls.is_grant(block.calls, entered.grant):
         raise block_calls.not_entered(block.handle, block.kwargs)
-    entered = _Entered(block, manager, block_id, acquire, grant)
     mailbox.blocks.setdefault(block.handle, {}).setdefault(caller.owner, []).append(entered)
-    return grant
+    return entered.grant
 
 
 def _block_around(caller: _Caller, handle: StoredHandle) -> BlockId | None:

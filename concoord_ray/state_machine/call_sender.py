@@ -11,9 +11,10 @@ from typing import Any
 from concoord_ray.config import Config
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
 from concoord_ray.outgoing.mailbox import Mailbox
+from concoord_ray.pickling.arguments import plain_arguments
 from concoord_ray.pickling.references import ids_of_handles
 from concoord_ray.pickling.values import Objects
-from concoord_ray.protocol.commands import PLAIN, Call, CloseSession, Command, Outcome
+from concoord_ray.protocol.commands import PLAIN, Call, CloseSession, Command, Outcome, encode_message
 from concoord_ray.protocol.object_sessions import object_of, session_of
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.runtime.context import CallContext, Effects, current, entered
@@ -92,8 +93,11 @@ class CallSender:
     def note_call(self, object_id: int, call: Call, arguments: Any) -> None:
         """Add a call to the digests by which replicas and replays are compared, as if it were a reply."""
         method = (call.site and call.site.function) or "__init__ or a timer"
-        described = call.object_id, call.family_keys, call.method, arguments
-        self._notes.note_reply(object_id, method, Answer(Outcome.VALUE, call.args), described)
+        callee = call.object_id, call.family_keys, call.method
+        if plain_arguments(call.args) is None:
+            self._notes.note_reply(object_id, method, Answer(Outcome.VALUE, call.args), (*callee, arguments))
+        else:  # Equal plain values have equal bytes, which are much quicker to digest.
+            self._notes.note_reply(object_id, method, Answer(PLAIN, encode_message((*callee, call.args))))
 
     # For the rest of the state machine.
 

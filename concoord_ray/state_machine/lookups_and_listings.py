@@ -81,7 +81,7 @@ def find_status_notes(state: ReplicatedState, effects: Effects) -> tuple[TimedNo
     """Return the notes on calls that hold up all others or are held, and on the keys that unfinished tasks keep."""
     obstacles = [
         TimedNote(f"{effects.named(primitive.object_id)} is stuck. {note.text}", note.from_ns)
-        for primitive in in_use(session for session in state.sessions.values() if session.parked)
+        for primitive in _find_awaited(state)
         if (note := find_obstacle(primitive, effects.describe)) is not None
     ]
     obstacles.sort(key=lambda note: note.from_ns)
@@ -95,6 +95,18 @@ def find_status_notes(state: ReplicatedState, effects: Effects) -> tuple[TimedNo
     ]
     held = [TimedNote(f"{effects.named(copy_id)} {CALLS_ARE_HELD}") for copy_id in sorted(find_held_callers(state))]
     return *obstacles[:_MOST_NOTES], *held[:_MOST_NOTES], *kept_keys[:_MOST_NOTES]
+
+
+def _find_awaited(state: ReplicatedState) -> dict[Primitive, None]:
+    """Return the primitives in which calls may wait, without a look at the sessions of thousands of waiting objects.
+
+    So this misses a primitive in an attribute, if only objects wait for it. ``ps`` shows that one too.
+    """
+    awaited = in_use(session for session in state.sessions.of_processes() if session.parked)
+    for record in filter(None, map(state.objects.find_usable, state.sessions.n_parked_in)):
+        if issubclass(type(record.instance), Primitive):
+            awaited[record.instance] = None
+    return awaited
 
 
 def _all_in_use(state: ReplicatedState) -> dict[Primitive, None]:

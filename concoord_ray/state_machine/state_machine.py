@@ -242,7 +242,7 @@ class StateMachine:
         return self._quarantines.describe_all()
 
     def usage(self) -> Usage:
-        """Return how near the state is to its limits, and the notes for the status. This looks at every session."""
+        """Return how near the state is to its limits, and the notes for the status. This looks at every process."""
         state = self.state
         config = self._config
         # The answers of all sessions together have a limit of their own, and are scaled to that of one session.

@@ -11,12 +11,12 @@ import pytest
 import concoord_ray
 from concoord_ray.cli.kill_session import ended_as_text
 from concoord_ray.cli.ps import uses_as_text
-from concoord_ray.objects import Counter
+from concoord_ray.objects import Counter, Semaphore
 from concoord_ray.protocol.commands import DescribeOutgoing, Resume
 from concoord_ray.protocol.outgoing import OutgoingSummary
 from concoord_ray.state_machine.effects import LogEffects
 from concoord_ray.state_machine.outgoing_reports import describe_outgoing
-from tests.state_machine.log import Handle, Log, result
+from tests.state_machine.log import SECOND_NS, Handle, Log, result
 from tests.state_machine.test_reinstate import copy_of
 
 concoord: Any = concoord_ray
@@ -31,6 +31,9 @@ class Order:
 
     def count(self, counter: Any) -> None:
         counter.increment.remote()
+
+    def take_five(self, permits: Any) -> None:
+        self.ref = permits.acquire.remote(n=5)
 
 
 @pytest.mark.usefixtures("concoord_local")
@@ -70,3 +73,12 @@ def test_restore_the_caller_and_the_status_say_that_a_copys_calls_are_held(monke
     assert printed == [f"Warning: {note}\n".encode()] * len(log.machines)
     client.ask(Resume(copy, releases_calls=True))
     assert not log.machines[0].usage().notes_at(0)
+
+
+def test_the_status_names_an_object_that_holds_up_a_semaphore() -> None:
+    log = Log()
+    client = log.open()
+    client.call(client.create(Order, name="greedy"), "take_five", Handle(client.create(Semaphore, 2)))
+    log.settle()
+    (note,) = log.machines[0].usage().notes_at(60 * SECOND_NS)
+    assert re.search(r"\(Order 'greedy'\) at .* asks for 5 permits", note)
