@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 import re
 import textwrap
 from collections.abc import Callable
@@ -711,7 +710,7 @@ def test_a_class_that_only_an_annotation_names_is_upgraded_too(
     assert stock.add(new.Item("jam", 3)) == [2, 6]
 
 
-def test_the_error_for_a_handle_in_a_global_says_what_to_do(release: Release) -> None:
+def test_the_error_for_a_blocking_call_of_a_handle_in_a_global_says_what_to_do(release: Release) -> None:
     module = release("""
         import concoord_ray as concoord
 
@@ -722,10 +721,10 @@ def test_the_error_for_a_handle_in_a_global_says_what_to_do(release: Release) ->
             def enter(self):
                 return visits.increment()
     """)
-    with pytest.raises(pickle.UnpicklingError, match=r"handle .* in a global.* Pass it as an argument"):
-        module.Shop.remote()
-    with pytest.raises(pickle.UnpicklingError, match="or migrate function uses the handle"):
-        concoord.upgrade(concoord.Map.remote(), concoord.Map, lambda _: module.visits.increment(), force=True)
+    with pytest.raises(TypeError, match=r"await .*increment\.remote"):
+        module.Shop.remote().enter()
+    with pytest.raises(TypeError, match="migrate cannot call another object"):
+        concoord.upgrade(concoord.Map.remote(), concoord.Map, lambda _: module.visits.increment.remote(), force=True)
 
 
 # Refactors.

@@ -48,10 +48,6 @@ class Gate:
     async def get(self) -> int:
         return await asyncio.wait_for(self.queue.get(), 5)
 
-    async def hold(self) -> None:
-        async with self.lock:
-            await asyncio.sleep(math.inf)
-
     async def spin(self) -> None:
         while not self.opened.is_set():  # noqa: ASYNC110
             await asyncio.sleep(0)

@@ -56,11 +56,11 @@ class Jobs:
 
 
 class Boss:
-    def __init__(self, jobs: Jobs) -> None:
+    def __init__(self, jobs: Any) -> None:
         self.jobs = jobs
 
-    def has(self, n: int) -> bool:
-        return Key(n) in self.jobs.states
+    async def count_added(self) -> Any:
+        return (await self.jobs.check.remote())[1]
 
 
 @functools.cache

@@ -130,7 +130,7 @@ def test_snapshots_are_read(path: Path) -> None:
     holder.call(ids["jobs"], "add", app.Key(2), app.State.DONE)
     holder.call(ids["keys"], "set", app.Key(2), app.State.RUN)
     assert holder.call(ids["jobs"], "check") == [[1, 2], 2, True, True, 9]
-    assert holder.call(ids["boss"], "has", 0) is True
+    assert holder.finish(calling(ids["boss"], "count_added")) == 2
     assert [holder.call(ids["keys"], "get", app.Key(n)) for n in (1, 2)] == [app.State.DONE, app.State.RUN]
     holder.upgrade(ids["jobs"], type("Later", (app.Jobs,), {"__module__": __name__}))
     assert holder.call(ids["jobs"], "check") == [[1, 2], 2, True, True, 9]
@@ -276,7 +276,7 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
             concoord.upgrade(jobs, app.Jobs)
         concoord.upgrade(jobs, app.Jobs, check=False)
         assert jobs.check() == [[1], 0, True, True, 9]
-        assert concoord.upgrade(boss, app.Boss).has(0) is True
+        concoord.upgrade(boss, app.Boss)
         concoord.upgrade(here._handle(here.executor.objects.find("staff")), app.Jobs, check=False)
         assert concoord.upgrade(keys, concoord.Map).get(app.Key(1)) is app.State.DONE
         # The source is the same, so its migration has been done.

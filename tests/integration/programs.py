@@ -41,11 +41,6 @@ class Store:
         self.count += 1
         return self.count
 
-    def add_count_of(self, other: Store) -> int:
-        self.count += other.count
-        self.count %= 1_000_003
-        return self.count
-
     def make(self, size: int) -> bytes:
         return bytes(size)
 
@@ -117,26 +112,17 @@ def generate(seed: int) -> list[Step]:
     """Return a program for two stores and two queues."""
     rng = random.Random(seed)
     steps: list[Step] = []
-    # A call whose argument is not ready may be passed by calls of other objects. So while a store may have such a call,
-    # the program does not compare the two.
-    held: set[str] = set()
     while len(steps) < _STEPS:
         if rng.random() < 0.15:
             steps += _queue_steps(rng)
-            continue
-        step = _store_step(rng, may_compare=not held)
-        steps.append(step)
-        if step.form in (Form.TASK, Form.CALL):
-            held.add(step.target)
-        if step.way is Way.DIRECT or (step.way is Way.REMOTE and step.fate is Fate.READ_AT_ONCE):
-            held.discard(step.target)
+        else:
+            steps.append(_store_step(rng))
     return steps + [Step(name, "get_count", Way.DIRECT, Fate.READ_AT_ONCE) for name in "ab"]
 
 
-def _store_step(rng: random.Random, *, may_compare: bool) -> Step:
+def _store_step(rng: random.Random) -> Step:
     target, other = rng.sample("ab", 2)
     methods = {"swap": 4, "step": 4, "get_count": 4, "get_last": 2, "make": 2, "pass_back": 1}
-    methods["add_count_of"] = 3 if may_compare else 0
     (method,) = rng.choices(list(methods), list(methods.values()))
     (way,) = rng.choices(list(Way), (1, 6, 2))
     fate = rng.choice([*Fate, Fate.READ_LATER, Fate.READ_LATER, Fate.DROPPED])
@@ -148,7 +134,7 @@ def _store_step(rng: random.Random, *, may_compare: bool) -> Step:
         return Step(target, method, way, fate, form, value)
     if method == "make":
         return Step(target, method, way, fate, rng.choice((Form.VALUE, Form.PUT)), rng.choice(_SIZES))
-    if method in ("add_count_of", "pass_back"):
+    if method == "pass_back":
         return Step(target, method, way, fate, Form.HANDLE, other)
     return Step(target, method, way, fate)
 
