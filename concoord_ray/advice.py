@@ -19,3 +19,20 @@ def advise(function: str, ensemble: str, **options: object) -> str:
         if value is not True:
             words.append("..." if value is ... else str(value))
     return f"concoord.{function}({', '.join(arguments)}) (or: {shlex.join(words)})"
+
+
+def advise_new_start(ensemble: str) -> str:
+    """Return the sentence that says how to start a stopped ensemble, whose settings Ray has forgotten."""
+    return (
+        f"To start it again, call {advise('init', ensemble)} with the storage= or archive= that it had: without "
+        f"these it begins empty."
+    )
+
+
+def advise_new_setting(ensemble: str, **settings: object) -> str:
+    """Return the sentences that say how to change a setting which a restart cannot change."""
+    return (
+        f"Stop the programs that write, take a backup, and then call "
+        f"{advise('recover', ensemble, source=..., force=True, **settings)}. Calls after the backup are lost, and "
+        f"holders lose their locks."
+    )

@@ -9,6 +9,7 @@ from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from concoord_ray.api.ensemble import has_ray
+from concoord_ray.api.names import or_default
 from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection
 from concoord_ray.cluster.environment import differing_libraries
 from concoord_ray.pickling.class_names import found_at
@@ -47,7 +48,7 @@ _warned: WeakSet[type] = WeakSet()
 _compared: WeakKeyDictionary[type, str] = WeakKeyDictionary()
 
 
-def warn_of_edit(cls: type, creation: Create, info: ObjectInfo) -> None:
+def warn_of_edit(cls: type, creation: Create, info: ObjectInfo, ensemble: str) -> None:
     """Warn, once for each class, if the object that ``creation`` has found runs another version of the class."""
     if info.about.class_id == creation.about.class_id or cls in _warned or is_shipped(cls):
         return
@@ -56,10 +57,12 @@ def warn_of_edit(cls: type, creation: Create, info: ObjectInfo) -> None:
         f"version {about.class_id.hex()[:6]}" + (f", {about.place}" if about.place else "")
         for about in (info.about, creation.about)
     )
+    # Without it, the advice would upgrade a namesake in the default ensemble.
+    keyword = "" if ensemble == or_default() else f", ensemble={ensemble!r}"
     text = (
-        f"The object called {info.name!r} exists, and was created from another version of {creation.origin} "
-        f"({theirs}) than the one here ({ours}). Its methods do what the other version says. To give it the code "
-        f"here, and keep its state: concoord.upgrade({info.name!r}, {cls.__name__})."
+        f"The object called {info.name!r} exists, and was created from another version of {creation.origin} ({theirs}) "
+        f"than the one here ({ours}). Its methods do what the other version says. To give it the code here, and keep "
+        f"its state: concoord.upgrade({info.name!r}, {cls.__name__}{keyword})."
     )
     warn_caller(text, EditedClassWarning)
 
@@ -109,7 +112,8 @@ def warn_of_libraries(connection: EnsembleConnection, cls: type) -> None:
     if differences:
         text = (
             f"{cls.__name__} runs in the environment of the ensemble {plan.name!r}, not in this job's: "
-            f"{'; '.join(differences)}. Install the same on every node, or call concoord.restart(runtime_env=...)."
+            f"{'; '.join(differences)}. Install the same on every node, or call concoord.restart({plan.name!r}, "
+            f"runtime_env=...)."
         )
         warn_caller(text, LibraryMismatch)
     _compared[cls] = plan.run_id

@@ -188,7 +188,7 @@ class ReplicatedClass(Generic[P, H_co]):
         self, connection: EnsembleConnection, creation: Create, info: ObjectInfo, texts: dict[str, str]
     ) -> Handle[Any]:
         """Return a handle for the ensemble's answer ``info``. Warn if that is an existing object, and differs."""
-        warn_of_edit(self._cls, creation, info)
+        warn_of_edit(self._cls, creation, info, connection.plan.name)
         warn_of_other_arguments(info, texts)
         counted_ref = None
         if info.name is None:  # An object without a name is deleted when nothing keeps it.

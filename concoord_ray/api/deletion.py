@@ -46,8 +46,8 @@ def delete(
     """
     if no_restart is not None and not no_restart:
         raise ConfigurationError(
-            "no_restart=False: a replicated object has no process to restart. Delete it and create it again, or, to "
-            "test a failure, call kill_leader() of concoord.testing.Faults."
+            "no_restart=False: a replicated object has no process to restart. To begin anew without its data, delete "
+            "it and create it again. To test a failure, call kill_leader() of concoord.testing.Faults."
         )
     handle = handle_of(target, ensemble, namespace)
     try:

@@ -853,7 +853,8 @@ class SpreadHandle(_FamilyHandle):
         if not self._info.shards or self._ensemble_name not in self._info.ensembles:
             raise ConfigurationError(
                 f"{self!r} is not complete, or is a copy. Create it with keyed(), restore it in each of these "
-                f"ensembles, or remove it with concoord.delete({self.name!r}, ensemble={self._ensemble_name!r})."
+                f"ensembles, or erase it and its keys with concoord.delete({self.name!r}, "
+                f"ensemble={self._ensemble_name!r})."
             )
         ensemble, family_id = self._info.shards[self._info.ensembles.index(name)]
         info = replace(self._info, object_id=family_id, family=family_id, ensembles=(), shards=())

@@ -172,6 +172,8 @@ def _recover_from(
         restored = _replace_ensemble(run, old, saved, until_s, progress)
     adopt_calls(name)
 
+    if old is None and not (config.storage or config.archive):  # A backup does not have the settings.
+        logger.warning("%r was given no storage= or archive=, so its objects end with this cluster.", name)
     text = "%r was recovered from %s, as it was at %s: whatever was acknowledged after that is lost%s."
     logger.warning(text, name, state.origin, restored.end, loss)
     if state.archived is not None and not config.archive:

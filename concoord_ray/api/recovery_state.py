@@ -97,7 +97,9 @@ def furthest_state(old: Plan, until_s: float) -> RecoveredState:
         reason = f"No replica of {old.name!r} is alive and has any state"
     else:
         reason = f"A recovery of the ensemble {old.name!r} from a backup has not finished"
-    raise ConfigurationError(f"{reason}: give source= (--source), a backup's file.")
+    raise ConfigurationError(
+        f"{reason}: give source= (--source), a backup's file. The calls after that backup are lost."
+    )
 
 
 def _furthest_of_replicas(old: Plan, until_s: float) -> RecoveredState | None:

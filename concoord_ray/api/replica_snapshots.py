@@ -50,5 +50,6 @@ def snapshot_of_any(plan: Plan, replicas: Sequence[tuple[int, int]], until_s: fl
             logger.warning("replica %d of %r, at slot %d, gives no state: %s", index, plan.name, slot, error)
     raise CallTimeout(
         f"No replica of {plan.name!r} gave its state in time. Try again with a larger timeout_s (--timeout); "
-        f"{advise('recover', plan.name, source=...)} also takes a backup's file. {'; '.join(refusals)}"
+        f"{advise('recover', plan.name, source=...)} also takes a backup's file, but loses the calls after it. "
+        f"{'; '.join(refusals)}"
     )

@@ -86,6 +86,7 @@ def has_former_members(plan: Plan) -> bool:
 def shut_down_error(name: str) -> ConfigurationError:
     """Return the error for a request that was meant for a run which has ended."""
     return ConfigurationError(
-        f"The ensemble {name!r} that was meant here was shut down; what has that name now, if anything, is another, "
-        f"or was started again. Call {advise('init', name)}, and use what that gives."
+        f"The ensemble {name!r} that was meant here was shut down; what has that name now, if anything, is another, or "
+        f"was started again. Call {advise('init', name)} with the storage= or archive= that it had, and use what that "
+        f"gives."
     )

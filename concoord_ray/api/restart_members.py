@@ -30,7 +30,7 @@ from typing import Any
 import ray
 from msgspec.structs import asdict, replace
 
-from concoord_ray.advice import advise
+from concoord_ray.advice import advise_new_setting
 from concoord_ray.api.ensemble import Ensemble
 from concoord_ray.api.health import await_answer
 from concoord_ray.api.names import or_default
@@ -194,8 +194,7 @@ def _next_plan(old: Run, settings: dict[str, Any], *, new_secret: bool) -> Plan:
     if config.archive != before.archive or config.max_frame_bytes < before.max_frame_bytes:
         raise ConfigurationError(
             f"restart() can neither change archive nor lower max_frame_bytes, since connected processes rely on them. "
-            f"Take a backup, and then call {advise('recover', plan.name, source=..., force=True)} with the new "
-            f"setting; holders lose their locks."
+            f"A recovery can, if you give it the new setting. {advise_new_setting(plan.name)}"
         )
     return replace(
         plan,
@@ -280,7 +279,7 @@ def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
     if failed:
         raise ConfigurationError(
             f"The new members cannot load {len(failed)} of its objects. With them, {failed[0]} Give them what they "
-            f"lack in runtime_env=, or delete those objects."
+            f"lack in runtime_env=, or delete those objects with their data."
         )
 
 

@@ -132,7 +132,8 @@ def _check_is_deleted(name: str, spread: gcs_notes.Spread, wanted: tuple[str, ..
     if stopped:
         raise ConfigurationError(
             f"The family {name!r} was created for {spread.ensembles}, a list that cannot be changed. If you have "
-            f"deleted it, start {stopped} once more to confirm that. Else give the same ensemble=, or another name."
+            f"deleted it, start {stopped} once more to confirm that. Else give the same ensemble=, or another name for "
+            f"a new, empty family."
         )
 
 

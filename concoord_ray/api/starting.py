@@ -212,7 +212,8 @@ def _first_run(
     if run.has_ended:
         raise ConfigurationError(
             f"The ensemble {name!r} in {config.storage} has handed its state over to an archive. Give that archive= "
-            f"(--archive). To go on without it, call {advise('recover', name, storage=..., archive='')}."
+            f"(--archive). To go on without it, and lose all calls since the hand-over, call "
+            f"{advise('recover', name, storage=config.storage, archive='', force=True)}."
         )
     return run
 

@@ -233,7 +233,8 @@ def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
     if info.about.class_id != command.about.class_id:
         text = (
             f"{handle!r} has had this version of {command.class_name} before, and keeps its later one (version "
-            f"{info.version}). To go back, upgrade with force=True (--force)."
+            f"{info.version}). To go back, upgrade with force=True (--force). That runs migrate again, on the present "
+            f"data, so pass only a function that converts these back."
         )
         warn_caller(text, EditedClassWarning)
     for text in _warnings(info, cancelled, report):

@@ -101,9 +101,9 @@ class Chain:
                     raise StorageCorrupt(f"{error} Put it back; or delete it, which loses the calls in it.") from error
         if self.snapshot_keys():
             raise StorageCorrupt(
-                f"{self.bucket.url_of(_LOG)} is missing, and the archive has only snapshots. Put it back. Or start "
-                f"from a copy of the newest snapshot with {advise('recover', self._name, source=...)}, after deleting "
-                f"{self}."
+                f"{self.bucket.url_of(_LOG)} is missing, and the archive has only snapshots. Put it back. Or move "
+                f"{self} elsewhere, and give its newest snapshot to "
+                f"{advise('recover', self._name, source=..., archive=...)}, which loses all calls after that snapshot."
             )
         return None
 
@@ -181,7 +181,7 @@ class Chain:
         except StorageCorrupt as error:
             raise StorageCorrupt(
                 f"The archive cannot be restored: {error} Put it back, or go back to a time before it with "
-                f"{advise('recover', self._name, source=..., at=...)}."
+                f"{advise('recover', self._name, source=..., at=..., archive=...)}, which loses all later calls."
             ) from error
         finally:
             pool.shutdown(cancel_futures=True)

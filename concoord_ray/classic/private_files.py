@@ -81,5 +81,8 @@ def private_directory(parent: Path) -> Path:
             f"{directory} cannot be created: {error}. Name another place in RAY_TMPDIR."
         ) from error
     if status.st_uid != os.geteuid() or status.st_mode & _OTHERS:
-        raise ConfigurationError(f"{directory} is not private to this user. Remove it, or set RAY_TMPDIR.")
+        raise ConfigurationError(
+            f"{directory} is not private to this user. If it and all its files are yours, run `chmod 700 {directory}`. "
+            f"Otherwise set RAY_TMPDIR."
+        )
     return directory

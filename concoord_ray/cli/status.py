@@ -151,7 +151,8 @@ def problem_of(status: EnsembleStatus) -> str:
     if not status.has_quorum:
         return (
             f"NO MAJORITY of acceptors votes, no call is executed. Bring the others back: their last known state is "
-            f"shown below. Only if they are lost for good, or started without data, go on with what is left: {recover}"
+            f"shown below. Only if they are lost for good, or started without data, go on with what is left, which may "
+            f"lack the last calls: {recover}"
         )
     if status.leader is None:
         return "NOBODY LEADS, no call is executed. The replicas elect a leader by themselves: look again in a moment."

@@ -24,7 +24,7 @@ from typing import Any
 import msgspec
 import ray
 
-from concoord_ray.advice import advise
+from concoord_ray.advice import advise_new_start
 from concoord_ray.cluster import actors, named_actors, ray_nodes
 from concoord_ray.cluster.gcs import check_own_release, find_current, find_run
 from concoord_ray.cluster.reconciler import create_reconciler, versions_of
@@ -94,7 +94,7 @@ def reconciler_of(plan: Plan, until_s: float) -> Any:
         return create_reconciler(plan)
     _run_launcher(plan, max(_LEAST_LAUNCH_S, until_s - time.monotonic()))
     if (reconciler := named_actors.find_actor(plan.reconciler_name)) is None:
-        raise ConfigurationError(f"The ensemble {plan.name!r} was stopped just now. Call {advise('init', plan.name)}.")
+        raise ConfigurationError(f"The ensemble {plan.name!r} was stopped just now. {advise_new_start(plan.name)}")
     return reconciler
 
 

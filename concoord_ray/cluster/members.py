@@ -14,7 +14,7 @@ from typing import Any
 
 import ray
 
-from concoord_ray.advice import advise
+from concoord_ray.advice import advise, advise_new_start
 from concoord_ray.cluster import (
     apply_layout,
     archive_requests,
@@ -145,7 +145,7 @@ def await_members(plan: Plan, until_s: float) -> list[MemberReport]:
 def _stopped_error(plan: Plan) -> ConfigurationError:
     return ConfigurationError(
         f"The ensemble {plan.name!r} was stopped while it was starting, or the process that started it has given up. "
-        f"Call {advise('init', plan.name)} to start it again."
+        f"{advise_new_start(plan.name)}"
     )
 
 

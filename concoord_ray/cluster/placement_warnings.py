@@ -89,7 +89,10 @@ def why_needed(seen: Observed, node_id: str) -> str:
     if not indices:
         return ""
     if (head := sole_node(seen.nodes, seen.config)) is not None and head.id == node_id:
-        return "its members stay on the head, since Ray ends with that node. Shut the ensemble down first"
+        return (
+            "its members stay on the head, since Ray ends with that node. Shut the ensemble down first, which deletes "
+            "its objects unless it has storage= or archive="
+        )
     if seen.leader is None:
         return "it has no leader, so its members cannot move"
     if not indices <= set(find_stranded(seen)):

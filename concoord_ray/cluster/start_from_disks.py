@@ -170,11 +170,17 @@ def refusal_text(storage: str, name: str, lack: str, scan: DiskScan) -> str:
         text += f" Damaged, and not used: {', '.join(scan.faults)}."
     if scan.silent:
         silent = "; ".join(f"node {node} {reason}" for node, reason in sorted(scan.silent.items()))
-        text += f" {silent}: start Ray there again, or stop it for good and wait until `ray status` does not list it."
+        text += (
+            f" {silent}: start Ray there again, or give up its data: stop it for good and wait until `ray status` does "
+            f"not list it."
+        )
     text += " If there are nodes that have the rest, start them and try again; if there are none, start again "
     if any(data.replicas for _, data in scan.finds):
         text += f"from what one replica's disk has (concoord recover --name {name} --storage {storage}), or "
-    return f"{text}from a backup with {advise('recover', name, source=...)}."
+    return (
+        f"{text}from a backup with {advise('recover', name, source=..., storage=storage)}. A recovery loses the calls "
+        f"that its source lacks."
+    )
 
 
 def choose_run(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
@@ -234,12 +240,13 @@ def _check_directories(storage: str, name: str, metadata_by_id: Mapping[str, Ens
         if metadata.ensemble != ensemble:
             raise ConfigurationError(
                 f"{directory_of(storage, name, directory_name)} has the data of {metadata.ensemble}: give it that name "
-                f"again, or move it out of {Path(storage, name)}, on every node."
+                f"again, or move it out of {Path(storage, name)} to go on without its objects, on every node."
             )
     if len(metadata_by_id) > 1:
         raise ConfigurationError(
             f"There are data of {len(metadata_by_id)} ensembles called {name!r} in {storage}: "
-            f"{', '.join(sorted(metadata_by_id))}. Move all but one of these directories elsewhere, on every node."
+            f"{', '.join(sorted(metadata_by_id))}. Move all but one of these directories elsewhere, on every node. You "
+            f"then have only the objects of that one."
         )
 
 
@@ -247,8 +254,9 @@ def _check_python(directory: Path, metadata: EnsembleMetadata) -> None:
     if metadata.python != sys.version_info.minor:
         raise ConfigurationError(
             f"{directory} was written by Python 3.{metadata.python}, and this is 3.{sys.version_info.minor}; its log "
-            f"holds compiled code. Start the ensemble with the Python that it had. To change it, take a backup there, "
-            f"and call {advise('recover', metadata.name, source=...)} here."
+            f"holds compiled code. Start the ensemble with the Python that it had. To change it, stop the programs "
+            f"that write, take a backup and shut the ensemble down there, and call "
+            f"{advise('recover', metadata.name, source=..., storage=str(directory.parents[1]))} here."
         )
 
 

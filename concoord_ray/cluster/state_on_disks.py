@@ -104,7 +104,7 @@ def _find_furthest_replica(storage: str, name: str, scan: DiskScan) -> tuple[str
     if len(ensembles) > 1:
         raise ConfigurationError(
             f"There are data of {len(ensembles)} ensembles called {name!r} in {storage}: {', '.join(ensembles)}. Give "
-            f"the directory of one replica as source= (--source)."
+            f"the directory of one replica as source= (--source). You then have only the objects of that ensemble."
         )
     roots = {node: (directory_of(storage, name, data.ensemble),) for node, data in scan.finds}
     results, silent = disk_scan.ask_nodes(_reaches, roots)

@@ -225,7 +225,8 @@ class SnapshotFiles:
             raise StorageError(
                 f"{path} was written by Python 3.{header.python}; the log may hold code for that version alone, and "
                 f"this is 3.{sys.version_info.minor}. Start the ensemble with the Python that it had. To change it, "
-                f"take a backup there, and recover from the backup here."
+                f"stop the programs that write, take a backup there, and recover from the backup here, with the same "
+                f"storage=."
             )
 
 

@@ -140,7 +140,10 @@ class TempDirectory:
             temp_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
             status = temp_dir.lstat()
             if status.st_uid != os.geteuid() or status.st_mode & 0o077:  # Anybody may write to Ray's directories.
-                raise StorageFailed(f"{temp_dir} is not private to this user. Remove it.")
+                raise StorageFailed(
+                    f"{temp_dir} is not private to this user. If it and all its files are yours, run `chmod 700 "
+                    f"{temp_dir}`. Removing it loses the data that members keep there."
+                )
             self.path.mkdir(parents=True, exist_ok=True)
             self._lock = DirectoryLock(self.path)
 

@@ -76,13 +76,18 @@ def log_start(plan: Plan, last: Manifest, state: Restored) -> None:
             *(plan.name, chain, state.end, time_text(last.as_of_ns)),
         )
     if others := [directory for directory in plan.replaced if directory.partition(".")[0] != plan.ensemble]:
-        text = "the archive takes precedence over these data in %s/%s, which may be deleted: %s"
+        text = (
+            "the archive takes precedence over these data in %s/%s, and deleting them loses whatever only they have: %s"
+        )
         logger.warning(text, plan.config.storage, plan.name, ", ".join(others))
 
 
 def record_way_back(plan: Plan, place: str) -> None:
     """Tell operators where the earlier release's last snapshot is kept."""
-    text = f"The last snapshot before {RELEASE} is kept in {place}. To go back, give it to the old release's recover()."
+    text = (
+        f"The last snapshot before {RELEASE} is kept in {place}. To go back, give it to the old release's recover(), "
+        f"which loses all calls since the update."
+    )
     gcs.set_way_back(plan, text)
     logger.warning("%s", text)
 

@@ -198,9 +198,9 @@ class Controller:
         if step.reason is EndReason.RECOVERY_FAILED:
             members.destroy(run.plan)
             raise claiming.ClaimLost(
-                f"{self._observer.chain} has passed to another cluster while {run.plan.name!r} was being recovered, "
-                f"or this cluster is being drained. To replace the state in the other cluster, call "
-                f"{advise('recover', run.plan.name, source=..., force=True)} there."
+                f"{self._observer.chain} has passed to another cluster while {run.plan.name!r} was being recovered, or "
+                f"this cluster is being drained. To replace the state in the other cluster, and lose its later calls, "
+                f"call {advise('recover', run.plan.name, source=..., force=True)} there."
             )
         if step.reason is EndReason.OTHER_OWNER:
             logger.warning("%s", seen.explain_other_owner())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+from concoord_ray.advice import advise_new_setting
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.sleep_and_wake import Sleeper
 from concoord_ray.cluster import archive_requests
@@ -22,7 +23,8 @@ def await_archive(client: Client, timeout_s: float) -> None:
     name = client.boot.name
     if not client.boot.config.archive:
         raise ConfigurationError(
-            f"The ensemble {name!r} has no archive to flush to. Start it with archive= (--archive)."
+            f"The ensemble {name!r} has no archive to flush to. It can get one as follows. "
+            f"{advise_new_setting(name, archive=...)}"
         )
     slot = client.call(Flush(), timeout_s=timeout_s)
     sleeper = Sleeper()

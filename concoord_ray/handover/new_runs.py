@@ -229,8 +229,8 @@ def _find_outdated_data(step: Begin, name: str, storage: str, chain: Chain) -> t
     generation, ensembles = find_replaced(storage, name)
     if generation > max(0, step.above_generation):
         raise ConfigurationError(
-            f"The ensemble {name!r} in {storage} has gone on without {chain}. To keep what the disks have, call "
-            f"{advise('recover', name, storage=..., archive=..., force=True)}. To start from the archive, move "
-            f"{storage}/{name} away on every node."
+            f"The ensemble {name!r} in {storage} has gone on without {chain}. To keep what the disks have, and lose "
+            f"what only the archive has, call {advise('recover', name, storage=..., archive=..., force=True)}. To "
+            f"start from the archive, and lose what only the disks have, move {storage}/{name} away on every node."
         )
     return ensembles

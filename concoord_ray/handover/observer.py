@@ -303,7 +303,10 @@ class Observation(Facts):
         hosts = ", ".join(self.last.hosts)
         text = f"{self._observer.chain} belongs to an ensemble that runs in another cluster, on {hosts}"
         if self.can_call_owner:
-            return f"{text}. Call {advise('shutdown', name)} there first, or give another archive= (--archive)."
+            return (
+                f"{text}. Call {advise('shutdown', name)} there first. Another archive= (--archive) would start an "
+                f"ensemble without its objects."
+            )
         if not self.last.owner.can_hand_over:
             return (
                 f"{text}, with a release of concoord_ray before {OLDEST_RELEASE}, which this cluster can neither call "
@@ -312,7 +315,8 @@ class Observation(Facts):
         return (
             f"{text}, with {self.other_version}. So this cluster cannot call it. To take over now, call "
             f"concoord.take_over({name!r}) (or: concoord init --take-over --name {name}) here. Or call "
-            f"{advise('shutdown', name)} there, and then {advise('init', name)} here again."
+            f"{advise('shutdown', name)} there, and then {advise('init', name, archive=self._observer.config.archive)} "
+            f"here again."
         )
 
     def _about_holders(self, label: str) -> str:
@@ -335,5 +339,5 @@ class Observation(Facts):
             f"{self._observer.chain} was not released. Its owner last gave a sign of life at "
             f"{time_text(self.last.wall_ns)}, and none of its members answers here{mismatch}. It is replaced after "
             f"{self.last.owner.config.archive_takeover_s:.0f} s of silence. If it still runs, let this cluster reach "
-            f"it, or stop it."
+            f"it, or shut it down there: a takeover loses the calls that the archive lacks."
         )

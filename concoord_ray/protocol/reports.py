@@ -250,7 +250,10 @@ class UpgradeReport:
         else:
             lines = [f"The object would go from version {self.old_version} to {self.new_version}."]
         if self.keeps_later:
-            lines.append("It has had this version of the class before. To go back, pass force=True, or --force.")
+            lines.append(
+                "It has had this version of the class before. To go back, pass force=True (--force), which runs "
+                "migrate again."
+            )
         if self.n_migrated:
             lines.append("migrate would run" + ("." if self.n_migrated == 1 else f" for {self.n_migrated:,} keys."))
         if self.skips_migrate:

@@ -365,8 +365,9 @@ class Archiver:
         if not self._saved_to:
             return f"{text} Its state is being saved."
         return (
-            f"{text} Its state is in {self._saved_to}: give that as source= (--source) to concoord.restore() or "
-            f"{advise('recover', self._messenger.boot.name, source=...)}."
+            f"{text} Its state is in {self._saved_to}: give that as source= (--source) to concoord.restore(), to copy "
+            f"an object. {advise('recover', self._messenger.boot.name, source=...)} takes all of it, and loses the "
+            f"calls since the takeover."
         )
 
     def _log(self, text: str) -> None:

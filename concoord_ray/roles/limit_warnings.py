@@ -18,7 +18,7 @@ _LIFE_SHARE = 0.9
 
 #: By limit: what can be done instead of raising it.
 _REMEDIES = {
-    "max_objects": "Delete objects, or give families an idle_ttl",
+    "max_objects": ("Delete objects, or give families an idle_ttl, which deletes idle keys with their data"),
     "max_idempotency_keys": "Shorten idempotency_ttl_s",
     "max_parked_calls": "Let fewer calls wait",
     "max_calls_per_process": "Keep fewer calls of one process in flight",

@@ -28,11 +28,13 @@ _IN_THE_WAY_S = 1.0
 
 _ADVICE = (
     "An ensemble executes one call at a time, so all its other calls wait meanwhile. Do the slow work in the caller, "
-    "or give that class an ensemble of its own: Class.options(ensemble='another')."
+    "or give that class an ensemble of its own: Class.options(ensemble='another'). Objects begin empty there: "
+    "concoord.restore copies one from a backup."
 )
 _ADVICE_ON_PICKLING = (
     "Replicas read or load an object's state to compare, copy or save it, and all calls wait meanwhile. Keep that "
-    "state smaller, or give its class an ensemble of its own: Class.options(ensemble='another')."
+    "state smaller, or give its class an ensemble of its own: Class.options(ensemble='another'). Objects begin empty "
+    "there: concoord.restore copies one from a backup."
 )
 
 

@@ -214,7 +214,8 @@ class Creation:
             text = (
                 f"The object called {command.name!r} is a {record.code.origin}, not a {command.origin}. If you have "
                 f"moved or renamed its class, call concoord.upgrade({command.name!r}, {command.class_name}) first, "
-                f"which keeps its data. Another name would give you a new, empty object."
+                f"with the same ensemble= if you gave one. That keeps its data. Another name would give you a new, "
+                f"empty object."
             )
             return refuse(ObjectExists(text))
         return value(existing)

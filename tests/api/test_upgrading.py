@@ -876,3 +876,25 @@ def test_a_class_moves_or_is_renamed_in_a_rolling_deploy(
         cls.options(name="till", get_if_exists=True).remote()
         till = concoord.upgrade("till", cls)
         assert (till.show(), till.concoord_info().version) == ((900, 900), 2)
+
+
+def test_the_advice_for_an_edited_class_spares_a_namesake_in_the_default_ensemble(release: Release) -> None:
+    old = release(BUDGET).Budget
+    for ensemble in (None, "other"):
+        old.options(name="till", ensemble=ensemble).remote().spend(900)
+    new = release(BUDGET, "return self.n_words", "return -self.n_words").Budget
+    with pytest.warns(concoord.EditedClassWarning) as caught:
+        till = new.options(name="till", ensemble="other", get_if_exists=True).remote()
+    (advised,) = re.findall(r"concoord\.upgrade\(.*?\)", str(caught[0].message))
+    exec(advised, {"concoord": concoord, "Budget": new})
+    assert (till.show(), concoord.get("till").show()) == ((-900, 900), (900, 900))
+
+
+def test_the_advice_to_go_back_says_that_migrate_runs_again(release: Release) -> None:
+    shop = release(SHOP).Shop.remote()
+    second = release(SHOP, "shipped", "sent").Shop
+    concoord.upgrade(shop, second, add_event)
+    concoord.upgrade(shop, release(SHOP, "shipped", "posted").Shop)
+    with pytest.warns(concoord.EditedClassWarning, match="force=True.* runs migrate again"):
+        concoord.upgrade(shop, second, add_event)
+    assert concoord.upgrade(shop, second, add_event, force=True).show() == ["migrated"] * 2

@@ -61,8 +61,10 @@ def test_under_sudo_the_token_belongs_to_the_user_who_typed_it(home: Path, monke
 def test_a_directory_that_somebody_has_prepared_is_refused(tmp_path: Path) -> None:
     directory = private_directory(tmp_path)
     directory.chmod(0o777)
-    with pytest.raises(ConfigurationError, match="not private"):
+    with pytest.raises(ConfigurationError, match=r"not private.*chmod 700"):
         private_directory(tmp_path)
+    directory.chmod(0o700)
+    assert private_directory(tmp_path) == directory
     directory.rmdir()
     directory.symlink_to(tmp_path)
     with pytest.raises(ConfigurationError, match="not private"):

@@ -81,7 +81,8 @@ def test_the_headline_reports_a_lost_majority() -> None:
     assert status_as_text(lost).splitlines()[0] == (
         "Ensemble 'default', epoch 0: NO MAJORITY of acceptors votes, no call is executed. Bring the others back: "
         "their last known state is shown below. Only if they are lost for good, or started without data, go on with "
-        "what is left: concoord recover"
+        "what is left, which may lack the last calls: "
+        "concoord recover"
     )
 
 

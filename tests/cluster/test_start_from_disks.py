@@ -420,7 +420,7 @@ def test_find_data_fails_at_once_if_every_snapshot_is_damaged(disk: Disk, tmp_pa
     text = str(raised.value)
     assert "has dropped the log below slot 50, and no replica's snapshot goes so far" in text
     assert f"Damaged, and not used: {', '.join(paths)}." in text
-    assert "from a backup with concoord.recover('default', source=...)" in text
+    assert "from a backup with concoord.recover('default', source=..., storage=" in text
     assert answers.readings == 1
 
 

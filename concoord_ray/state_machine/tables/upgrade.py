@@ -161,7 +161,7 @@ def _refuse_for(reasons: Sequence[str], record: Record, command: Upgrade) -> Non
     paragraphs = [
         f"This upgrade would break {named(record.info)}. Nothing has changed.",
         *reasons,
-        "To upgrade all the same, pass check=False (--no-check).",
+        "To upgrade all the same, and lose or break what is named above, pass check=False (--no-check).",
     ]
     raise UpgradeRefused("\n\n".join(paragraphs))
 
@@ -185,8 +185,8 @@ def _load_copies(
                 raise
             raise AttributeError(
                 f"{error}. The stored values of a class with slots must fit into these before migrate runs. So keep an "
-                f"old slot until migrate has deleted its value. To add slots to a class, give it another name, and "
-                f"convert its values in migrate."
+                f"old slot until migrate has moved its value to the new one, and deleted the old. To add slots to a "
+                f"class, give it another name, and convert its values in migrate."
             ) from error
         else:
             yield _Migrating(objects.effects, rebuild, loaded, batch, codes[0])

@@ -41,9 +41,10 @@ from concoord_ray.state_machine.tables.user_code import Code
 
 _ABSENT: Any = object()
 _METHODS = FunctionType, staticmethod, classmethod
+_ONLY_IF_MISSING = "Let it check first what is there, or it overwrites your data when the next release passes it again."
 _MOVE_VALUES = (
-    "In a migrate function, move the value of whatever you have renamed to its new name, or that value is lost. Then "
-    "set what is really new, and delete the old names."
+    f"In a migrate function (--migrate), move the value of whatever you have renamed to its new name, or that value is "
+    f"lost. Then set what is really new, and delete the old names. {_ONLY_IF_MISSING}"
 )
 
 
@@ -142,7 +143,8 @@ class Checks:
                 who = "its caller" if kind == "call" else "migrate"
                 self._add(
                     f"A {kind} of {task.method} is suspended in {task.place}, and will finish with the code that it "
-                    f"began with. But {obstacle}. Keep what it needs until it has ended, or let {who} cancel it."
+                    f"began with. But {obstacle}. Keep what it needs until it has ended, or let {who} cancel it, which "
+                    f"loses the rest of its work."
                 )
 
     def check_timers(self, targets: Iterable[Any], upgraded: Mapping[int, Before]) -> None:
@@ -193,9 +195,10 @@ class Checks:
                     continue
                 now = f" It is now {StateRepr().line(value)}."
             self._add(
-                f"A method has changed {describe_variable(name)}, which would start anew as the new source has it."
-                f"{now} Keep that value in an attribute of self instead, let migrate set it, and remove or rename the "
-                f"variable."
+                f"A method has changed {describe_variable(name)}, which would start anew as the new source has "
+                f"it.{now} Keep that value in an attribute of self instead, let migrate set it, and remove or rename "
+                f"the variable. migrate cannot read the old variable, so stop the calls that change it, and read it "
+                f"through a method: the text here may be shortened, or out of date."
             )
         return preserved
 
@@ -218,7 +221,7 @@ def _explain_attributes(missing: Sequence[str], removed: Sequence[str]) -> str:
     names = ", ".join(f"self.{name}" for name in missing)
     text = f"The new __init__ assigns {names}, which the object lacks, since an upgrade does not run __init__."
     if not removed:
-        return f"{text} Set what is missing in a migrate function (--migrate)."
+        return f"{text} Set what is missing in a migrate function (--migrate). {_ONLY_IF_MISSING}"
     return f"{text} It no longer assigns {', '.join(f'self.{name}' for name in removed)}. {_MOVE_VALUES}"
 
 
@@ -227,7 +230,7 @@ def _explain_fields(change: _EditedFields, missing: Sequence[str], *, has_pendin
     if change.removed:
         text += f" The class no longer has {', '.join(change.removed)}. {_MOVE_VALUES}"
     else:
-        text += " Give each new field a constant default, or set it in a migrate function."
+        text += f" Give each new field a constant default, or set it in a migrate function. {_ONLY_IF_MISSING}"
     if has_pending:
         text += " If only a call, a task or a timer has the value, let that end first."
     return text

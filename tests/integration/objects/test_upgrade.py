@@ -100,7 +100,7 @@ def test_three_releases_under_load_count_exactly(own_ensemble: MakeEnsemble, dri
     tally.release()
     assert ray.get(waiting, timeout=60) is True
     assert "keeps its later one" in workers[0].stderr()
-    assert "concoord.upgrade('tally', Tally)" in workers[1].stderr()
+    assert "concoord.upgrade('tally', Tally, ensemble='releases')" in workers[1].stderr()
 
 
 def await_more_calls(tally: Any, releases: int) -> None:

@@ -1,0 +1,104 @@
+"""The calls that errors advise are run as printed. They keep the data, or the error has said what they lose."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import concoord_ray as concoord
+from tests.integration.conftest import MakeEnsemble
+
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(600)]
+
+NAME = "advised"
+SMALL: dict[str, Any] = {"acceptors": 1, "replicas": 1}
+
+
+def count(ensemble: str = NAME) -> int:
+    return int(concoord.Counter.options(name="n", ensemble=ensemble, get_if_exists=True).remote().increment())
+
+
+def error_of(function: Callable[..., object], *args: Any, **kwargs: Any) -> str:
+    with pytest.raises(concoord.ConcoordError) as raised:
+        function(*args, **kwargs)
+    return str(raised.value)
+
+
+def follow(error: str, **blanks: object) -> None:
+    """Run the one call that an error advises, with these values in place of its dots."""
+    (call,) = re.findall(r"(concoord\.\w+\(.*?)\) \(or: ", error)
+    for keyword, value in blanks.items():
+        call = call.replace(f"{keyword}=...", f"{keyword}={str(value)!r}")
+    exec(f"{call}, **SMALL)")
+
+
+def test_an_ensemble_that_is_recovered_from_a_backup_keeps_its_storage(
+    own_ensemble: MakeEnsemble, tmp_path: Path
+) -> None:
+    storage = tmp_path / "data"
+    own_ensemble(NAME, storage=storage, **SMALL)
+    assert count() == 1
+    concoord.backup(tmp_path / "backup", name=NAME)
+    assert count() == 2
+    concoord.shutdown(NAME)
+    shutil.rmtree(next(storage.glob("*/*/acceptor-0")))
+    error = error_of(concoord.init, NAME, storage=storage, timeout_s=5.0)
+    assert "loses the calls" in error
+    follow(error, source=tmp_path / "backup")
+    assert count() == 2
+    concoord.shutdown(NAME)
+    follow(error_of(concoord.recover, NAME, storage=storage))
+    assert count() == 3
+
+
+def test_an_ensemble_gets_an_archive_and_outlives_the_loss_of_its_log(
+    own_ensemble: MakeEnsemble, tmp_path: Path
+) -> None:
+    archive = tmp_path / "archive"
+    own_ensemble(NAME, **SMALL)
+    assert count() == 1
+    concoord.backup(tmp_path / "backup", name=NAME)
+    follow(error_of(concoord.flush, NAME), source=tmp_path / "backup", archive=archive.as_uri())
+    assert count() == 2
+    concoord.shutdown(NAME)
+    shutil.rmtree(archive / NAME / "log")
+    error = error_of(concoord.init, NAME, archive=archive.as_uri())
+    assert "loses all calls after" in error
+    moved = (archive / NAME).rename(tmp_path / "moved")
+    follow(error, source=max(moved.glob("snapshots/*")), archive=archive.as_uri())
+    assert count() == 3
+    concoord.flush(NAME)
+
+
+def test_disks_go_on_without_their_archive_and_then_replace_it(own_ensemble: MakeEnsemble, tmp_path: Path) -> None:
+    places: dict[str, Any] = {"storage": tmp_path / "data", "archive": (tmp_path / "archive").as_uri()}
+    own_ensemble(NAME, **places, **SMALL)
+    assert count() == 1
+    concoord.shutdown(NAME)
+    follow(error_of(concoord.init, NAME, storage=places["storage"], archive=""))
+    assert count() == 2
+    concoord.shutdown(NAME)
+    follow(error_of(concoord.init, NAME, **places), **places)
+    assert count() == 3
+
+
+def test_an_object_moves_to_an_ensemble_of_its_own(
+    own_ensemble: MakeEnsemble, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    backup = tmp_path / "backup"
+    for name in (NAME, "another"):
+        own_ensemble(name, **SMALL)
+    assert count() == 1
+    concoord.backup(backup, name=NAME)
+    concoord.restore("n", source=backup, ensemble="another")
+    assert count("another") == 2
+    assert "lose its present data" in error_of(concoord.restore, "n", source=backup, ensemble="another")
+    assert concoord.restore("n", source=backup, ensemble="another", to="copy").getvalue() == 1
+    concoord.shutdown(NAME)
+    concoord.recover(NAME, source=backup, **SMALL)
+    assert "its objects end with this cluster" in caplog.text
