@@ -1,11 +1,13 @@
 """The actors that a dispatcher has created for methods in one term. ``outgoing.actors`` has the other side.
 
-The dispatcher owns them, so Ray kills them when it dies. Otherwise it kills each itself, and does not merely drop the
-handle: a task or a caller that has borrowed that must not keep the actor alive.
+The dispatcher owns them, so Ray kills them when it dies. Otherwise it ends each itself, and does not merely drop the
+handle: a task or a caller that has borrowed that must not keep the actor alive. An actor that the state has dropped is
+asked to exit, so that it closes its files as it would in Ray. All others are killed.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Callable, Container
 from dataclasses import dataclass
@@ -24,6 +26,8 @@ from concoord_ray.protocol.outgoing import CallSpec, Order, RefKey, RefResult, R
 logger = logging.getLogger(__name__)
 
 _ENDED = RefResult(ResultKind.VALUE, encode(None))
+#: An actor is killed if it takes longer to exit. Ray gives its actors as long.
+_EXIT_S = 30.0
 
 
 class ActorBackend(Protocol):
@@ -49,6 +53,8 @@ class _Actor:
     #: Ray's handle, or the error for which there is none.
     outcome: Any
     has_ended: bool = False
+    #: Set once it has been asked to exit.
+    kill_at_s: float | None = None
 
 
 def died(text: str) -> BaseException:
@@ -66,7 +72,8 @@ def limit_restarts(call: CallSpec, defaults: dict[str, Any], options: dict[str, 
     if 0 <= restarts < max(1, call.n_losses):
         raise died(
             f"The actor {call.name} has ended with its cluster, or with the process that had created it for a "
-            f"replicated object. That counts as a restart, and it has none left: give it more with max_restarts."
+            f"replicated object. That counts as a restart, and it has none left. Let a method create a new actor, "
+            f"with a higher max_restarts."
         )
     options["max_restarts"] = max(-1, restarts - call.n_losses)
 
@@ -136,14 +143,20 @@ class CreatedActors:
             if object_ids is None or actor.object_id in object_ids:
                 self._end(key)
 
-    def sweep(self, in_use: Container[str]) -> None:
-        """Kill the actors of which the state has no handle, and report those that Ray will not restart."""
+    def sweep(self, in_use: Container[str], now_s: float) -> None:
+        """End the actors of which the state has no handle, and report those that Ray will not restart."""
         for key, actor in list(self._actors.items()):
-            if key not in in_use:
+            is_overdue = actor.kill_at_s is not None and now_s >= actor.kill_at_s
+            if actor.has_ended:
+                if key not in in_use:
+                    del self._actors[key]
+            elif is_overdue or self._backend.is_dead(actor.outcome):
                 self._end(key)
-                del self._actors[key]
-            elif not actor.has_ended and self._backend.is_dead(actor.outcome):
-                self._end(key)
+            elif key not in in_use and actor.kill_at_s is None:
+                actor.kill_at_s = now_s + _EXIT_S
+                # Its ``max_pending_calls`` may be used up, if its constructor is still running.
+                with contextlib.suppress(ray.exceptions.PendingCallsLimitExceeded):
+                    actor.outcome.__ray_terminate__.remote()
 
     def _end(self, key: str) -> None:
         actor = self._actors[key]

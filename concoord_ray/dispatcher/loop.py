@@ -220,7 +220,7 @@ class Dispatcher:
         in_use = self._last_survey = msgspec.msgpack.decode(answer, type=RefsInUse)
         self._shelf.sweep(in_use.keys, monotonic())
         if self._submitter is not None:
-            self._submitter.actors.sweep(in_use.keys)
+            self._submitter.actors.sweep(in_use.keys, monotonic())
         self._surveyed_s = monotonic()
         took_s = self._surveyed_s - began_s
         # One slow answer, as in a failover, must not put off the next for long.

@@ -5,7 +5,7 @@ has ended. So whatever holds for a running call holds for an actor: its class, a
 a new term gets them again, ahead of the actor's own calls, and to cancel the call or to delete its object ends it.
 
 The state has a ``CreatedActor`` as the handle. That stays the same when the actor restarts, and Ray's handle does not.
-As with refs, only a read looks whether Python has freed the last one. The dispatcher then kills the actor.
+As with refs, only a read looks whether Python has freed the last one. The dispatcher then ends the actor.
 """
 
 from __future__ import annotations
@@ -171,7 +171,7 @@ def create_actor(
     if chosen.get("lifetime") == "detached" or chosen.get("get_if_exists"):
         raise TypeError(
             f"A replicated method cannot create {cls.name} with lifetime='detached' or get_if_exists=True, since its "
-            f"actors end with its object. Leave that out, or let a task create the actor and return its handle."
+            f"actors end with its object. Leave that out, or let a task create a detached actor and return its handle."
         )
     life = outbox.add_call(cls, parts, objects, most_bytes, n_results=2, kind=ActorLife)
     assert isinstance(life, ActorLife)

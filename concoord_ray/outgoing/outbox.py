@@ -228,7 +228,7 @@ class CallOutbox(Primitive):
         if len(arguments) > most_bytes:
             raise FrameTooLarge(
                 f"The arguments of {target.name} have over {most_bytes} bytes, so it was not called. Pass bulk data "
-                f"by a ref: that of a task which loads them, or one that the caller has made with ray.put."
+                f"by a ref: that of a task which loads them, or a caller's ray.put, which it passes inside a list."
             )
         call = self._add(target.name, n_results, kind, None if is_task else target.actor._actor_id)
         call.target = target.digest if is_task else target.actor._fields

@@ -55,7 +55,8 @@ class _Process:
         self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._unfinished: set[Future[Any]] = set()
-        self._instance: Future[Any] = Future()
+        self._instance: Any = None
+        self._is_constructed = threading.Event()
         #: Why it has ended.
         self.death = ""
         if self._loop is not None:
@@ -64,13 +65,13 @@ class _Process:
 
     def _construct(self, cls: type, args: Any, kwargs: Any) -> None:
         def construct(*values: Any, **keywords: Any) -> None:
-            self._instance.set_result(self._invoke(cls, *values, **keywords))
+            self._instance = self._invoke(cls, *values, **keywords)
 
         outcome: Future[Any] = Future()
         self._of_test.run(construct, args, kwargs, {}, [outcome])
         if (error := outcome.exception()) is not None:
             self.end("".join(["has raised in its constructor:\n", *traceback.format_exception_only(error)]))
-            self._instance.set_result(None)
+        self._is_constructed.set()
 
     @staticmethod
     def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
@@ -100,9 +101,10 @@ class _Process:
         """Have a method called, after the earlier ones."""
 
         def method(*values: Any, **keywords: Any) -> Any:
-            instance = self._instance.result()
-            if name == "__ray_terminate__":
-                self.end("has ended by __ray_terminate__.")
+            self._is_constructed.wait()
+            if name == "__ray_terminate__" and not self.death:
+                self._exit()
+            instance = self._instance
             if self.death or name == "__ray_ready__":
                 return True
             return self._invoke(getattr(instance, name), *values, **keywords)
@@ -120,6 +122,15 @@ class _Process:
         self._calls.put(partial(self._of_test.run, method, args, kwargs, {}, futures))
         if needs_thread:
             _start_thread(self._run_calls)
+
+    def _exit(self) -> None:
+        """End in order, and free the instance, so that its files are closed."""
+        try:
+            if hasattr(self._instance, "__ray_shutdown__"):
+                self._instance.__ray_shutdown__()
+        finally:
+            self.end("has ended by __ray_terminate__.")
+            self._instance = None
 
     def _run_calls(self) -> None:
         while (run := self._calls.get()) is not None:

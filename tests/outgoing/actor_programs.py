@@ -143,3 +143,23 @@ class Keeper:
 
     async def call(self, index: int, method: str, *args: Any) -> Any:
         return await getattr(self.actors[index], method).remote(*args)
+
+
+class Writer:
+    """Writes lines, and flushes them only when it is freed."""
+
+    def __init__(self, path: Any) -> None:
+        self.file = path.open("a")
+
+    def __call__(self, line: Any) -> None:
+        self.write(line)
+
+    def write(self, line: Any) -> None:
+        self.file.write(f"{line}\n")
+
+    def __ray_shutdown__(self) -> None:
+        self.write("end")
+
+    def __del__(self) -> None:
+        if hasattr(self, "file"):  # The result of ``ray.remote(Writer)`` is an instance too.
+            self.file.close()

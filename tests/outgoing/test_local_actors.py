@@ -6,7 +6,9 @@ import asyncio
 import contextlib
 import decimal
 import pickle
+import threading
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,7 +16,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.cli.inspect import report_as_text
-from concoord_ray.dispatcher import loop, shelf
+from concoord_ray.dispatcher import created_actors, loop, shelf
 from concoord_ray.dispatcher.created_actors import died, limit_restarts
 from concoord_ray.pickling.code_versions import required_packages, version_of
 from concoord_ray.protocol.outgoing import CallSpec
@@ -63,6 +65,25 @@ def test_an_actor_lives_while_the_state_has_its_handle(ensemble: LocalEnsemble) 
     assert keeper.call(0, "add", 4) == [2, 4]
     concoord.delete(keeper)
     until(lambda: is_dead(second))
+
+
+def test_a_dropped_actor_ends_gracefully(ensemble: LocalEnsemble, tmp_path: Path) -> None:
+    keeper = Keeper.remote()
+    writer = keeper.create(remote(actor_programs.Writer), tmp_path / "lines")
+    keeper.call(0, "write", "line")
+    keeper.drop(writer)
+    until(lambda: (tmp_path / "lines").read_text().split() == ["line", "end"])
+
+
+def test_a_dropped_actor_is_killed_if_it_stays_busy(ensemble: LocalEnsemble, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(created_actors, "_EXIT_S", 0.1)
+    gate = threading.Event()
+    keeper = Keeper.remote()
+    actor = keeper.create(remote(type("Busy", (), {"wait": lambda _: gate.wait(600)})))
+    waiting = actor.wait.remote()
+    keeper.drop(actor)
+    assert "ray.kill" in str(waiting.future().exception(60))
+    gate.set()
 
 
 def test_the_handle_of_an_actor_that_a_caller_has_killed_is_still_the_states_own(ensemble: LocalEnsemble) -> None:
