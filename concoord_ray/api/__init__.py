@@ -9,7 +9,7 @@ An ensemble's life: ``ensemble`` has ``init`` (its steps are in ``starting``), `
 ``recovery`` starts it again from a saved state, and ``restoring`` brings back one object.
 
 ``durable_maps`` is written on top of these, as a user could: ``map_object`` is its replicated class, ``map_workers``
-runs its items, and ``map_progress`` shows how far it is.
+runs its items, ``map_hashes`` recognizes those and the function, and ``map_progress`` shows how far it is.
 
 A process that only calls objects imports ``handle``, and none of the modules that start or create anything.
 """

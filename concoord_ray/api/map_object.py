@@ -5,9 +5,9 @@ a few byte arrays, since an upgrade copies the state and replicas compare it, an
 A record has the keys of some items, and a pickle for them. The callers (``durable_maps``) work out what is left to do.
 
 Each call of ``durable_map`` begins a **run**. That upgrades the object to a subclass with the run's settings, and
-forgets the failures and the chunks that wait. Every caller that is still there then adds those of its items that have
-no result and are not **claimed**. An item is claimed from ``add`` to the end of the run, and into the next if it is
-running. ``add`` refuses a caller that has not read all claims, so no item is added twice.
+forgets the failures and the chunks that wait. Every caller that is still there then reads all anew, and adds those of
+its items that have no result and are not **claimed**. An item is claimed from ``add`` to the end of the run, and into
+the next if it is running. ``add`` refuses a caller that has not read all claims, so no item is added twice.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import contextlib
 import struct
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -26,6 +26,8 @@ from ray import cancel, kill
 import concoord_ray as concoord
 
 KEY_BYTES = 16
+#: In a record of results, this replaces the key of one that is forgotten.
+_NO_KEY = bytes(KEY_BYTES)
 #: One call brings or fetches about this many bytes of records.
 PAGE_BYTES = 1 << 20
 #: The start of a record: the sizes of its keys and of its data.
@@ -34,13 +36,33 @@ _HEADER_BYTES = struct.calcsize(_HEADER)
 #: The start of the data of a failure that Ray has reported. One text follows, and not a worker's tracebacks.
 OF_RAY = b"Ray: "
 _SHOWN_FAILURES = 3
-#: The pause before an item's first retry. It doubles with each further one.
+#: The pause after the first failure of an item, or of a constructor. It doubles with each further one.
 _BACKOFF_S = 1.0
 _MOST_BACKOFF_S = 60.0
+#: A pool that has no actor gives up when so many in a row have failed to start.
+_MOST_FAILED_STARTS = 3
+#: An actor is killed if it takes longer to end. Ray gives its actors as long.
+ENDING_S = 30.0
+#: The pause between two counts of the cluster's CPUs.
+_RECOUNT_S = 2.0
+#: For an autoscaler to see, one request for every so many CPUs waits in Ray, and at least so many requests do.
+_CPUS_PER_SPARE = 4
+_FEWEST_SPARES = 4
+#: An object may have only so many unfinished calls, and a pool needs two for each chunk in flight.
+_MOST_IN_FLIGHT = 50_000
 
-#: The keys of some items, the pickled list of those, the positions of the ones to run, and how often these have failed.
-#: Without positions, all items are to run.
-Chunk = tuple[bytes, bytes, "list[int] | None", int]
+#: The name of a function, and a hash of each of its plain bound arguments, by the parameter's name.
+Signature = tuple[str, dict[str, bytes]]
+
+
+def describe_change(old: Signature, new: Signature) -> str:
+    """Say how two signatures differ, without the values of arguments, which may be secrets."""
+    old_name, old_hashes = old
+    new_name, new_hashes = new
+    if old_name != new_name:
+        return f"the function {old_name}, and not {new_name}"
+    changed = [name for name in old_hashes | new_hashes if old_hashes.get(name) != new_hashes.get(name)]
+    return f"{old_name} with another value for {', '.join(changed)}"
 
 
 def make_record(keys: bytes, data: bytes) -> bytes:
@@ -61,21 +83,45 @@ def take_record(records: bytearray) -> tuple[bytes, bytes] | None:
     return record
 
 
-def _positions_of(chunk: Chunk) -> Sequence[int]:
-    keys, _, positions, _ = chunk
-    return range(len(keys) // KEY_BYTES) if positions is None else positions
+def split_keys(keys: bytes) -> list[bytes]:
+    """Return the single keys of a record."""
+    return [keys[start : start + KEY_BYTES] for start in range(0, len(keys), KEY_BYTES)]
 
 
-def _keys_at(keys: bytes, positions: Sequence[int]) -> bytes:
-    if len(positions) * KEY_BYTES == len(keys):
-        return keys
-    return b"".join([keys[position * KEY_BYTES : (position + 1) * KEY_BYTES] for position in positions])
+def _backoff_s(n_earlier_failures: int) -> float:
+    return min(_BACKOFF_S * (1 << min(n_earlier_failures, 16)), _MOST_BACKOFF_S)
+
+
+class _Chunk(NamedTuple):
+    """The items for one call of Ray."""
+
+    keys: bytes
+    #: The pickled list of the items.
+    items: bytes
+    #: The positions of the items that are to run, or None for all.
+    chosen: list[int] | None = None
+    #: How often these have failed, and how many actors have died with them since.
+    n_failures: int = 0
+    n_deaths: int = 0
+
+    @property
+    def positions(self) -> Sequence[int]:
+        return range(len(self.keys) // KEY_BYTES) if self.chosen is None else self.chosen
+
+    @property
+    def chosen_keys(self) -> bytes:
+        if self.chosen is None:
+            return self.keys
+        return b"".join([self.keys[position * KEY_BYTES : (position + 1) * KEY_BYTES] for position in self.chosen])
+
+    def only(self, positions: list[int]) -> _Chunk:
+        return _Chunk(self.keys, self.items, positions, self.n_failures)
 
 
 class _Attempt(NamedTuple):
     """A chunk that is in flight, with the settings that it has got."""
 
-    chunk: Chunk
+    chunk: _Chunk
     ref: Any
     #: None for a task.
     actor: Any
@@ -110,6 +156,140 @@ class _MapProgress:
         return f"{counts}, {rate:,.{0 if rate >= 100 else 2}f} items/s{failures}"
 
 
+class _ActorPool:
+    """The actors that have no chunk. Each is placed by Ray, loads the user's instance, is idle, and at last ends."""
+
+    def __init__(self, on_change: Callable[[], None]) -> None:
+        self._on_change = on_change
+        #: With the ref and the future of the call that tells when the actor has a process.
+        self._unplaced: dict[Any, tuple[Any, Any]] = {}
+        self._loading: dict[Any, None] = {}
+        self.idle: list[Any] = []
+        #: With the timer that kills the actor.
+        self.ending: dict[Any, Any] = {}
+        #: The number of actors that were constructed, and have not ended in order when they were asked to.
+        self.n_bad_ends = 0
+        #: How many actors in a row have failed to start, and the last one's traceback and pickled exception.
+        self._n_failures = 0
+        self.last_failure = "", b""
+        #: The timer until which no actor is created.
+        self._pause: Any = None
+
+    def __len__(self) -> int:
+        return len(self._unplaced) + len(self._loading) + len(self.idle)
+
+    @property
+    def is_hopeless(self) -> bool:
+        """Whether actors keep failing to start, and none is left that may do better."""
+        # Ray may be starting the process of an unplaced actor, or may never find room for it.
+        awaits_process = bool(self._unplaced) and self._pause is not None
+        has_actors = bool(self._loading or self.idle or self.ending)
+        return self._n_failures >= _MOST_FAILED_STARTS and not has_actors and not awaits_process
+
+    def grow(self, size: int, cls: Any, *, has_busy_actors: bool) -> None:
+        """Create actors up to this size, unless too many have just failed to start."""
+        if self._pause is not None or (self._n_failures >= _MOST_FAILED_STARTS and not has_busy_actors):
+            return
+        while len(self) < size:
+            actor = cls.remote()
+            ref = actor.ready.remote()
+            outcome = ref.future()
+            outcome.add_done_callback(partial(self._note_placed, actor, self._n_failures))
+            self._unplaced[actor] = ref, outcome
+
+    def shrink(self, size: int) -> None:
+        """End the actors beyond this size, and first those that are furthest from running a chunk."""
+        while len(self) > size:
+            if self._unplaced:  # It has run none of the user's code.
+                actor, (ref, outcome) = self._unplaced.popitem()
+                # To read the call's error, the replicas would import Ray, which holds up other objects for a moment.
+                outcome.cancel()
+                cancel(ref)
+                kill(actor)
+            elif self._loading:
+                actor, _ = self._loading.popitem()
+                self.end(actor, is_constructed=False)
+            else:
+                self.end(self.idle.pop())
+
+    def _note_placed(self, actor: Any, n_failures_before: int, outcome: Any) -> None:
+        if self._unplaced.pop(actor, None) is None:
+            return
+        if outcome.exception() is None:
+            self._load(actor)
+        else:
+            self._note_early_death(actor, n_failures_before, outcome.exception())
+            self._on_change()
+
+    def _load(self, actor: Any) -> None:
+        """Have an actor construct the user's instance, unless it has one."""
+        self._loading[actor] = None
+        actor.load.remote().future().add_done_callback(partial(self._note_loaded, actor, self._n_failures))
+
+    def _note_loaded(self, actor: Any, n_failures_before: int, outcome: Any) -> None:
+        error = outcome.exception()
+        if actor not in self._loading:
+            return
+        del self._loading[actor]
+        if error is not None:
+            self._note_early_death(actor, n_failures_before, error)
+        elif outcome.result() is not None:
+            self.end(actor, is_constructed=False)
+            self._note_failure(*outcome.result())
+        else:
+            self.idle.append(actor)
+            self.forget_failures()
+        self._on_change()
+
+    def _note_early_death(self, actor: Any, n_failures_before: int, error: BaseException) -> None:
+        kill(actor)
+        if self._n_failures == n_failures_before:  # Those that die together count once, as when their node is lost.
+            self._note_failure(f"{type(error).__name__}: {error}", b"")
+
+    def _note_failure(self, traceback: str, pickled_error: bytes) -> None:
+        self._cancel_pause()
+        self._pause = concoord.call_later(_backoff_s(self._n_failures), self._end_pause)
+        self._n_failures += 1
+        self.last_failure = traceback, pickled_error
+
+    def forget_failures(self) -> None:
+        """Begin to count anew, since the next actor has a better chance."""
+        self._n_failures = 0
+        self._cancel_pause()
+
+    def _cancel_pause(self) -> None:
+        if self._pause is not None:
+            self._pause.cancel()
+            self._pause = None
+
+    def _end_pause(self) -> None:
+        self._pause = None
+        self._on_change()
+
+    def note_death(self, actor: Any) -> None:
+        """Give up an actor that has died with a chunk."""
+        kill(actor)  # Ray may take a minute to miss its node, and may then have no room to restart it.
+        self.forget_failures()  # It may have had the memory that the others lacked.
+        while self.idle:  # They may have died with it, so each has to answer before it gets the chunk.
+            self._load(self.idle.pop())
+
+    def end(self, actor: Any, *, is_constructed: bool = True) -> None:
+        """Let an actor finish its call, dispose of its instance, and exit. Kill it if that takes too long."""
+        if actor not in self.ending:
+            self.ending[actor] = concoord.call_later(ENDING_S, kill, actor)
+            closed = partial(self._note_closed, actor, is_constructed=is_constructed)
+            actor.close.remote().future().add_done_callback(closed)
+
+    def _note_closed(self, actor: Any, outcome: Any, *, is_constructed: bool) -> None:
+        self.ending.pop(actor).cancel()
+        actor.__ray_terminate__.remote()
+        has_failed = outcome.exception() is not None
+        if is_constructed:
+            self.n_bad_ends += has_failed
+            self.forget_failures()
+        self._on_change()
+
+
 class MapOfChunks:
     """Runs chunks by a task or on a pool of actors, and keeps their outcomes."""
 
@@ -118,32 +298,43 @@ class MapOfChunks:
     #: A task that runs a chunk, or the class of actors that do (``map_workers``).
     task: Any = None
     is_pool = False
-    #: The resources that it asks Ray for, as text.
+    signature: Signature = "", {}
+    #: The resources that it asks Ray for, as text; and whether it holds any, so that Ray limits how many run.
     resources = ""
-    #: Whether Ray runs a call again if its process dies.
-    is_retried_by_ray = False
-    max_in_flight = 1
+    holds_resources = False
+    #: How often a chunk runs again if its process dies, or -1 for always. Ray does that for tasks, and we for a pool.
+    crash_retries = 0
+    #: None follows the cluster's CPUs. There were ``first_n_cpus`` when the run began, and a task counts them again.
+    max_in_flight: int | None = None
+    first_n_cpus = 0
+    count_cpus: Any = None
     retries = 0
     timeout_s: float | None = None
 
     def __init__(self) -> None:
         self.progress = _MapProgress(0, 0)
         self._run = 0
+        #: That of the function which the results are taken to be from.
+        self._signature = self.signature
         #: The records that callers read: of results, of claims, which have no data, and of failures.
         self._results = bytearray()
         self._claims = bytearray()
         self._failures = bytearray()
         #: The chunks that wait: those that are to run again, and after them the records of those that were added.
-        self._repeats: deque[Chunk] = deque()
+        self._repeats: deque[_Chunk] = deque()
         self._added = bytearray()
         self._n_added = 0
         #: The number of chunks that wait for a retry.
         self._n_delayed = 0
         self._running: dict[int, _Attempt] = {}
         self._n_attempts = 0
-        #: The actors of this run that have no chunk. One that is starting has a call that tells when it runs.
-        self._starting: dict[Any, tuple[Any, Any]] = {}
-        self._idle: list[Any] = []
+        #: The numbers of the running attempts whose items are to be done again, so that their outcomes do not count.
+        self._void: set[int] = set()
+        self._pool = _ActorPool(self._go_on)
+        #: The pool's last failure, if the run has ended with that.
+        self._pool_failure: tuple[str, bytes] | None = None
+        self._n_cpus = self.first_n_cpus
+        self._is_recounting = False
         self._is_over = asyncio.Event()
 
     def __repr__(self) -> str:
@@ -151,21 +342,25 @@ class MapOfChunks:
 
     # For callers.
 
-    def begin(self) -> None:
-        """Begin a run. Chunks in flight go on, unless the new settings suggest that they will never end."""
+    def begin(self, *, redo: bytes | bool) -> None:
+        """Begin a run. ``redo`` has the keys of the results to forget, or is as in ``durable_map``.
+
+        A run with new settings calls this as its upgrade's ``migrate``. So nothing has changed if it raises.
+        """
+        if redo:
+            self._forget(None if redo is True else set(split_keys(redo)))
+        valid = [attempt for number, attempt in self._running.items() if number not in self._void]
+        if self._signature != self.signature and redo is not False and (self._results or valid):
+            raise concoord.ObjectExists(describe_change(self._signature, self.signature))
+        self._signature = self.signature
         self._run += 1
+        self._drop_waiting_chunks()
         self.progress = _MapProgress(self.progress.n_done, self.progress.n_running)
-        for of_last_run in (self._claims, self._failures, self._repeats, self._added):
-            of_last_run.clear()
-        self._n_added = self._n_delayed = 0
-        for number, attempt in self._running.items():
-            positions = _positions_of(attempt.chunk)
-            self._claims += make_record(_keys_at(attempt.chunk[0], positions), b"")
-            if attempt.resources != self.resources:  # The cluster may never have had those.
-                self._abort(number)
-            elif self.timeout_s is not None:  # Its own does not count a constructor that hangs, or the wait for a node.
-                concoord.call_later(min(self.timeout_s * len(positions), 1e9), self._abort, number)
-        self._go_on()
+        self._claims = bytearray(make_record(b"".join([attempt.chunk.chosen_keys for attempt in valid]), b""))
+        self._failures.clear()
+        self._pool_failure = None
+        self._n_cpus = self.first_n_cpus
+        asyncio.get_running_loop().call_soon(self._wind_up_last_run)  # A ``migrate`` cannot call Ray itself.
 
     def add(self, run: int, claims_bytes: int, keys: bytes, chunks: bytes, n_chunks: int) -> bool:
         """Claim keys, and queue the records of their chunks.
@@ -182,90 +377,67 @@ class MapOfChunks:
         return True
 
     @concoord.readonly
-    def read(self, run: int, starts: list[int]) -> tuple[int, list[bytes], int]:
-        """Return the run, a page each of results, claims and failures, and how many older chunks are in flight."""
+    def read(self, run: int, starts: list[int]) -> tuple[list[bytes], dict[str, Any]]:
+        """Return a page each of results, claims and failures; and the fields of a ``durable_maps._RunStatus``."""
         if run != self._run:
-            starts = [starts[0], 0, 0]
+            starts = [0, 0, 0]
         pages = []
         for records, start in zip((self._results, self._claims, self._failures), starts, strict=True):
             if start > len(records):
                 raise concoord.ConcoordError("The map has gone back to an earlier state. Call durable_map again.")
             pages.append(bytes(records[start : start + PAGE_BYTES]))
-        return self._run, pages, sum(attempt.run != self._run for attempt in self._running.values())
+        return pages, {
+            "run": self._run,
+            "signature": self._signature,
+            "n_older_chunks": sum(attempt.run != self._run for attempt in self._running.values()),
+            "has_ending_actors": bool(self._pool.ending),
+            "n_bad_ends": self._pool.n_bad_ends,
+            "pool_failure": self._pool_failure,
+        }
 
     async def wait(self, timeout_s: float) -> None:
-        """Return when no chunk is left, or after this time."""
+        """Return when no chunk and no actor is left, or after this time."""
         with contextlib.suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self._is_over.wait(), timeout_s)
 
-    # Running chunks.
+    # From one run to the next.
 
-    @property
-    def _n_waiting(self) -> int:
-        return len(self._repeats) + self._n_added
-
-    def _take_chunk(self) -> Chunk:
-        if self._repeats:
-            return self._repeats.popleft()
-        record = take_record(self._added)
-        assert record is not None
-        self._n_added -= 1
-        return *record, None, 0
-
-    def _go_on(self) -> None:
-        """Start as many chunks and actors as are allowed, and kill the actors that are needed no more."""
-        while self._n_waiting and len(self._running) < self.max_in_flight and (self._idle or not self.is_pool):
-            self._start(self._take_chunk(), self._idle.pop() if self.is_pool else None)
-        if self._n_waiting or self._n_delayed:
-            n_wanted = min(self._n_waiting, self.max_in_flight - len(self._running)) if self.is_pool else 0
-            while len(self._starting) + len(self._idle) < n_wanted:
-                # An actor gets a chunk only when it runs. The cluster may have no room for all of them.
-                actor = self.task.remote()
-                ref = actor.ready.remote()
-                readiness = ref.future()
-                readiness.add_done_callback(partial(self._take_actor, actor))
-                self._starting[actor] = ref, readiness
-        else:
-            self._kill_spare_actors()
-        if self._n_waiting or self._n_delayed or self._running:
-            self._is_over.clear()
-        else:
-            self._is_over.set()
-
-    def _kill_spare_actors(self) -> None:
-        for ref, readiness in self._starting.values():
-            # To read the call's error, the replicas would import Ray, which holds up other objects for a moment.
-            readiness.cancel()
-            cancel(ref)
-        for actor in (*self._starting, *self._idle):
-            kill(actor)
-        self._starting = {}
-        self._idle = []
-
-    def _take_actor(self, actor: Any, readiness: Any) -> None:
-        if self._starting.pop(actor, None) is not None:
-            readiness.exception()  # If the actor could not start, its first chunk fails with the reason.
-            self._idle.append(actor)
-            self._go_on()
-
-    def _start(self, chunk: Chunk, actor: Any) -> None:
-        keys, items, positions, _ = chunk
-        n_items = len(_positions_of(chunk))
-        callee = self.task if actor is None else actor.run
-        if n_items > 1 and self.is_retried_by_ray:  # After two crashes it is split, to find the item at fault.
-            callee = callee.options(**{"max_retries" if actor is None else "max_task_retries": 1})
-        self.progress.n_waiting -= n_items
-        try:
-            ref = callee.remote(items, positions, len(keys) // KEY_BYTES)
-        except concoord.FrameTooLarge:
-            text = f"FrameTooLarge: The chunk has {len(items):,} bytes. Give a smaller chunksize, or pass paths."
-            self._fail(chunk, self._run, text, [text])
-            self._idle += [] if actor is None else [actor]
+    def _forget(self, keys: set[bytes] | None) -> None:
+        """Forget the results with these keys, or all, and also those that are being computed."""
+        for number, attempt in self._running.items():
+            if keys is None or not keys.isdisjoint(split_keys(attempt.chunk.chosen_keys)):
+                self._void.add(number)
+        records = self._results
+        self._results = bytearray()
+        self.progress.n_done = 0
+        if keys is None:
             return
-        self._n_attempts += 1
-        self._running[self._n_attempts] = _Attempt(chunk, ref, actor, self._run, self.resources, self.timeout_s)
-        self.progress.n_running += n_items
-        ref.future().add_done_callback(partial(self._finish, self._n_attempts))
+        for of_record, data in iter(partial(take_record, records), None):
+            kept = [_NO_KEY if key in keys else key for key in split_keys(of_record)]
+            if n_kept := len(kept) - kept.count(_NO_KEY):
+                self._results += make_record(b"".join(kept), data)
+                self.progress.n_done += n_kept
+
+    def _drop_waiting_chunks(self) -> None:
+        self._repeats.clear()
+        self._added.clear()
+        self._n_added = self._n_delayed = self.progress.n_waiting = 0
+
+    def _wind_up_last_run(self) -> None:
+        """End its spare actors. Its chunks go on, unless they are void, or the new settings suggest that they hang."""
+        self._pool.shrink(0)
+        self._pool.forget_failures()
+        self._pool.n_bad_ends = 0
+        for number, attempt in self._running.items():
+            # The cluster may never have had the old resources.
+            is_unwanted = number in self._void or attempt.resources != self.resources
+            if is_unwanted and attempt.actor is not None:
+                self._pool.end(attempt.actor)
+            elif is_unwanted:
+                self._abort(number)
+            elif self.timeout_s is not None:  # It may have none of its own, or may be waiting for a node.
+                concoord.call_later(min(self.timeout_s * len(attempt.chunk.positions), 1e9), self._abort, number)
+        self._go_on()
 
     def _abort(self, number: int) -> None:
         attempt = self._running.get(number)
@@ -274,56 +446,161 @@ class MapOfChunks:
         elif attempt is not None:
             kill(attempt.actor)
 
-    def _finish(self, number: int, outcome: Any) -> None:
-        attempt = self._running.pop(number)
-        keys, items, _, n_failures = attempt.chunk
-        positions = _positions_of(attempt.chunk)
-        self.progress.n_running -= len(positions)
-        error = outcome.exception()
-        if attempt.actor is not None and error is None and attempt.run == self._run:
-            self._idle.append(attempt.actor)
-        elif attempt.actor is not None:
-            kill(attempt.actor)
+    # How many chunks run at once.
 
-        if error is None:
-            results, failed, tracebacks, summaries = outcome.result()
-            if len(failed) < len(positions):
-                done = sorted(set(positions).difference(failed)) if failed else positions
-                self._results += make_record(_keys_at(keys, done), results)
-                self.progress.note_end(len(done), 0, [])
-            if failed:
-                self._fail((keys, items, failed, n_failures), attempt.run, tracebacks, summaries)
-        elif len(positions) > 1 and attempt.run == self._run:
-            self._repeats.extendleft([(keys, items, [position], n_failures) for position in reversed(positions)])
-            self.progress.n_waiting += len(positions)
+    @property
+    def _room(self) -> int:
+        """How many more chunks may be in flight."""
+        if self.max_in_flight is not None:
+            limit = self.max_in_flight
+        elif self.holds_resources:
+            limit = self._n_cpus + max(_FEWEST_SPARES, self._n_cpus // _CPUS_PER_SPARE)
+        else:  # Ray would let no spare request wait.
+            limit = max(1, self._n_cpus)
+        return max(0, min(limit, _MOST_IN_FLIGHT) - len(self._running))
+
+    def _recount(self) -> None:
+        if self._n_waiting:
+            self.count_cpus.remote().future().add_done_callback(self._note_count)
         else:
-            text = f"{type(error).__name__}: {error}"
-            if isinstance(error, concoord.ResultTooLarge):  # Its own advice is for the author of a method.
-                text = "ResultTooLarge: It has over half of max_frame_bytes. Write it to storage, and return its path."
-            elif attempt.timeout_s is not None:
-                text += "\nAn item's process is also ended if the item does not stop at its timeout."
-            self._fail(attempt.chunk, attempt.run, text, [text.partition("\n")[0][:200]])
+            self._is_recounting = False
+
+    def _note_count(self, outcome: Any) -> None:
+        self._is_recounting = False
+        if outcome.exception() is None:  # Otherwise the last count serves until the next.
+            self._n_cpus = outcome.result()
         self._go_on()
 
-    def _fail(self, chunk: Chunk, run: int, tracebacks: bytes | str, summaries: list[str]) -> None:
+    # Running chunks.
+
+    @property
+    def _n_waiting(self) -> int:
+        return len(self._repeats) + self._n_added
+
+    def _take_chunk(self) -> _Chunk:
+        if self._repeats:
+            return self._repeats.popleft()
+        record = take_record(self._added)
+        assert record is not None
+        self._n_added -= 1
+        return _Chunk(*record)
+
+    def _go_on(self) -> None:
+        """Start as many chunks and actors as are allowed, and end the actors that are needed no more."""
+        # A void attempt has to end first, or it might overwrite the output of its successor.
+        while self._n_waiting and self._room and not self._void and (self._pool.idle or not self.is_pool):
+            self._start(self._take_chunk(), self._pool.idle.pop() if self.is_pool else None)
+        if self.is_pool:
+            self._resize_pool()
+        if self.max_in_flight is None and self._n_waiting and not self._is_recounting:
+            self._is_recounting = True
+            concoord.call_later(_RECOUNT_S, self._recount)
+        if self._n_waiting or self._n_delayed or self._running or self._pool.ending:
+            self._is_over.clear()
+        else:
+            self._is_over.set()
+
+    def _resize_pool(self) -> None:
+        if self._n_waiting and not self._running and self._pool.is_hopeless:
+            self._pool_failure = self._pool.last_failure
+            self._drop_waiting_chunks()
+            traceback, _ = self._pool_failure
+            self.progress.note_end(0, 0, [f"no actor could start: {traceback.strip().splitlines()[-1][:200]}"])
+        self._pool.shrink(min(self._n_waiting + self._n_delayed, self._room))
+        self._pool.grow(min(self._n_waiting, self._room), self.task, has_busy_actors=bool(self._running))
+
+    def _crash_retries_of(self, chunk: _Chunk) -> int:
+        # After two crashes a chunk is split, to find the item at fault.
+        return 1 if self.crash_retries and len(chunk.positions) > 1 else self.crash_retries
+
+    def _start(self, chunk: _Chunk, actor: Any) -> None:
+        n_items = len(chunk.positions)
+        callee = self.task if actor is None else actor.run
+        if actor is None and n_items > 1:
+            callee = callee.options(max_retries=self._crash_retries_of(chunk))
+        self.progress.n_waiting -= n_items
+        try:
+            ref = callee.remote(chunk.items, chunk.chosen, len(chunk.keys) // KEY_BYTES)
+        except concoord.FrameTooLarge:
+            text = f"FrameTooLarge: The chunk has {len(chunk.items):,} bytes. Give a smaller chunksize, or pass paths."
+            self._fail(chunk, self._run, text, [text])
+            if actor is not None:
+                self._pool.idle.append(actor)
+            return
+        self._n_attempts += 1
+        self._running[self._n_attempts] = _Attempt(chunk, ref, actor, self._run, self.resources, self.timeout_s)
+        self.progress.n_running += n_items
+        ref.future().add_done_callback(partial(self._finish, self._n_attempts))
+
+    def _finish(self, number: int, outcome: Any) -> None:
+        attempt = self._running.pop(number)
+        chunk = attempt.chunk
+        self.progress.n_running -= len(chunk.positions)
+        error = outcome.exception()
+        has_crashed = error is not None and not isinstance(error, concoord.ResultTooLarge)
+        has_lost_actor = has_crashed and attempt.actor is not None
+        if has_lost_actor:
+            self._pool.note_death(attempt.actor)
+        elif attempt.actor is not None and attempt.run == self._run:
+            self._pool.idle.append(attempt.actor)
+        elif attempt.actor is not None:
+            self._pool.end(attempt.actor)
+
+        if number in self._void:
+            self._void.remove(number)
+        elif error is None:
+            self._take_results(attempt, *outcome.result())
+        elif has_lost_actor and attempt.run == self._run and chunk.n_deaths != self._crash_retries_of(chunk):
+            self._repeat(chunk._replace(n_deaths=chunk.n_deaths + 1))
+        else:
+            self._take_error(attempt, error)
+        self._go_on()
+
+    def _take_results(
+        self, attempt: _Attempt, results: bytes, failed: list[int], tracebacks: bytes, summaries: list[str]
+    ) -> None:
+        done = attempt.chunk
+        if failed:
+            self._fail(attempt.chunk.only(failed), attempt.run, tracebacks, summaries)
+            done = done.only(sorted(set(done.positions).difference(failed)))
+        if n_done := len(done.positions):
+            self._results += make_record(done.chosen_keys, results)
+            self.progress.note_end(n_done, 0, [])
+
+    def _take_error(self, attempt: _Attempt, error: BaseException) -> None:
+        """Handle an error of Ray's, which does not say which item is at fault."""
+        chunk = attempt.chunk
+        if len(chunk.positions) > 1 and attempt.run == self._run:
+            for position in reversed(chunk.positions):
+                self._repeat(chunk.only([position]))
+            return
+        text = f"{type(error).__name__}: {error}"
+        if isinstance(error, concoord.ResultTooLarge):  # Its own advice is for the author of a method.
+            text = "ResultTooLarge: It has over half of max_frame_bytes. Write it to storage, and return its path."
+        elif attempt.timeout_s is not None:
+            text += "\nAn item's process is also ended if the item does not stop at its timeout."
+        self._fail(chunk, attempt.run, text, [text.partition("\n")[0][:200]])
+
+    def _repeat(self, chunk: _Chunk) -> None:
+        self._repeats.appendleft(chunk)
+        self.progress.n_waiting += len(chunk.positions)
+
+    def _fail(self, chunk: _Chunk, run: int, tracebacks: bytes | str, summaries: list[str]) -> None:
         """Give failed items another attempt, or record their failure."""
-        keys, items, positions, n_failures = chunk
-        n_items = len(_positions_of(chunk))
         if run != self._run:  # The present code may have the fix.
-            self._repeats.appendleft((keys, items, positions, 0))
-        elif n_failures < self.retries:
+            self._repeat(chunk._replace(n_failures=0, n_deaths=0))
+        elif chunk.n_failures < self.retries:
             self._n_delayed += 1
-            backoff_s = min(_BACKOFF_S * 2 ** min(n_failures, 16), _MOST_BACKOFF_S)
-            concoord.call_later(backoff_s, self._retry, run, (keys, items, positions, n_failures + 1))
+            self.progress.n_waiting += len(chunk.positions)
+            again = chunk._replace(n_failures=chunk.n_failures + 1, n_deaths=0)
+            concoord.call_later(_backoff_s(chunk.n_failures), self._retry, run, again)
         else:
             data = OF_RAY + tracebacks.encode(errors="replace") if isinstance(tracebacks, str) else tracebacks
-            self._failures += make_record(_keys_at(keys, _positions_of(chunk)), data)
-            self.progress.note_end(0, n_items, summaries)
-            return
-        self.progress.n_waiting += n_items
+            self._failures += make_record(chunk.chosen_keys, data)
+            self.progress.note_end(0, len(chunk.positions), summaries)
 
-    def _retry(self, run: int, chunk: Chunk) -> None:
-        if run == self._run:
+    def _retry(self, run: int, chunk: _Chunk) -> None:
+        if run == self._run and self._pool_failure is None:
             self._n_delayed -= 1
             self._repeats.appendleft(chunk)
             self._go_on()

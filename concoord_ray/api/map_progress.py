@@ -16,11 +16,11 @@ _LONGEST_PAUSE_S = 60.0
 class ProgressDisplay:
     """A context manager that writes to ``sys.stderr``. Its end shows the last counts."""
 
-    def __init__(self, name: str, n_items: int, n_done: int) -> None:
+    def __init__(self, name: str, n_items: int, n_reused: int) -> None:
         """So many of the items were done before this run. They do not count for the rate."""
         self._name = name
         self._n_items = n_items
-        self._n_done_before = n_done
+        self._n_reused = n_reused
         self._is_terminal = sys.stderr.isatty()
         self._began_s = self._due_s = monotonic()
         self._pause_s = _FIRST_PAUSE_S
@@ -50,12 +50,12 @@ class ProgressDisplay:
             self._pause_s = min(2 * self._pause_s, _LONGEST_PAUSE_S)
 
     def _text(self, n_done: int, n_failed: int, n_older_chunks: int) -> str:
-        parts = [f"{n_done:,} of {self._n_items:,} done"]
+        parts = [f"{n_done:,} of {self._n_items:,} done", f"{self._n_reused:,} reused"]
         if n_failed:
             parts.append(f"{n_failed:,} failed")
         if n_older_chunks:
             parts.append(f"{n_older_chunks:,} in flight from an earlier run")
-        rate = (n_done + n_failed - self._n_done_before) / max(monotonic() - self._began_s, 1e-3)
+        rate = (n_done + n_failed - self._n_reused) / max(monotonic() - self._began_s, 1e-3)
         if rate > 0:
             parts.append(f"{rate:,.{0 if rate >= 100 else 2}f} items/s")
             if n_left := self._n_items - n_done - n_failed:

@@ -7,6 +7,7 @@ goes to the workers by value: their environment need not have this package, and 
 from __future__ import annotations
 
 import faulthandler
+import gc
 import io
 import pickle
 import pkgutil
@@ -106,8 +107,21 @@ class ChunkRunner:
         """Pickle the code now. A worker that cannot load it then fails its items, with the reason."""
         self._code = _cloudpickle.dumps(self._code)
 
-    def run(self, data: bytes, positions: list[int] | None, count: int, bind: Callable[[Any], Any]) -> tuple[Any, ...]:
-        """Run the items at these positions, or all ``count``. ``bind`` turns the user's class into its instance.
+    def unpack(self) -> Any:
+        """Return the user's function or class, the classes of the items, and the exceptions to retry."""
+        if type(self._code) is bytes:
+            self._code = pickle.loads(self._code)
+        return self._code
+
+    def dump_error(self, error: BaseException) -> bytes:
+        """Pickle a list with a constructor's exception. Return no bytes if its traceback has to do."""
+        try:
+            return dump_values([error], self._result_names) if isinstance(error, Exception) else b""
+        except Exception:  # Pickling runs user code, which may raise anything.
+            return b""
+
+    def run(self, data: bytes, positions: list[int] | None, count: int, instance: Any = None) -> tuple[Any, ...]:
+        """Run the items at these positions, or all ``count``. An actor gives its ``instance`` of the user's class.
 
         Returns the pickled results; the positions that have failed, with their tracebacks; and a few summaries.
         """
@@ -116,11 +130,9 @@ class ChunkRunner:
         failures: dict[int, str] = {}
         items = None
         try:
-            if type(self._code) is bytes:
-                self._code = pickle.loads(self._code)
-            code, classes, retried = self._code
+            code, classes, retried = self.unpack()
             items = _ItemUnpickler(data, classes).load()
-            function = bind(code)
+            function = code if instance is None else instance
         except (Exception, SystemExit):  # User code may raise anything.
             failures = dict.fromkeys(chosen, _traceback_text())
         else:
@@ -223,11 +235,17 @@ def _call_on_thread(timeout_s: float, function: Callable[[], Any], too_late: Tim
     return outcome.result()
 
 
+def count_cpus() -> int:
+    """Return how many CPUs the cluster has now."""
+    resources: Any = ray.cluster_resources
+    return int(resources().get("CPU", 0))
+
+
 def task_for(runner: ChunkRunner, name: str) -> Any:
     """Return a plain function with this name that runs a chunk."""
 
     def run(data: bytes, positions: list[int] | None, count: int) -> tuple[Any, ...]:
-        return runner.run(data, positions, count, lambda function: function)
+        return runner.run(data, positions, count)
 
     run.__name__ = run.__qualname__ = name
     return run
@@ -242,14 +260,35 @@ def class_for(runner: ChunkRunner, name: str) -> Any:
         def ready(self) -> None:
             """Return once Ray has found room for the actor."""
 
-        def run(self, data: bytes, positions: list[int] | None, count: int) -> tuple[Any, ...]:
-            return runner.run(data, positions, count, self._instance_of)
+        def load(self) -> tuple[str, bytes] | None:
+            """Construct the instance, unless it exists. If that fails, return the traceback and the pickled error."""
+            try:
+                if self.instance is None:
+                    cls, _, _ = runner.unpack()
+                    self.instance = cls()
+            except BaseException as error:  # User code may raise anything.
+                traceback.print_exc()  # If other actors do the work, nobody raises it.
+                return _traceback_text(), runner.dump_error(error)
+            return None
 
-        def _instance_of(self, cls: Any) -> Any:
-            # If the constructor raises here, that fails one chunk. In ``__init__`` it would cost a process each time.
+        def run(self, data: bytes, positions: list[int] | None, count: int) -> tuple[Any, ...]:
             if self.instance is None:
-                self.instance = cls()
-            return self.instance
+                raise RuntimeError("The actor has died, and has lost its instance.")
+            return runner.run(data, positions, count, self.instance)
+
+        def close(self) -> None:
+            """Dispose of the instance. Ray would do that only after it has reported the actor's end."""
+            try:
+                if hasattr(self.instance, "__ray_shutdown__"):
+                    self.instance.__ray_shutdown__()
+            except Exception:
+                traceback.print_exc()
+                raise
+            finally:
+                # Garbage may refer to the instance. If both went in one collection, a file could lose its buffer.
+                gc.collect()
+                self.instance = None
+                gc.collect()
 
     PoolActor.__name__ = PoolActor.__qualname__ = name
     return PoolActor

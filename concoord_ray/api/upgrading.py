@@ -161,6 +161,13 @@ def upgrade(
     return handle
 
 
+def upgrade_routinely(handle: Handle[Any], cls: Any, migrate: _Migrate) -> None:
+    """Force an upgrade that is a part of an object's ordinary work, so that the leader does not log it."""
+    command, may_call_ray = _make_command(_with_options(cls), migrate, ())
+    with moving_calls([handle], may_call_ray=may_call_ray, force=True) as claim:
+        _upgrade_one(handle, replace(command, force=True, is_routine=True, claim=claim))
+
+
 def _with_options(cls: Any) -> ClassWithOptions:
     """Return the class with the options of its decorator. One without a decorator gets the decorator's checks now."""
     decorated = find_options(cls)

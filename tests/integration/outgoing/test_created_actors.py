@@ -124,6 +124,15 @@ def test_a_killed_job_leaves_only_a_named_objects_actors_and_what_they_use(drive
     until(lambda: has_ended(pid), 120)
 
 
+@pytest.mark.weekly
+def test_a_dropped_actor_ends_gracefully(tmp_path: Path) -> None:
+    keeper = Keeper.remote()
+    writer = keeper.create(remote(actor_programs.Writer), tmp_path / "lines")
+    keeper.call(0, "write", "line")
+    keeper.drop(writer)
+    until(lambda: (tmp_path / "lines").read_text().split() == ["line", "end"])
+
+
 SCRIPT = """
     import dataclasses, os, pathlib, time
 
@@ -178,7 +187,7 @@ def test_an_item_that_crashes_or_hangs_fails_alone(is_pool: bool) -> None:
     function = remote(max_task_retries=0)(model) if is_pool else remote(max_retries=0)(misbehave)
     items = ["a", "crashes", "b", "c", "hangs", "d", "deaf"]
     with pytest.raises(concoord.ItemsFailed) as raised:
-        concoord.durable_map(function, items, name="map", chunksize=3, timeout=2, max_in_flight=3)
+        concoord.durable_map(function, items, name=f"map-{is_pool}", chunksize=3, timeout=2, max_in_flight=3)
     assert list(raised.value.results) == list("abcd")
     assert "in misbehave" in raised.value.failures["hangs"]
     assert "does not stop at its timeout" in raised.value.failures["deaf"]
@@ -192,3 +201,36 @@ def test_the_wait_for_a_cpu_is_no_part_of_the_timeout_and_a_pool_need_not_fit() 
     model = whole(type("Model", (), {"__init__": lambda *_: None, "__call__": lambda _, item: item}))
     assert len(concoord.durable_map(partial(model, 1), range(6), name="pool", max_in_flight=3)) == 6
     until(lambda: not concoord.inspect("pool").n_outgoing)
+
+
+@pytest.mark.weekly
+@pytest.mark.parametrize("has_cycle", [False, True])
+def test_a_file_that_a_pool_never_closes_is_complete_when_the_map_returns(tmp_path: Path, has_cycle: bool) -> None:
+    class Writer:
+        def __init__(self) -> None:
+            self.file = (tmp_path / "lines").open("a")
+            self.itself = self if has_cycle else None
+
+        def __call__(self, item: int) -> None:
+            self.file.write(f"{item}\n")
+
+    concoord.durable_map(Writer, range(20), name="lines", max_in_flight=2, redo=True)
+    assert sorted(map(int, (tmp_path / "lines").read_text().split())) == list(range(20))
+
+
+@pytest.mark.weekly
+def test_a_pool_does_with_one_actor_that_can_load_and_raises_with_none(tmp_path: Path) -> None:
+    class Model:
+        def __init__(self) -> None:
+            (tmp_path / "the only GPU").mkdir()
+
+        def __call__(self, _: int) -> None:
+            time.sleep(0.05)
+
+    assert len(concoord.durable_map(Model, range(60), name="loading", max_in_flight=2)) == 60
+    with pytest.raises(FileExistsError):
+        concoord.durable_map(Model, range(70), name="loading", max_in_flight=2)
+    crashing = type("Model", (Model,), {"__init__": lambda _: os._exit(1)})
+    with pytest.raises(concoord.ConcoordError, match="No actor of 'loading' could start"):
+        concoord.durable_map(crashing, range(70), name="loading", max_in_flight=1)
+    until(lambda: not concoord.inspect("loading").n_outgoing)
