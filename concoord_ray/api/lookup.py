@@ -86,7 +86,12 @@ def _look_up(name: str, ensembles: tuple[str, ...]) -> Handle[Any]:
 
 
 def handle_of(target: Any, ensemble: str | None, namespace: str | None = None) -> Handle[Any]:
-    """Return the handle of an object that is given by name, id or handle."""
+    """Return the handle of an object that is given by name, id or handle, in order to delete or manage it."""
+    if sandboxed_call() is not None:
+        raise TypeError(
+            "A replicated method cannot delete, upgrade or resume an object. Do that in a function with @ray.remote, "
+            "and write 'await task.remote(handle)'."
+        )
     if type(target) is int:
         connection, info = ask(or_default(ensemble), Lookup("", checked_positive(target)))
         return Handle(connection.plan.name, connection.plan.ensemble, info)

@@ -30,7 +30,7 @@ from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, ke
 from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime import block_calls
-from concoord_ray.runtime.accepted_calls import no_method
+from concoord_ray.runtime.accepted_calls import OPERATORS, no_method
 from concoord_ray.runtime.context import AlwaysPicklable, current, executing
 from concoord_ray.runtime.wait_limits import checked_timeout
 
@@ -97,7 +97,7 @@ class StoredHandle(Reference, AlwaysPicklable):
         return keyed_name(info.name, key_text) if key_text else info.name
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith(("_", "concoord_")):
+        if name.startswith(("_", "concoord_")) and name not in OPERATORS:
             raise AttributeError(f"In a replicated method, a handle has only its object's public methods, not {name!r}")
         info = self.concoord_info()
         if info is None:  # The object is deleted, and the call will say so.
@@ -106,7 +106,7 @@ class StoredHandle(Reference, AlwaysPicklable):
             return self._method_of_family(name)
         if name not in info.methods:
             raise AttributeError(
-                f"{no_method(info, name)}. A handle has no attributes of its object: give the class a method that "
+                f"{no_method(info, name)}\nA handle has no attributes of its object: give the class a method that "
                 f"returns the value, and write 'await handle.method.remote()'."
             )
         declared = info.about.in_caller.get(name)
@@ -145,7 +145,14 @@ class StoredHandle(Reference, AlwaysPicklable):
     __len__ = _operator("__len__")
     __setitem__ = _operator("__setitem__")
     __delitem__ = _operator("__delitem__")
-    __iter__ = None  # Otherwise ``for`` would try the keys 0, 1, 2 and so on.
+
+    def __iter__(self) -> NoReturn:
+        raise TypeError(
+            f"{self!r} is not iterable in a replicated method. Await a method that returns the items, as in "
+            f"'for key in await prices.keys.remote():'. List the keys of a family in a function with @ray.remote."
+        )
+
+    __aiter__ = __iter__
 
     def __enter__(self, *_: object) -> NoReturn:
         raise TypeError(

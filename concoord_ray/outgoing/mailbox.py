@@ -75,6 +75,8 @@ class Sender(Protocol):
 class CallRef(Ref):
     """The ref of a call of a replicated object. Only the object that has made the call can use it."""
 
+    _IF_UNREADABLE = "The called method has run, so a retry would run it again."
+
     source: Any
     seq = 0
     #: Whether the call is cancelled when the last await of the ref is.
@@ -107,7 +109,11 @@ class CallRef(Ref):
             if type(error) is CallCancelled and not self.is_direct:
                 cancelled: BaseException = errors_of_ray().TaskCancelledError(None, str(error))
                 return cancelled
-        return error if self.is_direct else task_error(self.name, self.outcome.text, error)
+        if self.is_direct:
+            return error
+        combined = task_error(self.name, self.outcome.text, error)
+        # Some classes allow no subclass, such as pydantic's ValidationError. An ``except`` must still catch them.
+        return combined if isinstance(combined, type(error)) or isinstance(error, StopIteration) else error
 
     @override
     def to_send(self) -> NoReturn:

@@ -55,6 +55,7 @@ class Ref(ReplicatedRef):
     """A reference to a value. It is compared and hashed by its id, which is the same on all replicas."""
 
     __slots__ = ("__weakref__", "_shared", "_waiting", "holder_id", "id", "is_passed_on", "name", "outcome", "source")
+    _IF_UNREADABLE = "Return plain data, or pass the ref on without awaiting it."
 
     def __init__(self, ref_id: str, name: str = "", source: RefSource | None = None) -> None:
         self.id = ref_id
@@ -255,7 +256,7 @@ class Ref(ReplicatedRef):
     def _unreadable(self, reason: str) -> UnreadableValue:
         return UnreadableValue(
             f"The result of {self.name or 'this ref'} cannot be unpickled on the replicas: {reason.rstrip('.')}. "
-            f"Return plain data, or pass the ref on without awaiting it."
+            f"{self._IF_UNREADABLE}"
         )
 
     # Pickles.

@@ -77,6 +77,9 @@ class ClassTable:
     It never modifies the mappings that it is given, so ``@readonly`` calls can use it too.
     """
 
+    #: Whether the value is the result of the object's own call, and not an argument for it.
+    is_for_result = False
+
     def __init__(
         self,
         by_id: Mapping[Any, Any],
@@ -250,10 +253,12 @@ class ClassTable:
             if converted is not None:
                 return converted
         if is_used:
+            sender, fate = ("callee", "executed") if self.is_for_result else ("caller", "not executed")
             raise ValueError(
-                f"The caller has another version of {version.full_name}, with the fields {known_fields(type(value))}, "
-                f"and the value does not fit into the object's, with {known_fields(named[0])}. The call was not "
-                f"executed. If the caller's code is newer, give it to the object first, with concoord.upgrade."
+                f"The {sender} has another version of {version.full_name}, with the fields "
+                f"{known_fields(type(value))}, and the value does not fit into the object's, with "
+                f"{known_fields(named[0])}. The call was {fate}. If the {sender}'s code is newer, give it to the "
+                f"object first, with concoord.upgrade."
             )
         return value
 

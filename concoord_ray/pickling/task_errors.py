@@ -50,6 +50,8 @@ def task_error(function_name: str, traceback: str, cause: Any) -> BaseException:
     except TypeError:  # The class allows no subclass, or only its own constructor can make an instance.
         error = _new_error(Exception)
     vars(BaseException)["args"].__set__(error, (cause,))
+    # ``__getattr__`` is not asked for an attribute that has a default in the class.
+    vars(error).update((name, value) for name, value in vars(cause).items() if hasattr(type(error), name))
     vars(error).update(cause=cause, function_name=function_name, traceback_str=traceback)
     return error
 

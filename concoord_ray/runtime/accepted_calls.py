@@ -36,7 +36,8 @@ def cannot_create(cls: type) -> str:
     """Return the advice for a method that has tried to create a replicated object."""
     return (
         f"A replicated method cannot create a replicated object. Make a family in the caller, as in children = "
-        f"{cls.__name__}.options(name='children').keyed(), and pass it in: children[key] exists from its first call."
+        f"{cls.__name__}.options(name='children').keyed(), and pass it in: children[key] exists from its first call. "
+        f"To find an object or a family that exists, write concoord.get(name)."
     )
 
 

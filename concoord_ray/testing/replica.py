@@ -186,6 +186,7 @@ class InProcessReplica:
             except Exception as error:  # Such as a missing module, or timers that multiply.
                 self.client.on_loop(self.client.tracker.gone)
                 text = f"The local ensemble has stopped, where a real one would refuse or quarantine: {error}"
+                logger.exception(text)  # This may be the thread of a task or a timer, whose errors no test sees.
                 raise ConcoordError(text) from error
             applied = self.machine.take_applied()
             self._crowded = tuple(session for event in applied.events_of(Crowded) for session in event.sessions)

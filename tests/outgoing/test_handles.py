@@ -7,7 +7,7 @@ import contextlib
 import gc
 import queue
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from typing import Any
 
 import pytest
@@ -138,6 +138,64 @@ def test_an_error_has_its_class_and_attributes() -> None:
         return seen
 
     assert run(catch, Store.remote()) == [(3, True), (3, False)]
+
+
+def test_an_attribute_of_an_error_is_not_hidden_by_its_default() -> None:
+    @dataclass
+    class Refused(Exception):
+        status: int = 500
+
+    def refuse(self: Any) -> None:
+        raise Refused(404)
+
+    async def ask(self: Any, other: Any) -> Any:
+        try:
+            await other.do.remote(refuse)
+        except Refused as error:
+            return error.status
+
+    assert run(ask, Runner.remote()) == 404
+
+
+def test_an_error_whose_class_allows_no_subclass_is_caught() -> None:
+    pydantic = pytest.importorskip("pydantic")
+
+    async def ask(self: Any, other: Any) -> Any:
+        try:
+            await other.do.remote(lambda _: pydantic.TypeAdapter(int).validate_python("tea"))
+        except pydantic.ValidationError as error:
+            return error.error_count()
+
+    assert run(ask, Runner.remote()) == 1
+
+
+def test_a_result_that_does_not_fit_says_that_its_call_was_executed(monkeypatch: pytest.MonkeyPatch) -> None:
+    def deploy(*fields: Any) -> Any:
+        receipt = make_dataclass("Receipt", fields)
+        receipt.__module__ = __name__
+        monkeypatch.setitem(globals(), "Receipt", receipt)
+
+        class Till(_Runner):
+            def pay(self) -> Any:
+                return receipt(*fields)
+
+        return concoord.replicated(Till).remote()
+
+    with pytest.raises(concoord.UnreadableValue, match=r"The call was executed.*a retry would run it again"):
+        deploy("price").run(lambda _, till: till.pay.remote(), deploy("price", "fee"))
+
+
+def test_a_callable_object_is_called_as_an_actor_is() -> None:
+    class Model:
+        def __call__(self, x: int) -> int:
+            return 2 * x
+
+    assert run(lambda _, model: model.__call__.remote(2), concoord.replicated(Model).remote()) == 4
+
+
+def test_a_method_of_self_as_a_callback_says_to_pass_self() -> None:
+    with pytest.raises(AttributeError, match="pass self instead"):
+        run(lambda self, other: other.do.remote(lambda _, callback: callback.remote(), self.do), Runner.remote())
 
 
 def test_the_call_of_a_deleted_object_raises() -> None:
@@ -285,7 +343,10 @@ def test_open_calls_are_bounded_but_a_release_is_sent(monkeypatch: pytest.Monkey
         (lambda _, prices: "tea" in prices, "await handle.__contains__.remote"),
         (lambda _, prices: contextlib.ExitStack().enter_context(prices), "async with handle"),
         (lambda _, prices: prices.watch(), "@ray.remote"),
-        (lambda _, prices: iter(prices), "not iterable"),
+        (lambda _, prices: iter(prices), "in await prices.keys.remote"),
+        (lambda _, prices: aiter(prices), "in await prices.keys.remote"),
+        (lambda _, prices: concoord_ray.delete(prices), "cannot delete.*@ray.remote"),
+        (lambda _, prices: concoord_ray.Lock.options(name="a", get_if_exists=True).remote(), r"concoord.get\(name\)"),
         (lambda _, prices: prices.get.remote("tea"), "Await it"),
         (lambda _, prices: prices.get.remote([prices.get.remote("tea")]), "Await it"),
         (lambda _, prices: concoord_ray.Lock.remote(), r"children\[key\]"),

@@ -120,7 +120,10 @@ def _explain_missing(attribute: str, called: Any) -> str:
     if isinstance(called, type):
         return f"{missing} {cannot_create(called)}"
     advice = WHAT_TO_WRITE if may_wait(called) else f"Call it directly, as in {called.__name__}(...)."
-    return f"{missing} Only the methods of a handle have that, and not those of self or of its values. {advice}"
+    return (
+        f"{missing} Only the methods of a handle have that, and not those of self or of its values. {advice} "
+        f"If another object has passed its method as a callback, let it pass self instead."
+    )
 
 
 def no_such_name(name: str) -> Answer:

@@ -93,6 +93,7 @@ class ArgumentDecoder:
         record = self._objects[object_id]
         classes = self._classes_of(record)
         classes.receiver = object  # Even a container's code needs the value itself.
+        classes.is_for_result = True
         result = classes.load(data, handle_for)
         if classes.received or classes.imported:
             record.group.add_classes(classes.classes(), classes.imported, self._objects.library)
