@@ -29,7 +29,7 @@ REFERENCE = {
         "Your own classes",
         """[Objects](../docs/objects.md) and [Async methods](../docs/async-methods.md) show how to write a replicated
         class, and [Changing code](../docs/changing-code.md) shows how to upgrade its objects.""",
-        """replicated readonly when blocking takes gives_back Typed method now key random call_later Timer upgrade
+        """replicated readonly blocking takes gives_back Typed method now key random call_later Timer upgrade
         resume""",
     ),
     "locks": (
