@@ -70,8 +70,8 @@ def test_several_such_options_of_the_decorator_share_one_warning() -> None:
     assert len(caught) == 1
 
 
-async def fetch(self: Any, ref: Any) -> Any:
-    return await ref.get.aio()
+async def fetch(self: Any, loop: Any) -> Any:
+    return await loop.run_in_executor(None, print)
 
 
 @pytest.mark.parametrize(

@@ -143,7 +143,7 @@ CALLS = """
     open("x") input() socket.socket() socket.gethostname() socket.create_connection(("x",1))
     subprocess.run(["x"]) urllib.request.urlopen("x") os.remove("x") os.listdir() os.path.exists("x") os.getpid()
     os.getenv("x") os.system("x") pathlib.Path.cwd() weakref.finalize(self,print)
-    ray.get(self) ray.put(1) ray.wait([self]) concoord.get("x")
+    ray.get(self) ray.put(1) ray.wait([self]) concoord.delete("x")
 """.split()
 
 
