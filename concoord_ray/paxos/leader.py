@@ -52,6 +52,10 @@ LATE_S = 0.02
 _BULK_BYTES = 512 << 10
 #: The answer to a bulk value may take this much longer for each ``_BULK_BYTES``.
 _S_PER_BULK = 0.005
+#: The acceptors count as *close* for ``_CLOSE_FOR_S`` after a majority has voted within this time. Only the quickest
+#: vote shows the network and the disks: a busy leader is late to read the others.
+_CLOSE_S = 0.0005
+_CLOSE_FOR_S = 1.0
 
 
 class _Commander(msgspec.Struct, gc=False):
@@ -102,6 +106,9 @@ class Leader:
         self.bulk_thrift = self.thrift
         #: If phase 1 asks for slots that an acceptor has dropped: the first slot that this acceptor keeps. Otherwise 0.
         self.dropped_below = 0
+        #: Whether the acceptors were close at the last decision, so that waiting for a vote costs little.
+        self.are_acceptors_close = False
+        self._close_until_s = -math.inf
         self._outputs = outputs
         self.quorum = view.quorum
         self._noop = noop
@@ -182,7 +189,7 @@ class Leader:
         self._adopt(scout, known, now_s)
         return True
 
-    def receive_p2b(self, source: Member, message: P2b) -> Decided | None:
+    def receive_p2b(self, source: Member, message: P2b, now_s: float) -> Decided | None:
         """Handle a p2b. Return the decision if this vote completed a majority, and None otherwise."""
         if not self.is_leading or not message.ballot == message.promised == self.ballot:
             return None
@@ -193,6 +200,9 @@ class Leader:
         if len(commander.accepted_by) < self.quorum:
             return None
         del self._commanders[message.slot]
+        if now_s - commander.sent_at_s < _CLOSE_S:
+            self._close_until_s = now_s + _CLOSE_FOR_S
+        self.are_acceptors_close = now_s < self._close_until_s
         if not commander.spared:  # All acceptors were asked, so those that have answered are the quickest.
             self.thrift = self.bulk_thrift = Thrift.of(self.view, commander.accepted_by)
         return Decided(message.slot, commander.value)

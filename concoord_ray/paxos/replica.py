@@ -470,7 +470,7 @@ class Replica:
         self._tick_as_leader(now_s)
 
     def _receive_p2b(self, source: Member, message: P2b, now_s: float) -> None:
-        decided = self.leader.receive_p2b(source, message)
+        decided = self.leader.receive_p2b(source, message, now_s)
         if decided is not None:
             self.leader.advance(now_s)
             ready = self.learner.learn(decided.slot, decided.value, is_final=False)

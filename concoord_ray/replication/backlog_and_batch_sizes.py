@@ -23,6 +23,11 @@ _SEQ_BYTES = 9
 
 _MAX_BATCH_COMMANDS = 4096
 _MAX_BATCH_BYTES = 4 << 20
+#: The leader is busy if it has this many commands that are not applied.
+_BUSY_COMMANDS = 4
+#: A batch of this size would gain little by more commands, since the cost of its slot is a small part of its own.
+_AMPLE_COMMANDS = 32
+_AMPLE_BYTES = 64 << 10
 #: No further batch is proposed while those that are not applied total this size.
 _MAX_BYTES_IN_FLIGHT = 16 << 20
 #: Entries up to this size are limited only in number. Otherwise one process's bulk data could keep out all other calls.
@@ -109,6 +114,12 @@ class Backlog:
     def _move_to_back(self, sessions: set[int]) -> None:
         """Let the other sessions go first. The sort is stable, so a session's entries keep their order (Rule R8)."""
         self.waiting.sort(key=lambda entry: _session_concerned(entry) in sessions)
+
+    def gains_by_waiting(self, decided_below: int) -> bool:
+        """Return whether the leader is busy, and its next batch is so small that it should wait for the last one."""
+        if self._n_entries < _BUSY_COMMANDS or not self._proposed or self._proposed[-1].slot < decided_below:
+            return False
+        return len(self.waiting) < _AMPLE_COMMANDS and self._waiting_bytes < _AMPLE_BYTES
 
     def has_window(self, decided_below: int) -> bool:
         """Return whether another batch may follow those that are proposed and not applied."""

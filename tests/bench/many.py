@@ -15,7 +15,7 @@ from tests.bench.measure import Row
 
 _ROUND_S = 1.5
 _KEYS_AT_ONCE = 1000
-_LOCKS = 1000
+_LOCKS = 200
 
 
 class Caller:

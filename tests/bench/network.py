@@ -34,6 +34,7 @@ ROUND_TRIP_MS, ROUNDS = "BENCH_ROUND_TRIP_MS", "BENCH_ROUNDS"
 _TUNSETIFF, _IFF_TUN, _IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
 _DESTINATION = slice(16, 20)  # Of an IPv4 header.
 _CONTENDERS, _GRANTS = 4, 20
+_CALLERS = 16
 _MEGABYTES = 4
 
 
@@ -74,6 +75,17 @@ def _grant_s(semaphore: Any, use: Callable[[Any], None]) -> float:
         return _took_s(lambda: list(pool.map(use, [semaphore] * _GRANTS))) / _GRANTS
 
 
+def _among_others_s(counter: Any) -> float:
+    """Return the median time of a call while those of other threads are under way, each begun at another moment."""
+
+    def one(number: int) -> float:
+        time.sleep(number % _CALLERS / 1000)
+        return _took_s(counter.increment)
+
+    with ThreadPoolExecutor(_CALLERS) as pool:
+        return statistics.median(pool.map(one, range(10 * _CALLERS)))
+
+
 def _failover_s(counter: Any, hosts: dict[str, Host]) -> float:
     old = leader(await_full_strength("default"))
     assert old.address is not None
@@ -109,6 +121,7 @@ def _ways(node_id: str, nodes: list[Host]) -> dict[str, partial[float]]:
         calls |= {"call: etcd": etcd.write, "acquire and release: etcd": etcd.lock}
     here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
     return {name: partial(_took_s, call) for name, call in sorted(calls.items())} | {
+        "call among 16 callers: direct": partial(_among_others_s, counter),
         "each grant among four contenders: async Ray actor": partial(_grant_s, bare, by_refs),
         "each grant among four contenders: direct": partial(_grant_s, semaphore, directly),
         "each grant among four contenders: .remote()": partial(_grant_s, semaphore, by_refs),

@@ -99,10 +99,10 @@ def test_the_refusal_of_an_earlier_proposal_is_not_an_acceptance() -> None:
     (refusal,) = answers(one, P2a(0, B2, 0, b"old"))
     leader = leading(B4)
     leader.propose(b"new", 0.0)
-    assert leader.receive_p2b(acceptor(1), acceptance(B4, 0)) is None
+    assert leader.receive_p2b(acceptor(1), acceptance(B4, 0), 0.0) is None
     assert isinstance(refusal, P2b)
-    assert leader.receive_p2b(acceptor(0), refusal) is None
-    assert leader.receive_p2b(acceptor(0), acceptance(B4, 0)) == Decided(0, b"new")
+    assert leader.receive_p2b(acceptor(0), refusal, 0.0) is None
+    assert leader.receive_p2b(acceptor(0), acceptance(B4, 0), 0.0) == Decided(0, b"new")
 
 
 def test_decided_slots_are_not_proposed_again() -> None:
@@ -119,17 +119,17 @@ def test_a_slot_is_decided_once_when_a_majority_of_the_view_has_accepted_this_ba
     leader = leading(acceptors=5)
     slot = leader.propose(b"v", 0.0)
     for source, number in NO_MAJORITY:
-        assert leader.receive_p2b(source, acceptance(number, slot)) is None
-    assert leader.receive_p2b(acceptor(2), acceptance(MINE, slot)) == Decided(slot, b"v")
-    assert leader.receive_p2b(acceptor(3), acceptance(MINE, slot)) is None
+        assert leader.receive_p2b(source, acceptance(number, slot), 0.0) is None
+    assert leader.receive_p2b(acceptor(2), acceptance(MINE, slot), 0.0) == Decided(slot, b"v")
+    assert leader.receive_p2b(acceptor(3), acceptance(MINE, slot), 0.0) is None
 
 
 def test_a_retired_leader_decides_nothing_and_starts_anew_with_its_next_ballot() -> None:
     leader = leading()
     slot = leader.propose(b"old", 0.0)
-    leader.receive_p2b(acceptor(0), acceptance(MINE, slot))
+    leader.receive_p2b(acceptor(0), acceptance(MINE, slot), 0.0)
     leader.retire()
-    assert leader.receive_p2b(acceptor(1), acceptance(MINE, slot)) is None
+    assert leader.receive_p2b(acceptor(1), acceptance(MINE, slot), 0.0) is None
     assert leader.slots_in_flight == 0
     later = ballot(11)
     leader.scout(later, 0, 1.0)
@@ -138,16 +138,16 @@ def test_a_retired_leader_decides_nothing_and_starts_anew_with_its_next_ballot()
     leader.receive_p1b(acceptor(1), promise(later), no_decisions, 1.0)
     sent_by(leader)
     assert leader.propose(b"new", 1.0) == 0
-    assert leader.receive_p2b(acceptor(1), acceptance(later, 0)) is None
-    assert leader.receive_p2b(acceptor(0), acceptance(MINE, 0)) is None
-    assert leader.receive_p2b(acceptor(0), acceptance(later, 0)) == Decided(0, b"new")
+    assert leader.receive_p2b(acceptor(1), acceptance(later, 0), 0.0) is None
+    assert leader.receive_p2b(acceptor(0), acceptance(MINE, 0), 0.0) is None
+    assert leader.receive_p2b(acceptor(0), acceptance(later, 0), 0.0) == Decided(0, b"new")
 
 
 def test_values_are_resent_to_acceptors_that_have_not_accepted() -> None:
     leader = leading()
     slot = leader.propose(b"v", 0.0)
     sent_by(leader)
-    leader.receive_p2b(acceptor(2), acceptance(MINE, slot))
+    leader.receive_p2b(acceptor(2), acceptance(MINE, slot), 0.0)
     leader.tick(0.2)
     assert sent_by(leader) == []
     leader.tick(0.25)
@@ -167,7 +167,7 @@ def test_phase_2_asks_the_fastest_majority_first() -> None:
     leader.propose(b"a", 0.0)
     assert asked() == [0, 1, 2]
     for source in (2, 0):
-        leader.receive_p2b(acceptor(source), acceptance(MINE, 0))
+        leader.receive_p2b(acceptor(source), acceptance(MINE, 0), 0.0)
     leader.propose(b"b", 1.0)
     assert asked() == [0, 2]
     leader.tick(1.0 + LATE_S / 2)
@@ -186,7 +186,7 @@ def test_a_bulk_value_goes_to_the_last_acceptor_only_if_it_is_late_for_its_size(
 
     leader.propose(b"a", 0.0)
     for source in (2, 0):
-        leader.receive_p2b(acceptor(source), acceptance(MINE, 0))
+        leader.receive_p2b(acceptor(source), acceptance(MINE, 0), 0.0)
     sent_by(leader)
     leader.thrift = Thrift(view().acceptors)  # As at each heartbeat.
     leader.propose(bytes(10 << 20), 1.0)
@@ -205,7 +205,7 @@ def test_a_reconnected_acceptor_gets_unanswered_messages_again() -> None:
     sent_by(leader)
     leader.resend_to(acceptor(2))
     assert sent_by(leader) == [(acceptor(2), P1a(view(), MINE, 0)), (acceptor(2), P2a(0, MINE, slot, b"v"))]
-    leader.receive_p2b(acceptor(2), acceptance(MINE, slot))
+    leader.receive_p2b(acceptor(2), acceptance(MINE, slot), 0.0)
     leader.receive_p1b(acceptor(2), promise(MINE), no_decisions, 0.0)
     leader.resend_to(acceptor(2))
     assert sent_by(leader) == []

@@ -76,6 +76,37 @@ def test_a_command_waits_for_others_to_share_its_slot_only_while_a_slot_is_in_fl
     assert at_once == [True, False]
 
 
+def propose_one_by_one(cluster: Cluster, client: Client, counter: int, seqs: range) -> int:
+    """Let calls arrive in turns of their own, while no acceptor answers. Return how many slots they have got."""
+    core = cluster.leader.core
+    before = core.replica.leader.next_slot
+    for seq in seqs:
+        submit_by_hand(cluster, client, encode_message(calling(counter, "increment")), [seq])
+        core.batcher.flush(cluster.now_s, 0)
+    return core.replica.leader.next_slot - before
+
+
+def test_a_busy_leader_collects_calls_while_close_acceptors_vote(
+    cluster: Cluster, client: Client, counter: int
+) -> None:
+    assert propose_one_by_one(cluster, client, counter, range(100, 103)) == 3, "it is not busy yet"
+    assert propose_one_by_one(cluster, client, counter, range(103, 120)) == 0
+    assert propose_one_by_one(cluster, client, counter, range(120, 140)) == 1, "an ample batch does not wait"
+    cluster.settle()
+    assert client.read(counter, "getvalue") == 40
+
+
+@pytest.mark.parametrize("round_trip_s", [0.001, 0.04])
+def test_no_call_waits_for_the_vote_on_another_once_the_network_is_slow(
+    cluster: Cluster, client: Client, counter: int, round_trip_s: float
+) -> None:
+    cluster.now_s += 1
+    propose_one_by_one(cluster, client, counter, range(99, 100))
+    cluster.now_s += round_trip_s
+    cluster.settle()
+    assert propose_one_by_one(cluster, client, counter, range(100, 116)) == 16
+
+
 def test_batches_are_limited_in_commands_and_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backlog_and_batch_sizes, "_MAX_BATCH_COMMANDS", 3)
     monkeypatch.setattr(backlog_and_batch_sizes, "_MAX_BATCH_BYTES", 400)

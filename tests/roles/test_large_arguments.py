@@ -11,18 +11,20 @@ import numpy as np
 import pytest
 
 from concoord_ray.net.frames import Attached
-from concoord_ray.paxos.messages import Ballot, Decisions, P2a
+from concoord_ray.paxos.messages import Ballot, Decisions, P2a, Role
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.client_messages import Leading, Read, Request
 from concoord_ray.protocol.commands import LARGE_BYTES, Entry, Resume, encode_message
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.user_code_faults import FaultRecord
+from concoord_ray.replication.replica_core import ReplicaCore
 from concoord_ray.roles.wire import WireMessage, encode, from_attached, to_payload
 from concoord_ray.runtime.methods import readonly
 from concoord_ray.state_machine.state_machine import StateMachine
+from tests.integration.waiting import until
 from tests.state_machine.log import Log, calling, refused, result
 from tests.state_machine.restored import RestoredLog
-from tests.support.members import Members
+from tests.support.members import NO_ELECTION, Members
 
 VALUE = bytes(range(256)) * (LARGE_BYTES // 256 + 1)
 
@@ -83,6 +85,23 @@ def test_every_replica_gets_a_writable_array_of_its_own() -> None:
         for index in range(3):
             ((_, instance),) = members.state(index, load=True).state.objects.instances()
             assert (instance.weights == weights + 1).all()
+
+
+def test_only_the_leaders_executor_sends_replies_also_after_a_failover(monkeypatch: pytest.MonkeyPatch) -> None:
+    def answer(core: ReplicaCore, reply: Any) -> None:
+        answering.add(core.replica.me.index)
+        original(core, reply)
+
+    original = ReplicaCore.answer
+    answering: set[int] = set()
+    with contextlib.closing(Members(acceptors=3, replicas=3, **NO_ELECTION)) as members:
+        call = calling(members.create(Model).object_id, "size", b"a")
+        monkeypatch.setattr(ReplicaCore, "answer", answer)
+        members.client.call(call)
+        until(lambda: len(set(members.applied_slots())) == 1)
+        (leader,) = answering
+        members.stop(Role.REPLICA, leader)
+        assert members.client.call(call) == ("bytes", 1)
 
 
 def test_a_large_call_that_waits_is_in_snapshots() -> None:

@@ -119,7 +119,7 @@ def _one_too_few(self: View) -> int:
 
 
 @mutant(Leader, "receive_p2b", Kind.PROTOCOL, "ChosenByMajority", seeds=20)
-def _counts_messages(self: Any, source: Any, message: P2b) -> Decided | None:
+def _counts_messages(self: Any, source: Any, message: P2b, _now_s: float) -> Decided | None:
     """A repeated acceptance counts twice."""
     if not self.is_leading or not message.ballot == message.promised == self.ballot:
         return None
