@@ -175,13 +175,18 @@ class Clock:
                 raise ConcoordError(failures)
 
     def _await_tasks(self) -> bool:
-        """Wait a while until no outgoing call is running, and return whether none is."""
+        """Wait a while until no call of Ray or between objects is running, and return whether none is."""
         until_ns = monotonic_ns() + _TASK_PATIENCE_NS
-        while self.has_work():
+        while all(replica.finish_object_calls() for replica in self.replicas):
+            if not self._is_busy():
+                return True
             if monotonic_ns() > until_ns:
-                return False
+                break
             sleep(_POLL_S / 10)
-        return True
+        return False
+
+    def _is_busy(self) -> bool:
+        return self.has_work() or any(replica.offered for replica in self.replicas)
 
     def check_snapshots(self) -> None:
         """Do ``InProcessReplica.check_snapshots`` for all ensembles, also those that have been stopped."""
@@ -192,7 +197,7 @@ class Clock:
         """Return whether nothing is left that could end a wait of this thread: no deadline, and no other thread."""
         with self._moving:
             others = set(threading.enumerate()) - {threading.current_thread()}
-            if self.has_work() or any(replica.offered for replica in self.replicas):
+            if self._is_busy():
                 return False
             self._settle()  # Only now: a thread may end before the calls that it has woken have their replies.
             return self._next_deadline_ns() is None and all(other.name.startswith(_OUR_THREADS) for other in others)

@@ -41,6 +41,8 @@ _SEARCHED_VALUES = 40
 #: client's loop, a few slots at a time.
 _SLOTS_AT_ONCE = 500
 _SLOTS_IN_TURN = 4
+#: They get this many before ``advance`` takes them for endless, and moves the clock all the same.
+_SLOTS_BEFORE_JUMP = 10_000
 
 
 class InProcessReplica:
@@ -137,6 +139,16 @@ class InProcessReplica:
             n_slots = _SLOTS_IN_TURN if self.offered else _SLOTS_AT_ONCE
             replies = self._decide_slot(entries, is_for_call=bool(entries))
             return replies + self._serve_objects(n_slots, is_for_call=bool(entries))
+
+    def finish_object_calls(self) -> bool:
+        """Execute the calls between objects that can go on at this time. Return False if they seem to have no end."""
+        if not self.offered:
+            return True
+        with self._executing():
+            self._serve_objects(_SLOTS_BEFORE_JUMP, is_for_call=False)
+            is_finished = not self.offered
+        self.settle()
+        return is_finished
 
     def _serve_objects(self, n_slots: int, *, is_for_call: bool) -> list[Reply]:
         replies: list[Reply] = []

@@ -253,9 +253,10 @@ def test_a_handle_may_come_from_a_closure_a_name_a_family_or_a_result() -> None:
 
 
 def test_two_objects_can_call_each_other_and_an_endless_exchange_lets_others_in(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, ensemble: LocalEnsemble
 ) -> None:
     monkeypatch.setattr("concoord_ray.testing.replica._SLOTS_AT_ONCE", 5)
+    monkeypatch.setattr("concoord_ray.testing.replica._SLOTS_BEFORE_JUMP", 5)
 
     class Player:
         n_hits = 0
@@ -273,7 +274,22 @@ def test_two_objects_can_call_each_other_and_an_endless_exchange_lets_others_in(
     players = concoord.replicated(Player).options(name="players").keyed()
     assert players[0].count(players[1], 6) == 6
     players[0].hit(players[1])
+    ensemble.advance(1)
     assert players[0].hits() < players[0].hits()
+
+
+@pytest.mark.parametrize("ensemble", [False], indirect=True)
+def test_the_clock_does_not_outrun_a_long_row_of_calls(ensemble: LocalEnsemble) -> None:
+    async def bill_each_minute(self: Any, bills: Any) -> None:
+        while True:
+            await asyncio.sleep(60)
+            for _ in range(300):
+                await bills.increment.remote()
+
+    bills = concoord.Counter.remote()
+    Runner.remote().run.remote(bill_each_minute, bills)
+    ensemble.advance(121)
+    assert bills.getvalue() == 600
 
 
 def test_a_timeout_goes_by_the_ensembles_clock_and_a_key_counts_once(ensemble: LocalEnsemble) -> None:
