@@ -59,6 +59,8 @@ _PRIVATE_NAME = re.compile(r"_[^_]")
 #: Fewer values than this are no table, and neither are values of more classes than this.
 _FEWEST_ROWS = 4
 _MOST_CLASSES = 8
+#: Fewer values than this, of which some are plain, are most likely the fields of a single row.
+_FEWEST_MIXED_ROWS = 16
 #: All columns of a table together have at most this many values for each of its rows.
 _VALUES_PER_ROW = 128
 _MODEL_PARTS = attrgetter("__pydantic_extra__"), attrgetter("__pydantic_private__")
@@ -162,7 +164,8 @@ class ResultHasher:
             column, depth = columns.popleft()
             self._work += len(column)
             types = set(map(type, column))
-            may_split = len(column) >= _FEWEST_ROWS and depth < _RESULT_DEPTH
+            fewest = _FEWEST_ROWS if types.isdisjoint(PLAIN_TYPES) else _FEWEST_MIXED_ROWS
+            may_split = len(column) >= fewest and depth < _RESULT_DEPTH
             if types <= PLAIN_TYPES:
                 contents.append(self._checksum_of_plain(column, types))
             elif may_split and (split := self._split(column, types, min(room, _MOST_WORK))):

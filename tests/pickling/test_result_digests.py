@@ -175,7 +175,7 @@ ROWS: dict[str, Any] = {
 
 @pytest.mark.parametrize("row", [*ROWS.values(), lambda n: Pair(n, []), Forgetful], ids=[*ROWS, "named", "forgetful"])
 def test_every_row_of_a_table_counts_and_so_does_their_order(row: Any) -> None:
-    tables = [[row(99 if n == changed else n) for n in range(10)] for changed in range(11)]
+    tables = [[row(99 if n == changed else n) for n in range(20)] for changed in range(21)]
     tables.append(tables[0][::-1])
     assert len(set(map(hashed, tables))) == len(tables)
 
