@@ -45,6 +45,7 @@ from concoord_ray.errors import (
 from concoord_ray.protocol.callers import IN_TASK, BlockId
 from concoord_ray.protocol.commands import BlockCalls, Call, ObjectInfo
 from concoord_ray.runtime import block_calls
+from concoord_ray.runtime.context import sandboxed_call
 from concoord_ray.runtime.wait_limits import seconds_of
 
 logger = logging.getLogger(__name__)
@@ -424,7 +425,16 @@ class Acquisition(ContextManager):
 
     @override
     def concoord_taking(self) -> Taking:
+        _refuse_in_method()
         return self._taking()
+
+
+def _refuse_in_method() -> None:
+    if sandboxed_call() is not None:
+        raise TypeError(
+            "A replicated method can keep a caller's grant, and pass it on, but cannot use it. Let the caller do that, "
+            "or a function with @ray.remote. Or pass the lock or semaphore itself, and write 'async with' on that."
+        )
 
 
 def _with_aio(blocking: Callable[..., Any], aio: Callable[..., Awaitable[Any]], *args: Any) -> property:
@@ -485,6 +495,7 @@ class GrantValue(Acquisition):
         )  # The holder is the calling task, even if another awaits this.
 
     def _prepare_acquire(self, *args: Any, **kwargs: Any) -> tuple[Taking, _BlockState]:
+        _refuse_in_method()
         if args or kwargs:
             raise TypeError("acquire() of a grant takes no arguments: write holding(timeout=5).acquire(), or timeout=0")
         if self._id is not None:
@@ -546,6 +557,7 @@ class GrantValue(Acquisition):
     @contextlib.contextmanager
     def _command_for(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[tuple[Taking, Call]]:
         """Yield the command for a method. An error of the block that shows that the grant is over becomes GrantLost."""
+        _refuse_in_method()
         if self._id is None:
             raise RuntimeError("Acquire this grant first.")
         if self._is_reused:

@@ -579,3 +579,41 @@ def test_only_open_blocks_pile_up_in_a_chain_of_tasks() -> None:
         block.leave()
     blocks = context[current_grant._blocks]
     assert (blocks[0], len(blocks)) == (lasting, current_grant._MOST_ENDED + 2)
+
+
+@ray.remote
+def give_back(grant: Any) -> None:
+    grant.release()
+
+
+@concoord.replicated
+class GrantUser:
+    def call(self, grant: Any, method: str) -> None:
+        getattr(grant, method)()
+
+    async def release(self, grant: Any) -> None:
+        await grant.release.aio()
+
+    async def enter(self, grant: Any) -> None:
+        async with grant:
+            pass
+
+    async def pass_on(self, grant: Any) -> None:
+        await give_back.remote(grant)
+
+
+def test_a_method_is_told_to_pass_a_grant_on_to_a_task() -> None:
+    user, lock = GrantUser.remote(), concoord.Lock.remote()
+    grant = lock.holding(detach=True)
+    grant.acquire()
+    for use in (
+        partial(user.call, grant, "release"),
+        partial(user.release, grant),
+        partial(user.call, lock.holding(), "acquire"),
+        partial(user.enter, lock.holding()),
+    ):
+        with pytest.raises(TypeError, match=r"cannot use it.*@ray\.remote"):
+            use()
+    assert lock.locked()
+    user.pass_on(grant)
+    assert not lock.locked()
