@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import FunctionType
 from typing import Any, Literal, NamedTuple, overload
 
@@ -188,7 +188,7 @@ def _shards_of(handle: Handle[Any]) -> Iterable[Handle[Any]]:
     return handle.concoord_shards().values() if isinstance(handle, SpreadHandle) else (handle,)
 
 
-def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Iterable[type]) -> tuple[Upgrade, bool]:
+def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Sequence[type]) -> tuple[Upgrade, bool]:
     """Return the command, as yet without an object, and whether the new class may call Ray."""
     cls = decorated.cls
     stored_classes = _encode_by_id(classes)
@@ -201,6 +201,7 @@ def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Itera
         about=new_class.about,
         migrate=b"" if migrate is None else encode(migrate),
         classes=stored_classes,
+        class_names=tuple(f"{stored.__module__}:{stored.__qualname__}" for stored in classes),
         site=own_site(),
         uses_asyncio=new_class.uses_asyncio,
         constructed=constructed_attributes(cls),
@@ -237,9 +238,11 @@ def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
     info, cancelled, report = _send_upgrade(handle, command)
     confirm_upgrade(handle.concoord_connection().client, info)
     handle.concoord_update(info)
-    if info.about.class_id != command.about.class_id:
+    if report.keeps_later:
+        has_class = info.about.class_id == command.about.class_id
+        earlier = " or ".join(command.class_names) if has_class else command.class_name
         text = (
-            f"{handle!r} has had this version of {command.class_name} before, and keeps its later one (version "
+            f"{handle!r} has had this version of {earlier} before, and keeps its later one (version "
             f"{info.version}). To go back, upgrade with force=True (--force). That runs migrate again, on the present "
             f"data, so pass only a function that converts these back."
         )

@@ -9,7 +9,6 @@ from typing import Any
 
 from concoord_ray import objects
 from concoord_ray.api import lookup, shipped
-from concoord_ray.api.class_encoding import encode_for_ensemble
 from concoord_ray.api.names import or_default
 from concoord_ray.api.outgoing_calls import as_shell
 from concoord_ray.api.upgrading import upgrade
@@ -71,4 +70,6 @@ def _upgrade(options: argparse.Namespace) -> int:
     after = outcome.concoord_info()
     verb = "stays at" if after == before else "has"
     print(f"{options.object!r} {verb} version {after.version} ({after.class_name}, {after.about.class_id.hex()[:6]}).")
-    return 0 if after.about.class_id == encode_for_ensemble(cls).about.class_id else _KEEPS_LATER
+    # Only a report tells a repeated upgrade from one to an earlier version.
+    keeps_later = after == before and upgrade(handle, cls, classes=classes, dry_run=True).keeps_later
+    return _KEEPS_LATER if keeps_later else 0

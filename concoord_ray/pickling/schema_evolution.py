@@ -133,9 +133,11 @@ def declares_fields(cls: type) -> bool:
 
 
 def constructor_fields(cls: Any) -> tuple[str, ...]:
-    """Return the fields that the constructor takes, if the class ``declares_fields``."""
+    """Return the fields that the constructor takes, if the class ``declares_fields`` or is a named tuple."""
     if not issubclass(type(cls), type):
         return ()
+    if issubclass(cls, tuple):
+        return tuple(getattr(cls, "_fields", ()))
     if is_model(cls):
         return tuple(cls.model_fields)
     fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else getattr(cls, "__attrs_attrs__", ())

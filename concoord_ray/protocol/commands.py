@@ -341,6 +341,8 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     uses_asyncio: bool = False
     #: The attributes that the new constructor always assigns.
     constructed: tuple[str, ...] = ()
+    #: The names of ``classes``, as "module:Class".
+    class_names: tuple[str, ...] = ()
     #: Whether to upgrade even if that would break the object; see ``tables.upgrade_checks``.
     skips_checks: bool = False
     #: Whether only to find out what would happen.

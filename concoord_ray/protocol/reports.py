@@ -241,7 +241,7 @@ class UpgradeReport:
     older: tuple[OlderTasks, ...] = ()
     #: The number of calls and tasks that are cancelled, since another version of Python has suspended them.
     n_cancelled: int = 0
-    #: Whether the object has had this version of the class before, and keeps its later one.
+    #: Whether the object has had this version of its class, or of one in ``classes``, and keeps its later one.
     keeps_later: bool = False
 
     def __str__(self) -> str:

@@ -20,7 +20,13 @@ from concoord_ray.state_machine.state import ReplicatedState
 from concoord_ray.state_machine.tables.answers import Answer, no_such_id, value
 from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.handle_references import IN_CODE
-from concoord_ray.state_machine.tables.upgrade import Findings, is_needed, next_version, skips_migration
+from concoord_ray.state_machine.tables.upgrade import (
+    Findings,
+    has_later_classes,
+    is_needed,
+    next_version,
+    skips_migration,
+)
 
 #: After the upgrade of a family, the replicas compare this many of its objects. The same code has migrated them all.
 _COMPARED_KEYS = 256
@@ -71,7 +77,7 @@ class Upgrades:
             skips_migrate=skips_migrate,
             older=findings.older.report(objects),
             n_cancelled=findings.cancelled.total(),
-            keeps_later=not outdated and command.about.class_id != records[0].info.about.class_id,
+            keeps_later=not outdated and has_later_classes(records[0], command),
         )
         if not command.is_trial:
             self._finish(command, records, outdated)

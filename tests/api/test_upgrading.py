@@ -730,7 +730,7 @@ def test_the_error_for_a_blocking_call_of_a_handle_in_a_global_says_what_to_do(r
 # Refactors.
 
 BUDGET = """
-    import asyncio, attrs, pydantic, concoord_ray as concoord
+    import asyncio, attrs, pydantic, typing, concoord_ray as concoord
     from dataclasses import dataclass, field
 
     @dataclass
@@ -833,6 +833,39 @@ def test_a_value_that_only_a_call_or_a_timer_has_needs_its_fields_too(
         concoord.upgrade(budget, new, lambda self: self.accounts.clear())
     concoord_local.advance(60)
     concoord.upgrade(budget, new, lambda self: self.accounts.clear())
+
+
+@pytest.mark.parametrize("kind", ["class Account(typing.NamedTuple)", "@dataclass(frozen=True)\nclass Account"])
+def test_a_new_field_of_a_named_tuple_or_a_key_is_refused_without_a_default(release: Release, kind: str) -> None:
+    edits = KINDS_OF_ACCOUNT[0], kind, "self.last = n", "self.last = {Account(n)}"
+    old = release(BUDGET, *edits)
+    budget = old.Budget.remote()
+    budget.spend(900)
+    accounts = concoord.Map.remote({"ann": {old.Account(900)}})
+    new = release(BUDGET, *edits, *NEW_FIELD)
+    for target, cls in ((budget, new.Budget), (accounts, concoord.Map)):
+        with pytest.raises(concoord.UpgradeRefused, match=r"A stored Account lacks region, .* constant default"):
+            concoord.upgrade(target, cls, classes=[new.Account])
+    with pytest.raises(concoord.UpgradeRefused, match="would be mixed up"):
+        concoord.upgrade(budget, release(BUDGET, *edits, "n_words", "spent").Budget)
+    mended = release(BUDGET, *edits, *NEW_FIELD, ": str", ": str = 'eu'", "].n_words", "].region").Budget
+    assert concoord.upgrade(budget, mended).show() == (900, "eu")
+
+
+@pytest.mark.parametrize("kind", KINDS_OF_ACCOUNT)
+def test_a_field_that_is_renamed_while_its_class_moves_is_missed_too(release: Release, kind: str) -> None:
+    edits = KINDS_OF_ACCOUNT[0], kind
+    budget = release(BUDGET, *edits).Budget.remote()
+    budget.spend(900)
+    moved = release(BUDGET, *edits, "n_words", "spent", "self.spent", "self.n_words", name="billing")
+    with pytest.raises(concoord.UpgradeRefused, match=r"A stored Account lacks spent\b.* In a migrate function"):
+        concoord.upgrade(budget, moved.Budget)
+    account = moved.Account
+
+    def convert(self: Any) -> None:
+        self.accounts = {name: account(spent=old.n_words) for name, old in self.accounts.items()}
+
+    assert concoord.upgrade(budget, moved.Budget, convert).show() == (900, 900)
 
 
 def test_a_value_in_a_map_is_checked_only_if_the_upgrade_opens_it(release: Release) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -45,3 +46,23 @@ def test_an_earlier_version_has_its_own_exit_code(
 def test_the_upgrade_of_a_shipped_object_succeeds(shell: Shell) -> None:
     concoord.Map.options(name="prices").remote()
     assert shell("upgrade", "prices", "-o", "concoord_ray.Map")[0] == 0
+
+
+@pytest.mark.filterwarnings("always::concoord_ray.EditedClassWarning")
+def test_an_earlier_version_of_a_stored_class_has_that_exit_code_too(
+    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.syspath_prepend(tmp_path)
+    prices = concoord.Map.options(name="prices").remote()
+
+    def deploy(rate: int, *flags: str) -> int:
+        (tmp_path / "taxes.py").write_text(f"class Tax:\n    def rate(self): return {rate}\n")
+        monkeypatch.delitem(sys.modules, "taxes", raising=False)
+        prices.set(rate, load_class("taxes.Tax")())
+        command = "upgrade", "prices", "-o", "concoord_ray.Map", "--classes", "taxes.Tax"
+        exit_code, output, errors = shell(*command, *flags)
+        assert ("--force" in output + errors) == (exit_code == 3)
+        return exit_code
+
+    assert [deploy(7), deploy(19), deploy(19), deploy(7), deploy(7, "--dry-run")] == [0, 0, 0, 3, 3]
+    assert [deploy(7, "--force"), deploy(7), deploy(19)] == [0, 0, 3]

@@ -18,6 +18,7 @@ from typing_extensions import override
 
 from concoord_ray import coroutines
 from concoord_ray.coroutines.source import OLDER
+from concoord_ray.errors import UpgradeRefused
 from concoord_ray.pickling.bytecode import assigns_to_global, changed_by
 from concoord_ray.pickling.class_resolution import ClassTable, Resolve
 from concoord_ray.pickling.cloudpickle_private import ConvertingUnpickler, make_function, pickled_name
@@ -106,6 +107,10 @@ class Rebuild(Reader):
         self._old_helpers: dict[tuple[int, int], Any] = {}
         #: For each new class that the data refer to: the fields of the versions that it has replaced.
         self.old_fields: defaultdict[type, set[tuple[str, ...]]] = defaultdict(set)
+        #: By their old names: the classes that seem to have moved to another module, but have other fields there.
+        self._edited_namesakes: dict[str, type] = {}
+        #: For each old class that stays in the data for that reason: the new one.
+        self.left_behind: dict[type, type] = {}
         #: Whether the slower unpickler is needed; see ``_NeedsDefaults``.
         self._fills_defaults = False
         self._resolved: dict[tuple[bytes, Reference], Any] = {}
@@ -374,7 +379,10 @@ class Rebuild(Reader):
             return self._use(cls)
         if not code.is_runnable:
             raise OtherPython(name or code.origin, code.stored.python or (), name)
-        return self._use(self._rebound(self._library.load(code).classes[class_id]))
+        old = self._use(self._rebound(self._library.load(code).classes[class_id]))
+        if name in self._edited_namesakes:
+            self.left_behind[old] = self._edited_namesakes[name]
+        return old
 
     def _follow_move(self, old: Code, name: str, fields: tuple[str, ...]) -> None:
         """Give the name of an old class to the new one, if the new code has that in another module.
@@ -390,8 +398,12 @@ class Rebuild(Reader):
             for other, cls in self._codes[0].names.items()
             if other not in old_names and other.partition(":")[2] == name.partition(":")[2]
         ]
-        if len(namesakes) == 1 and fields_of(namesakes[0])[: len(fields)] == fields:
+        if len(namesakes) != 1:
+            return
+        if fields_of(namesakes[0])[: len(fields)] == fields:
             self._names[name] = namesakes[0]
+        else:
+            self._edited_namesakes[name] = namesakes[0]
 
     def _resolve_part(self, code_id: bytes, name: str) -> Any:
         """Return the replacement for a function or variable of the old code that the data refer to.
@@ -506,7 +518,7 @@ def _imported(find: Callable[[str, str], Any], module: str, name: str) -> Any:
 
 
 def _check_fields(name: str, old: tuple[str, ...], cls: Any) -> None:
-    """Raise TypeError if values would land in the wrong fields of a new class, or distinct keys would be equal."""
+    """Refuse a new class if values would land in the wrong fields, or distinct keys would be equal."""
     new = fields_of(cls)
     if not old or new == old:
         return
@@ -515,7 +527,7 @@ def _check_fields(name: str, old: tuple[str, ...], cls: Any) -> None:
     has_moved_field = new[: len(old)] != old
     has_lost_field = not set(old) <= set(new)
     if (is_positional and has_moved_field) or (is_key and has_lost_field):
-        raise TypeError(
+        raise UpgradeRefused(
             f"{name} had the fields ({', '.join(old)}) and now has ({', '.join(new)}), so stored values would be mixed "
             f"up. Only add fields, at the end; or give the new class another name, and convert the values in migrate."
         )

@@ -42,7 +42,7 @@ from concoord_ray.state_machine.tables.groups import Record
 from concoord_ray.state_machine.tables.method_calls import loop_for_methods
 from concoord_ray.state_machine.tables.object_table import ObjectTable
 from concoord_ray.state_machine.tables.older_tasks import OlderCounts
-from concoord_ray.state_machine.tables.upgrade_checks import Before, Checks, own_attributes
+from concoord_ray.state_machine.tables.upgrade_checks import Before, Checks, own_attributes, refuse_if_field_is_missed
 from concoord_ray.state_machine.tables.user_code import Code, Library
 
 
@@ -79,6 +79,15 @@ def is_needed(record: Record, command: Upgrade) -> bool:
         return True
     is_present = command.about.class_id == record.info.about.class_id
     return is_present and not all(code.is_runnable for code in record.group.codes)
+
+
+def has_later_classes(record: Record, command: Upgrade) -> bool:
+    """Return whether an object that ``is_known`` has since been upgraded to another version of any of those classes."""
+    past = {class_id for class_id, _ in record.past_classes}
+    # Of several versions of a class, the first is the one that values get.
+    present = {code.stored.full_name: code.id for code in reversed(record.group.codes) if code.id in past}
+    has_other_stored = any(present[name] not in command.classes for name in command.class_names if name in present)
+    return has_other_stored or command.about.class_id != record.info.about.class_id
 
 
 def skips_migration(record: Record, command: Upgrade) -> bool:
@@ -180,8 +189,9 @@ def _load_copies(
             loaded = rebuild.load_upgraded(migrates=migrates)
         except WouldShare:
             batches += ([record] for record in batch)
-        except AttributeError as error:
-            if not any(map(has_fixed_layout, codes[0].names.values())):
+        except (AttributeError, TypeError) as error:
+            refuse_if_field_is_missed(rebuild, error)
+            if isinstance(error, TypeError) or not any(map(has_fixed_layout, codes[0].names.values())):
                 raise
             raise AttributeError(
                 f"{error}. The stored values of a class with slots must fit into these before migrate runs. So keep an "

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from concoord_ray import coroutines
 from concoord_ray.coroutines.source import OLDER
+from concoord_ray.errors import UpgradeRefused
 from concoord_ray.pickling.bytecode import variables_of
 from concoord_ray.pickling.code_versions import sent_version
 from concoord_ray.pickling.schema_evolution import constructor_fields, defaults_of, is_same, known_fields
@@ -78,6 +79,28 @@ class _EditedFields:
         return any(not is_same(value, default) for value in left) and is_same(getattr(instance, name), default)
 
 
+def _with_added_fields(rebuild: Rebuild) -> list[_EditedFields]:
+    """Return the edits that add fields to the classes of the values that were loaded."""
+    changes = (
+        _EditedFields(cls, old, constructor_fields(cls))
+        for cls, versions in rebuild.old_fields.items()
+        for old in sorted(versions)
+    )
+    return [change for change in changes if change.added]
+
+
+def refuse_if_field_is_missed(rebuild: Rebuild, error: Exception) -> None:
+    """Raise UpgradeRefused if the error of loading a copy names a new field that has no default."""
+    for change in _with_added_fields(rebuild):
+        required = [name for name in change.added if name not in defaults_of(change.cls)]
+        if change.cls.__name__ in str(error) and any(repr(name) in str(error) for name in required):
+            raise UpgradeRefused(
+                f"A stored {change.cls.__qualname__} lacks {', '.join(required)}, which this upgrade adds to its "
+                f"fields. Nothing has changed. Named tuples, and the keys of dicts and sets, are built before migrate "
+                f"runs, so give each new field a constant default."
+            ) from error
+
+
 class Checks:
     """Collects the reasons to refuse one upgrade."""
 
@@ -116,16 +139,16 @@ class Checks:
 
         The values are in the objects' ``instances``, or in the ``pending`` tasks, timers and waiting calls.
         """
-        changes = [
-            _EditedFields(cls, old, constructor_fields(cls))
-            for cls, versions in rebuild.old_fields.items()
-            for old in sorted(versions)
-        ]
-        changes = [change for change in changes if change.added]
-        if not changes:
+        changes = _with_added_fields(rebuild)
+        if not changes and not rebuild.left_behind:
             return False
-        values = instances_in((*instances, *pending), {change.cls for change in changes})
+        values = instances_in((*instances, *pending), {change.cls for change in changes}.union(rebuild.left_behind))
         reasons = []
+        for old, new in rebuild.left_behind.items():
+            fields = constructor_fields(new)
+            missing = {name for value in values if type(value) is old for name in fields if not _has(value, name)}
+            if missing:
+                reasons.append(_explain_move(old, new, sorted(missing)))
         for change in changes:
             missing = {name for value in values if type(value) is change.cls for name in change.missing_in(value)}
             if missing:
@@ -234,6 +257,14 @@ def _explain_fields(change: _EditedFields, missing: Sequence[str], *, has_pendin
     if has_pending:
         text += " If only a call, a task or a timer has the value, let that end first."
     return text
+
+
+def _explain_move(old: type, new: type, missing: Sequence[str]) -> str:
+    return (
+        f"A stored {old.__qualname__} lacks {', '.join(missing)}. It keeps its class of the module {old.__module__}, "
+        f"since the one in {new.__module__} has other fields. In a migrate function, replace each such value by an "
+        f"instance of the new class. Or move the class in one upgrade, and change its fields in the next."
+    )
 
 
 def own_attributes(instance: Any) -> frozenset[str]:
