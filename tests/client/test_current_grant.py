@@ -586,7 +586,6 @@ def give_back(grant: Any) -> None:
     grant.release()
 
 
-@concoord.replicated
 class GrantUser:
     def call(self, grant: Any, method: str) -> None:
         getattr(grant, method)()
@@ -603,7 +602,8 @@ class GrantUser:
 
 
 def test_a_method_is_told_to_pass_a_grant_on_to_a_task() -> None:
-    user, lock = GrantUser.remote(), concoord.Lock.remote()
+    user: Any = concoord.replicated(GrantUser).remote()
+    lock = concoord.Lock.remote()
     grant = lock.holding(detach=True)
     grant.acquire()
     for use in (
