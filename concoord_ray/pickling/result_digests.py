@@ -162,7 +162,7 @@ class ResultHasher:
         columns = deque([(items, depth)])
         while columns and self._work <= _MOST_WORK:
             column, depth = columns.popleft()
-            self._work += len(column)
+            self._work += _WORK_PER_CALL + len(column)
             types = set(map(type, column))
             fewest = _FEWEST_ROWS if types.isdisjoint(PLAIN_TYPES) else _FEWEST_MIXED_ROWS
             may_split = len(column) >= fewest and depth < _RESULT_DEPTH
@@ -218,6 +218,8 @@ class ResultHasher:
         info = self._types.of(cls)
         if info.has_only_items:
             return info.token, _BUILTIN_SPLITTERS[cls]
+        if cls.__module__ == "numpy" and issubclass(cls, (sys.modules["numpy"].number, sys.modules["numpy"].bool_)):
+            return info.token, _split_numpy_scalars
         if cls is Items or info.read is not None:
             return info.token, None
         self._record_versions(cls, info)
@@ -332,6 +334,13 @@ def _split_dicts(rows: Sequence[Any], room: int) -> _Split | None:
         return None
     entries = _joined(chain.from_iterable(map(sorted, map(dict.items, rows))))
     return _Split(lengths, [entries[::2], entries[1::2]])
+
+
+def _split_numpy_scalars(column: Sequence[Any], _room: int) -> _Split | None:
+    """Return one array in place of scalars of one type. Each would cost as much as a whole array."""
+    if len({dtype.str for dtype in set(map(attrgetter("dtype"), column))}) > 1:
+        return None
+    return _Split(len(column), [[sys.modules["numpy"].array(column)]])
 
 
 _BUILTIN_SPLITTERS: dict[type, _Splitter] = {

@@ -246,3 +246,15 @@ VALUES = st.recursive(
 @settings(deadline=None)
 def test_neither_sharing_nor_the_order_of_keys_counts_in_a_table(rows: list[Any]) -> None:
     assert hashed(rows * 4) == hashed(unshared(rows * 4)) == hashed(unshared(rows) + rows * 3)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64", "longlong", "bool"])
+def test_a_column_of_numpy_scalars_is_read_whole(dtype: str) -> None:
+    def hashed(scores: list[Any]) -> bytes:
+        return result_digests.ResultHasher(0, ()).hashed(dict(enumerate(scores)))
+
+    scores = list(np.ones(10_002, dtype))
+    restored = pickle.loads(pickle.dumps(scores[:5])) + scores[5:]
+    assert hashed(scores) == hashed(restored)
+    restored[1] = np.zeros(1, dtype)[0]  # A sample would skip this one.
+    assert hashed(scores) != hashed(restored)
