@@ -1,12 +1,13 @@
 """Clients that also call objects with bugs.
 
-The methods of "buggy" crash and hang, and the clients resume it. It shares state with "neighbour", whose timers raise.
+The methods of "buggy" crash and hang, and the clients resume it. It is called by "neighbour", whose timers raise.
 "spoilt" comes to store a generator. The clients also take and release a lock in "buggy" and one in "spoilt".
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 from concoord_ray.objects.locks import Lock
 from concoord_ray.pickling.arguments import encode_arguments
@@ -45,8 +46,9 @@ class Neighbour:
         self._entries: list[str] = []
         self._pending = 0
 
-    def meet(self, other: Buggy) -> None:
+    def meet(self, other: Any) -> None:
         self._other = other
+        other.entries.remote()
 
     def add(self, entry: str) -> None:
         self._pending += 1
@@ -91,7 +93,7 @@ class BugScripts(Scripts):
     def _use_neighbour(self, name: str) -> Script:
         if self._rng.random() < 0.4:
             args = encode_arguments((Handle(self._ids["buggy"], ENSEMBLE),), {})
-            yield Ask(name, "buggy as an argument", "meet", (), Call(self._ids["neighbour"], "meet", name, args))
+            yield Ask(name, "neighbour", "meet", (), Call(self._ids["neighbour"], "meet", name, args))
         else:
             self._writes += 1
             yield self._call(name, "neighbour", "add", f"{self._run_id}-{self._writes}")

@@ -132,6 +132,11 @@ def chance(choices: int) -> int:
     return SimulatedExecutor.rng.randrange(choices)
 
 
+def true_time_s() -> float:
+    """Return the simulator's time, which is later in a replay."""
+    return Process.current.host.scheduler.now_s
+
+
 def strike(bug: str, chance: float) -> None:
     """Let the running executor "crash" or "hang", with this chance."""
     if bug and SimulatedExecutor.running is not None and Process.current.rng.random() < chance:

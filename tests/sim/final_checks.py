@@ -200,17 +200,15 @@ class EveryJobIsDoneOnce:
 
 
 class OnlyTheBugIsQuarantined:
-    """No other object is refused, not even one that shares state with the buggy one or whose timers raise.
+    """No other object is refused, not even one that calls the buggy one or whose timers raise.
 
     The resumed object, and its neighbour, have each answered call once, and no refused call. An answered call may be
-    missing only if a fault record has said that one may be. The neighbour is quarantined only while calls are kept.
+    missing only if a fault record has said that one may be.
     """
 
     def check(self, operations: list[Operation], watch: Watch) -> None:
         refused = [each for each in operations if each.result == Raised("Quarantined")]
-        keeps_calls = watch.is_flaky and any(each.keeps_calls for each in watch.fault_records)
-        at_fault = ("buggy", "spoilt", "neighbour") if keeps_calls else ("buggy", "spoilt")
-        expected = (*at_fault, "fickle", "sender", "gambler")
+        expected = ("buggy", "spoilt", "fickle", "sender", "gambler", "account")
         if others := [each for each in refused if not each.object.startswith(expected)]:
             raise Broken(self, f"another object was quarantined: {others[0]}")
         is_declared = watch.is_flaky and any(

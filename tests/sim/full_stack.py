@@ -18,6 +18,7 @@ from concoord_ray.errors import SessionExpired, StorageError
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import Resize
+from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.roles import fail_stop
 from tests.sim.async_workload import AsyncScripts
 from tests.sim.bugs_workload import BugScripts, FlakyScripts
@@ -37,6 +38,7 @@ from tests.sim.scenario import Kind, Scenario
 from tests.sim.stalls import stall
 from tests.sim.tcp import Tcp
 from tests.sim.threading_workload import GrantScripts, ThreadingScripts
+from tests.sim.transfers_workload import FlakyTransferScripts, TransferScripts
 from tests.sim.work_queue_workload import WorkScripts
 from tests.sim.workload import Record, Scripts, Thread, Walls
 
@@ -56,7 +58,7 @@ class FullStack(Cluster[Life]):
         )  # fmt: skip
         self.network = self._tcp
         self.record = Record()
-        self.watch.is_flaky = scenario.kind in (Kind.FLAKY, Kind.FICKLE, Kind.OUTBOX)
+        self.watch.is_flaky = scenario.kind in (Kind.FLAKY, Kind.FLAKY_TRANSFERS, Kind.FICKLE, Kind.OUTBOX)
         self.watch.is_random = scenario.kind in (Kind.FICKLE, Kind.OUTBOX)
         self.watch.compared.replicas = scenario.config.replicas if scenario.is_calm else 0
         self.is_winding_down = False
@@ -290,6 +292,8 @@ class FullStack(Cluster[Life]):
         live = {client.session_id for client in self.clients.values()}
         begun = [replica for replica in self.replicas.values() if replica.process.executor is not None]
         kept = {session for replica in begun for session in replica.executor.live_sessions}
+        if "auditor" not in self.threads:  # Until it has resumed them, objects may have answers and grants.
+            kept = {session for session in kept if not object_of(session)}
         return sorted(kept - live)
 
     def _start_client(self, host: Host) -> None:
@@ -322,6 +326,8 @@ class FullStack(Cluster[Life]):
             Kind.DEPOSED: ReadingScripts,
             Kind.ASYNC: AsyncScripts,
             Kind.OUTBOX: OutboxScripts,
+            Kind.TRANSFERS: TransferScripts,
+            Kind.FLAKY_TRANSFERS: FlakyTransferScripts,
         }
         kind = kinds.get(self.scenario.kind, Scripts)
         scripts = kind(run_id, client, self, self.record, rng, self.scenario.think_max_s)

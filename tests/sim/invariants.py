@@ -451,8 +451,9 @@ class ExactlyOnce:
 
 
 def _comparable(payload: bytes) -> bytes:
-    """Return a reply as it can be compared. After a snapshot, the package's records share other strings than before."""
-    if payload[:1] != b"\x80" or not (b"ObjectInfo" in payload or b"concoord_ray.protocol.tags" in payload):
+    """Return a reply as it can be compared. After a snapshot, records share other strings than before."""
+    records = (b"ObjectInfo", b"concoord_ray.protocol.tags", b"Books")
+    if payload[:1] != b"\x80" or not any(name in payload for name in records):
         return payload
     pickler = pickle.Pickler(unshared := io.BytesIO())
     pickler.fast = True  # It shares nothing.

@@ -4,7 +4,7 @@ A mutant patches the code under test, and nothing in production knows of it. ``s
 many seeds, from ``first_seed`` on, must break, by one of ``invariants``. The bounds are several times what each needed
 when it was written; rare ones start close to a seed that showed them then.
 
-Those in Paxos are here; ``state_machine_mutants``, ``storage_mutants`` and ``archive_mutants`` have the others.
+Those in Paxos are here; the modules whose names end in ``_mutants`` have the others.
 """
 
 from __future__ import annotations

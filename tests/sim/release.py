@@ -23,6 +23,7 @@ TARGETS = {
     Kind.THREADING: 100_000,
     Kind.LOCKS: 50_000,
     Kind.GRANTS: 50_000,
+    Kind.TRANSFERS: 20_000,
     Kind.STORAGE: 50_000,
     Kind.THIN: 20_000,
 }

@@ -35,6 +35,7 @@ from tests.sim.invariants import AnyDiskRestoresAPrefix, Broken
 from tests.sim.outbox_workload import CallsLeaveOnce
 from tests.sim.protocol import ProtocolOnly
 from tests.sim.scenario import Kind, Scenario, draw
+from tests.sim.transfers_workload import MoneyIsExact
 from tests.sim.wrong_clocks import WrongClocksStack
 
 _STACKS = {Kind.ARCHIVE: ArchivedStack, Kind.CLOCKS: WrongClocksStack}
@@ -164,6 +165,7 @@ def _check_full(cluster: FullStack, scenario: Scenario, outcome: Outcome) -> Non
     NoReleaseIsRefused().check(operations)
     UnpicklableIsQuarantined().check(operations)
     outcome.counts["fault_records"] = len(cluster.watch.fault_records)
+    outcome.counts["failed replays"] = sum(each.keeps_calls for each in cluster.watch.fault_records)
     NoStaleTime().check(record)
     TimeFollowsTheClocks().check(record)
     ItemsExpireOnTime().check(operations)
@@ -171,6 +173,7 @@ def _check_full(cluster: FullStack, scenario: Scenario, outcome: Outcome) -> Non
     CallersOrder().check(operations)
     CallsLeaveOnce().check(operations, record.executions)
     outcome.counts["outgoing_calls"] = len(record.executions)
+    MoneyIsExact().check(operations, cluster.watch)
     linearizable = Linearizable()
     linearizable.check(operations)
     outcome.counts["undecided"] = linearizable.undecided.total()

@@ -66,6 +66,10 @@ class Kind(Enum):
     ASYNC = "async"
     #: Objects that call Ray, and clients that take turns as their dispatcher.
     OUTBOX = "outbox"
+    #: Objects that call each other, to move money under a shared semaphore. Some of their methods crash.
+    TRANSFERS = "transfers"
+    #: TRANSFERS with crashes that strike only in replays.
+    FLAKY_TRANSFERS = "flaky-transfers"
 
     @property
     def has_clients(self) -> bool:
@@ -166,9 +170,12 @@ def draw(seed: int, kind: Kind) -> Scenario:
         return replace(scenario, faults=replace(scenario.faults, clock_jump=0.0, clock_drift=0.0))
     if kind is Kind.ORDER and seed % 2 and not scenario.is_calm:  # A few results are too many, so calls are deferred.
         return replace(scenario, config=msgspec.structs.replace(scenario.config, max_unacknowledged_bytes=1500))
+    if kind in (Kind.TRANSFERS, Kind.FLAKY_TRANSFERS):  # Their entries are large: each would lead to a snapshot.
+        config = msgspec.structs.replace(scenario.config, snapshot_log_bytes=rng.choice((5000, 20_000)))
+        scenario = replace(scenario, config=config)
     if kind is Kind.FULL:
         scenario = _with_unsaved_state(scenario)
-    return _with_long_log(scenario) if kind in (Kind.FULL, Kind.PROTOCOL) else scenario
+    return _with_long_log(scenario) if kind in (Kind.FULL, Kind.PROTOCOL, Kind.TRANSFERS) else scenario
 
 
 def _with_archive(scenario: Scenario, rng: random.Random) -> Scenario:
@@ -204,6 +211,7 @@ def _with_long_log(scenario: Scenario) -> Scenario:
 def _full(seed: int, kind: Kind, rng: random.Random) -> Scenario:
     is_synced = rng.random() < 0.5
     has_bugs = kind in (Kind.BUGS, Kind.FLAKY, Kind.FICKLE, Kind.KEYS, Kind.STALLS, Kind.OUTBOX)
+    has_bugs |= kind in (Kind.TRANSFERS, Kind.FLAKY_TRANSFERS)
     calm = rng.random() < 0.04 and not has_bugs
     spares = 0 if calm else rng.choice((0, 0, 1))
     config = _whole(_config(rng, is_synced), rng)

@@ -20,10 +20,7 @@ from concoord_ray.replication.quarantine_proposals import QuarantineProposer
 from concoord_ray.replication.replica_core import ReplicaCore
 from concoord_ray.runtime.context import Waiter, current, entered
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
-from concoord_ray.state_machine import (
-    comparison_schedule,
-    fault_records,
-)
+from concoord_ray.state_machine import comparison_schedule
 from concoord_ray.state_machine.cancellation import Cancellation
 from concoord_ray.state_machine.comparison_schedule import ComparisonSchedule
 from concoord_ray.state_machine.divergence_checks import DivergenceChecks
@@ -365,12 +362,6 @@ def _finds_by_id(self: Any, delivery: Any) -> Any:
 # Quarantines.
 
 
-@mutant(fault_records, "_freezes_group", Kind.BUGS, "OnlyTheBugIsQuarantined", seeds=30, weekly=False)
-def _blames_the_group(_: Any) -> bool:
-    """A crash quarantines the whole group."""
-    return True
-
-
 @mutant(ExecutionNotes, "report_background_error", Kind.BUGS, "OnlyTheBugIsQuarantined Liveness", seeds=10)
 def _stop_at_timer(*_: Any) -> None:
     """An exception in a timer counts as a crash."""
@@ -388,7 +379,7 @@ def _reports_nothing(*_: Any) -> None:
     """A snapshot that fails leads to no fault record."""
 
 
-@mutant(QuarantineProposer, "_complete", Kind.BUGS, "OnlyTheBugIsQuarantined", seeds=10)
+@mutant(QuarantineProposer, "_complete", Kind.BUGS, "OnlyTheBugIsQuarantined", seeds=10, weekly=False)
 def _blames_one_more(original: Any, self: QuarantineProposer, fault: Any) -> Any:
     """A fault record names an innocent object too."""
     record = original(self, fault)

@@ -10,13 +10,29 @@ from typing import cast
 
 import pytest
 
-from tests.sim import archive_mutants, mutants, order_mutants, outbox_mutants, state_machine_mutants, storage_mutants
+from tests.sim import (
+    archive_mutants,
+    mutants,
+    order_mutants,
+    outbox_mutants,
+    state_machine_mutants,
+    storage_mutants,
+    transfers_mutants,
+)
 from tests.sim.mutants import Mutant
 from tests.sim.run import Outcome, run
 from tests.support.seeds import PATIENCE_S
 
 JOBS = 2
-MODULES = (mutants, state_machine_mutants, storage_mutants, archive_mutants, order_mutants, outbox_mutants)
+MODULES = (
+    mutants,
+    state_machine_mutants,
+    storage_mutants,
+    archive_mutants,
+    order_mutants,
+    outbox_mutants,
+    transfers_mutants,
+)
 MUTANTS = [each for module in MODULES for each in vars(module).values() if isinstance(each, Mutant)]
 
 

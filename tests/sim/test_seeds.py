@@ -50,6 +50,8 @@ def counts_of_sound_runs(kind: Kind, seeds: int) -> Counter[str]:
         (Kind.DEPOSED, max(1, WHOLE // 16)),
         (Kind.ASYNC, WHOLE // 4),
         (Kind.OUTBOX, max(1, WHOLE // 8)),
+        (Kind.TRANSFERS, WHOLE // 2),
+        pytest.param(Kind.FLAKY_TRANSFERS, WHOLE // 4, marks=pytest.mark.weekly),
     ],
 )
 def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:
@@ -58,6 +60,8 @@ def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:
         return
     least = 25 if kind in (Kind.IDLE, Kind.ASYNC) else 50  # Those clients pause, so that keys expire, or wait.
     assert counts["commands"] > least * seeds, "clients make hardly any calls: the run proves nothing"
+    if kind in (Kind.TRANSFERS, Kind.FLAKY_TRANSFERS):
+        assert counts["payments"] > 5 * seeds, "hardly any money moves"
     assert counts["undecided"] <= seeds // 100, "too many histories are too long to be judged"
 
 

@@ -408,13 +408,16 @@ class Scripts:
 
     def _find(self, name: str, object_name: str, cls: type, args: tuple[Any, ...]) -> Script:
         while object_name not in self._ids:
-            create = replace(creation(cls, object_name, True, *args), is_family=object_name in self.families)
+            create = replace(self._creation(cls, object_name, args), is_family=object_name in self.families)
             create = replace(create, idle_ttl_s=self.idle_ttl_s if create.is_family else None)
             found = yield Ask(name, f"name {object_name}", "create", (True,), create)
             if isinstance(found, int):
                 self._ids[object_name] = found
             else:
                 yield Sleep(0.1)
+
+    def _creation(self, cls: type, object_name: str, args: tuple[Any, ...]) -> Create:
+        return creation(cls, object_name, True, *args)
 
     def _count(self, name: str) -> Script:
         if self._rng.random() < 0.4:
