@@ -1,8 +1,9 @@
 """``python -m tests.integration.chaos``: faults in a real ensemble on a real Ray cluster, while clients call it.
 
 Every few hundred milliseconds a member of some role is killed or paused, as long as a majority of the acceptors and one
-complete replica are left; meanwhile Ray's own RPCs fail now and then. Clients call on all three paths. In the end the
-history must be linearizable with every call answered, the counter exact, and the ensemble at full strength.
+complete replica are left; meanwhile Ray's own RPCs fail now and then. Clients call on all three paths, and objects
+move money between each other under a semaphore. In the end the history must be linearizable with every call answered;
+the counter, the money and the permits exact; and the ensemble at full strength.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import concoord_ray as concoord
 from concoord_ray import EnsembleStatus, MemberStatus
 from tests.integration.load import Load
 from tests.integration.members import await_full_strength
+from tests.integration.workflows.bank import Bank
 from tests.sim.linearizability import assert_linearizable
 from tests.sim.models import Counter
 from tests.support.ray_private import fail_calls
@@ -85,21 +87,24 @@ def run_chaos(name: str, duration_s: float, seed: int) -> str:
     """Call an ensemble while members fail. Return a summary in one line; raise if a check fails."""
     counter = concoord.Counter.options(name="chaos", ensemble=name, get_if_exists=True).remote()
     load = Load(counter, "chaos")
+    bank = Bank(name)
     nemesis = Nemesis(name, seed)
     nemesis.start()
     until_s = time.monotonic() + duration_s
     try:
         while time.monotonic() < until_s:
             load.run(_CALLS_A_ROUND, lambda: None)
+            bank.visit()
     finally:
         nemesis.stop()
+    n_payments = bank.close()
     operations = load.operations()
     assert all(operation.returned_ns is not None for operation in operations), "a call was never answered"
     assert_linearizable(operations, Counter())
     assert counter.getvalue() == load.increments
     status = await_full_strength(name)
     struck = ", ".join(f"{count} x {what}" for what, count in sorted(nemesis.struck.items()))
-    return f"seed {seed}: {len(operations)} calls, 0 undecided; {struck}; epoch {status.epoch}"
+    return f"seed {seed}: {len(operations)} calls, 0 undecided; {n_payments} payments; {struck}; epoch {status.epoch}"
 
 
 def main() -> int:
