@@ -11,7 +11,7 @@ from tests.sim.mutants import mutant
 from tests.sim.scenario import Kind
 
 
-@mutant(OutgoingCalls, "_find_job", Kind.OUTBOX, "CallsLeaveOnce", seeds=10, weekly=False)
+@mutant(OutgoingCalls, "_find_job", Kind.OUTBOX, "CallsLeaveOnce", seeds=40, weekly=False)
 def _takes_any_term(original: Any, calls: Any, session: Any, name: str, term: int) -> Any:
     """A dispatcher that was replaced is not fenced off."""
     return original(calls, session, name, calls._state.dispatchers.last_term)

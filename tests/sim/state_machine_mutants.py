@@ -379,7 +379,7 @@ def _reports_nothing(*_: Any) -> None:
     """A snapshot that fails leads to no fault record."""
 
 
-@mutant(QuarantineProposer, "_complete", Kind.BUGS, "OnlyTheBugIsQuarantined", seeds=10, weekly=False)
+@mutant(QuarantineProposer, "_complete", Kind.BUGS, "OnlyTheBugIsQuarantined", seeds=30, weekly=False)
 def _blames_one_more(original: Any, self: QuarantineProposer, fault: Any) -> Any:
     """A fault record names an innocent object too."""
     record = original(self, fault)
