@@ -69,7 +69,7 @@ def run_replicated(program: Program) -> list[Any]:
     "number", [pytest.param(n, marks=[pytest.mark.weekly] * (n >= N_FOR_EACH_CHANGE)) for n in range(N_PROGRAMS)]
 )
 def test_objects_call_each_other_as_actors_do(oracle: Oracle, number: int) -> None:
-    program = generate(SEED * N_PROGRAMS + number)  # The first one deletes a node.
+    program = generate(number if number < N_FOR_EACH_CHANGE else SEED + number)  # Seed 0 deletes a node.
     expected = oracle.run(program)
     assert run_replicated(program) == expected
     for has_snapshots in (False, True):

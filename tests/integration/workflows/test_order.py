@@ -114,6 +114,9 @@ def restart(name: str, _folder: Path) -> None:
 
 
 def recover(name: str, _folder: Path) -> None:
+    for acceptor in members.await_full_strength(name).acceptors:
+        members.kill_with_data(acceptor)
+    members.await_status(name, lambda status: status.leader is None)
     concoord.recover(name, force=True, timeout_s=PATIENCE_S)
 
 
