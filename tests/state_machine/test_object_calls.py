@@ -10,7 +10,7 @@ import pytest
 
 from concoord_ray.config import Config
 from concoord_ray.objects import Counter, Event, Lock, Map, Queue
-from concoord_ray.protocol.applied import ReplyDiffered
+from concoord_ray.protocol.applied import ObjectEntries, ReplyDiffered
 from concoord_ray.protocol.commands import (
     Delete,
     DiscardCalls,
@@ -103,6 +103,13 @@ def test_entries_that_are_lost_or_repeated_execute_once_and_in_order(log: Log, c
     client.ask(Delete(caller))
     log.decide(first, second)
     assert settled(client, counter, "getvalue") == 11
+
+
+def test_a_replica_that_has_loaded_a_snapshot_offers_what_is_open(log: JudgedLog, client: Client, caller: int) -> None:
+    client.call(caller, "ask", Handle(client.create(Counter)), "increment")
+    for _ in ("the call", "its answer"):
+        assert log.restore().events_of(ObjectEntries) == [ObjectEntries(log.offered)]
+        log.decide(*log.offered)
 
 
 @pytest.mark.parametrize("answer_comes_first", [False, True])
