@@ -6,7 +6,6 @@ The mailbox is a part of the object's data, and has only what the object's code 
 
 from __future__ import annotations
 
-import pickle
 import sys
 from collections.abc import Iterator
 from contextvars import Context
@@ -97,6 +96,11 @@ class CallRef(Ref):
         """Cancel the call if it ``ends_with_await``, and all awaits so far were cancelled."""
         if self.ends_with_await and self._waiting and not self.is_awaited:
             self.source.give_up(self, _CANCELLED)
+
+    @override
+    def _load(self) -> Any:
+        assert self.outcome is not None
+        return decode_plain(self.outcome.payload) if self.outcome.kind is ResultKind.PLAIN else super()._load()
 
     @override
     def error(self) -> BaseException:
@@ -345,7 +349,7 @@ def _failure(error: Exception) -> RefResult:
 
 def _result_of(answer: Deliver) -> RefResult:
     if answer.outcome is Outcome.PLAIN:
-        return RefResult(ResultKind.VALUE, pickle.dumps(decode_plain(answer.payload)))
+        return RefResult(ResultKind.PLAIN, answer.payload)
     if answer.outcome is Outcome.VALUE:
         return RefResult(ResultKind.VALUE, answer.payload)
     if answer.outcome is Outcome.RAISED:

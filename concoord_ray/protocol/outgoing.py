@@ -69,6 +69,8 @@ class ResultKind(IntEnum):
     FAILED = 2
     #: The value is in the object store. The payload is an encoded ``ObjectPlace``, and the text is the value's key.
     STORED = 3
+    #: The payload is the value as MessagePack. Only another replicated object answers so.
+    PLAIN = 4
 
 
 @stored("RefResult")
