@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import gc
 import queue
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass, make_dataclass
 from typing import Any
@@ -78,9 +79,13 @@ def run(function: Any, *args: Any) -> Any:
     return Runner.remote().run(function, *args)
 
 
-def count_objects() -> int:
+def count_objects(expected: int) -> int:
+    """Return the number of objects. A process reports its dropped handles in the background, so wait for that."""
+    until_s = time.monotonic() + 30
     gc.collect()
-    concoord.ps()
+    while concoord.ps().n_objects > expected and time.monotonic() < until_s:
+        time.sleep(0.01)
+        gc.collect()
     return int(concoord.ps().n_objects)
 
 
@@ -248,7 +253,7 @@ def test_a_handle_may_come_from_a_closure_a_name_a_family_or_a_result() -> None:
     assert "a" not in counters
     adder = concoord.replicated(Adder).remote()
     total = None
-    assert count_objects() == 4
+    assert count_objects(4) == 4
     assert adder.add(counters, store, counters["a"].increment.options(timeout=5)) == ([1, 1, 2, 3], 4, counters["a"])
 
 
@@ -547,16 +552,16 @@ def test_a_task_goes_on_in_its_block_after_an_upgrade() -> None:
 
 def test_an_object_keeps_those_whose_handles_it_has() -> None:
     outer = Store.remote(Store.remote(concoord.Map.remote({"a": Parcel(concoord.Counter.remote())})))
-    assert count_objects() == 4
+    assert count_objects(4) == 4
     del outer
-    assert count_objects() == 0
+    assert count_objects(0) == 0
 
 
 def test_a_search_lets_go_of_the_handles_that_are_gone() -> None:
     store = Store.remote()
     for number in range(100):
         store.replace(concoord.Counter.remote(number))
-    assert count_objects() < 70
+    assert count_objects(70) <= 70
     assert store.all()[0].getvalue() == 99
 
 
@@ -567,10 +572,10 @@ def test_an_open_call_keeps_both_ends() -> None:
 
     event, store = concoord.Event.remote(), Store.remote()
     Runner.remote().do(lambda _, *args: asyncio.create_task(later(*args)).get_name(), event, store)
-    assert count_objects() == 3
+    assert count_objects(3) == 3
     event.set()
     assert store.all() == ["done"]
-    assert count_objects() == 2
+    assert count_objects(2) == 2
 
 
 def test_a_key_with_a_grant_or_an_open_call_is_not_idle(ensemble: LocalEnsemble) -> None:

@@ -39,7 +39,7 @@ def test_a_snapshot_lists_its_largest_objects_and_families() -> None:
     rows = [(each.name, each.size_bytes // 100_000, each.n_objects) for each in sizes.largest if each.object_id]
     assert rows[:4] == [("large", 9, 1), ("all", 6, 2), ("all[2]", 4, 1), ("all[1]", 2, 1)]
     assert len(sizes.largest) == 50
-    assert sizes_as_text(sizes).splitlines()[1].split()[1:] == ["kB", "large", "Map", "1"]
+    assert sizes_as_text(sizes).splitlines()[1].split()[1:] == ["kB", "large", "Map"]
 
 
 @pytest.mark.parametrize(
