@@ -355,7 +355,8 @@ class _ClassPickler(CodePickler):
         self.last = obj
         if identity(obj) in self._objects:
             ensemble, info = self._objects[identity(obj)]
-            return _handle_of, (ensemble, info, mark_of(info.target))
+            sent = info if type(self._objects) is DescribedObjects else info.target
+            return _handle_of, (ensemble, sent, mark_of(info.target))
         if issubclass(type(obj), Reference):
             return self._reduce_handle(obj)
         if issubclass(type(obj), Closed):

@@ -115,9 +115,9 @@ class Backlog:
         """Let the other sessions go first. The sort is stable, so a session's entries keep their order (Rule R8)."""
         self.waiting.sort(key=lambda entry: _session_concerned(entry) in sessions)
 
-    def gains_by_waiting(self, decided_below: int) -> bool:
+    def gains_by_waiting(self) -> bool:
         """Return whether the leader is busy, and its next batch is so small that it should wait for the last one."""
-        if self._n_entries < _BUSY_COMMANDS or not self._proposed or self._proposed[-1].slot < decided_below:
+        if self._n_entries < _BUSY_COMMANDS or not self._proposed:
             return False
         return len(self.waiting) < _AMPLE_COMMANDS and self._waiting_bytes < _AMPLE_BYTES
 

@@ -134,8 +134,8 @@ class Batcher:
 
         So no slot follows a large one until that is decided, since a large slot takes all the bandwidth.
 
-        A slot costs the members much more than a small call in it. So a busy leader collects calls while the acceptors
-        vote on its last batch. It does not if they are far away, since that would add a round trip to those calls.
+        A slot costs the members much more than a small call in it. So a busy leader collects calls until its last
+        batch is executed. It does not if the acceptors are far away, since that would add a round trip to those calls.
 
         A new leader proposes no calls until it has executed the slots adopted from earlier leaders. Otherwise new calls
         could follow an adopted slot with a fault, and a fault record would have to assume that they may have been
@@ -144,7 +144,7 @@ class Batcher:
         replica = self._replica
         if replica.progress.applied_slot < replica.leader.adopted_below:
             return False
-        if replica.leader.are_acceptors_close and self._backlog.gains_by_waiting(replica.learner.next_slot):
+        if replica.leader.are_acceptors_close and self._backlog.gains_by_waiting():
             return False
         return self._may_stamp() and self._backlog.has_window(replica.learner.next_slot)
 

@@ -64,7 +64,7 @@ class CallSender:
 
     def own_instance(self, object_id: int) -> Objects:
         """Return what turns ``self`` into the object's handle, when arguments are pickled."""
-        # A plain dict describes no other handle. The callee needs only their ids.
+        # A plain dict describes no handle. The callee needs only their ids.
         return dict(self._state.methods.objects_for(self._state.objects[object_id]))
 
     def send(self, object_id: int, command: Command, after: tuple[int, ...] = ()) -> int:
