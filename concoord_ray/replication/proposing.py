@@ -181,7 +181,8 @@ class Batcher:
         self.last_token = applied.last_token
         self._horizon_ns = None
         self._crowded_sessions = ()
-        self.object_turns.offered = ()
+        if self.object_turns.offered:
+            self.object_turns.note_executed(applied.next_slot, self._replica.leader.next_slot)
         if self.turns.offers:
             self.turns.offer((), applied.next_slot)
         for event in applied.events:
