@@ -1,4 +1,4 @@
-"""What operators see of objects that hold, wait and call."""
+"""Operators see the objects that hold, wait and call."""
 
 from __future__ import annotations
 
