@@ -279,7 +279,7 @@ def _begin_run(name: str, settings: dict[str, Any], *, redo: bytes | bool, has_i
 
 
 class _RunStatus(NamedTuple):
-    """What the object tells its callers, besides the records."""
+    """The news that the object gives its callers, besides the records."""
 
     run: int = 0
     signature: Any = None
