@@ -52,7 +52,6 @@ _MODULES = {
     "Condition": "api.shipped",
     "CountDownLatch": "api.shipped",
     "Counter": "api.shipped",
-    "Dict": "api.shipped",
     "Election": "api.shipped",
     "Event": "api.shipped",
     "LifoQueue": "api.shipped",

@@ -79,7 +79,6 @@ from concoord_ray.objects.semaphores import Semaphore as Semaphore
 from concoord_ray.objects.values import AtomicLong as AtomicLong
 from concoord_ray.objects.values import AtomicReference as AtomicReference
 from concoord_ray.objects.values import Counter as Counter
-from concoord_ray.objects.values import Dict as Dict
 from concoord_ray.objects.values import Map as Map
 from concoord_ray.objects.values import Set as Set
 from concoord_ray.objects.work_queue import WorkQueue as WorkQueue

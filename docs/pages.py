@@ -46,7 +46,7 @@ REFERENCE = {
     "values": (
         "Counters, maps and sets",
         CREATING.format("Map"),
-        "Counter AtomicReference AtomicLong Map Dict Set Watch Change",
+        "Counter AtomicReference AtomicLong Map Set Watch Change",
     ),
     "ensembles": (
         "Ensembles and settings",
@@ -134,10 +134,8 @@ def _shipped_base(name):
 
 
 def _own_methods(name):
-    """Return the public methods of a shipped class, without those of its shipped base. An alias has none."""
+    """Return the public methods of a shipped class, without those of its shipped base."""
     cls, base = objects.PLAIN[name], _shipped_base(name)
-    if name != cls.__name__:
-        return []
     own = method_flags(cls).keys() - (method_flags(base) if base else ())
     in_order = dict.fromkeys(each for ancestor in cls.__mro__ for each in vars(ancestor))
     return [each for each in in_order if each in own and not each.startswith("_")]

@@ -46,7 +46,6 @@ RateLimiter = _decorated(objects.RateLimiter)
 Semaphore = _decorated(objects.Semaphore)
 Set = _decorated(objects.Set)
 WorkQueue = _decorated(objects.WorkQueue)
-Dict = Map
 
 _ALL_LOCKS = BlockCalls("acquire_all", "release_all", "token", parameters=("timeout", "name", "ttl"))
 

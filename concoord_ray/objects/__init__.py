@@ -22,7 +22,7 @@ from concoord_ray.objects.queues import LifoQueue, PriorityQueue, Queue
 from concoord_ray.objects.rate_limiter import RateLimiter
 from concoord_ray.objects.rwlock import RWLock
 from concoord_ray.objects.semaphores import BoundedSemaphore, Semaphore
-from concoord_ray.objects.values import AtomicLong, AtomicReference, Counter, Dict, Map, Set
+from concoord_ray.objects.values import AtomicLong, AtomicReference, Counter, Map, Set
 from concoord_ray.objects.work_queue import WorkQueue
 from concoord_ray.protocol.tags import PACKAGE, reduce_tagged, stored
 
@@ -34,7 +34,6 @@ __all__ = [
     "Condition",
     "CountDownLatch",
     "Counter",
-    "Dict",
     "Election",
     "Event",
     "LifoQueue",
@@ -72,7 +71,7 @@ def _subclass(plain: type) -> type:
 PLAIN: dict[str, type] = {name: globals()[name] for name in __all__}
 #: For each plain class, the subclass that ``api.shipped`` decorates with ``@replicated``. The subclasses are made here,
 #: and not in ``api``, because executors need them too.
-SUBCLASSES = {plain: _subclass(plain) for plain in dict.fromkeys(PLAIN.values())}
+SUBCLASSES = {plain: _subclass(plain) for plain in PLAIN.values()}
 
 
 name_modules_by_class(__name__)

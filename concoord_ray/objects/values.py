@@ -255,7 +255,7 @@ class Map(Watchable[K, V], KeepsTimes):
 
     ``ttl`` is an item's time to live in seconds; None means forever. Each write of an item sets its time to live again.
     No call sees an expired item. ``keys``, ``values`` and ``items`` return lists, in order of insertion. Keys must be
-    hashable. ``Dict`` is another name for this class.
+    hashable.
 
     A ``ttl`` counts down as a timer does: a wrong clock does not affect it, and it pauses while the whole ensemble is
     stopped.
@@ -596,10 +596,6 @@ class Map(Watchable[K, V], KeepsTimes):
         by_s = by_ns / 1e9
         self._expiry = OrderedDict((key, until + by_s) for key, until in self._expiry.items())
         self._sweep_at += by_s
-
-
-#: The name that Python users expect.
-Dict = Map
 
 
 @stored("Set")

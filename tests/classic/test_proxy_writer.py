@@ -99,7 +99,6 @@ def test_an_edited_file_is_not_overwritten(folder: Path, capsys: pytest.CaptureF
 def test_a_proxy_has_the_name_that_the_class_was_given_by(folder: Path) -> None:
     (folder / "locks.py").write_text("from concoord.object.lock import Lock as Mutex")
     assert proxy("locks.Mutex").__name__ == "Mutex"
-    assert proxy("dict.Dict").__name__ == "Dict"
 
 
 def test_two_classes_of_a_module_have_proxies_of_their_own(folder: Path) -> None:

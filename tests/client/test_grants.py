@@ -40,7 +40,7 @@ class Kind(NamedTuple):
 
 KINDS = [
     Kind(cls, name, how)
-    for cls in dict.fromkeys(objects.PLAIN.values())
+    for cls in objects.PLAIN.values()
     for name, how in with_declarations(About(), cls, method_flags(cls)).in_caller.items()
     if isinstance(how, BlockCalls) and how.leave
 ]

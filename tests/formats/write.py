@@ -70,7 +70,7 @@ from tests.state_machine.test_families import of_key
 
 #: ``make versions`` names another folder, to write files with one cloudpickle and read them with another.
 FOLDER = Path(os.environ.get("CONCOORD_GOLDEN_FILES") or Path(__file__).parent)
-SHIPPED = sorted(set(objects.__all__) - {"Dict"})
+SHIPPED = sorted(objects.__all__)
 ATTRIBUTES = FOLDER / "attributes.json"
 TAGS = FOLDER / "tags.txt"
 

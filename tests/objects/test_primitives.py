@@ -89,7 +89,7 @@ def test_a_semaphore_accepts_the_same_arguments_as_threadings(arguments: tuple[A
 #: The constructors and methods of all shipped classes whose first parameter is a count.
 COUNTS = [
     (cls, name)
-    for cls in dict.fromkeys(objects.PLAIN.values())
+    for cls in objects.PLAIN.values()
     for name, method in inspect.getmembers(cls, inspect.isfunction)
     if name == "__init__" or not name.startswith("_")
     for first in list(inspect.signature(method).parameters.values())[1:2]
