@@ -12,46 +12,86 @@ import argparse
 import os
 import signal
 import sys
+import textwrap
 from collections.abc import Sequence
 from importlib import import_module
 from importlib.metadata import version
-from typing import TextIO
+from typing import Any, TextIO
 
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
 from concoord_ray.ray_private.local_processes import own_clusters
 
-#: The module of each subcommand, in the order of ``--help``. A command imports only its own module: some work without
-#: Ray, which may not be installed.
-SUBCOMMANDS = {
-    "init": "cli.init",
-    "status": "cli.status",
-    "ls": "cli.ls",
-    "ps": "cli.ps",
-    "inspect": "cli.inspect",
-    "call": "cli.call",
-    "lock": "cli.lock",
-    "resume": "cli.resume_and_delete",
-    "delete": "cli.resume_and_delete",
-    "resize": "cli.resize_restart_drain",
-    "restart": "cli.resize_restart_drain",
-    "drain": "cli.resize_restart_drain",
-    "kill-session": "cli.kill_session",
-    "shutdown": "cli.shutdown",
-    "backup": "cli.saved_state",
-    "recover": "cli.saved_state",
-    "restore": "cli.saved_state",
-    "archive": "cli.saved_state",
-    "upgrade": "cli.upgrade",
-    "web": "cli.web",
-    "object": "classic.proxy_writer",
-    "bundle": "classic.bundle",
-    "replica": "classic.foreground_member",
-    "acceptor": "classic.foreground_member",
-    "nameserver": "classic.nameserver",
-    "logdaemon": "classic.logdaemon",
+#: The sections of ``--help``, with the everyday ones first. Each has its subcommands, and their modules.
+_BY_TASK = {
+    "start, check and stop an ensemble": {
+        "init": "cli.init",
+        "status": "cli.status",
+        "web": "cli.web",
+        "shutdown": "cli.shutdown",
+    },
+    "see and use objects": {
+        "ls": "cli.ls",
+        "ps": "cli.ps",
+        "inspect": "cli.inspect",
+        "call": "cli.call",
+        "lock": "cli.lock",
+    },
+    "change or repair objects": {
+        "upgrade": "cli.upgrade",
+        "delete": "cli.resume_and_delete",
+        "resume": "cli.resume_and_delete",
+        "kill-session": "cli.kill_session",
+    },
+    "save state, and bring it back": {
+        "backup": "cli.saved_state",
+        "restore": "cli.saved_state",
+        "recover": "cli.saved_state",
+        "archive": "cli.saved_state",
+    },
+    "change the members": {
+        "restart": "cli.resize_restart_drain",
+        "resize": "cli.resize_restart_drain",
+        "drain": "cli.resize_restart_drain",
+    },
+    "run members in terminals, and call them without Ray (ConCoord's tools)": {
+        "object": "classic.proxy_writer",
+        "replica": "classic.foreground_member",
+        "acceptor": "classic.foreground_member",
+        "nameserver": "classic.nameserver",
+        "logdaemon": "classic.logdaemon",
+        "bundle": "classic.bundle",
+    },
 }
+#: The module of each subcommand. A command imports only its own: some work without Ray, which may not be installed.
+SUBCOMMANDS = {command: module for section in _BY_TASK.values() for command, module in section.items()}
 #: Modules that only some commands need. Each maps to its name in messages, and to the argument for ``pip install``.
 _OPTIONAL = {"ray": ("Ray", "ray"), "dns": ("dnspython", "'concoord_ray[dns]'")}
+
+
+class _Subparsers:
+    """Adds subcommands to a parser, and lists them by task. argparse itself can only put them all in one list."""
+
+    def __init__(self, parser: argparse.ArgumentParser) -> None:
+        self._parser = parser
+        self._subparsers = parser.add_subparsers(
+            dest="command", required=True, metavar="COMMAND", prog=parser.prog, help=argparse.SUPPRESS
+        )
+        self._summaries: dict[str, str] = {}
+
+    def add_parser(self, name: str, **options: Any) -> argparse.ArgumentParser:
+        """Add a subcommand, as argparse's method of this name does."""
+        self._summaries[name] = options.pop("help")
+        return self._subparsers.add_parser(name, **options)
+
+    def list_in_help(self) -> None:
+        """Give the parser's help a section for each task, with the subcommands that were added."""
+        for task, commands in _BY_TASK.items():
+            rows = [self._row(command) for command in commands if command in self._summaries]
+            self._parser.add_argument_group(task, "\n".join(rows) or None)
+
+    def _row(self, command: str) -> str:
+        name = f"{command:<14}"
+        return textwrap.fill(self._summaries[command], 78, initial_indent=name, subsequent_indent=" " * len(name))
 
 
 def make_parser(command: str | None = None) -> argparse.ArgumentParser:
@@ -63,7 +103,11 @@ def make_parser(command: str | None = None) -> argparse.ArgumentParser:
     such a subcommand, this raises ConfigurationError instead.
     """
     parser = argparse.ArgumentParser(
-        prog="concoord", description="Ensembles on a Ray cluster: start, look after, stop."
+        prog="concoord",
+        usage="%(prog)s [-h] [--version] COMMAND ...",
+        description="Look after replicated objects, and the ensemble of Ray actors that keeps them.",
+        epilog="Run 'concoord COMMAND --help' for the options of a command.",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--version", action="version", version=f"concoord {version('concoord_ray')}")
     anywhere = argparse.ArgumentParser(add_help=False)
@@ -72,7 +116,7 @@ def make_parser(command: str | None = None) -> argparse.ArgumentParser:
         default="auto",
         help="host:port of the Ray cluster, or ray://...; by default $RAY_ADDRESS, or the one on this machine",
     )
-    subparsers = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
+    subparsers = _Subparsers(parser)
     modules = (SUBCOMMANDS[command],) if command in SUBCOMMANDS else dict.fromkeys(SUBCOMMANDS.values())
     for module in modules:
         try:
@@ -90,6 +134,7 @@ def make_parser(command: str | None = None) -> argparse.ArgumentParser:
                 raise ConfigurationError(
                     f"This requires {name}, which is not installed for {sys.executable}: pip install {requirement}"
                 ) from error
+    subparsers.list_in_help()
     return parser
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from concoord_ray import cli
 from concoord_ray.api import recovery
 from concoord_ray.cli import main, make_parser, saved_state
 from concoord_ray.cluster.settings import config_of
@@ -64,13 +66,14 @@ def test_every_subcommand_takes_an_address(arguments: list[str]) -> None:
     assert make_parser().parse_args([*arguments, "--address", "192.0.2.1:6379"]).address == "192.0.2.1:6379"
 
 
-def test_help_is_printed_with_exit_code_0(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_lists_each_subcommand_once_under_its_task(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as exited:
         main(["--help"])
     assert exited.value.code == 0
     said = capsys.readouterr().out
-    assert "start an ensemble" in said
-    assert said.index("    init ") < said.index("    web ") < said.index("    object ")
+    assert "start, check and stop an ensemble:\n  init          start an ensemble\n" in said
+    assert "save state, and bring it back:\n  backup " in said
+    assert re.findall(r"^ {2,4}(\w[\w-]*)  ", said, re.MULTILINE) == list(cli.SUBCOMMANDS)
 
 
 @pytest.mark.parametrize(
