@@ -1,5 +1,8 @@
 """Send each process's log messages to its console, and over the network to a log daemon or a terminal.
 
+There are two loggers, as in ConCoord: ``ConsoleLogger`` and ``NetworkLogger``. Both are handlers of Python's
+``logging``, and ``ProcessLog`` installs them.
+
 A log daemon listens on a port (``classic.log_receiver``), with TLS if ``RAY_USE_TLS`` is set. A terminal that shows a
 member's log opens no port: it fetches the member's lines through Ray (``ProcessLog.read``).
 
@@ -51,7 +54,7 @@ PEER_TIMEOUT_S = 60.0
 _RECONNECT_S = (0.1, 5.0)
 #: How long an exiting process waits for its queued lines to be sent.
 _FLUSH_S = 1.0
-#: After this time without a connection, a ``NetworkHandler`` with ``gives_up`` removes itself.
+#: After this time without a connection, a ``NetworkLogger`` with ``gives_up`` removes itself.
 _GIVE_UP_S = 30.0
 
 
@@ -143,8 +146,19 @@ class _Recent(logging.Handler):
             self.handleError(record)
 
 
-class NetworkHandler(SocketHandler):
-    """Python's ``SocketHandler``, with JSON instead of pickles, and with a thread that does the sending."""
+class ConsoleLogger(logging.StreamHandler):  # type: ignore[type-arg]  # Python 3.10 takes no type here.
+    """Prints log messages to standard error. For an actor, Ray keeps that in a log file on its node."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.setFormatter(logging.Formatter(_FORMAT))
+
+
+class NetworkLogger(SocketHandler):
+    """Sends log messages to a ``concoord logdaemon``.
+
+    It is Python's ``SocketHandler``, with JSON instead of pickles, and with a thread that does the sending.
+    """
 
     def __init__(
         self, where: Address, encoder: _Encoder, recent: Iterable[bytes] = (), *, gives_up: bool = False
@@ -254,8 +268,8 @@ class ProcessLog:
         """
         self._encoder = _Encoder(source)
         self._recent = _Recent(self._encoder)
-        self._network: dict[Address, NetworkHandler] = {}
-        logging.basicConfig(format=_FORMAT)
+        self._network: dict[Address, NetworkLogger] = {}
+        logging.basicConfig(handlers=[ConsoleLogger()])  # Does nothing if Ray or the user has set up logging.
         level_error = ""
         try:
             self._level = level_of(level or os.environ.get(LEVEL_VARIABLE) or "WARNING")
@@ -285,7 +299,7 @@ class ProcessLog:
         if known is not None and known in logging.getLogger().handlers:
             known.setLevel(min(known.level, number))
             return
-        handler = NetworkHandler(
+        handler = NetworkLogger(
             address, self._encoder, self._recent.read(LogPosition(), number).lines, gives_up=gives_up
         )
         handler.setLevel(number)

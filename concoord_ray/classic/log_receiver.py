@@ -1,4 +1,4 @@
-"""Receive the log lines that members send over the network (``concoord_ray.logs``), for ``concoord logdaemon``."""
+"""Receive the lines that each member's ``NetworkLogger`` sends, for ``concoord logdaemon``."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from concoord_ray import logs
 from concoord_ray.classic import log_receiver
 from concoord_ray.classic.log_receiver import LogReceiver
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.logs import LogPosition, NetworkHandler, ProcessLog
+from concoord_ray.logs import LogPosition, NetworkLogger, ProcessLog
 from tests.integration.waiting import until
 from tests.support.certificates import use
 
@@ -173,7 +173,7 @@ def test_a_handler_that_gives_up_removes_itself(
     monkeypatch.setattr(logs, "_GIVE_UP_S", 0.01)
     log("replica 1 of here").send_to(f"127.0.0.1:{free_port()}")
     say("nobody hears this")
-    until(lambda: not any(isinstance(each, NetworkHandler) for each in logging.getLogger().handlers))
+    until(lambda: not any(isinstance(each, NetworkLogger) for each in logging.getLogger().handlers))
 
 
 @pytest.mark.parametrize(
