@@ -21,7 +21,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from concoord_ray.classic.private_files import create_token
-from concoord_ray.pickling.state import without_collections
+from concoord_ray.pickling.garbage_collector import without_collections
 from tests.pickling.releases import Load, loader
 from tests.state_machine.log import Client, Log
 from tests.support.certificates import make_certificates

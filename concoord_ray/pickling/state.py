@@ -6,15 +6,13 @@ nothing, since not every replica takes snapshots.
 
 from __future__ import annotations
 
-import contextlib
 import copyreg
-import gc
 import pickle
 import sys
 import traceback
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import FunctionType
 from typing import Any
 
@@ -51,18 +49,6 @@ _FILLING = ("__setitem__", "append", "extend")
 _CALLED = ("__init__", "__call__", "__prepare__")
 PYTHON_METHODS = (FunctionType, classmethod, staticmethod)
 _KNOWN_PACKAGES = frozenset({*sys.stdlib_module_names, "cloudpickle", "msgspec", __name__.partition(".")[0]})
-
-
-@contextlib.contextmanager
-def without_collections() -> Iterator[None]:
-    """Disable garbage collection. Pickling makes little garbage, but collections would dominate its time."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
 
 
 class StatePickler(CodePickler):

@@ -21,9 +21,9 @@ import msgspec
 from typing_extensions import override
 
 from concoord_ray.pickling.array_and_table_parts import REPLICA_READERS, Items, counts_as, reader_of
+from concoord_ray.pickling.garbage_collector import without_collections
 from concoord_ray.pickling.paths import attributes_of
 from concoord_ray.pickling.sampled_walk import SampledWalk, can_read_in_order, hash_tokens, spread
-from concoord_ray.pickling.state import without_collections
 from concoord_ray.pickling.value_parts import (
     PLAIN,
     SHORT_ROW,

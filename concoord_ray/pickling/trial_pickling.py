@@ -16,6 +16,7 @@ from typing_extensions import override
 
 from concoord_ray.pickling.class_resolution import ClassTable
 from concoord_ray.pickling.cloudpickle_private import pickled_name
+from concoord_ray.pickling.garbage_collector import without_collections
 from concoord_ray.pickling.paths import came_by_value, path_to, references_of, variables_used_by
 from concoord_ray.pickling.state import (
     PYTHON_METHODS,
@@ -23,7 +24,6 @@ from concoord_ray.pickling.state import (
     is_trusted_module,
     named,
     raised_in,
-    without_collections,
 )
 from concoord_ray.pickling.unpickling import Makers, Unpickler
 from concoord_ray.pickling.value_parts import PLAIN

@@ -24,7 +24,8 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from concoord_ray.pickling.state import raised_in, without_collections
+from concoord_ray.pickling.garbage_collector import without_collections
+from concoord_ray.pickling.state import raised_in
 from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About, ObjectInfo, encode_message

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.pickling.state import without_collections
+from concoord_ray.pickling.garbage_collector import without_collections
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Cancel, Outcome
 from concoord_ray.state_machine import async_calls
