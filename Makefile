@@ -39,7 +39,7 @@ client server: $(RUNTIME)
 	@$(BIN)/concoord bundle $@ $(OBJECTS)
 
 # On a real Ray: calls, locks, and the deaths of members. Without Ray: Paxos, the state machine and its objects.
-# To run others: make test TESTS=tests/coroutines
+# To run others: make test TESTS=tests/runtime/coroutines
 TESTS := $(addprefix tests/integration/, calls/test_calls.py locks/test_locks.py locks/test_threading.py) \
   $(addprefix tests/integration/failures/, test_failover.py test_all_killed.py test_quorum.py) \
   $(addprefix tests/, paxos replication state_machine objects disk net) \

@@ -79,7 +79,7 @@ def _real_name(inner: str) -> str | None:
     real_name = f"{_PACKAGE}.{'objects' if package == 'object' else package}{dot}{module}"
     if find_spec(real_name) is not None:
         return real_name
-    samples = f"{_PACKAGE}.classic.samples"
+    samples = f"{_PACKAGE}.cli.classic.samples"
     is_sample = package == "object" and module in [name.lower() for name in import_module(samples).__all__]
     return samples if is_sample else None
 

@@ -38,16 +38,16 @@ class _RayFinder:
 
 
 def _hook_into_ray() -> None:
-    from concoord_ray.ray_private.shutdown import before_shutdown  # noqa: PLC0415
+    from concoord_ray.on_ray.ray_private.shutdown import before_shutdown  # noqa: PLC0415
 
     before_shutdown(_leave_archives)
 
 
 def _leave_archives() -> None:
     """Bring the archives up to date, if this process is a driver that is connected to Ray."""
-    from concoord_ray.ray_private.worker import is_worker, worker_id  # noqa: PLC0415
+    from concoord_ray.on_ray.ray_private.worker import is_worker, worker_id  # noqa: PLC0415
 
     if worker_id() and not is_worker():
-        from concoord_ray.handover.driver_exit import leave  # noqa: PLC0415
+        from concoord_ray.on_ray.handover.driver_exit import leave  # noqa: PLC0415
 
         leave()

@@ -32,8 +32,8 @@ import msgspec
 from typing_extensions import override
 
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.net.handshake import Address
-from concoord_ray.net.tls import load_tls_contexts
+from concoord_ray.protocol.net.handshake import Address
+from concoord_ray.protocol.net.tls import load_tls_contexts
 
 logger = logging.getLogger(__name__)
 _package = logging.getLogger(__name__.partition(".")[0])

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from concoord_ray.api.ensemble import Ensemble
+    from concoord_ray.api.ensembles.ensemble import Ensemble
     from concoord_ray.testing import Faults, LocalEnsemble
     from concoord_ray.testing.shared_ensembles import SharedEnsembles
 

@@ -20,10 +20,10 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from concoord_ray.classic.private_files import create_token
-from concoord_ray.pickling.garbage_collector import without_collections
-from tests.pickling.releases import Load, loader
-from tests.state_machine.log import Client, Log
+from concoord_ray.cli.classic.private_files import create_token
+from concoord_ray.runtime.pickling.garbage_collector import without_collections
+from tests.executor.state_machine.log import Client, Log
+from tests.runtime.pickling.releases import Load, loader
 from tests.support.certificates import make_certificates
 from tests.support.seeds import SEED
 

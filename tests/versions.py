@@ -69,7 +69,7 @@ def _try_cloudpickles() -> int:
         for release, wanted in ((old, f"{_CLOUDPICKLE}=={oldest(_CLOUDPICKLE)}"), (new, _requirement(_CLOUDPICKLE))):
             subprocess.run([sys.executable, *_PIP, "--target", release, str(wanted)], check=True, timeout=_TIMEOUT_S)
         # The whole suite runs on the release in constraints.txt, so only the oldest needs these tests.
-        codes = [run(old, "pytest", "-q", "tests/pickling")]
+        codes = [run(old, "pytest", "-q", "tests/runtime/pickling")]
         for writer, reader in ((old, new), (new, old)):
             _say(next(writer.glob("*.dist-info")).stem)
             codes.append(run(writer, "tests.formats.write", files=writer))

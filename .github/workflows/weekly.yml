@@ -1,4 +1,4 @@
-# A new release of Ray may change what concoord_ray/ray_private/ relies on, which `make versions` finds out. The other
+# A new release of Ray may change what concoord_ray/on_ray/ray_private/ relies on, which `make versions` finds out. The other
 # sections take too long to run for each change.
 name: weekly
 

@@ -10,10 +10,10 @@ from typing import Any
 
 import ray
 
-from concoord_ray.cluster import gcs_notes
-from concoord_ray.cluster.settings import variable_of
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.ray_private.worker import is_forked, is_worker
+from concoord_ray.on_ray.cluster.records import gcs_notes
+from concoord_ray.on_ray.cluster.records.settings import variable_of
+from concoord_ray.on_ray.ray_private.worker import is_forked, is_worker
 
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 

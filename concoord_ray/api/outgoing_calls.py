@@ -11,17 +11,18 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, connection_to, in_cluster, stand_in
-from concoord_ray.cluster import dispatchers, gcs
-from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.errors import ConcoordError, NoSuchObject
+from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connection_to, in_cluster, stand_in
+from concoord_ray.on_ray.cluster import dispatchers
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.on_ray.ray_private.worker import own_job, worker_id
 from concoord_ray.protocol.callers import JobEnvironment, job_id_of
 from concoord_ray.protocol.commands import ClaimCalls, DescribeOutgoing, Enlist
 from concoord_ray.protocol.outgoing import Grounds, OutgoingSummary
-from concoord_ray.ray_private.worker import own_job, worker_id
 
 if TYPE_CHECKING:
-    from concoord_ray.api.handle import Handle
+    from concoord_ray.on_ray.caller.handle import Handle
 
 logger = logging.getLogger(__name__)
 

@@ -10,12 +10,12 @@ from typing import Any, Generic, TypeVar
 from typing_extensions import override
 
 from concoord_ray import objects
-from concoord_ray.api.decorator import replicated
-from concoord_ray.api.handle import Handle, Method
+from concoord_ray.api.objects.decorator import replicated
 from concoord_ray.client.context_managers import ContextManager, ForWith, Taking
 from concoord_ray.client.pending_call import GIVES_BACK
 from concoord_ray.errors import NoSuchObject
-from concoord_ray.outgoing.handles import StoredBlock, StoredHandle, block_with, leave_block
+from concoord_ray.executor.outgoing.handles import StoredBlock, StoredHandle, block_with, leave_block
+from concoord_ray.on_ray.caller.handle import Handle, Method
 from concoord_ray.protocol.commands import BlockCalls
 from concoord_ray.runtime.methods import FencedGrant
 

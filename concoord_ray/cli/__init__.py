@@ -19,7 +19,7 @@ from importlib.metadata import version
 from typing import Any, TextIO
 
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
-from concoord_ray.ray_private.local_processes import own_clusters
+from concoord_ray.on_ray.ray_private.local_processes import own_clusters
 
 #: The sections of ``--help``, with the everyday ones first. Each has its subcommands, and their modules.
 _BY_TASK = {
@@ -54,12 +54,12 @@ _BY_TASK = {
         "drain": "cli.resize_restart_drain",
     },
     "run members in terminals, and call them without Ray (ConCoord's tools)": {
-        "object": "classic.proxy_writer",
-        "replica": "classic.foreground_member",
-        "acceptor": "classic.foreground_member",
-        "nameserver": "classic.nameserver",
-        "logdaemon": "classic.logdaemon",
-        "bundle": "classic.bundle",
+        "object": "cli.classic.proxy_writer",
+        "replica": "cli.classic.foreground_member",
+        "acceptor": "cli.classic.foreground_member",
+        "nameserver": "cli.classic.nameserver",
+        "logdaemon": "cli.classic.logdaemon",
+        "bundle": "cli.classic.bundle",
     },
 }
 #: The module of each subcommand. A command imports only its own: some work without Ray, which may not be installed.
@@ -151,7 +151,7 @@ def _hide_token(arguments: Sequence[str], *flags: str) -> None:
     except argparse.ArgumentError:  # The command's own parser reports it.
         return
     if parsed.token:
-        from concoord_ray.classic.join_ticket import TOKEN_VARIABLE  # noqa: PLC0415
+        from concoord_ray.cli.classic.join_ticket import TOKEN_VARIABLE  # noqa: PLC0415
 
         os.environ[TOKEN_VARIABLE] = parsed.token
         os.execv(sys.executable, [*sys.orig_argv[: -len(arguments)], *others, *parsed.debug])

@@ -13,14 +13,14 @@ from typing import Any, NoReturn
 
 import msgspec
 
-from concoord_ray.api.handle import Handle, Method
 from concoord_ray.cli.options import OBJECT_OR_KEY_HELP, add_command, find_handle
-from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.logs import printable
-from concoord_ray.pickling.exceptions import RemoteTraceback
+from concoord_ray.on_ray.caller.handle import Handle, Method
+from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime.brief_repr import attributes_of, has_repr
+from concoord_ray.runtime.pickling.values.exceptions import RemoteTraceback
 
 #: Results are printed in this spelling, so users type it. As a string, "False" would switch a flag on.
 _PYTHON_CONSTANTS = {"True": True, "False": False, "None": None}

@@ -7,14 +7,14 @@ import sys
 import time
 from typing import Any
 
-from concoord_ray.api import ensemble
+from concoord_ray.api.ensembles import ensemble
 from concoord_ray.cli.options import add_command
-from concoord_ray.client_on_ray.ray_connection import connect
-from concoord_ray.cluster.disk_scan import count_nodes
-from concoord_ray.cluster.ray_nodes import find_nodes
-from concoord_ray.cluster.settings import config_of, parse, with_environment
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.on_ray.caller.ray_connection import connect
+from concoord_ray.on_ray.cluster.node_disks.disk_scan import count_nodes
+from concoord_ray.on_ray.cluster.placement.ray_nodes import find_nodes
+from concoord_ray.on_ray.cluster.records.settings import config_of, parse, with_environment
 
 _DEFAULTS = Config()
 _POLL_INTERVAL_S = 0.5

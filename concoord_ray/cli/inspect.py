@@ -11,15 +11,16 @@ from typing import Any
 import msgspec
 from rich.filesize import decimal
 
-from concoord_ray.api import ensemble, inspection
+from concoord_ray.api.ensembles import ensemble
+from concoord_ray.api.operations import inspection
 from concoord_ray.cli.options import OBJECT_HELP, add_command, add_number, add_output_options, meanings_of
 from concoord_ray.cli.output import columns, show
 from concoord_ray.cli.ps import deadlock_lines, object_lines, older_lines, outgoing_lines
-from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.logs import printable
-from concoord_ray.pickling.constructor_arguments import is_field
+from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.protocol.reports import MOST_BYTES, ObjectReport
+from concoord_ray.runtime.pickling.digests.constructor_arguments import is_field
 
 #: The text shows so many characters of an object's repr, and of a key. ``--json`` has more.
 _REPR_CHARACTERS = 300

@@ -7,12 +7,12 @@ import sys
 from functools import partial
 from typing import Any
 
-from concoord_ray.api import sessions
+from concoord_ray.api.operations import sessions
 from concoord_ray.cli.options import add_command
 from concoord_ray.cli.output import columns, duration, show
 from concoord_ray.cli.ps import grant_of, line_of, title_of
-from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.logs import printable
+from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.protocol.reports import SessionUses
 

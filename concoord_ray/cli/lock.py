@@ -13,10 +13,8 @@ from pathlib import PurePath
 from typing import Any
 
 from concoord_ray.api import shipped
-from concoord_ray.api.handle import Handle
 from concoord_ray.cli.options import OBJECT_OR_KEY_HELP, add_command, add_number, existing_plan, find_handle
 from concoord_ray.cli.program import GRACE_S, inherited_descriptors, running
-from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.errors import (
     ConcoordError,
     ConfigurationError,
@@ -24,6 +22,8 @@ from concoord_ray.errors import (
     NoSuchObject,
     ObjectExists,
 )
+from concoord_ray.on_ray.caller.handle import Handle
+from concoord_ray.on_ray.caller.ray_connection import connect
 
 #: The variable in which the program gets its fencing token.
 TOKEN_VARIABLE = "CONCOORD_FENCING_TOKEN"

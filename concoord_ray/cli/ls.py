@@ -10,12 +10,13 @@ from typing import Any
 
 from rich.filesize import decimal
 
-from concoord_ray.api import ensemble, lookup
+from concoord_ray.api.ensembles import ensemble
+from concoord_ray.api.objects import lookup
 from concoord_ray.cli.options import add_command, add_output_options
 from concoord_ray.cli.output import columns, duration, show
-from concoord_ray.client_on_ray.ray_connection import connect
-from concoord_ray.cluster import gcs
 from concoord_ray.logs import printable
+from concoord_ray.on_ray.caller.ray_connection import connect
+from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.protocol.executor_results import Sizes
 from concoord_ray.protocol.reports import ListedObject
 

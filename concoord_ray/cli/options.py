@@ -8,12 +8,12 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-from concoord_ray.api import lookup
-from concoord_ray.api.handle import Handle
 from concoord_ray.api.names import or_default
-from concoord_ray.cluster import gcs
-from concoord_ray.cluster.run_plan import Plan
+from concoord_ray.api.objects import lookup
 from concoord_ray.errors import ConfigurationError, NoSuchObject
+from concoord_ray.on_ray.caller.handle import Handle
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.protocol.family_keys import keyed_name, text_of_key
 
 #: Runs a subcommand, and returns its exit code.

@@ -9,11 +9,11 @@ from functools import partial
 from pathlib import PurePath
 from typing import Any
 
-from concoord_ray.api import inspection
+from concoord_ray.api.operations import inspection
 from concoord_ray.cli.options import add_command, add_limit, add_output_options
 from concoord_ray.cli.output import columns, duration, show
-from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.logs import printable
+from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.protocol.callers import DETACHED, IN_TASK
 from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.protocol.reports import Deadlock, Holder, ObjectUse, OlderTasks, OutgoingCall, Uses, Waiting

@@ -6,14 +6,15 @@ import argparse
 from functools import partial
 from typing import Any
 
-from concoord_ray.api import draining, resizing, restart_members
+from concoord_ray.api.ensembles import resizing
+from concoord_ray.api.operations import draining, restart_members
 from concoord_ray.cli.options import AddCommand, add_command, add_number, add_timeout, existing_plan
 from concoord_ray.cli.output import NODE_CHARACTERS
-from concoord_ray.client_on_ray.ray_connection import connect
-from concoord_ray.cluster import gcs_notes
-from concoord_ray.cluster.settings import parse
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.on_ray.caller.ray_connection import connect
+from concoord_ray.on_ray.cluster.records import gcs_notes
+from concoord_ray.on_ray.cluster.records.settings import parse
 from concoord_ray.protocol.version_compatibility import RELEASE
 
 

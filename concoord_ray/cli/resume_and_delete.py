@@ -6,10 +6,11 @@ import argparse
 from functools import partial
 from typing import Any
 
-from concoord_ray.api import deletion, lookup, resuming
+from concoord_ray.api.objects import deletion, lookup
+from concoord_ray.api.operations import resuming
 from concoord_ray.cli.options import OBJECT_HELP, AddCommand, add_command, meanings_of
-from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.on_ray.caller.ray_connection import connect
 
 
 def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:

@@ -14,9 +14,7 @@ from typing import Any
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
-from concoord_ray.api import backups, recovery, restore_sources, restoring
-from concoord_ray.archive.bucket import checked_url
-from concoord_ray.archive.listing import Contents, list_archives
+from concoord_ray.api.saved_state import backups, recovery, restore_sources, restoring
 from concoord_ray.cli.options import (
     AddCommand,
     add_command,
@@ -26,11 +24,13 @@ from concoord_ray.cli.options import (
     object_name,
 )
 from concoord_ray.cli.output import columns, show
-from concoord_ray.client_on_ray.ray_connection import connect
-from concoord_ray.cluster.progress import OnProgress
-from concoord_ray.cluster.settings import variable_of
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.logs import printable
+from concoord_ray.on_ray.caller.ray_connection import connect
+from concoord_ray.on_ray.cluster.progress import OnProgress
+from concoord_ray.on_ray.cluster.records.settings import variable_of
+from concoord_ray.storage.archive.bucket import checked_url
+from concoord_ray.storage.archive.listing import Contents, list_archives
 
 _AGO = re.compile(r"(\d+(?:\.\d+)?) ?(s|m|min|h|d)(?: ago)?")
 _UNITS = {"s": "seconds", "m": "minutes", "min": "minutes", "h": "hours", "d": "days"}

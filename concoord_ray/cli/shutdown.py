@@ -6,13 +6,13 @@ import argparse
 import sys
 from typing import Any
 
-from concoord_ray.api import ensemble
+from concoord_ray.api.ensembles import ensemble
 from concoord_ray.api.names import or_default
 from concoord_ray.cli.options import add_command, existing_plan
 from concoord_ray.client.pagination import all_uses, list_all
-from concoord_ray.client_on_ray.ensemble_connection import ask
-from concoord_ray.client_on_ray.ray_connection import connect
 from concoord_ray.errors import ConcoordError, ConfigurationError
+from concoord_ray.on_ray.caller.ensemble_connection import ask
+from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.protocol.commands import Command, ListObjects, ListUses
 from concoord_ray.protocol.reports import decode_uses
 

@@ -10,14 +10,14 @@ from typing import Any
 
 import msgspec
 
-from concoord_ray.api import ensemble, health
-from concoord_ray.api.health import EnsembleStatus, MemberStatus
+from concoord_ray.api.ensembles import ensemble, health
+from concoord_ray.api.ensembles.health import EnsembleStatus, MemberStatus
 from concoord_ray.api.names import or_default
 from concoord_ray.cli.options import add_command, add_number, add_output_options, add_timeout
 from concoord_ray.cli.output import NODE_CHARACTERS, columns, show
-from concoord_ray.client_on_ray.ray_connection import connect
-from concoord_ray.cluster import gcs
 from concoord_ray.logs import printable
+from concoord_ray.on_ray.caller.ray_connection import connect
+from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.protocol.executor_results import ExecutorLoad
 
 _POLL_INTERVAL_S = 0.5

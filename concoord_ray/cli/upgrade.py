@@ -8,13 +8,14 @@ import warnings
 from typing import Any
 
 from concoord_ray import objects
-from concoord_ray.api import lookup, shipped
+from concoord_ray.api import shipped
 from concoord_ray.api.names import or_default
+from concoord_ray.api.objects import lookup
+from concoord_ray.api.objects.upgrading import upgrade
 from concoord_ray.api.outgoing_calls import as_shell
-from concoord_ray.api.upgrading import upgrade
-from concoord_ray.classic.user_classes import load_class, load_function
-from concoord_ray.client_on_ray.ray_connection import connect
+from concoord_ray.cli.classic.user_classes import load_class, load_function
 from concoord_ray.errors import ConcoordError
+from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.runtime.safe_repr import text_of
 
 #: The exit code if the object has had this version before, and so keeps its later one.

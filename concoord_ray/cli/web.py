@@ -33,15 +33,16 @@ from urllib.parse import parse_qsl
 import msgspec
 from typing_extensions import override
 
-from concoord_ray.api import ensemble, inspection
-from concoord_ray.api.health import EnsembleStatus
+from concoord_ray.api.ensembles import ensemble
+from concoord_ray.api.ensembles.health import EnsembleStatus
 from concoord_ray.api.names import or_default
+from concoord_ray.api.operations import inspection
 from concoord_ray.cli.options import add_limit, existing_plan
 from concoord_ray.cli.status import status_as_plain
 from concoord_ray.cli.web_objects import ObjectBrowser
-from concoord_ray.client_on_ray.ray_connection import connect
-from concoord_ray.cluster.gcs import LoggedEvent, find_events
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
+from concoord_ray.on_ray.caller.ray_connection import connect
+from concoord_ray.on_ray.cluster.records.gcs import LoggedEvent, find_events
 
 _PAGE = Path(__file__).with_name("web.html").read_text(encoding="utf-8")
 _SCRIPT = _PAGE.partition("<script>")[2].partition("</script>")[0]

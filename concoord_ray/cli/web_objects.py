@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from concoord_ray.api.lookup import reader_of
+from concoord_ray.api.objects.lookup import reader_of
 from concoord_ray.cli.inspect import report_as_text, report_on
 from concoord_ray.client.pagination import list_all
 from concoord_ray.errors import NoSuchObject

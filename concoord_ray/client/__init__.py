@@ -40,7 +40,7 @@ A call's *ending* is its reply, or the error with which it was given up.
 
 **A call**, such as ``account.deposit(5)``, goes like this:
 
-1. ``api.handle`` makes it a command: object, method, pickled arguments, and the caller's name.
+1. ``caller.handle`` makes it a command: object, method, pickled arguments, and the caller's name.
 2. When ``call_order`` lets it go, the ``CallTracker`` numbers it within this process's session, and
    ``request_retries`` sends it to each new leader until it is answered. If no earlier call is ahead of it, a thread
    that blocks for it, also briefly in ``.remote()``, first tries to do the I/O itself (``fast_path``).
@@ -58,14 +58,14 @@ it, which differ in the record's ``on_end`` and in what cancels them:
 
 **A ref**, as from ``sem.acquire.remote()``, goes like this:
 
-1. ``client_on_ray.object_refs`` starts the call as above, and waits up to 20 ms, or 3 ms if the call acquires nothing.
+1. ``caller.object_refs`` starts the call as above, and waits up to 20 ms, or 3 ms if the call acquires nothing.
    If a permit is free, the reply arrives meanwhile, and the caller gets a ref that has its value already.
 2. Otherwise the replicas park the call, which stays ``SENT``. The process starts the Ray task ``collect`` on its node's
    gateway, and returns that task's ref. The task only waits; the gateway never sees the call.
 3. Somebody's ``release`` grants the permit, and the leader replies: ``ANSWERED``. The process posts the reply to the
    gateway under the task's id, ``collect`` returns it, and ``ray.get(ref)`` wakes. If the gateway dies, Ray runs
    ``collect`` again and the process posts again. A task that awaits the ref takes the reply before it is posted
-   (``client_on_ray.awaited_refs``).
+   (``caller.awaited_refs``).
 4. Ray tells the process that the ref has resolved: ``DONE``. If Ray says instead that the task was cancelled, or the
    last ref is dropped before step 3, a ``Cancel`` in the log takes the call out of the queue, or releases its permit.
 """

@@ -92,8 +92,8 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.lineage import is_recovery
-from concoord_ray.roles.member_directory import Boot, Directory, Discovery
-from concoord_ray.roles.wire import Serving, ShuttingDown, WireMessage
+from concoord_ray.roles.messaging.member_directory import Boot, Directory, Discovery
+from concoord_ray.roles.messaging.wire import Serving, ShuttingDown, WireMessage
 
 logger = logging.getLogger(__name__)
 

@@ -18,7 +18,6 @@ from typing import Any
 from concoord_ray import errors
 from concoord_ray.client.request_retries import Ending
 from concoord_ray.errors import ConcoordError
-from concoord_ray.pickling.references import mentions_objects, mentions_refs
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import (
     PLAIN,
@@ -30,7 +29,8 @@ from concoord_ray.protocol.commands import (
     decode_refusal,
     encode_message,
 )
-from concoord_ray.roles.wire import Result
+from concoord_ray.roles.messaging.wire import Result
+from concoord_ray.runtime.pickling.references import mentions_objects, mentions_refs
 
 #: A function that makes the handle for a replicated object in a result, from the ensemble's name and the object's
 #: description.
@@ -41,9 +41,9 @@ def _description(_: str, info: ObjectInfo) -> ObjectInfo:
     return info
 
 
-#: ``api.handle`` sets this. Without Ray there are no handles, and the caller gets the ``ObjectInfo`` instead.
+#: ``caller.handle`` sets this. Without Ray there are no handles, and the caller gets the ``ObjectInfo`` instead.
 make_handle: MakeHandle = _description
-#: ``api.handle`` fills this: for some errors, a subclass that is also the error which Ray raises in that case.
+#: ``caller.handle`` fills this: for some errors, a subclass that is also the error which Ray raises in that case.
 like_rays: dict[type[ConcoordError], type[ConcoordError]] = {}
 
 
@@ -61,7 +61,7 @@ def unpack(ending: Ending) -> Any:
 
 def _unpickled(payload: bytes, handles: MakeHandle) -> Any:
     """Return the result that a reply carries as a pickle."""
-    from concoord_ray.pickling.opaque_values import decode_result  # noqa: PLC0415
+    from concoord_ray.runtime.pickling.values.opaque_values import decode_result  # noqa: PLC0415
 
     return decode_result(payload, handles)
 
@@ -69,7 +69,7 @@ def _unpickled(payload: bytes, handles: MakeHandle) -> Any:
 def error_of(outcome: Outcome, payload: bytes, handles: MakeHandle) -> BaseException:
     """Return the exception that a reply carries."""
     if outcome == Outcome.RAISED:
-        from concoord_ray.pickling.exceptions import decode_exception  # noqa: PLC0415
+        from concoord_ray.runtime.pickling.values.exceptions import decode_exception  # noqa: PLC0415
 
         error = decode_exception(payload, handles)
         if type(error) is errors.NoSuchObject:  # The method has passed on the death of its own callee.
@@ -135,7 +135,7 @@ def for_reader(result: Result, token: object = None) -> Any:
 
     A pickled value or an error is wrapped in ``Encoded``, so that only the process that reads the ref decodes it.
 
-    ``token`` keeps the unnamed objects in the result alive (see ``client_on_ray.reference_counting``).
+    ``token`` keeps the unnamed objects in the result alive (see ``caller.reference_counting``).
     """
     if result.outcome is PLAIN:
         return decode_plain(result.payload)
@@ -159,7 +159,7 @@ class EncodedError(Encoded, Exception):
     """An exception that becomes the method's own exception when it is unpickled."""
 
     def __str__(self) -> str:
-        from concoord_ray.pickling.exceptions import error_text  # noqa: PLC0415
+        from concoord_ray.runtime.pickling.values.exceptions import error_text  # noqa: PLC0415
 
         payload = self._result.payload
         return error_text(payload) if self._result.outcome == Outcome.RAISED else decode_refusal(payload).message
@@ -177,6 +177,6 @@ def _decoded(result: Result, token: object) -> Any:
         handles = partial(handles, token=token)
     if result.outcome == Outcome.VALUE:
         return _unpickled(result.payload, handles)
-    from concoord_ray.pickling.exceptions import as_cause  # noqa: PLC0415
+    from concoord_ray.runtime.pickling.values.exceptions import as_cause  # noqa: PLC0415
 
     return as_cause(error_of(result.outcome, result.payload, handles), (_decoded, (result, token)))

@@ -38,13 +38,13 @@ from concoord_ray.client.printed_text_display import Printer
 from concoord_ray.client.request_retries import Failed
 from concoord_ray.client.sleep_and_wake import KEEP_CPU_S, PausingTimeout, Sleeper
 from concoord_ray.errors import ConfigurationError, OutcomeUnknown, Overloaded, QuorumLost
-from concoord_ray.net.connection import coalescer_of
-from concoord_ray.net.handshake import Address
-from concoord_ray.net.sockets import CLOSE_TIMEOUT_S, new_event_loop
 from concoord_ray.paxos.messages import View
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Call, Command, ObjectInfo, SetLease
-from concoord_ray.roles.member_directory import Boot, Directory, Discovery
+from concoord_ray.protocol.net.connection import coalescer_of
+from concoord_ray.protocol.net.handshake import Address
+from concoord_ray.protocol.net.sockets import CLOSE_TIMEOUT_S, new_event_loop
+from concoord_ray.roles.messaging.member_directory import Boot, Directory, Discovery
 from concoord_ray.thread_pool import ThreadPool
 
 logger = logging.getLogger(__name__)

@@ -28,13 +28,13 @@ from concoord_ray.client.leader_connection import LeaderConnection
 from concoord_ray.client.process_watching import Watches
 from concoord_ray.client.request_retries import Ending, Failed
 from concoord_ray.errors import OutcomeUnknown
-from concoord_ray.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.pickling import exceptions  # noqa: F401  # Or the first error would load it, while all clients wait.
 from concoord_ray.protocol.client_messages import Reply, Request
 from concoord_ray.protocol.commands import NO_SLOT_AFTER, Entry, ExpireSession, encode_message
-from concoord_ray.roles.member_directory import Boot, Discovery, ProcessInfo, gateway_index
-from concoord_ray.roles.wire import Post, RefUpdate, Result, Serving, ShuttingDown, WatchProcess, WireMessage
+from concoord_ray.protocol.net.sockets import CLOSE_TIMEOUT_S
+from concoord_ray.roles.messaging.member_directory import Boot, Discovery, ProcessInfo, gateway_index
+from concoord_ray.roles.messaging.wire import Post, RefUpdate, Result, Serving, ShuttingDown, WatchProcess, WireMessage
+from concoord_ray.runtime.pickling.values import exceptions  # noqa: F401  # Or the first error would load it, while all clients wait.
 
 #: Maximum number of client processes watched, to notice their death at once.
 _WATCHED_PROCESSES = 10_000

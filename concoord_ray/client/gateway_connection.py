@@ -12,10 +12,10 @@ from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.client.process_watching import start_time
 from concoord_ray.client.request_retries import Failed
 from concoord_ray.errors import FrameTooLarge
-from concoord_ray.net.sockets import is_here
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.roles.messenger import Messenger
-from concoord_ray.roles.wire import Post, RefUpdate, WatchProcess
+from concoord_ray.protocol.net.sockets import is_here
+from concoord_ray.roles.messaging.messenger import Messenger
+from concoord_ray.roles.messaging.wire import Post, RefUpdate, WatchProcess
 
 #: Longest interval between a client's ``RefUpdate`` messages.
 _UPDATE_INTERVAL_S = 1.0

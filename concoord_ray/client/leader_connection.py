@@ -11,13 +11,13 @@ from typing_extensions import override
 from concoord_ray.client.leader_tracking import Absence
 from concoord_ray.client.request_retries import Ending, RequestSender, ToReplica
 from concoord_ray.errors import OtherVersion
-from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import Busy, HandingOver, HeldUp, Kept, Leading, NotLeader, Reply, ShowOutput
-from concoord_ray.roles.member_directory import Boot, Directory, Discovery, Moved, ProcessInfo
-from concoord_ray.roles.messenger import SILENT_AFTER_S, MessageHandler, Messenger
-from concoord_ray.roles.stream_writer import write_output
-from concoord_ray.roles.wire import URGENT, WireMessage, in_bursts
+from concoord_ray.protocol.net.handshake import Address
+from concoord_ray.roles.messaging.member_directory import Boot, Directory, Discovery, Moved, ProcessInfo
+from concoord_ray.roles.messaging.messenger import SILENT_AFTER_S, MessageHandler, Messenger
+from concoord_ray.roles.messaging.wire import URGENT, WireMessage, in_bursts
+from concoord_ray.roles.process.stream_writer import write_output
 
 _TICK_INTERVAL_S = 0.1
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.printed_text import Printed
-from concoord_ray.roles.stream_writer import write_output
+from concoord_ray.roles.process.stream_writer import write_output
 
 #: At most this much output waits for a stream that takes nothing, such as a pipe to ``less``.
 _QUEUE_BYTES = 16 << 20

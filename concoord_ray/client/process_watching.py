@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from concoord_ray.roles.wire import WatchProcess
+from concoord_ray.roles.messaging.wire import WatchProcess
 
 logger = logging.getLogger(__name__)
 

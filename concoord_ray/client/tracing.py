@@ -14,10 +14,10 @@ from opentelemetry import trace
 
 from concoord_ray.client.request_retries import Ending
 from concoord_ray.errors import CallCancelled
-from concoord_ray.pickling.exceptions import error_summary
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Call, Create, ObjectInfo, Outcome, decode_refusal
 from concoord_ray.protocol.version_compatibility import RELEASE
+from concoord_ray.runtime.pickling.values.exceptions import error_summary
 
 
 class CallSpan:

@@ -9,32 +9,33 @@ The replica keeps consensus, the log and the leases, so these go on whatever use
 
 1. Before user code runs, the executor writes slot, entry and object to shared memory (``protocol.execution_marker``).
 2. It dies twice in one place, or its marker stands still for ``method_timeout_s``, or it takes too much memory
-   (``roles.memory_monitor``). ``roles.supervisor`` wakes the standby, replays the log up to that slot, and waits.
+   (``process.memory_monitor``). ``supervision.supervisor`` wakes the standby, replays the log up to that slot, and
+   waits.
 3. If another replica has survived the slot, the fault is local: that one leads, and this one takes its snapshot.
    Otherwise the leader proposes a fault record, "this object is quarantined from slot s, entry i"
    (``replication.quarantine_proposals``).
-4. Each replica finds the fault record ahead in its log, and goes on. ``state_machine.fault_records`` suspends the
+4. Each replica finds the fault record ahead in its log, and goes on. ``quarantine.fault_records`` suspends the
    object just before that entry, in its last good state. A replica that is past the slot rolls back, or takes another's
    snapshot.
 
 A fault in a comparison only ends the checks of that object (``state_machine.tables.given_up_checks``). One in
-unpickling the result of an outgoing call only fails that ref (``state_machine.outgoing_calls``).
+unpickling the result of an outgoing call only fails that ref (``effects.outgoing_calls``).
 
 A fault in a read or in a snapshot leads to a fault record too, which holds from its own slot.
 Calls that were answered before a restart, and fail in the replay, are kept for ``resume`` or ``upgrade``. A group
-whose state cannot be saved, loaded or replayed is frozen as a whole (``state_machine.quarantine_modes``).
+whose state cannot be saved, loaded or replayed is frozen as a whole (``quarantine.quarantine_modes``).
 
-A method that is only slow is found by sampling the marker at each tick (``roles.slow_log``). The leader tells its
+A method that is only slow is found by sampling the marker at each tick (``telemetry.slow_log``). The leader tells its
 clients the name, for the errors of calls that time out behind it. If the leader's executor is stuck where another
 replica has passed, the leader makes way for that one (``replication.leadership_transfer``).
 
 **A method that leaves another state than the leader's** is found by the digests in the log
-(``state_machine.divergence_checks``). The leader reports its object in the log (``replication.anti_entropy``), and the
+(``tables.divergence_checks``). The leader reports its object in the log (``replication.anti_entropy``), and the
 follower takes the leader's snapshot (``replication.state_replacement``).
 
 **Clocks and random numbers** are the same on every replica:
 
-1. The leader puts the time and fresh entropy into each batch. ``state_machine.random_seeds`` adds a name for the
+1. The leader puts the time and fresh entropy into each batch. ``effects.random_seeds`` adds a name for the
    call that depends on no other call.
 2. The ``sandbox`` has replaced the functions of ``time``, ``datetime``, ``random`` and ``os.urandom`` in place
    (``stdlib_patches``). A replacement answers from the current call; imports, log lines and other threads get the real
@@ -48,6 +49,6 @@ follower takes the leader's snapshot (``replication.state_replacement``).
 **What a method prints or logs** goes to its caller (``captured_stdout``, ``log_records``).
 
 **Sets** have the same order on every replica. All executors start with one hash seed (``protocol.lineage``), ``None``
-has a constant hash (``hash_of_none``), and snapshots keep the table of each set (``pickling.set_layouts``). Plain
+has a constant hash (``hash_of_none``), and snapshots keep the table of each set (``python_types.set_layouts``). Plain
 objects hash by a number from the log (``runtime.hash_numbers``, ``asyncio_hashes``).
 """

@@ -11,9 +11,10 @@ from collections.abc import Callable
 
 from concoord_ray.allocator import Trimmer
 from concoord_ray.config import Config
-from concoord_ray.executor.sandbox import SANDBOX
-from concoord_ray.outgoing.refs import watched
-from concoord_ray.pickling.state import named
+from concoord_ray.executor.outgoing.refs import watched
+from concoord_ray.executor.sandbox.sandbox import SANDBOX
+from concoord_ray.executor.state_machine.quarantine.quarantine import CannotExecute
+from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.protocol.applied import TurnTaken
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.chunks import ChunkedBytes
@@ -34,9 +35,8 @@ from concoord_ray.protocol.executor_messages import (
 )
 from concoord_ray.protocol.snapshots import SnapshotUnusable
 from concoord_ray.protocol.user_code_faults import OUTSIDE_LOG, FaultRecord
+from concoord_ray.runtime.pickling.state.state import named
 from concoord_ray.runtime.safe_repr import text_of
-from concoord_ray.state_machine.quarantine import CannotExecute
-from concoord_ray.state_machine.state_machine import StateMachine
 
 #: Once a job (an ``Execute`` request) has taken this long, it ends after the current slot. The replies so far can then
 #: be sent, and a crash in a later slot does not hold them up.

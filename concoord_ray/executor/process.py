@@ -1,7 +1,8 @@
 """The executor process: the only process of a replica that runs user code.
 
 It has one thread, so that it is safe to fork, and handles one request of its replica at a time.
-``roles.executor_process`` is the replica's end of the connection, and ``roles.supervisor`` decides what to request.
+``supervision.executor_process`` is the replica's end of the connection, and ``supervision.supervisor`` decides what to
+request.
 """
 
 from __future__ import annotations
@@ -25,11 +26,10 @@ from typing import Any
 import msgspec
 
 from concoord_ray.allocator import keep_until_trimmed
-from concoord_ray.executor.captured_stdout import capture_output
 from concoord_ray.executor.handler import RequestHandler
-from concoord_ray.executor.sandbox import SANDBOX
-from concoord_ray.executor.side_effects import warn_of_side_effects
-from concoord_ray.net.frames import FrameParser, Payload, frames
+from concoord_ray.executor.sandbox.captured_stdout import capture_output
+from concoord_ray.executor.sandbox.sandbox import SANDBOX
+from concoord_ray.executor.sandbox.side_effects import warn_of_side_effects
 from concoord_ray.protocol.commands import encode_message
 from concoord_ray.protocol.execution_marker import MARKER, SIZE_BYTES
 from concoord_ray.protocol.executor_messages import (
@@ -42,6 +42,7 @@ from concoord_ray.protocol.executor_messages import (
     Save,
 )
 from concoord_ray.protocol.executor_results import Usage
+from concoord_ray.protocol.net.frames import FrameParser, Payload, frames
 
 #: Snapshots have a lower priority than calls.
 _NICENESS = 5

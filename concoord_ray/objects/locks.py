@@ -40,7 +40,6 @@ from concoord_ray.objects.arguments import lock_timeout_s, time_limit_s, wait_ti
 from concoord_ray.objects.bases import Enterable, Shipped, ShippedPrimitive, operation
 from concoord_ray.objects.expiries import Expiries, UnreleasedGrant, prepare_extension, too_late
 from concoord_ray.objects.grant_selection import block_of, select_grants
-from concoord_ray.pickling.references import Reference
 from concoord_ray.protocol.callers import Owner, Scope, detached
 from concoord_ray.protocol.commands import WaitLoop
 from concoord_ray.protocol.reports import Holder, Inspection, Waiting
@@ -60,6 +59,7 @@ from concoord_ray.runtime.methods import (
     takes,
     with_block,
 )
+from concoord_ray.runtime.pickling.references import Reference
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
 

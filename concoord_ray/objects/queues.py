@@ -21,12 +21,12 @@ from typing_extensions import TypeVar, override
 from concoord_ray.errors import ShutDown
 from concoord_ray.objects.arguments import at_least_one, queue_timeout_s, whole_number
 from concoord_ray.objects.bases import ShippedContainer, ShippedPrimitive
-from concoord_ray.pickling.opaque_values import OpaqueValue, for_reader, opened
-from concoord_ray.pickling.values import MissingCode
 from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Waiter, current
 from concoord_ray.runtime.methods import blocking, gives_back, readonly, stores, takes, undoable
+from concoord_ray.runtime.pickling.values.opaque_values import OpaqueValue, for_reader, opened
+from concoord_ray.runtime.pickling.values.values import MissingCode
 from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
 from concoord_ray.runtime.typed import method
 from concoord_ray.runtime.waiting import Raised, WaitQueue

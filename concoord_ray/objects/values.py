@@ -19,13 +19,13 @@ from concoord_ray.errors import IdempotencyError
 from concoord_ray.objects.arguments import whole_number
 from concoord_ray.objects.bases import Shipped, ShippedContainer
 from concoord_ray.objects.watch_history import Watchable
-from concoord_ray.pickling.opaque_values import for_reader, opened
-from concoord_ray.pickling.values import builtin_pickle
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import Shape
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import KeepsTimes, Primitive, current
 from concoord_ray.runtime.methods import audited, readonly, stores
+from concoord_ray.runtime.pickling.values.opaque_values import for_reader, opened
+from concoord_ray.runtime.pickling.values.values import builtin_pickle
 from concoord_ray.runtime.timer import LONGEST_DELAY_S, Timer, call_later
 from concoord_ray.runtime.typed import method, method_with_default
 

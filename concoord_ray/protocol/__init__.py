@@ -61,7 +61,7 @@ Waiting calls:
 - R17. A waiting call leaves its queue in the same step that answers or cancels it, so that nothing is granted to a
   call that is gone. Queues are in log order, so every replica wakes the same call.
 - R18. After each command, the tasks and callbacks that it has made ready run before the next command. Only those of an
-  object that has used up its turn, or is quarantined, are put off (``state_machine.async_calls``).
+  object that has used up its turn, or is quarantined, are put off (``effects.async_calls``).
 - R19. Fencing tokens come from one counter for the whole ensemble, which starts higher after each recovery
   (``fencing_tokens``). They never repeat or fall, even if a lock is deleted and created again.
 

@@ -30,7 +30,7 @@ class SlotDigests(msgspec.Struct, frozen=True, array_like=True, gc=False):
     #: By object id: the versions of the packages on which its digest depends, because it has read their pickles.
     versions: dict[int, dict[str, str]]
     #: By object id: the budget with which its state was sampled, and the digest. Other keys stand for variables and
-    #: for counters (``state_machine.comparison_keys``).
+    #: for counters (``tables.comparison_keys``).
     states: dict[int, tuple[int, bytes]] = {}
 
 

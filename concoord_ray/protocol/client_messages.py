@@ -1,4 +1,4 @@
-"""The messages between clients (or gateways) and replicas. ``roles.wire`` lists them with all other messages."""
+"""The messages between clients (or gateways) and replicas. ``messaging.wire`` lists them with all other messages."""
 
 from __future__ import annotations
 

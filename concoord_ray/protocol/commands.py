@@ -89,7 +89,8 @@ class MethodFlag(IntFlag):
     #: The object's ``allow_out_of_order_execution`` is True, or False. All its methods have the same of these, or none.
     OUT_OF_ORDER = 1 << 14
     IN_ORDER = 1 << 15
-    #: Is a read that runs only once the log has the present time, so that it need not run again (``api.timed_reads``).
+    #: Is a read that runs only once the log has the present time, so that it need not run again
+    #: (``class_checks.timed_reads``).
     NEEDS_TIME = 1 << 16
     #: Is a read that seems to write a file. Its client sends it a second time only after a failure.
     MAY_SAVE = 1 << 17
@@ -314,7 +315,7 @@ class LinkShards(_Command, frozen=True, array_like=True, tag=43):
 
 
 class Upgrade(_Command, frozen=True, array_like=True, tag=18):
-    """Give an object another class; see ``tables.upgrade``.
+    """Give an object another class; see ``upgrades.upgrade``.
 
     The result is its ``ObjectInfo``, the number of cancelled tasks by their await, and an encoded ``UpgradeReport``.
     ``class_name``, ``cls``, ``methods``, ``about`` and ``uses_asyncio`` are as in ``Create``.
@@ -336,14 +337,14 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     spares: dict[bytes, bytes] = {}
     #: Identifies a forced upgrade of a family in several ensembles, so that its repeat skips the shards it has reached.
     upgrade_id: bytes = b""
-    #: For the leader's log, as in the other commands that ``state_machine.audit`` knows.
+    #: For the leader's log, as in the other commands that ``lifecycle.audit`` knows.
     site: CallSite | None = None
     uses_asyncio: bool = False
     #: The attributes that the new constructor always assigns.
     constructed: tuple[str, ...] = ()
     #: The names of ``classes``, as "module:Class".
     class_names: tuple[str, ...] = ()
-    #: Whether to upgrade even if that would break the object; see ``tables.upgrade_checks``.
+    #: Whether to upgrade even if that would break the object; see ``upgrades.upgrade_checks``.
     skips_checks: bool = False
     #: Whether only to find out what would happen.
     is_trial: bool = False
@@ -793,7 +794,7 @@ class ObjectInfo(msgspec.Struct, frozen=True, array_like=True):
     name: str | None
     class_name: str
     methods: dict[str, int]
-    #: The constructor's arguments as text, by name (``pickling.constructor_arguments``).
+    #: The constructor's arguments as text, by name (``digests.constructor_arguments``).
     given: dict[str, str] = {}
     about: About = About()
     #: 1 at first, and one more with each upgrade.

@@ -17,7 +17,7 @@ PAYLOAD_FIELDS: dict[type, str] = {}
 
 
 class Closed:
-    """Stands for a value that is still pickled. ``pickling.opaque_values`` has the subclasses."""
+    """Stands for a value that is still pickled. ``values.opaque_values`` has the subclasses."""
 
     __slots__ = ()
 

@@ -3,11 +3,11 @@
 Every replica executes a method, and a restarted one executes it again, yet the caller should see each line once. So
 what a call prints is part of its reply:
 
-1. ``executor.captured_stdout`` replaces the two streams, and passes what is written to the executing call.
-2. ``state_machine.printed_text_buffer`` collects that until the call is answered. The answer keeps it, so after a
+1. ``sandbox.captured_stdout`` replaces the two streams, and passes what is written to the executing call.
+2. ``effects.printed_text_buffer`` collects that until the call is answered. The answer keeps it, so after a
    failover the next leader's reply has it too.
 3. ``client.printed_text_display`` writes it to the caller's own streams. If the caller is a task or an actor, Ray takes
-   it from there to the driver of its job. On Ray, ``client_on_ray.job_logs`` applies the job's settings first.
+   it from there to the driver of its job. On Ray, ``caller.job_logs`` applies the job's settings first.
 
 A timer has no reply, and a call that waits has none yet. Their output goes in a message of its own, which the leader
 sends at most once (``replication.printed_text_forwarding``).
@@ -26,7 +26,7 @@ class TextKind(IntEnum):
     PLAIN = 0
     #: A warning of this package's. Like Ray's own, it shows in a driver even with ``log_to_driver=False``.
     WARNING = 1
-    #: On each line, the attributes of a log record as JSON. The caller formats it (``executor.log_records``).
+    #: On each line, the attributes of a log record as JSON. The caller formats it (``sandbox.log_records``).
     RECORDS = 2
 
 

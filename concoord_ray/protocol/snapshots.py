@@ -1,6 +1,6 @@
 """The header of a snapshot, which every process can read without unpickling anything, and the errors of snapshots.
 
-``state_machine.snapshot`` writes and reads what follows the header.
+``snapshots.snapshot`` writes and reads what follows the header.
 """
 
 from __future__ import annotations

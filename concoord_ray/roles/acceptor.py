@@ -21,20 +21,20 @@ from pathlib import Path
 import msgspec
 from typing_extensions import override
 
-from concoord_ray.disk.acceptor_state import EnsembleMetadata, Stored
-from concoord_ray.disk.acceptor_storage import DurableStorage, set_aside
-from concoord_ray.disk.data_directories import open_furthest
-from concoord_ray.disk.journal import Journal, Limits, ring_bytes_in
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Accepted, Member, P1a, P2a, Ping, Record, Send, View
-from concoord_ray.roles.busy_directories import restart_when_unlocked
-from concoord_ray.roles.group_commit import GroupCommit
-from concoord_ray.roles.member_directory import Boot, Discovery, MemberReport, ProcessInfo
-from concoord_ray.roles.messenger import MessageHandler, Messenger
-from concoord_ray.roles.metric_definitions import Meter
-from concoord_ray.roles.peer_sender import PeerSender
-from concoord_ray.roles.wire import WireMessage
+from concoord_ray.roles.messaging.member_directory import Boot, Discovery, MemberReport, ProcessInfo
+from concoord_ray.roles.messaging.messenger import MessageHandler, Messenger
+from concoord_ray.roles.messaging.peer_sender import PeerSender
+from concoord_ray.roles.messaging.wire import WireMessage
+from concoord_ray.roles.persistence.group_commit import GroupCommit
+from concoord_ray.roles.process.busy_directories import restart_when_unlocked
+from concoord_ray.roles.telemetry.metric_definitions import Meter
+from concoord_ray.storage.disk.acceptor_state import EnsembleMetadata, Stored
+from concoord_ray.storage.disk.acceptor_storage import DurableStorage, set_aside
+from concoord_ray.storage.disk.data_directories import open_furthest
+from concoord_ray.storage.disk.journal import Journal, Limits, ring_bytes_in
 
 logger = logging.getLogger(__name__)
 

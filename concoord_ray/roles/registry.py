@@ -17,10 +17,10 @@ import time
 from typing_extensions import override
 
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.roles.fail_stop import exit_broken
-from concoord_ray.roles.member_directory import Boot, Directory, Discovery, MemberReport, ProcessInfo, Report
-from concoord_ray.roles.messenger import SILENT_AFTER_S, MessageHandler, Messenger
-from concoord_ray.roles.wire import WireMessage, encode
+from concoord_ray.roles.messaging.member_directory import Boot, Directory, Discovery, MemberReport, ProcessInfo, Report
+from concoord_ray.roles.messaging.messenger import SILENT_AFTER_S, MessageHandler, Messenger
+from concoord_ray.roles.messaging.wire import WireMessage, encode
+from concoord_ray.roles.process.fail_stop import exit_broken
 
 logger = logging.getLogger(__name__)
 

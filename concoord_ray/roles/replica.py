@@ -22,8 +22,6 @@ from typing import Any, get_args
 from msgspec.structs import replace
 from typing_extensions import override
 
-from concoord_ray.archive.manifest import Successor
-from concoord_ray.net.connection import coalescer_of
 from concoord_ray.paxos.messages import Decided, Member, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.applied import Applied, DispatchersMissing, FaultRecordsExecuted, Flushed
@@ -32,25 +30,27 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import KeepAlive, Read, Reply, Request
 from concoord_ray.protocol.commands import Reading
 from concoord_ray.protocol.executor_results import Differences, Usage
+from concoord_ray.protocol.net.connection import coalescer_of
 from concoord_ray.protocol.snapshots import header
-from concoord_ray.replication.anti_entropy import AntiEntropy
-from concoord_ray.replication.replica_core import ReplicaCore
-from concoord_ray.replication.state_replacement import StateMessage
-from concoord_ray.roles.archiver import Archiver, send_to_successor
-from concoord_ray.roles.busy_directories import restart_when_unlocked
-from concoord_ray.roles.member_directory import Boot, Directory, Discovery, MemberReport, ProcessInfo
-from concoord_ray.roles.messenger import MessageHandler, Messenger
-from concoord_ray.roles.metric_definitions import Meter
-from concoord_ray.roles.peer_sender import PeerSender
-from concoord_ray.roles.replica_telemetry import ReplicaMonitor
-from concoord_ray.roles.replica_timers import TICK_INTERVAL_S, AlarmTimer, Rest
-from concoord_ray.roles.reply_queues import Replies
-from concoord_ray.roles.seeding import ReplicaSeeding
-from concoord_ray.roles.snapshot_requests import SnapshotRequests
-from concoord_ray.roles.snapshot_store import SnapshotStore
-from concoord_ray.roles.stream_writer import write_output
-from concoord_ray.roles.supervisor import Supervisor
-from concoord_ray.roles.wire import WireMessage, in_bursts
+from concoord_ray.roles.messaging.member_directory import Boot, Directory, Discovery, MemberReport, ProcessInfo
+from concoord_ray.roles.messaging.messenger import MessageHandler, Messenger
+from concoord_ray.roles.messaging.peer_sender import PeerSender
+from concoord_ray.roles.messaging.replica_timers import TICK_INTERVAL_S, AlarmTimer, Rest
+from concoord_ray.roles.messaging.reply_queues import Replies
+from concoord_ray.roles.messaging.wire import WireMessage, in_bursts
+from concoord_ray.roles.persistence.archiver import Archiver, send_to_successor
+from concoord_ray.roles.persistence.seeding import ReplicaSeeding
+from concoord_ray.roles.persistence.snapshot_requests import SnapshotRequests
+from concoord_ray.roles.persistence.snapshot_store import SnapshotStore
+from concoord_ray.roles.process.busy_directories import restart_when_unlocked
+from concoord_ray.roles.process.stream_writer import write_output
+from concoord_ray.roles.replication.anti_entropy import AntiEntropy
+from concoord_ray.roles.replication.replica_core import ReplicaCore
+from concoord_ray.roles.replication.state_replacement import StateMessage
+from concoord_ray.roles.supervision.supervisor import Supervisor
+from concoord_ray.roles.telemetry.metric_definitions import Meter
+from concoord_ray.roles.telemetry.replica_telemetry import ReplicaMonitor
+from concoord_ray.storage.archive.manifest import Successor
 
 logger = logging.getLogger(__name__)
 

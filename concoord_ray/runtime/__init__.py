@@ -14,6 +14,6 @@ A call that has to wait is parked in a queue of ``waiting``, and ``last_act`` ke
    takes deliveries back, and a grant's ``ttl`` ends (``objects.expiries``).
 
 Every duration is measured in this **ensemble time**. Wall time is only a label, which may jump either way
-(``protocol.clocks``). ``roles.replica_telemetry`` reports a jump, and the archive records it (``archive.timeline``), so
-that ``archive.point_in_time`` finds the one state of a moment or refuses.
+(``protocol.clocks``). ``telemetry.replica_telemetry`` reports a jump, and the archive records it
+(``archive.timeline``), so that ``archive.point_in_time`` finds the one state of a moment or refuses.
 """

@@ -1,6 +1,6 @@
 """Report who holds one primitive, who waits for it, and for how long, to find out why a job is stuck.
 
-``tables.holders_and_waiters`` does the same for all objects of the ensemble.
+``inspection.holders_and_waiters`` does the same for all objects of the ensemble.
 """
 
 from __future__ import annotations

@@ -193,7 +193,7 @@ def gives_back(method: _F) -> _F:
 def stores(**shapes: Shape) -> Callable[[_C], _C]:
     """Declare the parameters whose values a shipped class only stores, in all its methods that have them.
 
-    The class gets them as bytes (see ``pickling.opaque_values``). It must return them through ``for_reader``, or
+    The class gets them as bytes (see ``values.opaque_values``). It must return them through ``for_reader``, or
     inside a record of ``protocol.payloads``, and look at them only through ``opened``.
     """
 

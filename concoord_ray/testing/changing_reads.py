@@ -17,19 +17,19 @@ from typing import Any, NamedTuple
 
 from typing_extensions import override
 
-from concoord_ray.api.determinism import NondeterminismWarning
+from concoord_ray.api.class_checks.determinism import NondeterminismWarning
 from concoord_ray.errors import NotDeterministic
-from concoord_ray.pickling.cloudpickle_private import slot_names
-from concoord_ray.pickling.state_digests import digest_graph
-from concoord_ray.pickling.trial_pickling import SingleObjectPickler
-from concoord_ray.pickling.value_parts import is_iterator
+from concoord_ray.executor.state_machine.snapshots.group_picklers import saving
+from concoord_ray.executor.state_machine.state_machine import StateMachine
+from concoord_ray.executor.state_machine.tables.groups import Record
+from concoord_ray.executor.state_machine.user_code.inner_values import values_in
 from concoord_ray.protocol.commands import Call, Entry
 from concoord_ray.protocol.decoding import decode_command
+from concoord_ray.runtime.pickling.cloudpickle_private import slot_names
+from concoord_ray.runtime.pickling.digests.state_digests import digest_graph
+from concoord_ray.runtime.pickling.state.trial_pickling import SingleObjectPickler
+from concoord_ray.runtime.pickling.value_parts import is_iterator
 from concoord_ray.runtime.stack_and_memory_limits import or_nothing
-from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.state_machine.tables.group_picklers import saving
-from concoord_ray.state_machine.tables.groups import Record
-from concoord_ray.state_machine.tables.inner_values import values_in
 
 #: The factories of defaultdicts that always make the same value. Another one may read the clock, for example.
 _CONSTANT_FACTORIES = (bool, dict, float, int, list, set, str)

@@ -7,12 +7,13 @@ from collections.abc import Callable
 
 import ray
 
-from concoord_ray.api import ensemble
-from concoord_ray.api.health import EnsembleStatus, MemberStatus
-from concoord_ray.api.sessions import kill_session
-from concoord_ray.client_on_ray.ensemble_connection import connection_to
-from concoord_ray.cluster import gcs, named_actors
+from concoord_ray.api.ensembles import ensemble
+from concoord_ray.api.ensembles.health import EnsembleStatus, MemberStatus
+from concoord_ray.api.operations.sessions import kill_session
 from concoord_ray.errors import CallTimeout
+from concoord_ray.on_ray.caller.ensemble_connection import connection_to
+from concoord_ray.on_ray.cluster import named_actors
+from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.paxos.messages import Role
 
 _PATIENCE_S = 120.0

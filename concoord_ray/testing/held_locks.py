@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from concoord_ray.executor.sandbox import SANDBOX
-from concoord_ray.executor.stdlib_patches import Assignment
-from concoord_ray.pickling.thread_locks import RLock
+from concoord_ray.executor.sandbox.sandbox import SANDBOX
+from concoord_ray.executor.sandbox.stdlib_patches import Assignment
+from concoord_ray.runtime.pickling.python_types.thread_locks import RLock
 
 _real_acquire = RLock.acquire
 #: The locks that were taken inside the sandbox, each with how often it was held when the last thread left.

@@ -20,18 +20,18 @@ import ray
 from msgspec.structs import replace
 from typing_extensions import override
 
-from concoord_ray.api import import_time_handles
-from concoord_ray.api.sessions import kill_session
+from concoord_ray.api.objects import import_time_handles
+from concoord_ray.api.operations.sessions import kill_session
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.pending_call import GIVES_BACK, PARKS, TAKES, PendingCall
-from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection, standing_in
-from concoord_ray.cluster.run_plan import Plan
-from concoord_ray.cluster.settings import config_of
 from concoord_ray.errors import CallTimeout, ConfigurationError
-from concoord_ray.executor.sandbox import SANDBOX
+from concoord_ray.executor.sandbox.sandbox import SANDBOX
+from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, standing_in
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.on_ray.cluster.records.settings import config_of
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import REFUSED, Call, encode_message
-from concoord_ray.roles.member_directory import Boot
+from concoord_ray.roles.messaging.member_directory import Boot
 from concoord_ray.runtime.timer import LONGEST_DELAY_S
 from concoord_ray.testing.clock import Clock
 from concoord_ray.testing.local_tasks import LocalTasks

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 
 import ray
 
-from concoord_ray.dispatcher.created_actors import died
-from concoord_ray.pickling.actor_handles import ActorHandle, is_method_name
+from concoord_ray.on_ray.dispatcher.created_actors import died
+from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle, is_method_name
 
 #: In place of a cluster's name in the handle of a local actor.
 LOCAL = "local"

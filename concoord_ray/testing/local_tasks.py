@@ -25,16 +25,16 @@ import ray
 from typing_extensions import override
 
 from concoord_ray.client.calls import unpack
-from concoord_ray.client_on_ray.stored_refs import lost_error, value_of
-from concoord_ray.dispatcher.loop import Dispatcher
-from concoord_ray.dispatcher.shelf import Shelf
-from concoord_ray.dispatcher.submitter import TASK_RETRIES
-from concoord_ray.dispatcher.suspects import CrashCounts
-from concoord_ray.pickling import actor_handles, ray_refs, ray_tasks
+from concoord_ray.on_ray.caller.stored_refs import lost_error, value_of
+from concoord_ray.on_ray.dispatcher.loop import Dispatcher
+from concoord_ray.on_ray.dispatcher.shelf import Shelf
+from concoord_ray.on_ray.dispatcher.submitter import TASK_RETRIES
+from concoord_ray.on_ray.dispatcher.suspects import CrashCounts
+from concoord_ray.on_ray.ray_private.actor_handles import failed_call, fields_of, handle_of
+from concoord_ray.on_ray.ray_private.remote_functions import parts_of
 from concoord_ray.protocol.commands import Command, Entry, OpenSession, encode_message
 from concoord_ray.protocol.outgoing import RefKey, RefResult, ResultKind, SentRef
-from concoord_ray.ray_private.actor_handles import failed_call, fields_of, handle_of
-from concoord_ray.ray_private.remote_functions import parts_of
+from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray_tasks
 from concoord_ray.testing.clock import Clock
 from concoord_ray.testing.local_actors import LOCAL, LocalActor, LocalMethod, TaskFunctionsOfTest
 from concoord_ray.testing.object_refs import LocalRef

@@ -23,11 +23,11 @@ from typing_extensions import override
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.client.request_retries import Failed
-from concoord_ray.client_on_ray.awaited_refs import AwaitedResult, NoticesCancellation
 from concoord_ray.errors import CallCancelled
-from concoord_ray.pickling.exceptions import as_cause, error_text
+from concoord_ray.on_ray.caller.awaited_refs import AwaitedResult, NoticesCancellation
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Outcome
+from concoord_ray.runtime.pickling.values.exceptions import as_cause, error_text
 from concoord_ray.runtime.safe_repr import summary_of
 from concoord_ray.testing.clock import Clock
 from concoord_ray.testing.replica import InProcessReplica

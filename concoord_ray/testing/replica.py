@@ -10,9 +10,11 @@ import time
 from collections.abc import Callable, Iterator
 
 from concoord_ray.client.client_thread import Client
-from concoord_ray.coroutines import is_task_or_pending_future
 from concoord_ray.errors import ConcoordError
-from concoord_ray.executor.sandbox import SANDBOX
+from concoord_ray.executor.sandbox.sandbox import SANDBOX
+from concoord_ray.executor.state_machine.effects.outbox import as_reply
+from concoord_ray.executor.state_machine.state_machine import StateMachine
+from concoord_ray.executor.state_machine.tables import answers
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.applied import Crowded, ObjectEntries, TimerRaised
 from concoord_ray.protocol.batches import ENTROPY_BYTES, Batch
@@ -21,10 +23,8 @@ from concoord_ray.protocol.commands import Acknowledge, Entry
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
-from concoord_ray.roles.wire import WireMessage
-from concoord_ray.state_machine.outbox import as_reply
-from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.state_machine.tables import answers
+from concoord_ray.roles.messaging.wire import WireMessage
+from concoord_ray.runtime.coroutines import is_task_or_pending_future
 from concoord_ray.testing.changing_reads import ReadWatch
 from concoord_ray.testing.held_locks import in_sandbox
 from concoord_ray.testing.restarts import Restarts

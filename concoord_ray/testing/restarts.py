@@ -15,13 +15,13 @@ from functools import partial
 
 from typing_extensions import override
 
-from concoord_ray import coroutines
-from concoord_ray.pickling.trial_pickling import size_of
+from concoord_ray.executor.state_machine.snapshots.group_picklers import saving
+from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.context import Alarm, Primitive, current
+from concoord_ray.runtime.pickling.state.trial_pickling import size_of
 from concoord_ray.runtime.stack_and_memory_limits import or_nothing
-from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.state_machine.tables.group_picklers import saving
 
 #: So many rounds of one command get a restart. Tasks may wake each other for ever.
 _MOST_ROUNDS = 100

@@ -11,12 +11,13 @@ from typing import Any
 import pytest
 import ray
 
-from concoord_ray.api import ensemble, import_time_handles
+from concoord_ray.api.ensembles import ensemble
+from concoord_ray.api.objects import import_time_handles
 from concoord_ray.client.pagination import list_all
-from concoord_ray.client_on_ray.ensemble_connection import connection_to, detach
-from concoord_ray.cluster import gcs_notes, settings
 from concoord_ray.config import Config
 from concoord_ray.errors import NoSuchObject
+from concoord_ray.on_ray.caller.ensemble_connection import connection_to, detach
+from concoord_ray.on_ray.cluster.records import gcs_notes, settings
 from concoord_ray.protocol.commands import Delete, ListObjects
 
 _DEFAULT = settings.variable_of("ensemble")

@@ -11,7 +11,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.testing import LocalEnsemble
-from tests.pickling.releases import Load
+from tests.runtime.pickling.releases import Load
 
 pytestmark = pytest.mark.usefixtures("concoord_local")
 

@@ -9,7 +9,7 @@ import concoord_ray as concoord
 from concoord_ray import objects
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.typed import TypedCreator, TypedMethod
-from tests.state_machine.log import calling
+from tests.executor.state_machine.log import calling
 from tests.support.members import members
 
 

@@ -25,15 +25,15 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
-from concoord_ray.api.handle import Handle
 from concoord_ray.client import fast_path, pacing
 from concoord_ray.objects.locks import Lock
+from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Call
-from concoord_ray.roles import executor_process
+from concoord_ray.roles.supervision import executor_process
 from concoord_ray.runtime.methods import readonly
 from tests.bench import bytecode_counter
-from tests.state_machine.log import calling
+from tests.executor.state_machine.log import calling
 from tests.support.members import PATIENCE_S, Members
 
 #: Each version of Python compiles to other bytecodes.
@@ -167,7 +167,7 @@ def _counted_members() -> Iterator[_CountedMembers]:
         ):
             plan = SimpleNamespace(name=members.name, ensemble=members.ensemble)
             connection = SimpleNamespace(client=members.client, plan=plan)
-            with patch("concoord_ray.api.handle.connection_to", lambda *_: connection):
+            with patch("concoord_ray.on_ray.caller.handle.connection_to", lambda *_: connection):
                 yield members
 
 

@@ -24,8 +24,8 @@ from concoord_ray.client.client_thread import Hints
 from concoord_ray.client.leader_connection import LeaderConnection
 from concoord_ray.client.request_retries import Ending
 from concoord_ray.client.session import ClientSession
-from concoord_ray.client_on_ray.ensemble_connection import connection_to
-from concoord_ray.cluster import named_actors
+from concoord_ray.on_ray.caller.ensemble_connection import connection_to
+from concoord_ray.on_ray.cluster import named_actors
 from concoord_ray.protocol.client_messages import Kept, Request
 from concoord_ray.protocol.commands import Call
 from concoord_ray.testing import Faults

@@ -11,8 +11,8 @@ from typing import Any
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.client_on_ray.ensemble_connection import connection_to
-from concoord_ray.cluster import named_actors
+from concoord_ray.on_ray.caller.ensemble_connection import connection_to
+from concoord_ray.on_ray.cluster import named_actors
 from tests.bench.measure import Row, Samples, rows
 from tests.integration.machines import with_descendants
 

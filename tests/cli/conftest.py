@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from concoord_ray.api.ensemble import current_plan
+from concoord_ray.api.ensembles.ensemble import current_plan
 from concoord_ray.cli import main
 
 #: Takes a command's arguments, and returns its exit code, its standard output and its standard error.

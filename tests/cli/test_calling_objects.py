@@ -11,13 +11,13 @@ import pytest
 import concoord_ray
 from concoord_ray.cli.kill_session import ended_as_text
 from concoord_ray.cli.ps import uses_as_text
+from concoord_ray.executor.state_machine.effects.effects import LogEffects
+from concoord_ray.executor.state_machine.inspection.outgoing_reports import describe_outgoing
 from concoord_ray.objects import Counter, Semaphore
 from concoord_ray.protocol.commands import DescribeOutgoing, Resume
 from concoord_ray.protocol.outgoing import OutgoingSummary
-from concoord_ray.state_machine.effects import LogEffects
-from concoord_ray.state_machine.outgoing_reports import describe_outgoing
-from tests.state_machine.log import SECOND_NS, Handle, Log, result
-from tests.state_machine.test_reinstate import copy_of
+from tests.executor.state_machine.lifecycle.test_reinstate import copy_of
+from tests.executor.state_machine.log import SECOND_NS, Handle, Log, result
 
 concoord: Any = concoord_ray
 

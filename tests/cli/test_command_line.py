@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from concoord_ray import cli
-from concoord_ray.api import recovery
+from concoord_ray.api.saved_state import recovery
 from concoord_ray.cli import main, make_parser, saved_state
-from concoord_ray.cluster.settings import config_of
+from concoord_ray.on_ray.cluster.records.settings import config_of
 
 #: Each subcommand with its required arguments.
 SUBCOMMANDS = (
@@ -124,7 +124,7 @@ def test_an_interrupt_during_imports_ends_the_command_without_a_traceback() -> N
 import os, signal, sys
 class Interrupt:
     def find_spec(name, *_):
-        if name == "concoord_ray.net":
+        if name == "concoord_ray.protocol.net":
             os.kill(os.getpid(), signal.SIGINT)
 sys.meta_path.insert(0, Interrupt)
 sys.argv = ["concoord", "logdaemon"]

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.api.health import EnsembleStatus, MemberStatus
+from concoord_ray.api.ensembles.health import EnsembleStatus, MemberStatus
 from concoord_ray.cli.inspect import report_as_plain, report_as_text
 from concoord_ray.cli.kill_session import ended_as_text
 from concoord_ray.cli.output import columns, duration, show
@@ -19,9 +19,9 @@ from concoord_ray.cli.ps import object_lines, title_of, uses_as_text
 from concoord_ray.cli.status import status_as_plain, status_as_text
 from concoord_ray.errors import QuorumLost
 from concoord_ray.logs import printable
-from concoord_ray.net.handshake import Address
 from concoord_ray.protocol.commands import About, MethodFlag, ObjectInfo, Quarantine
 from concoord_ray.protocol.executor_results import ExecutorLoad, MethodTime
+from concoord_ray.protocol.net.handshake import Address
 from concoord_ray.protocol.reports import (
     Deadlock,
     Holder,

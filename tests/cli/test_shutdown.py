@@ -7,7 +7,7 @@ import io
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.api.ensemble import current_plan
+from concoord_ray.api.ensembles.ensemble import current_plan
 from concoord_ray.api.names import or_default
 from tests.cli.conftest import Shell
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.classic.user_classes import load_class
+from concoord_ray.cli.classic.user_classes import load_class
 from tests.cli.conftest import Shell
 
 TILLS = """

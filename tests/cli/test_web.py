@@ -14,12 +14,12 @@ from typing import Any
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.api.health import EnsembleStatus, MemberStatus
+from concoord_ray.api.ensembles.health import EnsembleStatus, MemberStatus
 from concoord_ray.api.names import or_default
 from concoord_ray.cli.web import PageData, Server
 from concoord_ray.cli.web_objects import PAGE_ROWS, ObjectBrowser
-from concoord_ray.cluster.gcs import LoggedEvent
 from concoord_ray.errors import ConfigurationError, QuorumLost
+from concoord_ray.on_ray.cluster.records.gcs import LoggedEvent
 
 PATIENCE_S = 20.0
 EVENT = LoggedEvent(1.5, "election", "replica 0 leads")

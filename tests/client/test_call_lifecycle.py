@@ -23,7 +23,6 @@ from concoord_ray.errors import (
     QuorumLost,
     SessionExpired,
 )
-from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.client_messages import Busy, Leading, NotLeader, Read, Reply, Request
 from concoord_ray.protocol.commands import (
@@ -44,7 +43,8 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.decoding import decode_command
 from concoord_ray.protocol.lineage import recovered_id
-from concoord_ray.roles.wire import Serving, ShuttingDown, WatchProcess, WireMessage
+from concoord_ray.protocol.net.handshake import Address
+from concoord_ray.roles.messaging.wire import Serving, ShuttingDown, WatchProcess, WireMessage
 from tests.support.roles import ENSEMBLE, GATEWAY, LEADER, NoDiscovery, Sent, boot
 
 SESSION = 7

@@ -17,21 +17,21 @@ from unittest.mock import patch
 
 import pytest
 
-from concoord_ray.api import handle
-from concoord_ray.api.handle import Handle
 from concoord_ray.client.fast_path import PATIENCE_S, FastConnection, in_background
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.errors import CallTimeout, OutcomeUnknown
-from concoord_ray.net.frames import FrameParser, frame
-from concoord_ray.net.handshake import ConnectorHandshake
 from concoord_ray.objects import Counter, Lock, Semaphore
+from concoord_ray.on_ray.caller import handle
+from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.client_messages import Burst, Busy, Leading, NotLeader, Reply, ServiceMessage
 from concoord_ray.protocol.commands import Entry, MethodFlag, Outcome
-from concoord_ray.roles.wire import encode
+from concoord_ray.protocol.net.frames import FrameParser, frame
+from concoord_ray.protocol.net.handshake import ConnectorHandshake
+from concoord_ray.roles.messaging.wire import encode
+from tests.executor.state_machine.log import calling
+from tests.executor.state_machine.samples import Register
 from tests.integration.waiting import until
-from tests.state_machine.log import calling
-from tests.state_machine.samples import Register
 from tests.support.members import NO_ELECTION, Members, members
 from tests.support.members import PATIENCE_S as TEST_PATIENCE_S
 

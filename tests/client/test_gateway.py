@@ -16,12 +16,12 @@ from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.client.pending_call import PendingCall
 from concoord_ray.client.request_retries import Failed
 from concoord_ray.errors import OutcomeUnknown
-from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import Leading, NotLeader, Reply, Request
 from concoord_ray.protocol.commands import PLAIN, Entry, MethodFlag, Outcome, encode_plain
-from concoord_ray.roles.member_directory import Directory, MemberReport, ProcessInfo, gateway_index
-from concoord_ray.roles.wire import Post, RefUpdate, Result, Serving, ShuttingDown
+from concoord_ray.protocol.net.handshake import Address
+from concoord_ray.roles.messaging.member_directory import Directory, MemberReport, ProcessInfo, gateway_index
+from concoord_ray.roles.messaging.wire import Post, RefUpdate, Result, Serving, ShuttingDown
 from tests.client.test_call_lifecycle import Process, acquire
 from tests.support.roles import GATEWAY, LEADER, NoDiscovery, Sent, boot
 

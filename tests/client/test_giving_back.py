@@ -18,10 +18,10 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.api.handle import Handle
 from concoord_ray.client.context_managers import ContextManager
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown, SessionExpired
 from concoord_ray.objects import Condition, Lock, Queue, RLock, Semaphore
+from concoord_ray.on_ray.caller.handle import Handle
 from tests.integration.waiting import until
 from tests.support.local import PATIENCE_S, LocalEnsemble, local_ensemble
 

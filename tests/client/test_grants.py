@@ -11,7 +11,6 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray import objects
-from concoord_ray.api.handle import Handle
 from concoord_ray.client import calls
 from concoord_ray.client.pending_call import AWAITS_LOSS, PARKS
 from concoord_ray.client.request_retries import Failed
@@ -19,10 +18,11 @@ from concoord_ray.errors import CallTimeout, GrantLost, NoSuchObject, ObjectHeld
 from concoord_ray.objects.locks import Condition, Lock, RLock
 from concoord_ray.objects.semaphores import Semaphore
 from concoord_ray.objects.work_queue import WorkQueue, _TakenBack
+from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.protocol.commands import About, BlockCalls, Construct, Delete
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations
-from tests.state_machine.log import calling
+from tests.executor.state_machine.log import calling
 from tests.support.local import LocalEnsemble, local_ensemble
 
 
@@ -167,7 +167,7 @@ def test_a_block_that_outlives_its_ray_task_says_so(
         while tracker.tasks.idle_ticks:
             ensemble.settle()
 
-    monkeypatch.setattr("concoord_ray.api.handle.current_owner", lambda: "1@task")
+    monkeypatch.setattr("concoord_ray.on_ray.caller.handle.current_owner", lambda: "1@task")
     with pytest.raises(GrantLost, match="Ray task"):
         run_block(getattr(held, kind.block)(), end_task)
     if issubclass(kind.cls, Semaphore):

@@ -11,11 +11,11 @@ from concoord_ray.client import leader_connection, pending_call, sleep_and_wake
 from concoord_ray.client.pending_call import AWAITS_LOSS, GIVES_BACK, PARKS, PendingCall
 from concoord_ray.client.sleep_and_wake import PausingTimeout
 from concoord_ray.errors import CallTimeout, OutcomeUnknown, QuorumLost
-from concoord_ray.net.handshake import Address
-from concoord_ray.net.peers import Peers, Target
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import HandingOver, KeepAlive, Leading, NotLeader
-from concoord_ray.roles.member_directory import MembersChanged, Moved
+from concoord_ray.protocol.net.handshake import Address
+from concoord_ray.protocol.net.peers import Peers, Target
+from concoord_ray.roles.messaging.member_directory import MembersChanged, Moved
 from tests.client.test_call_lifecycle import Process, acquire
 from tests.client.test_call_timeouts import Caller
 from tests.support.roles import LEADER, NoDiscovery, Sent

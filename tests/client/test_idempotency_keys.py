@@ -15,9 +15,9 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.outgoing.call_arguments import call_key
-from concoord_ray.pickling import fingerprints
+from concoord_ray.executor.outgoing.call_arguments import call_key
 from concoord_ray.protocol.commands import ObjectInfo
+from concoord_ray.runtime.pickling.digests import fingerprints
 
 MAP = ObjectInfo(1, None, "Map", {})
 
@@ -88,7 +88,7 @@ def test_an_argument_that_cannot_be_read_is_refused_and_not_skipped() -> None:
 def test_another_process_computes_the_same_fingerprint() -> None:
     value = {"tags": set("abcdefgh"), "pairs": frozenset((each, 1) for each in "abcdefgh")}
     program = (
-        "from concoord_ray.outgoing.call_arguments import call_key;"
+        "from concoord_ray.executor.outgoing.call_arguments import call_key;"
         "from concoord_ray.protocol.commands import ObjectInfo;"
         f"print(call_key('a key', ObjectInfo(1, None, 'Map', {{}}), 'set', ('k', {value!r}), {{}}).fingerprint.hex())"
     )

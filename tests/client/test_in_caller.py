@@ -13,12 +13,12 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray import MultiLock
-from concoord_ray.api.handle import Handle
 from concoord_ray.client.condition_wait_for import WaitFor
 from concoord_ray.errors import CallTimeout, ConcoordError, OutcomeUnknown
 from concoord_ray.objects import Election, Lock, RLock, RWLock, Semaphore, WorkQueue
+from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.runtime.methods import OnlyByHandle
-from tests.state_machine.log import calling
+from tests.executor.state_machine.log import calling
 from tests.support.local import LocalEnsemble, local_ensemble
 
 

@@ -8,10 +8,10 @@ import pytest
 
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import ConfigurationError
-from concoord_ray.net.handshake import PROTOCOL_VERSION, PeerIdentity
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import ListObjects
-from concoord_ray.roles import messenger
+from concoord_ray.protocol.net.handshake import PROTOCOL_VERSION, PeerIdentity
+from concoord_ray.roles.messaging import messenger
 from tests.support.members import PATIENCE_S, members
 
 

@@ -17,8 +17,8 @@ from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import KeepAlive, Leading, NotLeader, Reply, Request
 from concoord_ray.protocol.commands import ExpireSession, Outcome, encode_plain
 from concoord_ray.protocol.decoding import decode_command
-from concoord_ray.roles.member_directory import ProcessInfo
-from concoord_ray.roles.wire import WatchProcess
+from concoord_ray.roles.messaging.member_directory import ProcessInfo
+from concoord_ray.roles.messaging.wire import WatchProcess
 from tests.support.roles import LEADER, NoDiscovery, Sent, boot
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells of the end of any process")

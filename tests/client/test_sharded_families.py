@@ -17,7 +17,7 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.sharded_families import in_each
-from concoord_ray.client_on_ray.ensemble_connection import connection_to
+from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from concoord_ray.protocol.commands import Delete
 from concoord_ray.testing import LocalEnsemble
 
@@ -46,7 +46,7 @@ def test_each_process_finds_a_key_in_the_same_ensemble(
         return [key async for key in family.keys() if await family.contains.aio(key)]  # noqa: SIM118
 
     family, keys = counters(), [key for each in KEYS.values() for key in each]
-    monkeypatch.setattr("concoord_ray.state_machine.tables.object_listings._PAGE_IDS", 1)
+    monkeypatch.setattr("concoord_ray.executor.state_machine.inspection.object_listings._PAGE_IDS", 1)
     concoord_local.restart()
     same = [counters(), pickle.loads(pickle.dumps(family)), *(concoord.get("all", ensemble=each) for each in KEYS)]
     assert [[each[key].increment() for each in same] for key in keys] == [[1, 2, 3, 4, 5]] * 6
@@ -68,14 +68,14 @@ def test_each_process_finds_a_key_in_the_same_ensemble(
 def test_another_list_is_refused_before_any_call(other: Any, is_first: bool) -> None:
     first, second = (other, [*KEYS]) if is_first else ([*KEYS], other)
     counters(first)
-    for race in (patch("concoord_ray.api.spread_families._find_complete", return_value=None), nullcontext()):
+    for race in (patch("concoord_ray.api.objects.spread_families._find_complete", return_value=None), nullcontext()):
         with race, pytest.raises(concoord.ConfigurationError, match="cannot be changed"):
             counters(second)
     if other == ["0", "c"]:
         left_in = "a" if is_first else "0"
         assert concoord.list_objects(ensemble=left_in) == []
         racing = patch.multiple(
-            "concoord_ray.api.spread_families", _find_complete=lambda *_: None, _lacks_name=lambda *_: True
+            "concoord_ray.api.objects.spread_families", _find_complete=lambda *_: None, _lacks_name=lambda *_: True
         )
         with racing, pytest.raises(concoord.ConfigurationError, match="cannot be changed"):
             counters(second)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from concoord_ray.objects import Counter, Lock
 from concoord_ray.protocol.client_messages import KeepAlive
-from tests.state_machine.log import calling
+from tests.executor.state_machine.log import calling
 from tests.support.cluster import Cluster
 
 

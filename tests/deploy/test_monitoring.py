@@ -6,7 +6,7 @@ import re
 import subprocess
 from pathlib import Path
 
-from concoord_ray.roles import metric_definitions as metrics
+from concoord_ray.roles.telemetry import metric_definitions as metrics
 from tests.deploy.hosts import ROOT, require
 
 FILES = ROOT / "deploy" / "monitoring"

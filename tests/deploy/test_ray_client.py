@@ -18,7 +18,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.api.lookup import list_details
+from concoord_ray.api.objects.lookup import list_details
 from tests.deploy.hosts import OWN, PATIENCE_S, ROOT, Host, run_behind_filters
 from tests.integration.calls.test_like_an_actor import ACTORS, CASES, REPLICATED, get, in_task, outcome, pause, waiting
 from tests.integration.drivers import Driver

@@ -16,7 +16,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.cluster.gcs import find_events
+from concoord_ray.on_ray.cluster.records.gcs import find_events
 from tests.deploy.hosts import FIRST, OWN, PATIENCE_S, Host, require, run_isolated
 from tests.deploy.test_monitoring import FILES, SERIES
 from tests.integration.members import await_full_strength, kill

@@ -15,14 +15,14 @@ import pytest
 
 from concoord_ray.client.pending_call import PARKS
 from concoord_ray.errors import CallTimeout, OutcomeUnknown
+from concoord_ray.executor.state_machine.inspection import lookups_and_listings
 from concoord_ray.objects import Condition, Counter, Lock
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import ListObjects
-from concoord_ray.roles import metric_definitions
+from concoord_ray.roles.telemetry import metric_definitions
 from concoord_ray.runtime.methods import readonly
-from concoord_ray.state_machine import lookups_and_listings
+from tests.executor.state_machine.log import calling
 from tests.integration.waiting import until
-from tests.state_machine.log import calling
 from tests.support.members import PATIENCE_S, Members, members
 
 

@@ -21,13 +21,13 @@ from concoord_ray.protocol.commands import DescribeObject, Resume
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.reports import decode_report
 from concoord_ray.protocol.user_code_faults import RAISES_IN_REPLAY
-from concoord_ray.replication.repair_pauses import RepairPauses
+from concoord_ray.roles.replication.repair_pauses import RepairPauses
 from concoord_ray.runtime.methods import readonly
-from tests.executor.test_captured_stdout import caller
+from tests.executor.sandbox.test_captured_stdout import caller
+from tests.executor.state_machine.families.test_families import of_key
+from tests.executor.state_machine.log import calling, creation, upgrading
 from tests.executor.test_quarantine import QUICK, call, leader_of, others_unharmed, quarantined
 from tests.integration.waiting import until
-from tests.state_machine.log import calling, creation, upgrading
-from tests.state_machine.test_families import of_key
 from tests.support.members import Members, members
 
 #: For tests without an election. On a busy machine, a pause must not change the leader.
@@ -137,8 +137,8 @@ def is_alerting(here: Members, name: str) -> bool:
 def here() -> Iterator[Members]:
     """Two replicas whose repairs make hardly any pauses."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("concoord_ray.replication.repair_pauses.SHARE", 1.0)
-        patch.setattr("concoord_ray.replication.repair_pauses._LONGEST_PAUSE_S", 0.1)
+        patch.setattr("concoord_ray.roles.replication.repair_pauses.SHARE", 1.0)
+        patch.setattr("concoord_ray.roles.replication.repair_pauses._LONGEST_PAUSE_S", 0.1)
         with members(replicas=2, **STEADY) as made, others_unharmed(made):
             yield made
             assert quarantined(made) == [set()] * 2
@@ -252,7 +252,7 @@ def test_a_follower_that_differs_gives_no_backup(monkeypatch: pytest.MonkeyPatch
 
 def test_an_object_that_was_reported_goes_on_when_a_replay_contradicts_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RepairPauses, "begin_if_due", lambda *_: False)
-    monkeypatch.setattr("concoord_ray.replication.snapshot_schedule.SnapshotSchedule.is_due", lambda *_: False)
+    monkeypatch.setattr("concoord_ray.roles.replication.snapshot_schedule.SnapshotSchedule.is_due", lambda *_: False)
     with members(replicas=2, **QUICK) as here, others_unharmed(here):
         pids = create(here, name="taking")
         for _ in range(2):
@@ -267,7 +267,7 @@ def test_an_object_that_was_reported_goes_on_when_a_replay_contradicts_it(monkey
 def test_a_replay_quarantines_only_the_contradictions_of_unreported_objects_and_all_of_them_in_one_slot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("concoord_ray.replication.snapshot_schedule.SnapshotSchedule.is_due", lambda *_: False)
+    monkeypatch.setattr("concoord_ray.roles.replication.snapshot_schedule.SnapshotSchedule.is_due", lambda *_: False)
     with members(**QUICK) as here, others_unharmed(here):
         telling, storing, family = create(here), create(here, name="storing"), create(here, name="all", is_family=True)
         call(here, telling, "tell")

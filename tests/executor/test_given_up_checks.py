@@ -9,19 +9,19 @@ from typing import Any
 
 import pytest
 
+from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.applied import NotesChanged
 from concoord_ray.protocol.commands import Delete
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.user_code_faults import FaultKind
-from concoord_ray.roles.replay import replay
-from concoord_ray.state_machine.state_machine import StateMachine
+from concoord_ray.roles.supervision.replay import replay
+from tests.executor.state_machine.families.test_families import ask, family, id_of
+from tests.executor.state_machine.log import upgrading
+from tests.executor.state_machine.quarantine.test_quarantine import Fixed, JudgedLog, Worker
 from tests.executor.test_quarantine import QUICK, call, others_unharmed, quarantined, strike
 from tests.integration.waiting import until
-from tests.roles.test_replay import BOOT
-from tests.state_machine.log import upgrading
-from tests.state_machine.test_families import ask, family, id_of
-from tests.state_machine.test_quarantine import Fixed, JudgedLog, Worker
+from tests.roles.supervision.test_replay import BOOT
 from tests.support.members import PATIENCE_S, Members, members
 
 

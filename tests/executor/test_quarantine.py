@@ -20,19 +20,19 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.api.upgrading import confirm_upgrade
+from concoord_ray.api.objects.upgrading import confirm_upgrade
 from concoord_ray.errors import NoSuchObject, Quarantined, ResultTooLarge
+from concoord_ray.executor.state_machine.tables.quarantine_cases import QuarantineState
 from concoord_ray.objects import Counter, Map, Queue
 from concoord_ray.objects.locks import Lock
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Delete, DescribeObject, DiscardCalls, Lookup, Resume
-from concoord_ray.roles import executor_process
-from concoord_ray.roles.memory_monitor import MemoryUse
-from concoord_ray.roles.memory_monitor import memory_use as real_memory_use
+from concoord_ray.roles.process.memory_monitor import MemoryUse
+from concoord_ray.roles.process.memory_monitor import memory_use as real_memory_use
+from concoord_ray.roles.supervision import executor_process
 from concoord_ray.runtime.methods import readonly
-from concoord_ray.state_machine.tables.quarantine_cases import QuarantineState
+from tests.executor.state_machine.log import Handle, calling, creation, upgrading
 from tests.integration.waiting import until
-from tests.state_machine.log import Handle, calling, creation, upgrading
 from tests.support.members import PATIENCE_S, Members, members
 
 QUICK: dict[str, Any] = {"heartbeat_interval_s": 0.05, "election_timeout_s": 0.5}
@@ -668,7 +668,7 @@ def test_an_object_that_needs_a_librarys_threads_outlives_snapshots_and_rollback
 
 @pytest.mark.usefixtures("library")
 def test_a_leader_whose_forks_lack_threads_does_not_keep_the_log_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.roles.rollback_point._STANDBY_LOG_BYTES", 1)
+    monkeypatch.setattr("concoord_ray.roles.supervision.rollback_point._STANDBY_LOG_BYTES", 1)
     with members(replicas=3, **QUICK) as here:
         pooled, bad = here.create(Buggy).object_id, here.create(Buggy).object_id
         assert call(here, pooled, "use_library", "pooled") == 1

@@ -18,9 +18,9 @@ import msgspec
 from msgspec import inspect as types
 
 from concoord_ray import objects
-from concoord_ray.net.handshake import PROTOCOL_VERSION
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.commands import Command
+from concoord_ray.protocol.net.handshake import PROTOCOL_VERSION
 from concoord_ray.runtime.methods import method_flags
 
 GOLDEN = Path(__file__).with_name("callers.json")
@@ -30,31 +30,31 @@ _ENCODED = (
     "protocol.client_messages:ServiceMessage protocol.commands:CancelResult",
     "protocol.commands:Refusal protocol.commands:ObjectInfo protocol.commands:MethodFlag",
     "protocol.reports:Uses protocol.reports:SessionUses protocol.reports:WaitGraph protocol.reports:ObjectReport",
-    "roles.member_directory:Directory roles.member_directory:AskDirectory roles.member_directory:Moved",
-    "roles.wire:WatchProcess roles.wire:Post roles.wire:RefUpdate roles.wire:Serving roles.wire:ShuttingDown",
-    "net.handshake:Hello net.handshake:Challenge net.handshake:Proof net.handshake:Refused",
-    "roles.member_directory:Boot cluster.gcs:Run archive.ownership:OwnershipRecord",
+    "roles.messaging.member_directory:Directory roles.member_directory:AskDirectory roles.member_directory:Moved",
+    "roles.messaging.wire:WatchProcess roles.wire:Post roles.wire:RefUpdate roles.wire:Serving roles.wire:ShuttingDown",
+    "protocol.net.handshake:Hello net.handshake:Challenge net.handshake:Proof net.handshake:Refused",
+    "roles.messaging.member_directory:Boot cluster.gcs:Run archive.ownership:OwnershipRecord",
 )
 #: The classes and functions that pickles between two processes name by their module: those of handles, of the values
 #: of ObjectRefs, and of the arguments and results of our actors.
 _PICKLED = (
-    "api.handle:Handle api.handle:received api.ensemble:Ensemble",
+    "on_ray.caller.handle:Handle api.handle:received api.ensemble:Ensemble",
     "client.calls:_decoded client.calls:EncodedError roles.wire:Result protocol.tags:tagged",
     "protocol.commands:Outcome protocol.commands:ObjectInfo protocol.commands:About protocol.commands:Help",
     "protocol.commands:Parameter protocol.commands:Shape protocol.commands:StoredParameter",
     "protocol.commands:WaitParameters protocol.commands:BlockCalls protocol.commands:WaitLoop",
     "protocol.commands:WatchLoop protocol.reports:Holder protocol.reports:Waiting protocol.reports:Inspection",
     "protocol.deliveries:Delivery protocol.changes:Change logs:LogPosition logs:LogExcerpt",
-    "cluster.actors:gateway_on cluster.reconciler:create_reconciler ray_private.worker:StoredValue",
-    "ray_private.worker:ReadyRef api.shipped:MultiLock classic.proxy:_connected protocol.deliveries:QueueStats",
-    "pickling.values:_class_of pickling.values:_handle_of pickling.values:_sentinel pickling.values:rebuild_error",
-    "pickling.opaque_values:_arriving pickling.opaque_values:_payload pickling.opaque_values:_itself",
+    "on_ray.cluster.actors:gateway_on cluster.reconciler:create_reconciler ray_private.worker:StoredValue",
+    "on_ray.ray_private.worker:ReadyRef api.shipped:MultiLock classic.proxy:_connected protocol.deliveries:QueueStats",
+    "runtime.pickling.values.values:_class_of pickling.values:_handle_of pickling.values:_sentinel pickling.values:rebuild_error",
+    "runtime.pickling.values.opaque_values:_arriving pickling.opaque_values:_payload pickling.opaque_values:_itself",
 )
 #: ``ray.get_actor`` unpickles an actor's class, which names all its methods. If the process that asks lacks one of
 #: them, none of its calls can have arguments.
 _ACTORS = (
-    "cluster.actors:RoleActor cluster.actors:ReplicaActor cluster.actors:GatewayActor",
-    "cluster.reconciler:ReconcilerActor handover.controller:ControllerActor",
+    "on_ray.cluster.actors:RoleActor cluster.actors:ReplicaActor cluster.actors:GatewayActor",
+    "on_ray.cluster.reconciler:ReconcilerActor handover.controller:ControllerActor",
 )
 
 

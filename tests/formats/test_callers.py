@@ -68,7 +68,7 @@ def test_every_addition_is_listed_for_callers_to_hold_back() -> None:
         ("records", "Delete", 99, "is_soft: Bool"),
         ("records", "PeerIdentity", 99, "release: Str = ..."),
         ("pickled", "protocol.commands:ObjectInfo", 99, "size"),
-        ("actors", "cluster.actors:GatewayActor", 99, "ping"),
+        ("actors", "on_ray.cluster.actors:GatewayActor", 99, "ping"),
     ],
 )
 def test_a_break_is_noticed(kind: str, name: str, position: int, line: str) -> None:

@@ -15,9 +15,10 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray import objects, threadingobject
-from concoord_ray.api.restore_sources import read_source
-from concoord_ray.cluster.progress import ignore_progress
-from concoord_ray.disk.snapshot_format import read_file
+from concoord_ray.api.saved_state.restore_sources import read_source
+from concoord_ray.executor.state_machine.state_machine import StateMachine
+from concoord_ray.executor.state_machine.tables.answers import refuse
+from concoord_ray.on_ray.cluster.progress import ignore_progress
 from concoord_ray.paxos.messages import Accepted
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.batches import NOOP
@@ -27,14 +28,13 @@ from concoord_ray.protocol.outgoing import CallNews
 from concoord_ray.protocol.snapshots import STATE_FORMAT
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations
-from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.state_machine.tables.answers import refuse
-from tests.disk.pieces import opened
+from concoord_ray.storage.disk.snapshot_format import read_file
+from tests.executor.state_machine.families.test_families import of_key
+from tests.executor.state_machine.log import Client, calling, error, result
+from tests.executor.state_machine.restored import RestoredLog
 from tests.formats import app
 from tests.formats.write import ATTRIBUTES, FOLDER, TAGS, attributes_by_tag, first_half, keyed, orders_after, result_of
-from tests.state_machine.log import Client, calling, error, result
-from tests.state_machine.restored import RestoredLog
-from tests.state_machine.test_families import of_key
+from tests.storage.disk.pieces import opened
 from tests.support.local import local_ensemble
 
 #: Until a release has golden files, its format may change freely, and the tests read files that they have just written.
@@ -327,7 +327,7 @@ def test_no_tag_of_a_release_is_gone(path: Path) -> None:
     released = path.read_text(encoding="utf-8").splitlines()
     # In a new process, as in a new executor: other tests have imported modules that it must find by itself.
     program = f"""
-import concoord_ray.state_machine.state_machine
+import concoord_ray.executor.state_machine.state_machine
 from concoord_ray.protocol.tags import tagged
 assert all(callable(tagged(tag, 1)) for tag in {released})
 """

@@ -12,21 +12,18 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.api.backups import backup_writer
-from concoord_ray.api.restore_sources import read_source
-from concoord_ray.api.update_from_disks import UpdateFromDisks
-from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.manifest import RunInfo
-from concoord_ray.cluster import disk_scan, gcs, members, node_disk, start_from_disks
-from concoord_ray.cluster.initial_snapshot import check_kept_calls
-from concoord_ray.cluster.progress import ignore_progress
-from concoord_ray.cluster.state_on_disks import find_replaced, find_saved
-from concoord_ray.disk.acceptor_storage import read_votes
-from concoord_ray.disk.data_directories import LOCK_NAME
-from concoord_ray.disk.snapshot_files import snapshot_path
-from concoord_ray.disk.snapshot_format import OtherFormat, write_file
-from concoord_ray.disk.watermark import Watermark, read_watermark
+from concoord_ray.api.ensembles.update_from_disks import UpdateFromDisks
+from concoord_ray.api.saved_state.backups import backup_writer
+from concoord_ray.api.saved_state.restore_sources import read_source
 from concoord_ray.errors import ConfigurationError, Diverged, OtherVersion, StorageCorrupt
+from concoord_ray.executor.state_machine.quarantine.quarantine import CannotExecute
+from concoord_ray.executor.state_machine.state_machine import StateMachine
+from concoord_ray.on_ray.cluster import members
+from concoord_ray.on_ray.cluster.initial_snapshot import check_kept_calls
+from concoord_ray.on_ray.cluster.node_disks import disk_scan, node_disk, start_from_disks
+from concoord_ray.on_ray.cluster.node_disks.state_on_disks import find_replaced, find_saved
+from concoord_ray.on_ray.cluster.progress import ignore_progress
+from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.paxos.messages import stop_sign
 from concoord_ray.protocol.batches import RULES_VERSION, Batch
 from concoord_ray.protocol.commands import (
@@ -42,13 +39,18 @@ from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.snapshots import format_of
 from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.protocol.version_compatibility import RELEASE
-from concoord_ray.state_machine.quarantine import CannotExecute
-from concoord_ray.state_machine.state_machine import StateMachine
-from tests.disk.pieces import accepted, opened
-from tests.disk.remnants import FIRST, NAME, Disk
+from concoord_ray.storage.archive.chain import Chain
+from concoord_ray.storage.archive.manifest import RunInfo
+from concoord_ray.storage.disk.acceptor_storage import read_votes
+from concoord_ray.storage.disk.data_directories import LOCK_NAME
+from concoord_ray.storage.disk.snapshot_files import snapshot_path
+from concoord_ray.storage.disk.snapshot_format import OtherFormat, write_file
+from concoord_ray.storage.disk.watermark import Watermark, read_watermark
+from tests.executor.state_machine.log import SECOND_NS, Log, calling
+from tests.executor.state_machine.quarantine.test_quarantine import JudgedLog, Worker
 from tests.formats.write import write_directories
-from tests.state_machine.log import SECOND_NS, Log, calling
-from tests.state_machine.test_quarantine import JudgedLog, Worker
+from tests.storage.disk.pieces import accepted, opened
+from tests.storage.disk.remnants import FIRST, NAME, Disk
 from tests.support.releases import LAST_FORMAT, LAST_RELEASE, accept_last_release
 
 NEEDS_LOG = f"has calls in the log of an earlier release.*Nothing was changed.*with concoord_ray {LAST_RELEASE}"
@@ -110,7 +112,7 @@ def crashed(tmp_path: Path, snapshot: bytes, monkeypatch: pytest.MonkeyPatch) ->
     """A folder with an archive and the directories of two members, in which the last release has left a log."""
     with monkeypatch.context() as patch:
         for module in ("acceptor_storage", "watermark", "snapshot_format"):
-            patch.setattr(f"concoord_ray.disk.{module}.FILE_FORMAT", LAST_FORMAT)
+            patch.setattr(f"concoord_ray.storage.disk.{module}.FILE_FORMAT", LAST_FORMAT)
         write_directories(tmp_path, snapshot, [slot_at(0)] * SavedState.of(snapshot).next_slot + OF_A_CRASH["a call"])
     return tmp_path
 
@@ -247,9 +249,9 @@ class Stopped:
         earlier = accepted(self.slot - 1, slot_at(1000, calling(1, "add")))
         later = [accepted(slot, value) for slot, value in enumerate(values, self.slot)]
         with self._monkeypatch.context() as patch:
-            patch.setattr("concoord_ray.disk.acceptor_storage.FILE_FORMAT", version)
-            patch.setattr("concoord_ray.disk.watermark.FILE_FORMAT", version)
-            patch.setattr("concoord_ray.disk.snapshot_format.OLDEST_FORMAT", version)
+            patch.setattr("concoord_ray.storage.disk.acceptor_storage.FILE_FORMAT", version)
+            patch.setattr("concoord_ray.storage.disk.watermark.FILE_FORMAT", version)
+            patch.setattr("concoord_ray.storage.disk.snapshot_format.OLDEST_FORMAT", version)
             for index in range(3):
                 self._disk.vote(index, FIRST, earlier, *(later if index else ()))
 
@@ -293,7 +295,7 @@ def test_the_disks_of_a_release_before_the_last_are_refused(
 ) -> None:
     stopped.write([], LAST_FORMAT - 1)
     if is_node_old:
-        monkeypatch.setattr("concoord_ray.disk.snapshot_format.OLDEST_FORMAT", LAST_FORMAT - 1)
+        monkeypatch.setattr("concoord_ray.storage.disk.snapshot_format.OLDEST_FORMAT", LAST_FORMAT - 1)
     with pytest.raises(OtherVersion, match=TOO_OLD):
         stopped.update()
     with pytest.raises(OtherVersion, match=TOO_OLD):

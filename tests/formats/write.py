@@ -28,23 +28,10 @@ import msgspec
 
 import concoord_ray as concoord
 from concoord_ray import objects
-from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.manifest import Contact, ManifestKind, RunInfo, Successor
-from concoord_ray.archive.timeline import readings_in
-from concoord_ray.classic import samples
+from concoord_ray.cli.classic import samples
 from concoord_ray.config import Config
-from concoord_ray.coroutines import asyncio_private, frames
-from concoord_ray.coroutines.source import AsyncSource, read_source
-from concoord_ray.disk.acceptor_state import EnsembleMetadata
-from concoord_ray.disk.decided_log_files import LogFiles
-from concoord_ray.disk.snapshot_files import SnapshotFiles
-from concoord_ray.disk.snapshot_format import write_file
-from concoord_ray.net.handshake import PROTOCOL_VERSION
-from concoord_ray.outgoing.call_arguments import call_key
+from concoord_ray.executor.outgoing.call_arguments import call_key
 from concoord_ray.paxos.messages import Member, Role, Truncated
-from concoord_ray.pickling.actor_handles import ActorHandle
-from concoord_ray.pickling.opaque_values import make_opaque
-from concoord_ray.pickling.sent_by_value import ship_by_value
 from concoord_ray.protocol import tags
 from concoord_ray.protocol.callers import BlockId, CallSite, Creator
 from concoord_ray.protocol.commands import (
@@ -59,14 +46,27 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.protocol.family_keys import CONFIGURE
 from concoord_ray.protocol.log_segments import Segment
+from concoord_ray.protocol.net.handshake import PROTOCOL_VERSION
 from concoord_ray.protocol.outgoing import CallNews, Order, Orders, RefResult, ResultKind
 from concoord_ray.protocol.snapshots import STATE_FORMAT, header
 from concoord_ray.protocol.version_compatibility import RELEASE
-from tests.disk.pieces import START, VIEW, accepted, opened
+from concoord_ray.runtime.coroutines import asyncio_private, frames
+from concoord_ray.runtime.coroutines.source import AsyncSource, read_source
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import ship_by_value
+from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle
+from concoord_ray.runtime.pickling.values.opaque_values import make_opaque
+from concoord_ray.storage.archive.chain import Chain
+from concoord_ray.storage.archive.manifest import Contact, ManifestKind, RunInfo, Successor
+from concoord_ray.storage.archive.timeline import readings_in
+from concoord_ray.storage.disk.acceptor_state import EnsembleMetadata
+from concoord_ray.storage.disk.decided_log_files import LogFiles
+from concoord_ray.storage.disk.snapshot_files import SnapshotFiles
+from concoord_ray.storage.disk.snapshot_format import write_file
+from tests.executor.state_machine.families.test_families import of_key
+from tests.executor.state_machine.log import Client, Handle, calling, result
+from tests.executor.state_machine.restored import RestoredLog
 from tests.formats import app
-from tests.state_machine.log import Client, Handle, calling, result
-from tests.state_machine.restored import RestoredLog
-from tests.state_machine.test_families import of_key
+from tests.storage.disk.pieces import START, VIEW, accepted, opened
 
 #: ``make versions`` names another folder, to write files with one cloudpickle and read them with another.
 FOLDER = Path(os.environ.get("CONCOORD_GOLDEN_FILES") or Path(__file__).parent)

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import ray
 
-from concoord_ray.cluster.ray_nodes import alive_nodes
+from concoord_ray.on_ray.cluster.placement.ray_nodes import alive_nodes
 from tests.integration.machines import with_descendants
 from tests.integration.waiting import until
 from tests.support.ray_private import worker_logs

@@ -23,9 +23,10 @@ from typing import Any, TypeVar
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.api import draining
-from concoord_ray.cluster import gcs, gcs_notes, named_actors
-from concoord_ray.ray_private.worker import log_file_stem
+from concoord_ray.api.operations import draining
+from concoord_ray.on_ray.cluster import named_actors
+from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
+from concoord_ray.on_ray.ray_private.worker import log_file_stem
 from tests.integration.waiting import until
 
 T = TypeVar("T")

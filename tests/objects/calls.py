@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from concoord_ray.protocol.callers import BlockId
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Cancel, CloseSession, EndTask, Outcome
-from tests.state_machine.log import Client, Log, calling, error, refused, result
-from tests.state_machine.restored import AlwaysRestoredLog
+from tests.executor.state_machine.log import Client, Log, calling, error, refused, result
+from tests.executor.state_machine.restored import AlwaysRestoredLog
 
 
 def outcome(reply: Reply) -> Any:

@@ -20,8 +20,8 @@ from concoord_ray.threadingobject import (
     DQueue,
     DSemaphore,
 )
+from tests.executor.state_machine.log import Log, creation, error
 from tests.objects.calls import Story
-from tests.state_machine.log import Log, creation, error
 
 
 class SignalActor:

@@ -18,8 +18,8 @@ from concoord_ray.objects import (
     Semaphore,
 )
 from concoord_ray.protocol.commands import EndWait
+from tests.executor.state_machine.log import Handle, result
 from tests.objects.calls import Story
-from tests.state_machine.log import Handle, result
 
 # Condition.
 

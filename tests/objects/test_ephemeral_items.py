@@ -13,9 +13,9 @@ from concoord_ray.protocol.applied import TimerRaised
 from concoord_ray.protocol.commands import CallKey, CloseSession
 from concoord_ray.runtime.methods import blocking, readonly
 from concoord_ray.runtime.timer import call_later
+from tests.executor.state_machine.families.test_families import ask, family, names
+from tests.executor.state_machine.log import Log, calling, error
 from tests.objects.calls import RestoredStory, Story
-from tests.state_machine.log import Log, calling, error
-from tests.state_machine.test_families import ask, family, names
 
 
 def holdings(story: Story) -> int:

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects import BoundedSemaphore, Condition, Lock, RLock, RWLock, Semaphore, expiries
 from concoord_ray.protocol.callers import NO_JOB, BlockId
+from tests.executor.state_machine.log import Handle
 from tests.objects.calls import RestoredStory, Story
-from tests.state_machine.log import Handle
 
 EXCLUSIVE = pytest.mark.parametrize(
     ("cls", "acquire", "release"),

@@ -11,8 +11,8 @@ import concoord_ray as concoord
 from concoord_ray.objects import Event, Map, Queue, RateLimiter, Semaphore, Set
 from concoord_ray.protocol.callers import BlockId
 from concoord_ray.protocol.commands import Acknowledge, CloseSession
-from tests.state_machine.log import Log
-from tests.state_machine.test_families import ask, family, names, of_key
+from tests.executor.state_machine.families.test_families import ask, family, names, of_key
+from tests.executor.state_machine.log import Log
 
 
 @pytest.mark.parametrize(

@@ -13,8 +13,8 @@ from concoord_ray.protocol.commands import Delete, Entry, ListUses, OpenSession,
 from concoord_ray.protocol.printed_text import decode_output
 from concoord_ray.protocol.reports import ObjectUse, decode_uses
 from concoord_ray.threadingobject import DLock, DSemaphore
+from tests.executor.state_machine.log import Client, calling, refused, result
 from tests.objects.calls import RestoredStory, Story
-from tests.state_machine.log import Client, calling, refused, result
 
 EACH_STORY = pytest.mark.parametrize("tell", [Story, RestoredStory])
 EACH_SEMAPHORE = pytest.mark.parametrize("cls", [Semaphore, BoundedSemaphore])

@@ -9,9 +9,9 @@ import pytest
 from concoord_ray.errors import GrantLost
 from concoord_ray.objects import Condition, Election, Lock, RLock, RWLock, Semaphore
 from concoord_ray.protocol.commands import Acknowledge, Cancel, Delete
+from tests.executor.state_machine.log import Handle, calling
+from tests.executor.state_machine.restored import RestoredLog
 from tests.objects.calls import Story, outcome
-from tests.state_machine.log import Handle, calling
-from tests.state_machine.restored import RestoredLog
 
 # Lock and RLock.
 

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from concoord_ray import objects, threadingobject
+from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.objects import Lock, Queue, RateLimiter, Semaphore, WorkQueue
 from concoord_ray.objects.arguments import lock_timeout_s, semaphore_timeout_s
 from concoord_ray.protocol import callers
@@ -21,11 +22,10 @@ from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.commands import Cancel, CloseSession, Entry, encode_message
 from concoord_ray.runtime import stack_and_memory_limits
 from concoord_ray.runtime.methods import blocking, readonly
-from concoord_ray.state_machine.state_machine import StateMachine
 from concoord_ray.threadingobject import DLock, DMultiLock
+from tests.executor.state_machine.log import Client, Log, calling, error, result
+from tests.executor.state_machine.restored import RestoredLog
 from tests.objects.calls import Story, outcome
-from tests.state_machine.log import Client, Log, calling, error, result
-from tests.state_machine.restored import RestoredLog
 
 #: Every primitive that the package has. A new one is subject to these laws at once.
 PRIMITIVES: list[type] = [getattr(threadingobject, name) for name in vars(threadingobject)["__all__"]]

@@ -11,8 +11,8 @@ import pytest
 
 from concoord_ray.errors import ShutDown
 from concoord_ray.objects import LifoQueue, PriorityQueue, Queue
-from concoord_ray.pickling.opaque_values import make_opaque
 from concoord_ray.runtime.methods import blocking, method_flags, readonly
+from concoord_ray.runtime.pickling.values.opaque_values import make_opaque
 from concoord_ray.threadingobject import DQueue
 from tests.objects.calls import Story
 

@@ -9,9 +9,9 @@ import pytest
 
 from concoord_ray.objects import BoundedSemaphore, Semaphore
 from concoord_ray.protocol.commands import Cancel, CloseSession, EndTask
+from tests.executor.state_machine.log import Log, calling, result
 from tests.objects.calls import Story
 from tests.objects.counted import Signals
-from tests.state_machine.log import Log, calling, result
 
 
 def permits(story: Story) -> int:

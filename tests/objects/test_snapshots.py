@@ -18,8 +18,9 @@ import pytest
 from typing_extensions import override
 
 from concoord_ray import objects
+from concoord_ray.executor.state_machine.state_machine import StateMachine
+from concoord_ray.executor.state_machine.tables.answers import Answer
 from concoord_ray.objects.work_queue import WorkQueue
-from concoord_ray.pickling.code_digests import digest
 from concoord_ray.protocol.applied import Applied, LeaseGranted, SessionEnded
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.callers import Owner, Scope
@@ -38,10 +39,9 @@ from concoord_ray.protocol.commands import (
 )
 from concoord_ray.runtime.context import CallContext, Primitive, entered
 from concoord_ray.runtime.methods import takes
+from concoord_ray.runtime.pickling.class_versions.code_digests import digest
 from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
-from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.state_machine.tables.answers import Answer
-from tests.state_machine.log import SECOND_NS, Handle, calling, creation, describe, for_good
+from tests.executor.state_machine.log import SECOND_NS, Handle, calling, creation, describe, for_good
 
 SLOTS = 120
 OWNERS = ("main", "main", "other", "thread@task")

@@ -20,10 +20,10 @@ from concoord_ray.protocol.applied import TimerRaised
 from concoord_ray.protocol.commands import Construct, Delete, DescribeObject
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.reports import decode_report
-from concoord_ray.roles.metric_definitions import TIMER_ERRORS
+from concoord_ray.roles.telemetry.metric_definitions import TIMER_ERRORS
 from concoord_ray.threadingobject import DQueue
+from tests.executor.state_machine.log import Handle, calling, creation, error, upgrading
 from tests.objects.calls import RestoredStory, Story
-from tests.state_machine.log import Handle, calling, creation, error, upgrading
 from tests.support.members import NO_ELECTION, PATIENCE_S, members
 
 
@@ -90,7 +90,7 @@ def test_a_failed_constructor_leaves_no_timers() -> None:
 
 
 def test_timers_that_multiply_are_a_fault_of_their_object(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.state_machine.timers._MAX_TIMER_GROWTH", 3)
+    monkeypatch.setattr("concoord_ray.executor.state_machine.timers.timers._MAX_TIMER_GROWTH", 3)
     story = Story(Rabbits)
     story.passes(1)
     with pytest.raises(concoord.Overloaded, match="grown in number"):

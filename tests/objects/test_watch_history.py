@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from concoord_ray import CallTimeout, Change, HistoryLost
 from concoord_ray.objects import AtomicLong, AtomicReference, Map, values, watch_history
 from concoord_ray.runtime.methods import readonly
+from tests.executor.state_machine.log import calling, error
 from tests.objects.calls import RestoredStory, Story
-from tests.state_machine.log import calling, error
 from tests.support.local import local_ensemble
 
 KEYS, VALUES = st.sampled_from("abc"), st.integers(0, 2)

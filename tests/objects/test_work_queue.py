@@ -13,11 +13,11 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import DeadLetter, Delivery, ShutDown
+from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.objects import WorkQueue
 from concoord_ray.protocol.batches import Batch
-from concoord_ray.state_machine.state_machine import StateMachine
+from tests.executor.state_machine.log import Handle, calling, result
 from tests.objects.calls import RestoredStory, Story
-from tests.state_machine.log import Handle, calling, result
 
 
 def brief(told: dict[str, Any]) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from types import ModuleType
 import pytest
 
 from concoord_ray import objects, threadingobject
-from concoord_ray.classic import samples
+from concoord_ray.cli.classic import samples
 from concoord_ray.runtime.context import CallContext
 from tests.objects.calls import Story
 from tests.package.test_house import ROOT

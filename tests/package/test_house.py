@@ -69,9 +69,9 @@ def is_random(node: ast.AST) -> bool:
 def test_the_core_uses_no_unseeded_random_numbers_id_or_hash(nodes: Nodes) -> None:
     users = {where.partition(":")[0] for where, node in nodes if is_random(node) and where.split("/")[1] in CORE}
     assert users == {
-        "concoord_ray/pickling/actor_handles.py",  # In callers, it hashes a handle as Ray does.
-        "concoord_ray/pickling/corrections.py",  # It writes the fields of iterators.
-        "concoord_ray/pickling/set_layouts.py",  # It fills the hash tables of sets.
+        "concoord_ray/runtime/pickling/ray_types/actor_handles.py",  # In callers, it hashes a handle as Ray does.
+        "concoord_ray/runtime/pickling/python_types/corrections.py",  # It writes the fields of iterators.
+        "concoord_ray/runtime/pickling/python_types/set_layouts.py",  # It fills the hash tables of sets.
         "concoord_ray/runtime/hash_numbers.py",  # It gives objects hashes that do not depend on their addresses.
         "concoord_ray/runtime/safe_repr.py",  # It fills the memo of ``copy.deepcopy``.
     }
@@ -97,7 +97,7 @@ def test_one_module_uses_private_names_of_cloudpickle(nodes: Nodes) -> None:
         for where, node in nodes
         if any(getattr(node, field, None) in private for field in ("attr", "name", "value"))
     }
-    assert users == {"concoord_ray/pickling/cloudpickle_private.py"}
+    assert users == {"concoord_ray/runtime/pickling/cloudpickle_private.py"}
 
 
 def test_the_only_thread_pool_is_the_one_that_works_at_exit(nodes: Nodes) -> None:

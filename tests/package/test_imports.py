@@ -9,9 +9,9 @@ import os
 import subprocess
 import sys
 
-from concoord_ray.pickling.exceptions import encode_exception
-from concoord_ray.pickling.opaque_values import encode_result
 from concoord_ray.protocol.deliveries import Delivery
+from concoord_ray.runtime.pickling.values.exceptions import encode_exception
+from concoord_ray.runtime.pickling.values.opaque_values import encode_result
 from tests.package.test_house import ROOT
 
 #: Each module costs a first call about half a millisecond. This leaves room for a few more than there are.
@@ -19,7 +19,7 @@ _MOST_MODULES_OF_A_CALLER = 120
 #: The beginning of a program that encodes arguments and decodes results, as a handle does.
 _CALLER = """
 from concoord_ray.client import calls
-from concoord_ray.outgoing import call_arguments
+from concoord_ray.executor.outgoing import call_arguments
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import PLAIN, MethodFlag, Outcome, Shape, StoredParameter, encode_plain
 """
@@ -46,7 +46,7 @@ def folders_of(loaded: set[str]) -> set[str]:
 
 def test_a_caller_loads_nothing_that_only_members_need() -> None:
     """A Ray worker pays for these imports in its first call, when it unpickles a handle."""
-    loaded = loaded_by("api.handle")
+    loaded = loaded_by("on_ray.caller.handle")
     assert folders_of(loaded) == {
         "api",
         "client_on_ray",
@@ -62,23 +62,29 @@ def test_a_caller_loads_nothing_that_only_members_need() -> None:
         "runtime",
     }
     of_members = (
-        "cluster.gcs_reports",
-        "cluster.metrics_export",
-        "cluster.placement",
+        "on_ray.cluster.records.gcs_reports",
+        "on_ray.cluster.metrics_export",
+        "on_ray.cluster.placement.placement",
         "logs",
-        "outgoing.handles",
-        "outgoing.outbox",
+        "executor.outgoing.handles",
+        "executor.outgoing.outbox",
         "paxos.acceptor",
         "paxos.leader",
-        "roles.metric_definitions",
+        "roles.telemetry.metric_definitions",
         "roles.replica",
     )
-    of_drivers = ("api.decorator", "api.ensemble", "cluster.members", "cluster.reconciler", "protocol.reports")
+    of_drivers = (
+        "api.objects.decorator",
+        "api.ensembles.ensemble",
+        "on_ray.cluster.members",
+        "on_ray.cluster.reconciler",
+        "protocol.reports",
+    )
     on_demand = (
         "client.pagination",
         "client.watch",
-        "pickling.array_and_table_parts",
-        "pickling.values",
+        "runtime.pickling.digests.array_and_table_parts",
+        "runtime.pickling.values.values",
         "protocol.decoding",
         "protocol.deliveries",
         "runtime.methods",
@@ -95,7 +101,7 @@ stored = (StoredParameter("item", 0, Shape.WHOLE),)
 assert call_arguments.sent_arguments(int(MethodFlag.BY_RECEIPT), stored, ("text",), {{"timeout": 1.5}})
 assert calls.unpack(Reply(0, 0, PLAIN, encode_plain(7))) == 7
 """
-    assert not loaded_after(program) & {"cloudpickle", "concoord_ray.pickling.values"}
+    assert not loaded_after(program) & {"cloudpickle", "concoord_ray.runtime.pickling.values.values"}
 
 
 def test_a_caller_loads_the_picklers_for_its_first_delivery_but_not_the_shipped_objects() -> None:
@@ -117,11 +123,17 @@ assert repr(calls.error_of(Outcome.RAISED, {payload!r}, calls.make_handle)) == "
 
 
 def test_a_start_without_an_archive_loads_none_of_its_libraries() -> None:
-    assert not loaded_by("api.ensemble", "api.recovery") & {"Cryptodome", "obstore"}
+    assert not loaded_by("api.ensembles.ensemble", "api.saved_state.recovery") & {"Cryptodome", "obstore"}
 
 
 def test_a_replicas_own_process_loads_nothing_that_unpickles_or_executes() -> None:
-    loaded = loaded_by("cluster.actors", "cluster.gcs_reports", "cluster.metrics_export", "logs", "roles.replica")
+    loaded = loaded_by(
+        "on_ray.cluster.actors",
+        "on_ray.cluster.records.gcs_reports",
+        "on_ray.cluster.metrics_export",
+        "logs",
+        "roles.replica",
+    )
     own = {"archive", "cluster", "disk", "net", "paxos", "protocol", "ray_private", "replication", "roles"}
     assert folders_of(loaded) == own
     assert "obstore" not in loaded
@@ -140,4 +152,4 @@ def test_an_executor_loads_neither_ray_nor_connections() -> None:
         "runtime",
         "state_machine",
     }
-    assert not loaded & {"ray", "asyncio", "ssl", "sqlite3", "concoord_ray.net.connection"}
+    assert not loaded & {"ray", "asyncio", "ssl", "sqlite3", "concoord_ray.protocol.net.connection"}

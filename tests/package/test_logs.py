@@ -16,8 +16,8 @@ import msgspec
 import pytest
 
 from concoord_ray import logs
-from concoord_ray.classic import log_receiver
-from concoord_ray.classic.log_receiver import LogReceiver
+from concoord_ray.cli.classic import log_receiver
+from concoord_ray.cli.classic.log_receiver import LogReceiver
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.logs import LogPosition, NetworkLogger, ProcessLog
 from tests.integration.waiting import until

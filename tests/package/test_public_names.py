@@ -58,7 +58,7 @@ def test_ray_is_not_imported_before_it_is_needed() -> None:
 import sys
 import concoord_ray as concoord
 from concoord_ray import ConcoordError, now, takes
-import concoord_ray.classic.proxy
+import concoord_ray.cli.classic.proxy
 print("ray" in sys.modules)
 concoord.Lock
 print("ray" in sys.modules)

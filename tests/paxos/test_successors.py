@@ -10,7 +10,7 @@ from concoord_ray.config import Config
 from concoord_ray.objects import Counter
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, Role
-from tests.state_machine.log import calling
+from tests.executor.state_machine.log import calling
 from tests.support.cluster import TICK_S, Cluster, Node
 
 

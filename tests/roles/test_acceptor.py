@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.disk.acceptor_storage import DurableStorage, read_votes
-from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Ballot, Joined, Member, P1a, P1b, Role, View
+from concoord_ray.protocol.net.handshake import Address
 from concoord_ray.roles.acceptor import AcceptorRole, metadata_of
-from concoord_ray.roles.member_directory import Boot, ProcessInfo
-from concoord_ray.roles.wire import decode
+from concoord_ray.roles.messaging.member_directory import Boot, ProcessInfo
+from concoord_ray.roles.messaging.wire import decode
+from concoord_ray.storage.disk.acceptor_storage import DurableStorage, read_votes
 from tests.integration.waiting import until_async
 from tests.support.roles import LEADER, boot
 
@@ -21,7 +21,7 @@ PLACE = ProcessInfo("127.0.0.1", "a node", 1)
 
 
 class Undecided:
-    """Implements ``roles.member_directory.Discovery``: the test decides the first view."""
+    """Implements ``messaging.member_directory.Discovery``: the test decides the first view."""
 
     def __init__(self) -> None:
         self.decided: asyncio.Future[View] = asyncio.get_running_loop().create_future()

@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.disk.durable_writes import replace_file
 from concoord_ray.objects import Counter
 from concoord_ray.paxos.messages import Role
+from concoord_ray.storage.disk.durable_writes import replace_file
+from tests.executor.state_machine.log import calling
 from tests.integration.waiting import until
-from tests.state_machine.log import calling
 from tests.support.members import PATIENCE_S, Members, members
 
 QUICK: dict[str, Any] = {"snapshot_log_bytes": 1000, "truncate_slots": 5, "heartbeat_interval_s": 0.02}
@@ -49,8 +49,8 @@ def no_snapshot_is_written(fault: str) -> Iterator[None]:
         replace_file(*arguments, **more)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("concoord_ray.disk.temp_snapshots.replace_file", write)
-        patch.setattr("concoord_ray.disk.temp_storage._STALLED_S", 0.05)
+        patch.setattr("concoord_ray.storage.disk.temp_snapshots.replace_file", write)
+        patch.setattr("concoord_ray.storage.disk.temp_storage._STALLED_S", 0.05)
         try:
             yield
         finally:

@@ -11,17 +11,17 @@ from typing import Any
 import pytest
 
 from concoord_ray import Counter
-from concoord_ray.archive import upload_policy
-from concoord_ray.archive.bucket import Bucket
-from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.manifest import Manifest, ManifestKind, Successor
-from concoord_ray.cluster.initial_snapshot import open_snapshot
+from concoord_ray.on_ray.cluster.initial_snapshot import open_snapshot
 from concoord_ray.paxos.messages import Role
-from concoord_ray.roles.archiver import contacts, run_info
-from concoord_ray.roles.supervisor import Supervisor
+from concoord_ray.roles.persistence.archiver import contacts, run_info
+from concoord_ray.roles.supervision.supervisor import Supervisor
+from concoord_ray.storage.archive import upload_policy
+from concoord_ray.storage.archive.bucket import Bucket
+from concoord_ray.storage.archive.chain import Chain
+from concoord_ray.storage.archive.manifest import Manifest, ManifestKind, Successor
+from tests.executor.state_machine.log import calling
 from tests.integration.waiting import until
-from tests.roles.test_archiver import refuse
-from tests.state_machine.log import calling
+from tests.roles.persistence.test_archiver import refuse
 from tests.support.members import NO_ELECTION, PATIENCE_S, Members, members
 
 

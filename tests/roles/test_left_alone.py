@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from concoord_ray.cluster import actors
-from concoord_ray.cluster.actors import RoleActor
+from concoord_ray.on_ray.cluster import actors
+from concoord_ray.on_ray.cluster.actors import RoleActor
 from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.roles.acceptor import AcceptorRole
 from concoord_ray.roles.registry import RegistryRole
@@ -18,7 +18,7 @@ PATIENCE_S = 10.0
 
 
 class Silent(NoDiscovery):
-    """Implements ``roles.member_directory.Discovery``: finds neither members nor a view."""
+    """Implements ``messaging.member_directory.Discovery``: finds neither members nor a view."""
 
     async def view(self) -> View:
         await asyncio.Event().wait()

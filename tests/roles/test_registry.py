@@ -9,13 +9,13 @@ from collections.abc import Iterator
 import pytest
 
 from concoord_ray.client.gateway import GatewayRole
-from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View
-from concoord_ray.roles import messenger
+from concoord_ray.protocol.net.handshake import Address
 from concoord_ray.roles import registry as registry_module
 from concoord_ray.roles.acceptor import AcceptorRole
-from concoord_ray.roles.member_directory import ProcessInfo
-from concoord_ray.roles.messenger import MessageHandler, Messenger
+from concoord_ray.roles.messaging import messenger
+from concoord_ray.roles.messaging.member_directory import ProcessInfo
+from concoord_ray.roles.messaging.messenger import MessageHandler, Messenger
 from concoord_ray.roles.registry import RegistryRole
 from tests.integration.waiting import until_async
 from tests.support.roles import boot, process_info
@@ -54,7 +54,7 @@ def impatient() -> Iterator[None]:
 
 
 class Ray:
-    """Implements ``roles.member_directory.Discovery``: finds the latest registry, as Ray would."""
+    """Implements ``messaging.member_directory.Discovery``: finds the latest registry, as Ray would."""
 
     def __init__(self) -> None:
         self.registry: RegistryRole | None = None

@@ -10,19 +10,19 @@ from typing import Any
 import pytest
 
 from concoord_ray.config import Config
-from concoord_ray.net.handshake import PeerIdentity
 from concoord_ray.paxos.election import Candidacy
 from concoord_ray.paxos.messages import BOTTOM, Member, P1b, Pong, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.batches import NOOP
 from concoord_ray.protocol.client_messages import NotLeader, Reply
 from concoord_ray.protocol.commands import Outcome
-from concoord_ray.replication.replica_core import ReplicaCore
-from concoord_ray.roles.executor_pace import Pace
+from concoord_ray.protocol.net.handshake import PeerIdentity
+from concoord_ray.roles.messaging.wire import decode
 from concoord_ray.roles.replica import ReplicaRole
-from concoord_ray.roles.rollback_point import RollbackPoint
-from concoord_ray.roles.supervisor import ExecutorStatus
-from concoord_ray.roles.wire import decode
+from concoord_ray.roles.replication.replica_core import ReplicaCore
+from concoord_ray.roles.supervision.executor_pace import Pace
+from concoord_ray.roles.supervision.rollback_point import RollbackPoint
+from concoord_ray.roles.supervision.supervisor import ExecutorStatus
 from tests.support.roles import ENSEMBLE, NoDiscovery, boot, process_info
 
 CLIENT = Member(Role.CLIENT, 0, 5)

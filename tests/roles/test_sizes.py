@@ -11,15 +11,15 @@ import pytest
 
 from concoord_ray.cli.ls import sizes_as_text
 from concoord_ray.config import Config
-from concoord_ray.disk.snapshot_files import SnapshotFiles, snapshot_path
 from concoord_ray.objects import Map
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Delete
 from concoord_ray.protocol.snapshots import header
-from concoord_ray.replication.snapshot_schedule import SnapshotSchedule
+from concoord_ray.roles.replication.snapshot_schedule import SnapshotSchedule
+from concoord_ray.storage.disk.snapshot_files import SnapshotFiles, snapshot_path
+from tests.executor.state_machine.families.test_families import ask, family
+from tests.executor.state_machine.log import Log, calling
 from tests.integration.waiting import until
-from tests.state_machine.log import Log, calling
-from tests.state_machine.test_families import ask, family
 from tests.support.members import members
 
 MB = 1 << 20

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.disk.data_directories import is_locked
 from concoord_ray.errors import ConfigurationError
+from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.roles.acceptor import AcceptorRole
-from concoord_ray.roles.member_directory import ProcessInfo
+from concoord_ray.roles.messaging.member_directory import ProcessInfo
 from concoord_ray.roles.replica import ReplicaRole
-from concoord_ray.state_machine.state_machine import StateMachine
+from concoord_ray.storage.disk.data_directories import is_locked
 from tests.integration.waiting import until_async
 from tests.roles.test_acceptor import Undecided
 from tests.support.roles import boot
@@ -41,7 +41,7 @@ async def test_a_role_that_cannot_listen_unlocks_its_data(
 
 
 class Begun(Undecided):
-    """Implements ``roles.member_directory.Discovery``: the first view is decided."""
+    """Implements ``messaging.member_directory.Discovery``: the first view is decided."""
 
     async def view(self) -> View:
         return View(0, (Member(Role.ACCEPTOR, 0, 1),), (0,), 0)

@@ -15,18 +15,18 @@ from typing import Any, ClassVar, Protocol, runtime_checkable
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.api.timed_reads import timed_reads
-from concoord_ray.executor.sandbox import SANDBOX
+from concoord_ray.api.class_checks.timed_reads import timed_reads
+from concoord_ray.executor.sandbox.sandbox import SANDBOX
+from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.objects.locks import Lock
-from concoord_ray.pickling import state
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime import hash_numbers
 from concoord_ray.runtime.methods import readonly
-from concoord_ray.state_machine.state_machine import StateMachine
-from tests.state_machine.log import Client, Log, calling, creation, refused, result
-from tests.state_machine.restored import RestoredLog, comparable
-from tests.state_machine.test_quarantine import JudgedLog
-from tests.state_machine.test_snapshot import run_in_new_process
+from concoord_ray.runtime.pickling.state import state
+from tests.executor.state_machine.log import Client, Log, calling, creation, refused, result
+from tests.executor.state_machine.quarantine.test_quarantine import JudgedLog
+from tests.executor.state_machine.restored import RestoredLog, comparable
+from tests.executor.state_machine.snapshots.test_snapshot import run_in_new_process
 
 
 class Seat:

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from concoord_ray.pickling.code_digests import digest
-from concoord_ray.pickling.exceptions import decode_exception, encode_exception
 from concoord_ray.runtime import stack_and_memory_limits
-from tests.state_machine.log import Client, calling, error, no_handles
+from concoord_ray.runtime.pickling.class_versions.code_digests import digest
+from concoord_ray.runtime.pickling.values.exceptions import decode_exception, encode_exception
+from tests.executor.state_machine.log import Client, calling, error, no_handles
 
 
 class OutOfMemory:

@@ -6,8 +6,8 @@ import pytest
 
 from concoord_ray.objects import Lock, Semaphore
 from concoord_ray.protocol.commands import Cancel
-from tests.state_machine.log import SECOND_NS, Client, Log, calling, result
-from tests.state_machine.samples import Register
+from tests.executor.state_machine.log import SECOND_NS, Client, Log, calling, result
+from tests.executor.state_machine.samples import Register
 
 
 @pytest.fixture

@@ -15,15 +15,15 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from concoord_ray.archive.bucket import Bucket
-from concoord_ray.archive.chain import Chain, key_of
-from concoord_ray.archive.manifest import Manifest, ManifestKind, RunInfo, decode_manifest
-from concoord_ray.disk.snapshot_format import parse_file
 from concoord_ray.errors import ArchiveUnavailable, StorageCorrupt
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.snapshots import SnapshotHeader, encode_header
-from concoord_ray.roles.archiver import Archiver, run_info
+from concoord_ray.roles.persistence.archiver import Archiver, run_info
+from concoord_ray.storage.archive.bucket import Bucket
+from concoord_ray.storage.archive.chain import Chain, key_of
+from concoord_ray.storage.archive.manifest import Manifest, ManifestKind, RunInfo, decode_manifest
+from concoord_ray.storage.disk.snapshot_format import parse_file
 from tests.sim.full_stack import FullStack
 from tests.sim.host import HostState
 from tests.sim.invariants import Broken, Watch

@@ -8,19 +8,19 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from concoord_ray.archive import manifest as manifests
-from concoord_ray.archive import upload_policy
-from concoord_ray.archive.chain import Chain, ChainEnd, key_of
-from concoord_ray.archive.manifest import Manifest
-from concoord_ray.archive.timeline import ClockReading, Stretch, continued
-from concoord_ray.archive.upload_policy import ChainWriter, NextSnapshot
+from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.objects import values
 from concoord_ray.paxos.messages import View
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.replication.replica_core import ReplicaCore
-from concoord_ray.roles.member_directory import ArchiveReport
+from concoord_ray.roles.messaging.member_directory import ArchiveReport
+from concoord_ray.roles.replication.replica_core import ReplicaCore
 from concoord_ray.runtime.context import current
-from concoord_ray.state_machine.state_machine import StateMachine
+from concoord_ray.storage.archive import manifest as manifests
+from concoord_ray.storage.archive import upload_policy
+from concoord_ray.storage.archive.chain import Chain, ChainEnd, key_of
+from concoord_ray.storage.archive.manifest import Manifest
+from concoord_ray.storage.archive.timeline import ClockReading, Stretch, continued
+from concoord_ray.storage.archive.upload_policy import ChainWriter, NextSnapshot
 from tests.sim.mutants import mutant
 from tests.sim.scenario import Kind
 

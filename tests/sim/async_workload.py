@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.protocol.commands import Call
 from concoord_ray.runtime.methods import readonly, takes
+from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from tests.sim.threading_workload import CAPACITY
 from tests.sim.workload import Ask, Script, Scripts
 

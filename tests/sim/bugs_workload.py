@@ -10,14 +10,14 @@ from collections.abc import Callable
 from typing import Any
 
 from concoord_ray.objects.locks import Lock
-from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.protocol.commands import Call, Resume
 from concoord_ray.runtime.methods import readonly
+from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from concoord_ray.runtime.timer import call_later
+from tests.executor.state_machine.log import Handle
 from tests.sim.call_history import Raised
 from tests.sim.members import ENSEMBLE
 from tests.sim.workload import OBJECTS, Ask, Script, Scripts, Sleep
-from tests.state_machine.log import Handle
 
 
 class Buggy(Lock):

@@ -20,8 +20,8 @@ from concoord_ray.config import Config
 from concoord_ray.errors import OutcomeUnknown
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import Call, CloseSession, Command, MethodFlag, Outcome, encode_plain
-from concoord_ray.roles.member_directory import Boot, Discovery
-from concoord_ray.roles.wire import Result
+from concoord_ray.roles.messaging.member_directory import Boot, Discovery
+from concoord_ray.roles.messaging.wire import Result
 from tests.sim.members import Life, boot_of
 from tests.sim.process import Process
 

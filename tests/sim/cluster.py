@@ -14,7 +14,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from concoord_ray.paxos.membership import Size, is_reached
 from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.roles.wire import decode
+from concoord_ray.roles.messaging.wire import decode
 from tests.sim.disk import AcceptorDisk, Saved
 from tests.sim.faults import AnyNetwork
 from tests.sim.host import Host, HostState

@@ -14,7 +14,7 @@ from concoord_ray.executor.handler import RequestHandler
 from concoord_ray.protocol.execution_marker import MARKER, Position
 from concoord_ray.protocol.executor_messages import ExecutorRequest, ExecutorResponse, Forked, Save
 from concoord_ray.protocol.user_code_faults import FaultKind
-from concoord_ray.roles.member_directory import Boot
+from concoord_ray.roles.messaging.member_directory import Boot
 from tests.sim.process import Process
 
 _IDLE = Position(0, 0, 0, 0, "", FaultKind.OTHER, False)
@@ -22,7 +22,7 @@ _decode = msgspec.msgpack.Decoder(list[ExecutorRequest]).decode
 
 
 class SimulatedExecutor:
-    """Stands for ``roles.executor_process.ExecutorProcess``. A fork is the list of requests that led to the state."""
+    """Stands for ``supervision.executor_process.ExecutorProcess``. A fork is the list of requests that led to the state."""
 
     #: The one whose user code runs now; None while a fork's state is rebuilt, which no fault strikes.
     running: ClassVar[SimulatedExecutor | None] = None

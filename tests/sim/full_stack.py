@@ -19,7 +19,7 @@ from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import Resize
 from concoord_ray.protocol.object_sessions import object_of
-from concoord_ray.roles import fail_stop
+from concoord_ray.roles.process import fail_stop
 from tests.sim.async_workload import AsyncScripts
 from tests.sim.bugs_workload import BugScripts, FlakyScripts
 from tests.sim.clients import ClientProcess, RemoteCalls
@@ -235,7 +235,7 @@ class FullStack(Cluster[Life]):
         return self._disks[host.name]
 
     def _process_ends(self, member: Member, error: BaseException) -> NoReturn:
-        """End a process that must not go on; in place of ``roles.fail_stop.exit_broken``."""
+        """End a process that must not go on; in place of ``process.fail_stop.exit_broken``."""
         process = Process.current
         if isinstance(error, StorageError) or "Ray has started another" in str(error):
             self.world.trace.log(process.host.name, f"{member} stops: {type(error).__name__}")

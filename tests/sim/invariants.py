@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from concoord_ray.disk.decided_log_files import read_saved
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.paxos.membership import ViewPlanner
 from concoord_ray.paxos.messages import (
     BOTTOM,
@@ -45,8 +46,7 @@ from concoord_ray.protocol.commands import Outcome, decode_refusal
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord, may_follow_from_difference
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.state_machine.state import ReplicatedState
-from concoord_ray.state_machine.state_machine import StateMachine
+from concoord_ray.storage.disk.decided_log_files import read_saved
 from concoord_ray.threadingobject import (
     DBarrier,
     DBoundedSemaphore,

@@ -6,13 +6,13 @@ from collections.abc import Callable
 from typing import Any
 
 from concoord_ray.objects import CountDownLatch, Lock, RWLock
-from concoord_ray.pickling.arguments import encode_arguments
 from concoord_ray.protocol.commands import Call
 from concoord_ray.protocol.family_keys import split_name
 from concoord_ray.runtime.methods import takes
+from concoord_ray.runtime.pickling.values.arguments import encode_arguments
+from tests.executor.state_machine.log import Handle
 from tests.sim.threading_workload import CAPACITY, Buffer
 from tests.sim.workload import Ask, EndSession, Lost, Script, Scripts, Sleep
-from tests.state_machine.log import Handle
 
 LATCH = 2
 LINGER_S = 0.1

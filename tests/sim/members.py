@@ -19,20 +19,13 @@ from typing import Any, Protocol
 
 from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.config import Config
-from concoord_ray.disk.acceptor_state import DataIdentity, EnsembleMetadata, Stored
-from concoord_ray.disk.acceptor_storage import DurableStorage
-from concoord_ray.disk.decided_log_files import LogFiles
-from concoord_ray.disk.journal import Journal, Limits, read_journal
-from concoord_ray.disk.snapshot_files import SnapshotFiles, newest_first, slot_of
-from concoord_ray.disk.snapshot_format import read_file
-from concoord_ray.disk.temp_snapshots import TempSnapshots
-from concoord_ray.disk.temp_storage import tail_of
-from concoord_ray.disk.vote_log import write_at as real_write
-from concoord_ray.disk.watermark import WATERMARK_FILE
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.executor.handler import _fault_of as real_fault_of
-from concoord_ray.net.frames import Payload
-from concoord_ray.net.handshake import Address
+from concoord_ray.executor.state_machine.effects.effects import LogEffects
+from concoord_ray.executor.state_machine.quarantine.quarantine import CannotExecute
+from concoord_ray.executor.state_machine.snapshots.snapshot import Written
+from concoord_ray.executor.state_machine.state_machine import StateMachine
+from concoord_ray.executor.state_machine.tables.sessions import Session
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, Outputs, Record, Role, Send, TakeOver, View, following_view
 from concoord_ray.paxos.replica import Replica
@@ -40,22 +33,29 @@ from concoord_ray.protocol.applied import RestDiffered, SessionEnded
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import AwaitOrders, Call, CloseSession, Command, Entry, encode_message
 from concoord_ray.protocol.log_segments import Segment
+from concoord_ray.protocol.net.frames import Payload
+from concoord_ray.protocol.net.handshake import Address
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.protocol.snapshots import header as snapshot_header
 from concoord_ray.protocol.user_code_faults import FaultRecord
 from concoord_ray.roles.acceptor import AcceptorRole
-from concoord_ray.roles.executor_process import ExecutorProcess
-from concoord_ray.roles.member_directory import Boot, ProcessInfo
-from concoord_ray.roles.messenger import Messenger
-from concoord_ray.roles.peer_sender import PeerSender
+from concoord_ray.roles.messaging.member_directory import Boot, ProcessInfo
+from concoord_ray.roles.messaging.messenger import Messenger
+from concoord_ray.roles.messaging.peer_sender import PeerSender
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
+from concoord_ray.roles.supervision.executor_process import ExecutorProcess
 from concoord_ray.runtime.context import Primitive
-from concoord_ray.state_machine.effects import LogEffects
-from concoord_ray.state_machine.quarantine import CannotExecute
-from concoord_ray.state_machine.snapshot import Written
-from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.state_machine.tables.sessions import Session
+from concoord_ray.storage.disk.acceptor_state import DataIdentity, EnsembleMetadata, Stored
+from concoord_ray.storage.disk.acceptor_storage import DurableStorage
+from concoord_ray.storage.disk.decided_log_files import LogFiles
+from concoord_ray.storage.disk.journal import Journal, Limits, read_journal
+from concoord_ray.storage.disk.snapshot_files import SnapshotFiles, newest_first, slot_of
+from concoord_ray.storage.disk.snapshot_format import read_file
+from concoord_ray.storage.disk.temp_snapshots import TempSnapshots
+from concoord_ray.storage.disk.temp_storage import tail_of
+from concoord_ray.storage.disk.vote_log import write_at as real_write
+from concoord_ray.storage.disk.watermark import WATERMARK_FILE
 from tests.sim.disk import Saved
 from tests.sim.executors import SimulatedExecutor
 from tests.sim.invariants import AnyDiskRestoresAPrefix, Broken, NoLostWakeups, OnlySilentReplicasAreRemoved

@@ -19,9 +19,6 @@ from unittest.mock import patch
 
 import msgspec
 
-from concoord_ray.disk.decided_log_files import LogFiles
-from concoord_ray.disk.journal import Journal
-from concoord_ray.disk.journal_tail import Tail
 from concoord_ray.paxos import truncation
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.epoch_sync import EpochSync
@@ -32,10 +29,13 @@ from concoord_ray.paxos.messages import Accepted, Decided, P1b, P2a, P2b, Promis
 from concoord_ray.paxos.progress import ProgressTracker
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.paxos.truncation import Truncation
-from concoord_ray.replication import snapshot_schedule
-from concoord_ray.replication.leadership_transfer import Stall
-from concoord_ray.replication.snapshot_schedule import SnapshotSchedule
-from concoord_ray.roles import peer_sender
+from concoord_ray.roles.messaging import peer_sender
+from concoord_ray.roles.replication import snapshot_schedule
+from concoord_ray.roles.replication.leadership_transfer import Stall
+from concoord_ray.roles.replication.snapshot_schedule import SnapshotSchedule
+from concoord_ray.storage.disk.decided_log_files import LogFiles
+from concoord_ray.storage.disk.journal import Journal
+from concoord_ray.storage.disk.journal_tail import Tail
 from tests.sim import cluster
 from tests.sim.cluster import Cluster
 from tests.sim.disk import GroupCommit

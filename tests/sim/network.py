@@ -24,7 +24,7 @@ from enum import Enum
 from typing import Protocol
 
 from concoord_ray.paxos.messages import Member, SnapshotChunk
-from concoord_ray.roles.wire import encode
+from concoord_ray.roles.messaging.wire import encode
 from tests.sim.clock import Scheduler, to_ns
 from tests.sim.host import Host
 from tests.sim.trace import Trace
@@ -152,7 +152,7 @@ class _Connection:
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """A place in what one end of a connection sends: implements ``roles.peer_sender.SendProgress``."""
+    """A place in what one end of a connection sends: implements ``messaging.peer_sender.SendProgress``."""
 
     connection: _Connection
     to: Member

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from concoord_ray.outgoing.actors import ActorLife
-from concoord_ray.outgoing.outbox import OutboxCall
-from concoord_ray.state_machine.outgoing_calls import OutgoingCalls
+from concoord_ray.executor.outgoing.actors import ActorLife
+from concoord_ray.executor.outgoing.outbox import OutboxCall
+from concoord_ray.executor.state_machine.effects.outgoing_calls import OutgoingCalls
 from tests.sim.mutants import mutant
 from tests.sim.scenario import Kind
 

@@ -15,13 +15,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from concoord_ray.dispatcher.ledger import Ledger
-from concoord_ray.pickling.actor_handles import ActorHandle
-from concoord_ray.pickling.ray_tasks import RemoteClass, RemoteTask, kill_actor
-from concoord_ray.pickling.values import encode
+from concoord_ray.on_ray.dispatcher.ledger import Ledger
 from concoord_ray.protocol.commands import About, Attach, AwaitOrders, Command, Resume
 from concoord_ray.protocol.outgoing import CallSpec, Order, RefResult, ResultKind
 from concoord_ray.runtime.methods import readonly
+from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle
+from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteClass, RemoteTask, kill_actor
+from concoord_ray.runtime.pickling.values.values import encode
 from tests.sim.call_history import Operation, Raised
 from tests.sim.fickle_workload import chance
 from tests.sim.invariants import Broken

@@ -28,15 +28,16 @@ from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar
 from unittest.mock import patch
 
-from concoord_ray.archive import upload_policy
 from concoord_ray.client import calls, gateway, process_watching
-from concoord_ray.disk import acceptor_storage, vote_log
-from concoord_ray.net import connection, sockets
-from concoord_ray.net.sockets import is_here
 from concoord_ray.paxos.messages import Member
-from concoord_ray.replication import repair_pauses, trial_snapshots
-from concoord_ray.roles import archiver, log_writer, rollback_point, snapshot_requests
-from concoord_ray.roles.stream_writer import write_output
+from concoord_ray.protocol.net import connection, sockets
+from concoord_ray.protocol.net.sockets import is_here
+from concoord_ray.roles.persistence import archiver, log_writer, snapshot_requests
+from concoord_ray.roles.process.stream_writer import write_output
+from concoord_ray.roles.replication import repair_pauses, trial_snapshots
+from concoord_ray.roles.supervision import rollback_point
+from concoord_ray.storage.archive import upload_policy
+from concoord_ray.storage.disk import acceptor_storage, vote_log
 from tests.sim.clock import Livelock, LocalTimer
 from tests.sim.host import Crashed, Host, HostState
 from tests.sim.invariants import Watch

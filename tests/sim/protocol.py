@@ -10,17 +10,17 @@ from collections.abc import Callable
 from typing import get_args
 
 from concoord_ray.config import Config
-from concoord_ray.net.frames import Payload
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, Outputs, P1a, P2a, Ping, ReplicaMessage, Role, View
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.batches import NOOP
-from concoord_ray.replication.snapshot_schedule import SnapshotSchedule
-from concoord_ray.replication.state_replacement import StateMessage
-from concoord_ray.roles.messenger import AWAY_TICKS
-from concoord_ray.roles.peer_sender import PeerSender
-from concoord_ray.roles.replica_timers import TICK_INTERVAL_S
-from concoord_ray.roles.wire import decode
+from concoord_ray.protocol.net.frames import Payload
+from concoord_ray.roles.messaging.messenger import AWAY_TICKS
+from concoord_ray.roles.messaging.peer_sender import PeerSender
+from concoord_ray.roles.messaging.replica_timers import TICK_INTERVAL_S
+from concoord_ray.roles.messaging.wire import decode
+from concoord_ray.roles.replication.snapshot_schedule import SnapshotSchedule
+from concoord_ray.roles.replication.state_replacement import StateMessage
 from tests.sim.cluster import Cluster
 from tests.sim.disk import AcceptorDisk, Journal, ModelledDisk, Saved, SnapshotDisk, UnsyncedDisk
 from tests.sim.host import Host, HostState
@@ -35,7 +35,7 @@ _WINDOW_BYTES = 1 << 20
 
 
 class SimulatedPeers:
-    """Implements ``roles.peer_sender.PeerConnections``. ``find`` returns the member that a message really reaches."""
+    """Implements ``messaging.peer_sender.PeerConnections``. ``find`` returns the member that a message really reaches."""
 
     def __init__(self, me: Member, network: Network, find: Callable[[Member], Member] = lambda member: member) -> None:
         self._me = me

@@ -23,9 +23,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
-from concoord_ray.disk.acceptor_storage import DurableStorage, set_aside
-from concoord_ray.disk.watermark import WATERMARK_FILE as WATERMARK
-from concoord_ray.disk.watermark import Watermark, read_watermark
 from concoord_ray.errors import StorageCorrupt, StorageFailed
 from concoord_ray.paxos.messages import (
     Accepted,
@@ -39,6 +36,9 @@ from concoord_ray.paxos.messages import (
     Truncated,
     View,
 )
+from concoord_ray.storage.disk.acceptor_storage import DurableStorage, set_aside
+from concoord_ray.storage.disk.watermark import WATERMARK_FILE as WATERMARK
+from concoord_ray.storage.disk.watermark import Watermark, read_watermark
 from tests.sim.disk import StoreProfile
 from tests.sim.host import Host
 from tests.sim.invariants import Broken, Watch

@@ -6,35 +6,35 @@ from typing import Any
 
 import msgspec
 
-from concoord_ray.coroutines import asyncio_private
-from concoord_ray.coroutines.asyncio_private import state_of
-from concoord_ray.coroutines.tasks import Tasks
 from concoord_ray.errors import SessionExpired
+from concoord_ray.executor.state_machine.calls.session_lifecycle import SessionLifecycle
+from concoord_ray.executor.state_machine.cancellation import Cancellation
+from concoord_ray.executor.state_machine.effects.execution_notes import ExecutionNotes
+from concoord_ray.executor.state_machine.effects.parked_calls import ParkedCalls
+from concoord_ray.executor.state_machine.families.idle_keys import IdleKeys
+from concoord_ray.executor.state_machine.quarantine.quarantine import CannotExecute
+from concoord_ray.executor.state_machine.state_machine import StateMachine
+from concoord_ray.executor.state_machine.tables import comparison_schedule
+from concoord_ray.executor.state_machine.tables.comparison_schedule import ComparisonSchedule
+from concoord_ray.executor.state_machine.tables.divergence_checks import DivergenceChecks
+from concoord_ray.executor.state_machine.tables.idempotency_keys import WaitingKeys
+from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
+from concoord_ray.executor.state_machine.tables.sessions import EndedSessions
+from concoord_ray.executor.state_machine.tables.token_counter import TokenCounter
+from concoord_ray.executor.state_machine.timers.timers import Timers
 from concoord_ray.objects import locks
 from concoord_ray.objects.held_permits import Holdings, OutstandingGrant
 from concoord_ray.objects.locks import _LockRequest
 from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.intervals import Intervals
 from concoord_ray.protocol.user_code_faults import FaultKind
-from concoord_ray.replication.quarantine_proposals import QuarantineProposer
-from concoord_ray.replication.replica_core import ReplicaCore
+from concoord_ray.roles.replication.quarantine_proposals import QuarantineProposer
+from concoord_ray.roles.replication.replica_core import ReplicaCore
 from concoord_ray.runtime.context import Waiter, current, entered
+from concoord_ray.runtime.coroutines import asyncio_private
+from concoord_ray.runtime.coroutines.asyncio_private import state_of
+from concoord_ray.runtime.coroutines.tasks import Tasks
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
-from concoord_ray.state_machine import comparison_schedule
-from concoord_ray.state_machine.cancellation import Cancellation
-from concoord_ray.state_machine.comparison_schedule import ComparisonSchedule
-from concoord_ray.state_machine.divergence_checks import DivergenceChecks
-from concoord_ray.state_machine.execution_notes import ExecutionNotes
-from concoord_ray.state_machine.idle_keys import IdleKeys
-from concoord_ray.state_machine.parked_calls import ParkedCalls
-from concoord_ray.state_machine.quarantine import CannotExecute
-from concoord_ray.state_machine.session_lifecycle import SessionLifecycle
-from concoord_ray.state_machine.state_machine import StateMachine
-from concoord_ray.state_machine.tables.idempotency_keys import WaitingKeys
-from concoord_ray.state_machine.tables.object_table import ObjectTable
-from concoord_ray.state_machine.tables.sessions import EndedSessions
-from concoord_ray.state_machine.timers import Timers
-from concoord_ray.state_machine.token_counter import TokenCounter
 from concoord_ray.threadingobject import (
     DBarrier,
     DCondition,

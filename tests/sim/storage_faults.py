@@ -25,10 +25,10 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest.mock import patch
 
-from concoord_ray.disk import acceptor_storage, vote_log
-from concoord_ray.disk.data_directories import LOCK_NAME
-from concoord_ray.disk.vote_log import SEGMENT_PREFIX, write_at
-from concoord_ray.disk.watermark import WATERMARK_FILE as WATERMARK
+from concoord_ray.storage.disk import acceptor_storage, vote_log
+from concoord_ray.storage.disk.data_directories import LOCK_NAME
+from concoord_ray.storage.disk.vote_log import SEGMENT_PREFIX, write_at
+from concoord_ray.storage.disk.watermark import WATERMARK_FILE as WATERMARK
 
 #: More steps than opening a storage takes.
 OPENING_STEPS = 30

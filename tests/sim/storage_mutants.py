@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from concoord_ray.disk import acceptor_storage, vote_log
-from concoord_ray.disk.acceptor_state import AcceptorState, Stored
-from concoord_ray.disk.acceptor_storage import DurableStorage
-from concoord_ray.disk.vote_log import SegmentFile, VoteLog
-from concoord_ray.disk.watermark import WatermarkRecord, read_watermark
 from concoord_ray.errors import StorageCorrupt, StorageFailed
 from concoord_ray.paxos.messages import Accepted, Record
+from concoord_ray.storage.disk import acceptor_storage, vote_log
+from concoord_ray.storage.disk.acceptor_state import AcceptorState, Stored
+from concoord_ray.storage.disk.acceptor_storage import DurableStorage
+from concoord_ray.storage.disk.vote_log import SegmentFile, VoteLog
+from concoord_ray.storage.disk.watermark import WatermarkRecord, read_watermark
 from tests.sim.mutants import mutant
 from tests.sim.real_disk import RealDisk, RealJournal
 from tests.sim.scenario import Kind

@@ -6,15 +6,15 @@ import random
 
 import pytest
 
+from concoord_ray.executor.state_machine.tables.sessions import EndedSessions, Session
 from concoord_ray.objects import Counter, Lock
 from concoord_ray.paxos.messages import BOTTOM, P1b, Ping, Pong
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.commands import Cancel, CancelResult, CloseSession
-from concoord_ray.state_machine.tables.sessions import EndedSessions, Session
+from tests.executor.state_machine.log import Client, Log, calling, refused, result
 from tests.paxos.pieces import CONFIG, NOOP, acceptor, replica, sent, view
 from tests.sim.run import run
 from tests.sim.scenario import Kind
-from tests.state_machine.log import Client, Log, calling, refused, result
 
 #: Seeds that broke while a mistake was in the code, each added when it was found.
 FOUND = (579,)

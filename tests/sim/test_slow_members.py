@@ -23,8 +23,9 @@ from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.execution_marker import Position
 from concoord_ray.protocol.executor_messages import Execute, ExecutorRequest, Restore
-from concoord_ray.replication import catching_up, leadership_transfer
-from concoord_ray.roles.executor_process import ExecutorProcess
+from concoord_ray.roles.replication import catching_up, leadership_transfer
+from concoord_ray.roles.supervision.executor_process import ExecutorProcess
+from tests.executor.state_machine.log import calling, creation
 from tests.sim.executors import SimulatedExecutor
 from tests.sim.faults import FaultProfile
 from tests.sim.full_stack import FullStack
@@ -35,7 +36,6 @@ from tests.sim.register import Register
 from tests.sim.run import report, run
 from tests.sim.scenario import Kind, draw
 from tests.sim.tcp import Tcp
-from tests.state_machine.log import calling, creation
 
 CALL_S = 0.05
 _JOB_S = 0.25

@@ -16,14 +16,13 @@ from unittest.mock import patch
 
 import pytest
 
-from concoord_ray.disk import vote_log
-from concoord_ray.disk.acceptor_state import DataIdentity
-from concoord_ray.disk.acceptor_storage import DurableStorage
-from concoord_ray.disk.watermark import WATERMARK_FILE as WATERMARK
-from concoord_ray.disk.watermark import Watermark
 from concoord_ray.errors import StorageFailed
 from concoord_ray.paxos.messages import Promised, Record, Role, Truncated
-from tests.disk.pieces import HIGH, START, VIEW, accepted, last_segment, opened, records
+from concoord_ray.storage.disk import vote_log
+from concoord_ray.storage.disk.acceptor_state import DataIdentity
+from concoord_ray.storage.disk.acceptor_storage import DurableStorage
+from concoord_ray.storage.disk.watermark import WATERMARK_FILE as WATERMARK
+from concoord_ray.storage.disk.watermark import Watermark
 from tests.sim.invariants import Broken
 from tests.sim.real_disk import ServedAsWritten, Written, new_directory
 from tests.sim.run import run, run_many
@@ -43,6 +42,7 @@ from tests.sim.storage_faults import (
     write_image,
 )
 from tests.sim.test_seeds import JOBS, SEEDS, counts_of_sound_runs
+from tests.storage.disk.pieces import HIGH, START, VIEW, accepted, last_segment, opened, records
 from tests.support.seeds import PATIENCE_S, SEED
 
 #: Least number of events in every CI run, per hundred seeds.

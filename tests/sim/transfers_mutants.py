@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from concoord_ray.outgoing.mailbox import CallRef, Mailbox
+from concoord_ray.executor.outgoing.mailbox import CallRef, Mailbox
+from concoord_ray.executor.state_machine.effects.call_sender import CallSender
 from concoord_ray.protocol.commands import Call
-from concoord_ray.state_machine.call_sender import CallSender
 from tests.sim.mutants import mutant
 from tests.sim.scenario import Kind
 

@@ -6,12 +6,12 @@ from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
 
-from concoord_ray.archive.chain import key_of
-from concoord_ray.archive.point_in_time import state_at
-from concoord_ray.archive.timeline import ClockReading, readings_in
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.protocol.clocks import SKEW_NS
 from concoord_ray.protocol.log_segments import Segment
+from concoord_ray.storage.archive.chain import key_of
+from concoord_ray.storage.archive.point_in_time import state_at
+from concoord_ray.storage.archive.timeline import ClockReading, readings_in
 from tests.sim.archive import ArchivedStack
 from tests.sim.invariants import Broken
 from tests.sim.process import Process

@@ -13,6 +13,7 @@ from concoord_ray.client.leader_tracking import Absence
 from concoord_ray.client.request_retries import Ending, Failed, RequestSender
 from concoord_ray.client.session import ClientSession
 from concoord_ray.config import Config
+from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, P1a, P2a, Ping, Role, View
 from concoord_ray.paxos.replica import Replica
@@ -21,12 +22,11 @@ from concoord_ray.protocol.batches import NOOP
 from concoord_ray.protocol.client_messages import KeepAlive, Kept, Read, Reply, Request
 from concoord_ray.protocol.commands import Command, Entry
 from concoord_ray.protocol.decoding import decode_outline
-from concoord_ray.replication.anti_entropy import AntiEntropy
-from concoord_ray.replication.replica_core import ReplicaCore
-from concoord_ray.replication.snapshot_schedule import SnapshotSchedule
-from concoord_ray.replication.snapshot_transfer import Snapshot
-from concoord_ray.state_machine.state_machine import StateMachine
-from tests.state_machine.log import calling, creation, result
+from concoord_ray.roles.replication.anti_entropy import AntiEntropy
+from concoord_ray.roles.replication.replica_core import ReplicaCore
+from concoord_ray.roles.replication.snapshot_schedule import SnapshotSchedule
+from concoord_ray.roles.replication.snapshot_transfer import Snapshot
+from tests.executor.state_machine.log import calling, creation, result
 
 TICK_S = 0.02
 

@@ -9,7 +9,7 @@ from typing import Any
 import coverage
 import pytest
 
-from concoord_ray.roles import executor_process
+from concoord_ray.roles.supervision import executor_process
 
 
 @pytest.fixture(autouse=True)

@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 from typing_extensions import override
 
-from concoord_ray.api.handle import Handle
 from concoord_ray.client import leader_connection
 from concoord_ray.client.client_thread import Client
-from concoord_ray.client_on_ray.reference_counting import CountedReference
+from concoord_ray.on_ray.caller.handle import Handle
+from concoord_ray.on_ray.caller.reference_counting import CountedReference
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import Leading, NotLeader
 from concoord_ray.protocol.commands import (
@@ -30,9 +30,9 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
-from concoord_ray.roles.wire import WireMessage
+from concoord_ray.roles.messaging.wire import WireMessage
 from concoord_ray.testing.replica import InProcessReplica
-from tests.state_machine.log import creation, result
+from tests.executor.state_machine.log import creation, result
 from tests.support.roles import NoDiscovery, boot
 
 PATIENCE_S = 20.0
@@ -115,7 +115,7 @@ def local_ensemble(monkeypatch: pytest.MonkeyPatch, **settings: Any) -> Iterator
     connection = SimpleNamespace(
         client=ensemble.client, plan=SimpleNamespace(name="here", ensemble=ensemble.client.boot.ensemble)
     )
-    monkeypatch.setattr("concoord_ray.api.handle.connection_to", lambda *_: connection)
+    monkeypatch.setattr("concoord_ray.on_ray.caller.handle.connection_to", lambda *_: connection)
     try:
         yield ensemble
     finally:

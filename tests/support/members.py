@@ -14,22 +14,22 @@ from collections.abc import Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
-from concoord_ray.archive.chain import Chain
-from concoord_ray.classic.join_ticket import Ticket
+from concoord_ray.cli.classic.join_ticket import Ticket
 from concoord_ray.client.client_thread import Client
 from concoord_ray.client.gateway import GatewayRole
 from concoord_ray.config import Config
-from concoord_ray.net.handshake import Address
+from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.paxos.messages import Role, View
 from concoord_ray.protocol.commands import ObjectInfo
 from concoord_ray.protocol.lineage import recovered_id
+from concoord_ray.protocol.net.handshake import Address
 from concoord_ray.roles.acceptor import AcceptorRole
-from concoord_ray.roles.archiver import run_info
-from concoord_ray.roles.member_directory import Boot, Directory, ProcessInfo
+from concoord_ray.roles.messaging.member_directory import Boot, Directory, ProcessInfo
+from concoord_ray.roles.persistence.archiver import run_info
 from concoord_ray.roles.registry import RegistryRole
 from concoord_ray.roles.replica import ReplicaRole
-from concoord_ray.state_machine.state_machine import StateMachine
-from tests.state_machine.log import creation
+from concoord_ray.storage.archive.chain import Chain
+from tests.executor.state_machine.log import creation
 
 T = TypeVar("T")
 PATIENCE_S = 20.0
@@ -44,7 +44,7 @@ _ROLES: dict[Role, Any] = {
 
 
 class Members:
-    """The members and a client of an ensemble. Implements ``roles.member_directory.Discovery`` for them."""
+    """The members and a client of an ensemble. Implements ``messaging.member_directory.Discovery`` for them."""
 
     def __init__(
         self,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from concoord_ray.net.frames import Payload
-from concoord_ray.roles.wire import encode, from_attached
+from concoord_ray.protocol.net.frames import Payload
+from concoord_ray.roles.messaging.wire import encode, from_attached
 
 
 def joined(payload: Payload) -> bytes:

@@ -7,7 +7,7 @@ import sys
 import sysconfig
 from pathlib import Path
 
-from concoord_ray.classic.bundle import needed_by
+from concoord_ray.cli.classic.bundle import needed_by
 
 
 def bare_python(folder: Path, *installed: str) -> str:

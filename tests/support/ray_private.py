@@ -1,6 +1,6 @@
 """The only place in the tests that uses names which Ray does not promise to keep.
 
-``concoord_ray/ray_private/`` is its counterpart in the package.
+``concoord_ray/on_ray/ray_private/`` is its counterpart in the package.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.net.handshake import MEMBER_PROTOCOL
 from concoord_ray.protocol.batches import RULES_VERSION
+from concoord_ray.protocol.net.handshake import MEMBER_PROTOCOL
 from concoord_ray.protocol.version_compatibility import RELEASE
 
 _MAJOR, _MINOR = map(int, RELEASE.split(".")[:2])
@@ -29,7 +29,7 @@ _NEXT_NUMBERS = (
     ("protocol/version_compatibility.py", "OLDEST_RELEASE", RELEASE),
     ("protocol/batches.py", "RULES_VERSION", RULES_VERSION + 1),
     ("protocol/snapshots.py", "OLDEST_FORMAT", RULES_VERSION),
-    ("net/handshake.py", "MEMBER_PROTOCOL", MEMBER_PROTOCOL + 1),
+    ("protocol/net/handshake.py", "MEMBER_PROTOCOL", MEMBER_PROTOCOL + 1),
 )
 
 

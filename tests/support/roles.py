@@ -11,13 +11,14 @@ from typing import Any, NoReturn
 
 import pytest
 
-from concoord_ray.net.handshake import Address
 from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.protocol.client_messages import Burst
-from concoord_ray.roles import busy_directories, messenger
-from concoord_ray.roles.member_directory import Boot, ProcessInfo
-from concoord_ray.roles.messenger import Messenger
-from concoord_ray.roles.wire import WireMessage
+from concoord_ray.protocol.net.handshake import Address
+from concoord_ray.roles.messaging import messenger
+from concoord_ray.roles.messaging.member_directory import Boot, ProcessInfo
+from concoord_ray.roles.messaging.messenger import Messenger
+from concoord_ray.roles.messaging.wire import WireMessage
+from concoord_ray.roles.process import busy_directories
 from tests.support.tuning import TunedConfig
 
 ENSEMBLE = "e" * 32
@@ -28,7 +29,7 @@ Sent = list[tuple[Member, WireMessage]]
 
 
 class NoDiscovery:
-    """Implements ``roles.member_directory.Discovery``: finds no members."""
+    """Implements ``messaging.member_directory.Discovery``: finds no members."""
 
     async def view(self) -> View:
         raise AssertionError("nobody asks")

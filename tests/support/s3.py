@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.archive.bucket import Bucket
 from concoord_ray.errors import ArchiveUnavailable
+from concoord_ray.storage.archive.bucket import Bucket
 
 _PATIENCE_S = 120.0
 _SERVICES = ("master", "volume", "filer", "s3")

@@ -21,8 +21,8 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.client_on_ray import ensemble_connection
-from concoord_ray.pickling.unpickling import import_name
+from concoord_ray.on_ray.caller import ensemble_connection
+from concoord_ray.runtime.pickling.values.unpickling import import_name
 from concoord_ray.testing import LocalEnsemble, in_process, local
 from tests.package.test_documents import ROOT, TEXTS, blocks
 

@@ -14,7 +14,7 @@ import concoord_ray as concoord
 from concoord_ray import Handle
 from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.samples import PATHS, Call, Journal, Tally, every_path
-from tests.pickling.releases import Load
+from tests.runtime.pickling.releases import Load
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
 

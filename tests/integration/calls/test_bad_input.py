@@ -1,6 +1,7 @@
 """Misbehaving exceptions and results reach their callers on every path, and all replicas keep running.
 
-``tests/state_machine/test_bad_input.py`` has more cases; here are those that could break Ray or the caller's process.
+``tests/executor/state_machine/test_bad_input.py`` has more cases; here are those that could break Ray or the caller's
+process.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ import ray
 import concoord_ray as concoord
 from concoord_ray.client import pacing
 from concoord_ray.client.pending_call import PARKS
-from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.config import Config
+from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_full_strength
 from tests.integration.waiting import PATIENCE_S, until

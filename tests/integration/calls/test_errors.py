@@ -11,7 +11,7 @@ import ray
 import concoord_ray as concoord
 from tests.integration.members import await_full_strength
 from tests.integration.samples import Call, every_path
-from tests.pickling import raising
+from tests.runtime.pickling import raising
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]
 
@@ -96,7 +96,7 @@ def test_an_exception_shows_the_traceback_on_the_replica(call: Call) -> None:
         call(Faulty.remote().chain)
     shown = "".join(map(str, (caught.value, caught.value.__cause__)))
     assert re.search(rf'File "{re.escape(__file__)}", line \d+, in chain\n +\S', shown)
-    assert "concoord_ray/state_machine/tables" not in shown
+    assert "concoord_ray/executor/state_machine/tables" not in shown
     assert "KeyError: 'a key'" in shown
 
 

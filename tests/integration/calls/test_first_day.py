@@ -14,7 +14,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.cluster.gcs import plan_names
+from concoord_ray.on_ray.cluster.records.gcs import plan_names
 from concoord_ray.testing import Faults
 from tests.integration.drivers import Drivers
 from tests.integration.waiting import until

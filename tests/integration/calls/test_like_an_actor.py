@@ -22,8 +22,8 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import Handle
-from concoord_ray.api.lookup import list_details
-from concoord_ray.client_on_ray.ensemble_connection import connection_to
+from concoord_ray.api.objects.lookup import list_details
+from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers
 from tests.integration.members import await_status, kill
@@ -501,7 +501,7 @@ def a_call_that_waits_while_its_object_is_killed(kind: Kind) -> Any:
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.program.__name__)
 def test_outcome(case: Case, ensemble: concoord.Ensemble, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("concoord_ray.ray_private.refs_without_tasks._HANDOVER_S", 0.0)
+    monkeypatch.setattr("concoord_ray.on_ray.ray_private.refs_without_tasks._HANDOVER_S", 0.0)
     connection_to(ensemble.name).needs_gateway.clear()  # As in a new driver.
     assert (case.program(ACTORS), case.program(REPLICATED)) == (case.of_actor, case.of_replicated)
     assert case.documented_as in (Path(__file__).parents[3] / "docs" / "from-ray.md").read_text()

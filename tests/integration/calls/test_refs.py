@@ -16,7 +16,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.ray_private.worker import ReadyRef
+from concoord_ray.on_ray.ray_private.worker import ReadyRef
 from tests.integration.drivers import Drivers
 from tests.integration.samples import Call, every_path
 from tests.integration.waiting import until, until_async
@@ -39,7 +39,7 @@ def test_the_ref_of_a_call_that_is_answered_at_once_needs_no_process_to_keep_it(
         def ready(key: str) -> ray.ObjectRef[Any]:
             return until(lambda: [ref for ref in [values.__getitem__.remote(key)] if type(ref) is ReadyRef])[0]
 
-        with patch("concoord_ray.client_on_ray.object_refs._WAIT_FOR_REPLY_S", 30):
+        with patch("concoord_ray.on_ray.caller.object_refs._WAIT_FOR_REPLY_S", 30):
             return os.getpid(), {ref: ref.hex() for ref in map(ready, ("bytes", "set", "missing"))}
 
     @ray.remote
@@ -149,7 +149,7 @@ def test_remote_waits_for_no_reply_on_an_event_loop_or_behind_an_unanswered_call
     async def on_loop() -> ray.ObjectRef[Any]:
         return semaphore.acquire.remote()
 
-    with patch("concoord_ray.client_on_ray.object_refs._WAIT_FOR_GRANT_S", 600):  # Longer than the test may take.
+    with patch("concoord_ray.on_ray.caller.object_refs._WAIT_FOR_GRANT_S", 600):  # Longer than the test may take.
         refs = [asyncio.run(on_loop()), semaphore.acquire.remote()]
     semaphore.release(2)
     assert ray.get(refs, timeout=30) == [True, True]

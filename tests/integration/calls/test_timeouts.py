@@ -13,8 +13,8 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.client_on_ray.ensemble_connection import connection_to
-from concoord_ray.cluster import gcs
+from concoord_ray.on_ray.caller.ensemble_connection import connection_to
+from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.testing import Faults
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.drivers import Drivers

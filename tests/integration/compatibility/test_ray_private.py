@@ -12,9 +12,9 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.client_on_ray.ensemble_connection import detach
-from concoord_ray.ray_private import cluster as of_cluster
-from concoord_ray.ray_private import (
+from concoord_ray.on_ray.caller.ensemble_connection import detach
+from concoord_ray.on_ray.ray_private import cluster as of_cluster
+from concoord_ray.on_ray.ray_private import (
     key_value_store,
     object_places,
     ref_counts,
@@ -24,7 +24,7 @@ from concoord_ray.ray_private import (
     shutdown,
     worker,
 )
-from concoord_ray.ray_private.key_value_store import Records
+from concoord_ray.on_ray.ray_private.key_value_store import Records
 from tests.integration.conftest import INIT_TIMEOUT_S
 from tests.integration.drivers import Drivers
 from tests.integration.objects.test_object_lifetime import still_exists, use, weak_handle
@@ -40,9 +40,9 @@ import operator
 
 import ray
 
-from concoord_ray import ray_private
-from concoord_ray.ray_private import cluster, key_value_store, ref_counts, refs_without_tasks, running_task
-from concoord_ray.ray_private import object_places, self_test, shutdown, worker
+from concoord_ray.on_ray import ray_private
+from concoord_ray.on_ray.ray_private import cluster, key_value_store, ref_counts, refs_without_tasks, running_task
+from concoord_ray.on_ray.ray_private import object_places, self_test, shutdown, worker
 
 
 class Changed:
@@ -89,7 +89,7 @@ runpy.run_path(site)
 os.environ["PYTHONPATH"] = os.path.dirname(site) + os.pathsep + os.environ["PYTHONPATH"]
 import ray
 import concoord_ray as concoord
-from concoord_ray.ray_private import cluster, worker
+from concoord_ray.on_ray.ray_private import cluster, worker
 
 async def awaited():
     return await counter.increment.aio()

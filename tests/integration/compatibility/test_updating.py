@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.join_requests import find_offers
-from concoord_ray.archive.manifest import ManifestKind
-from concoord_ray.handover.claiming import members_answer
+from concoord_ray.on_ray.handover.claiming import members_answer
 from concoord_ray.protocol.version_compatibility import RELEASE
+from concoord_ray.storage.archive.chain import Chain
+from concoord_ray.storage.archive.join_requests import find_offers
+from concoord_ray.storage.archive.manifest import ManifestKind
 from tests.formats.test_older_saved_state import contents
 from tests.integration import sides
 from tests.integration.drivers import Driver

@@ -171,7 +171,7 @@ def test_concurrent_calls_with_large_arguments_succeed_in_bounded_memory(depot: 
     assert_no_restart("depot", before, 1500)
 
 
-#: tests/state_machine/test_snapshot.py measures the cost of 20,000 for the replicas.
+#: tests/executor/state_machine/snapshots/test_snapshot.py measures the cost of 20,000 for the replicas.
 PARKED = 5_000
 
 

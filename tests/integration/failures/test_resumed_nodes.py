@@ -20,12 +20,12 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray import Handle, MemberStatus
-from concoord_ray.net.handshake import PeerIdentity
-from concoord_ray.net.peers import Peers, Target
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import NotLeader, Read, Reply
 from concoord_ray.protocol.commands import Call, Entry, Outcome, decode_plain, encode_message
-from concoord_ray.roles.wire import decode, encode
+from concoord_ray.protocol.net.handshake import PeerIdentity
+from concoord_ray.protocol.net.peers import Peers, Target
+from concoord_ray.roles.messaging.wire import decode, encode
 from tests.integration.machines import Ensembles, Machines, is_running, node_of, run_apart
 from tests.integration.members import await_full_strength, leader
 from tests.integration.waiting import until

@@ -20,17 +20,17 @@ from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray import Handle
-from concoord_ray.classic.join_ticket import Endpoint
-from concoord_ray.classic.proxy import Proxy
+from concoord_ray.cli.classic.join_ticket import Endpoint
+from concoord_ray.cli.classic.proxy import Proxy
 from concoord_ray.client.caller_names import current_owner
-from concoord_ray.client_on_ray.ensemble_connection import connection_to
 from concoord_ray.objects import Lock
+from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from concoord_ray.protocol.callers import IN_TASK
+from tests.executor.state_machine.log import calling
 from tests.integration.conftest import CANCEL_TIMEOUT_S, INIT_TIMEOUT_S
 from tests.integration.drivers import Drivers
 from tests.integration.members import kill
 from tests.integration.waiting import until
-from tests.state_machine.log import calling
 from tests.support.members import members
 from tests.support.ray_private import ONE_ITEM_AT_A_TIME
 

@@ -21,8 +21,10 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import concoord_ray as concoord
 from concoord_ray import EnsembleStatus
-from concoord_ray.cluster import gcs, named_actors, placement_groups
-from concoord_ray.ray_private.cluster import draining_nodes
+from concoord_ray.on_ray.cluster import named_actors
+from concoord_ray.on_ray.cluster.placement import placement_groups
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.ray_private.cluster import draining_nodes
 from tests.integration.machines import node_of, run_apart
 from tests.integration.members import leader
 from tests.integration.nodes import SMALL_HEAD, Node, Nodes, can_mount

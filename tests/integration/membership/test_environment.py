@@ -22,7 +22,7 @@ os.environ.update(variables, RAY_JOB_CONFIG_JSON_ENV_VAR=json.dumps({"runtime_en
 sys.path.insert(0, site)
 import ray, shelf
 import concoord_ray as concoord
-from concoord_ray.cluster import named_actors
+from concoord_ray.on_ray.cluster import named_actors
 
 ray.init(address, runtime_env={"working_dir": site}, log_to_driver=False)
 concoord.init(name, acceptors=1, replicas=1)

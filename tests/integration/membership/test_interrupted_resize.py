@@ -12,10 +12,11 @@ from pathlib import Path
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.cluster import gcs, start_from_disks
-from concoord_ray.disk.acceptor_storage import DurableStorage
-from concoord_ray.disk.data_directories import is_locked
+from concoord_ray.on_ray.cluster.node_disks import start_from_disks
+from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.paxos.messages import Accepted, Member, Promised, PValue, Role, View, stop_sign
+from concoord_ray.storage.disk.acceptor_storage import DurableStorage
+from concoord_ray.storage.disk.data_directories import is_locked
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.waiting import until
 

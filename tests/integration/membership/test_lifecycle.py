@@ -9,7 +9,8 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.cluster import gcs, member_requests, members, named_actors, run_plan
+from concoord_ray.on_ray.cluster import member_requests, members, named_actors
+from concoord_ray.on_ray.cluster.records import gcs, run_plan
 from concoord_ray.paxos.messages import Role
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.drivers import Drivers

@@ -20,7 +20,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import Handle
-from concoord_ray.client_on_ray.ensemble_connection import EnsembleConnection
+from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.waiting import PATIENCE_S, until
 

@@ -10,9 +10,10 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import ConfigurationError
-from concoord_ray.cluster import gcs, named_actors
-from concoord_ray.cluster.run_plan import Plan
 from concoord_ray.config import MAX_MEMBERS
+from concoord_ray.on_ray.cluster import named_actors
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.paxos.membership import Size
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Drivers

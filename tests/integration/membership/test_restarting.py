@@ -17,9 +17,10 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.api import restart_members
-from concoord_ray.cluster import gcs, members, named_actors
-from concoord_ray.cluster.run_plan import Plan
+from concoord_ray.api.operations import restart_members
+from concoord_ray.on_ray.cluster import members, named_actors
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Driver
 from tests.integration.waiting import PATIENCE_S, until

@@ -15,7 +15,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.client.client_thread import Client
-from concoord_ray.client_on_ray.ensemble_connection import connections
+from concoord_ray.on_ray.caller.ensemble_connection import connections
 from concoord_ray.testing import Faults
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_all_alive, await_full_strength, kill, leader, paused

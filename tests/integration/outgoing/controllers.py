@@ -22,8 +22,8 @@ from typing import Any
 
 import ray
 
+from tests.executor.outgoing.programs import remote
 from tests.integration.waiting import until
-from tests.outgoing.programs import remote
 
 
 def record(folder: Path, number: int, kind: str, seen: list[int], *inputs: int) -> Any:

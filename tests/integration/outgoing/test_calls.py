@@ -14,14 +14,14 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.dispatcher.shelf import GRACE_S
-from concoord_ray.ray_private.object_places import place_of
+from concoord_ray.on_ray.dispatcher.shelf import GRACE_S
+from concoord_ray.on_ray.ray_private.object_places import place_of
+from tests.executor.outgoing import programs
+from tests.executor.outgoing.programs import EXPECTED, Refused, await_file, echo, refuse, remote, zeros
 from tests.integration.drivers import Drivers
 from tests.integration.failures.test_all_killed import has_ended
 from tests.integration.outgoing.workers import Runner, Worker, dispatchers_pid, executions, get, replicated, work
 from tests.integration.waiting import until
-from tests.outgoing import programs
-from tests.outgoing.programs import EXPECTED, Refused, await_file, echo, refuse, remote, zeros
 
 pytestmark = [pytest.mark.ray, pytest.mark.timeout(600), pytest.mark.usefixtures("ensemble")]
 

@@ -16,12 +16,12 @@ import pytest
 import ray
 
 import concoord_ray as concoord
+from tests.executor.outgoing import actor_programs
+from tests.executor.outgoing.actor_programs import EXPECTED, Tally, add_by_task
+from tests.executor.outgoing.programs import remote
 from tests.integration.drivers import Drivers
 from tests.integration.outgoing.workers import dispatchers_pid, get, replicated
 from tests.integration.waiting import until
-from tests.outgoing import actor_programs
-from tests.outgoing.actor_programs import EXPECTED, Tally, add_by_task
-from tests.outgoing.programs import remote
 
 pytestmark = [pytest.mark.ray, pytest.mark.timeout(600), pytest.mark.usefixtures("ensemble")]
 

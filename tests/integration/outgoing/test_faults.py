@@ -13,6 +13,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
+from tests.executor.outgoing.programs import remote
 from tests.integration import members, sides
 from tests.integration.drivers import Drivers
 from tests.integration.machines import with_descendants
@@ -20,7 +21,6 @@ from tests.integration.outgoing.controllers import Recorder, check, check_actors
 from tests.integration.outgoing.workers import Runner, dispatcher_of, dispatchers_pid, executions, get, replicated, work
 from tests.integration.sides import Side
 from tests.integration.waiting import until
-from tests.outgoing.programs import remote
 
 pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(1500)]
 

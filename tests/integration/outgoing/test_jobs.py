@@ -16,11 +16,11 @@ from ray.util.placement_group import PlacementGroup
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 import concoord_ray as concoord
+from tests.executor.outgoing.programs import echo, remote, zeros
 from tests.integration.conftest import INIT_TIMEOUT_S, MakeEnsemble
 from tests.integration.drivers import Drivers
 from tests.integration.outgoing.workers import Runner, dispatchers_pid, executions, get, replicated, work
 from tests.integration.waiting import until
-from tests.outgoing.programs import echo, remote, zeros
 
 pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(600), pytest.mark.usefixtures("ensemble")]
 

@@ -10,10 +10,11 @@ from typing import Any
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.cluster import gcs, named_actors
-from concoord_ray.ray_private.worker import own_job
+from concoord_ray.on_ray.cluster import named_actors
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.ray_private.worker import own_job
+from tests.executor.outgoing import programs
 from tests.integration.waiting import PATIENCE_S, until
-from tests.outgoing import programs
 
 replicated: Any = concoord.replicated
 Runner = replicated(type("Runner", (programs.Runner,), {}))

@@ -15,7 +15,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 import concoord_ray as concoord
-from concoord_ray.cluster import archive_requests
+from concoord_ray.on_ray.cluster import archive_requests
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_full_strength, await_restart, kill, kill_with_data, leader
 

@@ -17,8 +17,8 @@ import numpy as np
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.disk.decided_log_files import read_saved
 from concoord_ray.protocol.decoding import decode_outline
+from concoord_ray.storage.disk.decided_log_files import read_saved
 from concoord_ray.testing import Faults
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_all_alive, kill

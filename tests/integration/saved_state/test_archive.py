@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.manifest import ManifestKind
-from concoord_ray.cluster import archive_requests
+from concoord_ray.on_ray.cluster import archive_requests
 from concoord_ray.protocol.fencing_tokens import LOST_TOKENS
+from concoord_ray.storage.archive.chain import Chain
+from concoord_ray.storage.archive.manifest import ManifestKind
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Driver, Drivers
 from tests.support.s3 import s3_server

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.disk.decided_log_files import read_saved
+from concoord_ray.storage.disk.decided_log_files import read_saved
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_full_strength, kill, kill_with_data
 from tests.integration.waiting import until

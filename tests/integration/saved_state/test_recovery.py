@@ -12,9 +12,9 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.client_on_ray.ensemble_connection import connection_to
-from concoord_ray.disk.journal import read_all_votes
-from concoord_ray.disk.temp_storage import find_shared_memory, tail_of
+from concoord_ray.on_ray.caller.ensemble_connection import connection_to
+from concoord_ray.storage.disk.journal import read_all_votes
+from concoord_ray.storage.disk.temp_storage import find_shared_memory, tail_of
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_all_alive, await_full_strength, data_directory, kill, kill_with_data
 from tests.integration.waiting import PATIENCE_S, until

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.disk.data_directories import is_locked
+from concoord_ray.storage.disk.data_directories import is_locked
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.drivers import Driver, Drivers
 from tests.integration.members import await_full_strength

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.archive.chain import Chain
-from concoord_ray.archive.manifest import ManifestKind
+from concoord_ray.storage.archive.chain import Chain
+from concoord_ray.storage.archive.manifest import ManifestKind
 from tests.integration import sides
 from tests.integration.machines import with_descendants
 from tests.integration.sides import Outcome, Side

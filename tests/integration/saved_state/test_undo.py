@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.api import recovery_state
+from concoord_ray.api.saved_state import recovery_state
 from concoord_ray.cli import main, saved_state
 from tests.integration.conftest import MakeEnsemble
 

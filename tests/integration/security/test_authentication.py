@@ -16,18 +16,18 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray import MemberStatus
-from concoord_ray.cluster import gcs
 from concoord_ray.errors import Unauthorized
-from concoord_ray.net.dialer import Dialer
-from concoord_ray.net.handshake import PeerIdentity
+from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.client_messages import KeepAlive, Read, Request
 from concoord_ray.protocol.commands import Entry
-from concoord_ray.roles.wire import encode
+from concoord_ray.protocol.net.dialer import Dialer
+from concoord_ray.protocol.net.handshake import PeerIdentity
+from concoord_ray.roles.messaging.wire import encode
 from tests.integration.members import await_all_alive
 from tests.integration.samples import Tally
 from tests.integration.waiting import until, until_async
-from tests.net.ends import MAX_FRAME_BYTES, Recorder
+from tests.protocol.net.ends import MAX_FRAME_BYTES, Recorder
 from tests.support.ray_private import session_directory, worker_logs
 
 pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("ensemble")]

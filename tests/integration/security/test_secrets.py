@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.classic.join_ticket import known_token
-from concoord_ray.classic.private_files import users_token
-from concoord_ray.cluster.gcs import find_plan
-from concoord_ray.disk.vote_log import SEGMENT_PREFIX, read_segment
+from concoord_ray.cli.classic.join_ticket import known_token
+from concoord_ray.cli.classic.private_files import users_token
+from concoord_ray.on_ray.cluster.records.gcs import find_plan
+from concoord_ray.on_ray.ray_private.local_processes import own_clusters
 from concoord_ray.paxos.messages import Accepted
-from concoord_ray.ray_private.local_processes import own_clusters
+from concoord_ray.storage.disk.vote_log import SEGMENT_PREFIX, read_segment
 from tests.integration.conftest import MakeEnsemble
 
 pytestmark = [pytest.mark.ray, pytest.mark.weekly]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.classic.bundle import write_bundle
+from concoord_ray.cli.classic.bundle import write_bundle
 from tests.support.pythons import bare_python
 
 pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(400)]
@@ -43,8 +43,8 @@ def count():
 
 @ray.remote
 def import_client():
-    import concoord_ray.classic.proxy
-    return "py_modules" in concoord_ray.classic.proxy.__file__
+    import concoord_ray.cli.classic.proxy
+    return "py_modules" in concoord_ray.cli.classic.proxy.__file__
 
 print(ray.get(import_client.remote() if "+client" in sys.argv[1] else count.remote()))
 """
@@ -53,8 +53,8 @@ print(ray.get(import_client.remote() if "+client" in sys.argv[1] else count.remo
 OWN_CLASS = """
 import sys
 sys.path.insert(0, sys.argv[1])
-from concoord_ray.pickling.values import encode_class
-from concoord_ray.pickling.class_resolution import ClassTable
+from concoord_ray.runtime.pickling.values.values import encode_class
+from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
 
 class Account:
     def balance(self):

@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from concoord_ray.classic.log_receiver import LogReceiver
+from concoord_ray.cli.classic.log_receiver import LogReceiver
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.members import await_full_strength
 from tests.integration.waiting import until

@@ -14,7 +14,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.api.health import EnsembleStatus
+from concoord_ray.api.ensembles.health import EnsembleStatus
 from concoord_ray.cli.web import PageData, Server
 from concoord_ray.cli.web_objects import PAGE_ROWS, ObjectBrowser
 from tests.integration.tools.test_operator import running

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from concoord_ray import EnsembleStatus
-from concoord_ray.classic.log_receiver import LogReceiver
-from concoord_ray.cluster import gcs
+from concoord_ray.cli.classic.log_receiver import LogReceiver
+from concoord_ray.on_ray.cluster.records import gcs
 from tests.integration.drivers import Driver, Drivers
 from tests.integration.members import await_status
 from tests.integration.waiting import until

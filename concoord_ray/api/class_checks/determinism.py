@@ -1,0 +1,62 @@
+"""Check, when a class is decorated, for code that would make its replicas differ.
+
+A method that reads a file or asks for its process id leaves another state on each replica, and that shows only later.
+So the check goes through the names that the methods use, such as ``os.getpid`` (``class_checks.determinism_scan``), and
+looks up what they stand for in a table (``class_checks.determinism_rules``). It follows the user's own functions and
+classes.
+
+**Certain errors are refused** (``NotDeterministic``): threads, files, sockets and Ray. **Possible errors cause a
+warning** (``NondeterminismWarning``): ``id``, and changes of globals or of a library's settings.
+
+A false alarm is worse than a miss, because the executor notices what a library does (``sandbox.side_effects``), and
+replicas compare their states. So the check knows no value that is computed. It does not read methods that run in the
+caller's process, nor installed packages other than the class's own. A ``@readonly`` method runs on one replica only, so
+there it looks only for writes to ``self``. A class method that no other method uses is refused only at a handle
+(``objects.decorator``).
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping
+from typing import Literal
+
+import ray.util.metrics  # noqa: F401  # The check knows only imported modules, and a method may import this one itself.
+
+from concoord_ray.api.class_checks.determinism_rules import RAYS_METRICS
+from concoord_ray.api.class_checks.determinism_scan import findings
+from concoord_ray.errors import ConfigurationError, NotDeterministic
+from concoord_ray.runtime.class_members import is_shipped
+
+#: The modes of the check: "refuse" raises for certain errors and warns of possible ones, "warn" warns of both, and
+#: "ignore" skips the check.
+Determinism = Literal["refuse", "warn", "ignore"]
+
+
+class NondeterminismWarning(UserWarning):
+    """A replicated method may behave differently on each replica."""
+
+
+def check_determinism(cls: type, methods: Mapping[str, int], determinism: Determinism) -> None:
+    """Check that the methods of a class are deterministic. ``methods`` comes from ``runtime.methods.method_flags``.
+
+    Raises NotDeterministic, which names each finding, and ConfigurationError for an unknown value of ``determinism``.
+    """
+    if determinism not in ("refuse", "warn", "ignore"):
+        raise ConfigurationError(f'determinism={determinism!r}: use "refuse", "warn" or "ignore".')
+    # This package's own classes are checked by its tests, not in every process that imports them.
+    if determinism == "ignore" or is_shipped(cls):
+        return
+    all_findings = findings(cls, methods)
+    certain = [finding for finding in all_findings if finding.rule.is_sure]
+    if certain and determinism == "refuse":
+        message = "\n".join(map(str, certain))
+        if all(finding.rule.can_run for finding in certain):
+            message += '\nIf this is harmless, decorate the class with @concoord.replicated(determinism="warn").'
+        raise NotDeterministic(message)
+    of_metrics = [finding for finding in all_findings if finding.rule is RAYS_METRICS]
+    for finding in all_findings:
+        if finding in of_metrics[1:]:  # One warning says it for all of them.
+            continue
+        text = f'{finding} (@concoord.replicated(determinism="ignore") turns this warning off.)'
+        warnings.warn_explicit(text, NondeterminismWarning, finding.file, finding.line, str(cls.__module__))

@@ -1,0 +1,446 @@
+"""Go through the bytecode of a class's methods, and find the lines that break a rule of
+``class_checks.determinism_rules``.
+
+The scan reads bytecode because a class may have no source, as in an interactive session. It runs nothing, and follows
+only chains of names, such as ``os.path.exists``. It counts the depth of the stack for one question: is a name called,
+or only mentioned, as in ``isinstance(value, threading.Thread)``?
+"""
+
+from __future__ import annotations
+
+import builtins
+import dis
+import inspect
+import logging
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from enum import Enum
+from itertools import pairwise, takewhile
+from pathlib import Path
+from types import CellType, CodeType, FunctionType, ModuleType
+from typing import Any, NamedTuple
+
+from concoord_ray.api.class_checks.determinism_rules import (
+    GLOBAL_SEED,
+    NUMPYS_CLOCK,
+    PROCESS_SETTING,
+    REMOTE_CALL,
+    SAME_CONSTANT,
+    SHARED_DICT,
+    SHARED_STATE,
+    WRITE_IN_READ,
+    Rule,
+    find_bans,
+)
+from concoord_ray.protocol.commands import MethodFlag
+from concoord_ray.runtime.class_members import find_definition, functions_in
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import is_installed
+
+logger = logging.getLogger(__name__)
+
+_OUR_FILES = str(Path(__file__).resolve().parents[2])
+#: The check reads at most this many functions for one class.
+_MAX_FUNCTIONS = 300
+#: Modules with lazily loaded attributes that the check may load. In all other modules it sees only the attributes that
+#: are loaded already, since loading is slow.
+_LAZY = ("concoord_ray", "concurrent.futures")
+_LOAD_ATTRIBUTE = ("LOAD_ATTR", "LOAD_METHOD")
+_PICKLING_HOOKS = ("__getstate__", "__reduce__", "__reduce_ex__")
+
+
+class Finding(NamedTuple):
+    """One line of code that makes replicas differ, or may do so."""
+
+    #: The method that contains this line, or reaches it through other functions, as "Class.method".
+    method: str
+    file: str
+    line: int
+    #: The offending code, such as ``os.getpid()``.
+    code_text: str
+    rule: Rule
+
+    def __str__(self) -> str:
+        instead = self.rule.instead[0].upper() + self.rule.instead[1:]
+        return f"{self.method} {self.rule.reason}: {self.code_text} at {self.file}:{self.line}. {instead}."
+
+
+def findings(cls: type, methods: Mapping[str, int]) -> list[Finding]:
+    """Return the nondeterministic lines in a class's constructor and methods.
+
+    Methods that run in the caller's process are skipped. In ``@readonly`` methods, only writes to ``self`` count.
+    """
+    # A class that chooses what to pickle may keep a cache outside of its state.
+    has_own_pickling = any(name in vars(base) for base in cls.__mro__[:-1] for name in _PICKLING_HOOKS)
+    reads = [] if has_own_pickling else [name for name, flags in methods.items() if flags & MethodFlag.READONLY]
+    return [*_scan(cls, methods).findings.values(), *(finding for name in reads for finding in _writes_of(cls, name))]
+
+
+def unused_class_methods(cls: type, methods: Mapping[str, int]) -> list[str]:
+    """Return those of ``methods`` that are class methods or static methods, and that no other kind of method uses."""
+    names = [name for name in methods if _is_public_class_method(cls, name)]
+    if not names:
+        return []
+    scan = _scan(cls, {name: flags for name, flags in methods.items() if name not in names})
+    return [name for name in names if not scan.has_read(find_definition(cls.__mro__, name)[1])]
+
+
+def called_names(code: CodeType) -> Iterator[str]:
+    """Yield the last part of each name that some bytecode calls, such as "save" for ``np.save(...)``."""
+    instructions = list(dis.get_instructions(code))
+    for step, following in pairwise(_simplified_instructions(code)):
+        is_name = step.op.startswith(("LOAD_GLOBAL", "LOAD_FAST", "LOAD_DEREF", *_LOAD_ATTRIBUTE))
+        if is_name and _find_call(instructions, step, following) is not None:
+            yield step.argument
+
+
+def _scan(cls: type, methods: Mapping[str, int]) -> _ClassScan:
+    scan = _ClassScan(cls)
+    for name, flags in {"__new__": 0, "__init__": 0, **methods}.items():
+        if not flags & (MethodFlag.IN_CALLER | MethodFlag.READONLY):
+            scan.read_method(name)
+    return scan
+
+
+def _writes_of(cls: type, method: str) -> Iterator[Finding]:
+    """Yield the lines of a method that assign to an attribute of ``self``, or to something in one, or delete it.
+
+    The methods that it calls are not read: whether they write may depend on their arguments.
+    """
+    member = find_definition(cls.__mro__, method)[1]
+    function = next(functions_in(member), None)
+    if function is None or isinstance(member, (classmethod, staticmethod)) or not function.__code__.co_argcount:
+        return
+    code = function.__code__
+    steps = list(_simplified_instructions(code))
+    for index, step in enumerate(steps):
+        is_self = step.op.startswith(("LOAD_FAST", "LOAD_DEREF")) and step.argument == code.co_varnames[0]
+        if is_self and (target := _written_target(steps[index + 1 :])):
+            name = f"{cls.__name__}.{method}"
+            yield Finding(name, code.co_filename, step.line, f"{step.argument}{target} = ...", WRITE_IN_READ)
+
+
+def _written_target(steps: list[_Instruction]) -> str:
+    """Return what these instructions write in the value that was loaded before them, such as ".n"; or else ""."""
+    path = "".join(f".{step.argument}" for step in takewhile(lambda step: step.op == "LOAD_ATTR", steps))
+    padding = [_Instruction("", None, 0, 0)] * 3
+    first, second, third, *_ = steps[path.count(".") :] + padding
+    if first.op in ("STORE_ATTR", "DELETE_ATTR"):
+        return f"{path}.{first.argument}"
+    if first.op in ("COPY", "DUP_TOP") and second.op == "LOAD_ATTR":  # As in ``self.n += 1``.
+        return f"{path}.{second.argument}"
+    has_simple_key = first.op.startswith(("LOAD_FAST", "LOAD_DEREF", "LOAD_CONST", "LOAD_SMALL_INT"))
+    is_augmented = second.op == "DUP_TOP_TWO" or (second.op, second.argument, third.op) == ("COPY", 2, "COPY")
+    writes_item = has_simple_key and (second.op in ("STORE_SUBSCR", "DELETE_SUBSCR") or is_augmented)
+    return f"{path}[...]" if writes_item else ""
+
+
+def _is_public_class_method(cls: type, name: str) -> bool:
+    return not name.startswith("_") and isinstance(find_definition(cls.__mro__, name)[1], (classmethod, staticmethod))
+
+
+class _ClassScan:
+    """Collects the ``Finding``s of one class, from its methods and all the functions that they use."""
+
+    def __init__(self, cls: type) -> None:
+        self.bans = find_bans()
+        #: By file, line and code. A line that several methods reach is reported for the first of them.
+        self.findings: dict[tuple[str, int, str], Finding] = {}
+        self.cls = cls
+        #: The method that is being read, as "Class.method".
+        self._method = ""
+        self._package = str(cls.__module__).partition(".")[0]
+        self._seen: set[CodeType] = set()
+
+    def read_method(self, name: str) -> None:
+        """Check one method of the class."""
+        cls = self.cls
+        self._method = f"{cls.__name__}.{name}"
+        try:
+            self.read(find_definition(cls.__mro__, name)[1], cls)
+        except Exception:  # Skip unusual code, and the bytecode of future versions of Python.
+            logger.debug("%s could not be read", self._method, exc_info=True)
+
+    def report(self, file: str, line: int, code_text: str, rule: Rule) -> None:
+        """Record a finding for the method that is being read."""
+        finding = Finding(method=self._method, file=file, line=line, code_text=code_text, rule=rule)
+        self.findings.setdefault((file, line, code_text), finding)
+
+    def read(self, member: Any, cls: type | None) -> None:
+        """Check the user's functions in ``member``. ``cls`` is the class that ``member`` belongs to, if known."""
+        for function in filter(self._is_users_code, functions_in(member)):
+            code = function.__code__
+            if code in self._seen or len(self._seen) >= _MAX_FUNCTIONS:
+                continue
+            self._seen.add(code)
+            cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
+            variables = {name: cell.cell_contents for name, cell in cells if cell != CellType()}  # Skip empty cells.
+            if cls is not None and code.co_argcount and not isinstance(member, staticmethod):
+                variables[code.co_varnames[0]] = cls if isinstance(member, classmethod) else _Instance(cls, cls.__mro__)
+            _FunctionScan(self, code, function.__globals__, variables).read()
+
+    def has_read(self, member: Any) -> bool:
+        """Return whether the scan has come to a member of the class."""
+        innermost = next(functions_in(member), None)  # Other members may have the same wrappers.
+        return innermost is not None and innermost.__code__ in self._seen
+
+    def _is_users_code(self, function: FunctionType) -> bool:
+        """Return whether a function is the user's code: in the checked class's package, or in no installed package."""
+        if str(function.__globals__.get("__name__")).partition(".")[0] == self._package:
+            return True
+        file = function.__code__.co_filename
+        return not (file.startswith(("<frozen", _OUR_FILES)) or is_installed(file))
+
+
+class _Instance(NamedTuple):
+    """Stands for ``self``, ``super()`` or a new ``Path``. Their attributes are looked up in the classes of ``mro``."""
+
+    cls: type
+    mro: tuple[type, ...]
+
+
+#: Stands for the result of ``decimal.getcontext()``. A method may read it, and only a change is reported.
+_DECIMAL_CONTEXT = _Instance(object, object.__mro__)
+#: Stands for the checked class in ``type(self)``, ``self.__class__``, and its own name, which is not defined yet. Only
+#: its public class methods and static methods are followed.
+_OWN_CLASS = _Instance(type, ())
+
+
+class _FunctionScan:
+    """Checks the names in one function, such as ``helper``, ``os.path.exists`` and ``self._save``.
+
+    A name is one instruction that loads a variable, and one more for each attribute. Its **value** is the object that
+    it stands for now, or None if that is unknown. A function of the user's is read wherever it is named, as in
+    ``key=rank``. A class and a banned function count only where they are called.
+    """
+
+    def __init__(self, scan: _ClassScan, code: CodeType, namespace: Mapping[str, Any], known: dict[str, Any]) -> None:
+        self._scan = scan
+        self._code = code
+        self._globals = namespace
+        #: The values of the local variables and of the closure's.
+        self._variables = known
+        #: The module of the last ``import`` statement.
+        self._imported: ModuleType | None = None
+        #: The values of the instructions so far. The two at the beginning stand for none.
+        self._values: list[Any] = [None, None]
+        self._instructions = list(dis.get_instructions(code))
+        #: The values of the calls of ``Path``, ``type`` and ``decimal.getcontext``, by their offsets.
+        self._results: dict[int, _Instance] = {}
+
+    def read(self) -> None:
+        """Check the function, and then the functions nested in it."""
+        steps = list(_simplified_instructions(self._code))
+        for step, following in zip(steps, [*steps[1:], steps[-1]], strict=True):
+            value = self._value_of(step)
+            if step.op.startswith("LOAD"):
+                self._check_value(value, step, following)
+            self._check_assignment(step, following)
+            self._check_remote(step)
+            self._values.append(value)
+        for inner in self._code.co_consts:
+            if isinstance(inner, CodeType):
+                outer = {name: self._variables.get(name) for name in inner.co_freevars}
+                _FunctionScan(self._scan, inner, self._globals, outer).read()
+
+    def _value_of(self, step: _Instruction) -> Any:
+        """Return the object that an instruction leaves on the stack, or None. Also keep track of local variables."""
+        name = step.argument
+        if step.op in ("LOAD_GLOBAL", "LOAD_DEREF") and self._names_own_class(name):
+            return _OWN_CLASS
+        if step.op in ("LOAD_GLOBAL", "LOAD_NAME"):
+            return self._globals.get(name, getattr(builtins, name, None))
+        if step.op.startswith(("LOAD_FAST", "LOAD_DEREF")):
+            return self._variables.get(name)
+        if step.op in _LOAD_ATTRIBUTE:
+            return self._attribute(self._values[-1], name)
+        if step.op == "LOAD_SUPER_ATTR":
+            return self._attribute(self._super(), name)
+        if step.op.startswith("CALL") and self._values[-1] is super:  # Before Python 3.12.
+            return self._super()
+        if step.offset in self._results:  # As in ``Path(name).read_text()``.
+            return self._results[step.offset]
+        if step.op == "IMPORT_NAME":
+            self._imported = sys.modules.get(name)
+            return sys.modules.get(name.partition(".")[0])
+        if step.op == "IMPORT_FROM":
+            return self._attribute(self._imported, name)
+        if step.op in ("STORE_FAST", "STORE_DEREF"):
+            self._variables[name] = self._values[-1]
+        return None
+
+    def _names_own_class(self, name: str) -> bool:
+        """Return whether a variable is about to get the checked class. In a notebook it may have an older one now."""
+        cls = self._scan.cls
+        is_beside_class = self._globals.get("__name__") == cls.__module__
+        return (
+            name == cls.__name__ and is_beside_class and self._variables.get(name, self._globals.get(name)) is not cls
+        )
+
+    def _is_self(self, value: Any) -> bool:
+        return type(value) is _Instance and value.cls is self._scan.cls
+
+    def _attribute(self, owner: Any, name: str) -> Any:
+        """Return the value of ``owner.name``, or None. If that is a method of the user's, check it too."""
+        if isinstance(owner, ModuleType):
+            return getattr(owner, name, None) if owner.__name__ in _LAZY else vars(owner).get(name)
+        if name == "__class__" and self._is_self(owner):
+            return _OWN_CLASS
+        if owner is _OWN_CLASS and _is_public_class_method(self._scan.cls, name):
+            owner = self._scan.cls
+        if owner is None:
+            return None
+        if type(owner) is _Instance:
+            cls, mro = owner
+        else:
+            cls = owner if isinstance(owner, type) else type(owner)
+            mro = cls.__mro__
+        member = find_definition(mro, name)[1]
+        self._scan.read(member, cls)
+        # Of an instance's attributes only the methods are known. It may have replaced the other ones of its class.
+        is_known = owner is cls or type(member) is FunctionType
+        return member if is_known else None
+
+    def _super(self) -> _Instance | None:
+        """Return the value of ``super()``: ``self``, with only the classes after the one that defines this method."""
+        instance = self._variables.get(self._code.co_varnames[0]) if self._code.co_argcount else None
+        own_class = self._variables.get("__class__")
+        if type(instance) is not _Instance or own_class not in instance.mro:
+            return None
+        return _Instance(instance.cls, instance.mro[instance.mro.index(own_class) + 1 :])
+
+    def _check_value(self, value: Any, step: _Instruction, following: _Instruction) -> None:
+        """Report a value that is banned, and read the code of one that is the user's."""
+        if value is os.environ:  # The only banned object that is used without a call.
+            self._check_ban(value, step)
+        elif following.op == "IS_OP" and _is_copied_constant(value):
+            self._note(step, f"is {step.argument}", SAME_CONSTANT)
+        elif callable(value) or isinstance(value, classmethod):
+            if callable(value) and not isinstance(value, type):
+                self._scan.read(value, None)
+            call_offset = _find_call(self._instructions, step, following)
+            if call_offset is not None:
+                self._check_call(value, call_offset, step, following)
+
+    def _check_call(self, called: Any, call_offset: int, step: _Instruction, following: _Instruction) -> None:
+        """Check a function or class that ``step`` has loaded, and that the instruction at ``call_offset`` calls."""
+        if called is Path:
+            self._results[call_offset] = _Instance(Path, Path.__mro__)
+        if called is type and following.op != "LOAD_CONST" and self._is_self(self._variables.get(following.argument)):
+            self._results[call_offset] = _OWN_CLASS
+        if isinstance(called, type):
+            for name in ("__new__", "__init__"):
+                self._scan.read(find_definition(called.__mro__, name)[1], called)
+        ban = self._scan.bans.get(id(called))
+        if ban is not None and ban.code_text == "decimal.getcontext()":
+            self._results[call_offset] = _DECIMAL_CONTEXT
+        else:
+            self._check_ban(called, step)
+        is_given_now = following.op == "LOAD_CONST" and following.argument in ("now", "today")
+        if step.argument == "datetime64" and is_given_now:
+            self._note(step, f"numpy.datetime64({following.argument!r})", NUMPYS_CLOCK)
+
+    def _check_ban(self, value: Any, step: _Instruction) -> None:
+        ban = self._scan.bans.get(id(value))
+        if ban is None or ban.rule is None:
+            return
+        # A seed in any other function than a constructor is meant for that call, where it works.
+        if ban.rule is not GLOBAL_SEED or self._code.co_name == "__init__":
+            self._note(step, ban.code_text, ban.rule)
+
+    def _check_assignment(self, step: _Instruction, following: _Instruction) -> None:
+        """Report an assignment to a global, or to an attribute of anything but ``self``."""
+        stored, owner = self._values[-2:]
+        if step.op == "STORE_GLOBAL":
+            self._note(step, f"global {step.argument}", SHARED_STATE)
+        elif step.op == "STORE_ATTR":
+            if step.argument == "__dict__" and stored is not None and owner is not _DECIMAL_CONTEXT:
+                self._note(step, "__dict__ = ...", SHARED_DICT)
+            else:
+                self._check_changed_attribute(owner, step.argument, step)
+        elif step.op in ("COPY", "DUP_TOP") and following.op == "LOAD_ATTR":  # As in ``Shop.sold += 1``.
+            self._check_changed_attribute(owner, following.argument, step)
+
+    def _check_changed_attribute(self, owner: Any, attribute: str, step: _Instruction) -> None:
+        if owner is _DECIMAL_CONTEXT:
+            if not self._code.co_flags & inspect.CO_COROUTINE:  # A task has its own context, as in asyncio.
+                self._note(step, "decimal.getcontext()", PROCESS_SETTING)
+        elif owner is not None and type(owner) is not _Instance:  # A class, a module or a global's value.
+            self._note(step, f".{attribute} = ...", SHARED_STATE)
+
+    def _check_remote(self, step: _Instruction) -> None:
+        """Report ``self.method.remote``."""
+        receiver, method = self._values[-2:]
+        is_own_method = type(receiver) is _Instance and type(method) is FunctionType and not hasattr(method, "remote")
+        if step.op in _LOAD_ATTRIBUTE and step.argument == "remote" and is_own_method:
+            self._note(step, f"self.{method.__name__}.remote()", REMOTE_CALL)
+
+    def _note(self, step: _Instruction, code_text: str, rule: Rule) -> None:
+        self._scan.report(self._code.co_filename, step.line, code_text, rule)
+
+
+def _is_copied_constant(value: Any) -> bool:
+    """Return whether a snapshot gives the state an equal copy of a value of the code, and not that very value."""
+    return issubclass(type(value), (str, float, tuple)) and not issubclass(type(value), (Enum, _Instance))
+
+
+class _Instruction(NamedTuple):
+    """One instruction of bytecode."""
+
+    op: str
+    argument: Any
+    line: int
+    offset: int
+
+
+def _simplified_instructions(code: CodeType) -> Iterator[_Instruction]:
+    """Yield the instructions that matter here, in the form that all supported versions of Python have in common."""
+    lines = dict(dis.findlinestarts(code))
+    line = code.co_firstlineno
+    for instruction in dis.get_instructions(code):
+        line = lines.get(instruction.offset) or line
+        op = instruction.opname.replace("_BORROW", "")
+        if "FAST" in op and isinstance(instruction.argval, tuple):  # Two in one, such as STORE_FAST_LOAD_FAST.
+            for half, name in zip(op.split("FAST")[:2], instruction.argval, strict=True):
+                yield _Instruction(f"{half.lstrip('_')}FAST", name, line, instruction.offset)
+        elif op == "LOAD_ATTR" and "NULL|self" in instruction.argrepr:
+            yield _Instruction("LOAD_METHOD", instruction.argval, line, instruction.offset)
+        elif op not in ("EXTENDED_ARG", "PRECALL", "PUSH_NULL"):
+            yield _Instruction(op, instruction.argval, line, instruction.offset)
+
+
+def _find_call(instructions: list[dis.Instruction], step: _Instruction, following: _Instruction) -> int | None:
+    """Return the offset of the instruction that calls what ``step`` has loaded, or None if nothing does."""
+    if following.op in _LOAD_ATTRIBUTE:  # The name goes on, as in ``Path.home``.
+        return None
+    if following.offset == step.offset:  # Python joins two loads only if the first value is not called.
+        return None
+    return _offset_of_call(instructions, step.offset)
+
+
+def _offset_of_call(instructions: list[dis.Instruction], loaded_at: int) -> int | None:
+    """Return the offset of the instruction that calls what was loaded at an offset; None if that is only named.
+
+    This counts the values that lie above it on the stack, until an instruction takes it.
+    """
+    n_above = 0
+    next_offset = loaded_at + 1
+    for instruction in instructions:
+        op = instruction.opname
+        if instruction.offset < next_offset or op == "PRECALL":
+            continue
+        # Every jump is taken, so that only one branch of a conditional expression counts.
+        is_jump = instruction.opcode in dis.hasjrel or instruction.opcode in dis.hasjabs
+        if is_jump:
+            next_offset = instruction.argval
+        if op == "CALL":  # Python 3.11 reports a part of this effect for PRECALL.
+            n_above -= instruction.argval + 1
+        else:
+            n_above += dis.stack_effect(instruction.opcode, instruction.arg, jump=is_jump)
+        if op.startswith("CALL") and "INTRINSIC" not in op and n_above <= 0:
+            # A call also takes a place for ``self``, except that of a function in Python 3.10.
+            has_self = sys.version_info >= (3, 11) or op == "CALL_METHOD"
+            return instruction.offset if n_above >= (-1 if has_self else 0) else None
+        if n_above < 0:
+            break
+    return None

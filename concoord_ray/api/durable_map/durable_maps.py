@@ -1,0 +1,437 @@
+"""``durable_map``: the caller's side. ``map_object`` has the replicated class, and ``map_workers`` runs the items."""
+
+from __future__ import annotations
+
+import functools
+import importlib.util
+import inspect
+import logging
+import operator
+import os
+import pickle
+import reprlib
+import sys
+import uuid
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from itertools import islice
+from numbers import Integral, Real
+from pathlib import Path
+from typing import Any, NamedTuple, NoReturn, TypeVar, overload
+
+import ray
+
+from concoord_ray.api.durable_map import map_workers
+from concoord_ray.api.durable_map.map_hashes import MapItems, signature_of
+from concoord_ray.api.durable_map.map_progress import ProgressDisplay
+from concoord_ray.api.ensembles.ensemble import attach_or_init
+from concoord_ray.api.names import ensembles_in
+from concoord_ray.api.objects.decorator import replicated
+from concoord_ray.api.objects.lookup import get
+from concoord_ray.api.objects.upgrading import upgrade_routinely
+from concoord_ray.errors import ConcoordError, ItemsFailed, NoSuchObject, ObjectExists, UnreadableValue
+from concoord_ray.on_ray.caller.ensemble_connection import stand_in
+from concoord_ray.runtime.pickling.ray_types.ray_tasks import is_task_of_ray, task_parts
+
+logger = logging.getLogger(__name__)
+
+Item = TypeVar("Item")
+Key = TypeVar("Key", bound=Hashable)
+
+#: The name under which ``map_object`` is loaded. Outside of this package its class is a user's in every respect.
+_OBJECT_MODULE = "concoord_durable_map"
+_CLASS_NAME = "DurableMap"
+#: How often a caller fetches the outcomes so far.
+_POLL_S = 0.5
+#: One call adds at most this many chunks, since it may start them all.
+_CHUNKS_PER_PAGE = 2000
+#: The options for what a task or an actor holds while it runs, and all by which it may wait for ever in Ray's queue.
+_HELD_RESOURCES = ("num_cpus", "num_gpus", "memory", "resources")
+_RESOURCES = (*_HELD_RESOURCES, "accelerator_type", "label_selector")
+#: The options that ``map_workers`` obeys itself, or that are about the user's function and not about its chunks.
+_NOT_FOR_CHUNKS = ("retry_exceptions", "num_returns", "max_concurrency", "concurrency_groups")
+#: An error lists items in full only if that takes at most so many characters.
+_LISTED_CHARACTERS = 10_000
+#: Ray's default for ``max_retries``.
+_CRASH_RETRIES = 3
+
+
+@overload
+def durable_map(
+    function: Any,
+    items: Iterable[Key],
+    *,
+    name: str,
+    key: None = None,
+    redo: Iterable[Key] | bool | None = None,
+    max_in_flight: int | None = None,
+    retries: int = 0,
+    timeout: float | None = None,
+    chunksize: int = 1,
+) -> dict[Key, Any]: ...
+@overload
+def durable_map(
+    function: Any,
+    items: Iterable[Item],
+    *,
+    name: str,
+    key: Callable[[Item], Key],
+    redo: Iterable[Item] | bool | None = None,
+    max_in_flight: int | None = None,
+    retries: int = 0,
+    timeout: float | None = None,
+    chunksize: int = 1,
+) -> dict[Key, Any]: ...
+def durable_map(
+    function: Any,
+    items: Iterable[Item],
+    *,
+    name: str,
+    key: Callable[[Item], Hashable] | None = None,
+    redo: Iterable[Item] | bool | None = None,
+    max_in_flight: int | None = None,
+    retries: int = 0,
+    timeout: float | None = None,
+    chunksize: int = 1,
+) -> dict[Any, Any]:
+    """Return ``{item: function(item)}``, computed on Ray by a replicated object with this ``name``.
+
+    The work goes on if this process dies. A later call with the same name skips the items that are done, and waits for
+    those that are running. It runs all others with its own function and environment. ``concoord.delete(name)`` stops
+    the work, and forgets the results. An item may run twice if its process or its cluster is lost.
+
+    ``function`` is a function or a Ray task. It may also be a class, with or without ``@ray.remote``, or a
+    ``functools.partial`` of one: then up to ``max_in_flight`` actors each have an instance, and call it with the items.
+    An item is known by its value, or by ``key(item)``, which is then the key of its result too. That has to be
+    hashable. Results are kept in the replicas' memory.
+
+    ``redo`` lists items whose results are to be forgotten, and computed again. True forgets all results of the name.
+    False keeps all, even if they are those of another function.
+
+    One call of Ray runs ``chunksize`` items, and ``max_in_flight`` such calls are under way at once. By default that
+    follows the cluster's CPUs. An item that raises, or runs for more than ``timeout`` seconds from its own start, is
+    tried ``retries`` more times, after pauses that double from 1 s to 60 s. Progress goes to ``sys.stderr``.
+
+    Raises ItemsFailed when all items have ended and some have failed, and the constructor's error if no actor can
+    start. Raises ObjectExists if the name has results or running items of a function with another name or other plain
+    bound arguments, or is that of another kind of object. Raises UnreadableValue if this process cannot unpickle a
+    result, and NoSuchObject if the object is deleted meanwhile. It is safe to repeat after any error, but each repeat
+    forgets again what ``redo`` names.
+
+    ```python
+    lengths = concoord.durable_map(len, ["tea", "coffee"], name="lengths")
+    print(lengths)  # {'tea': 3, 'coffee': 6}
+    ```
+    """
+    _check_numbers(max_in_flight, retries, timeout, chunksize)
+    own = MapItems(items, key)
+    to_redo = redo if isinstance(redo, bool) else own.keys_to_redo(redo)
+    settings = _settings_for(function, own.classes, timeout) | _limit_settings(max_in_flight)
+    settings["retries"] = int(retries)
+    handle = _begin_run(name, settings, redo=to_redo, has_items=bool(own.labels))
+    is_checked = bool(own.labels) and redo is not False
+    return _MapCaller(name, handle, own, int(chunksize), settings["signature"] if is_checked else None).finish()
+
+
+def _check_numbers(max_in_flight: Any, retries: Any, timeout: Any, chunksize: Any) -> None:
+    counts = ("max_in_flight", 1 if max_in_flight is None else max_in_flight, 1), ("chunksize", chunksize, 1)
+    for keyword, number, least in (*counts, ("retries", retries, 0)):
+        if not isinstance(number, Integral) or int(number) < least:
+            raise ValueError(f"{keyword}={number!r}: give a whole number of at least {least}.")
+    if timeout is not None and not (isinstance(timeout, Real) and 0 < float(timeout) <= 1e8):
+        raise ValueError(f"timeout={timeout!r}: give a positive number of seconds, at most 1e8, or None.")
+
+
+def _failure_text(name: str, failures: dict[Any, str], n_items: int) -> str:
+    first, traceback = next(iter(failures.items()))
+    listed = ", ".join([*map(reprlib.repr, islice(failures, 10)), *(["..."] if len(failures) > 10 else [])])
+    return (
+        f"{len(failures):,} of the {n_items:,} items of {name!r} have failed: {listed}. Run it again, without redo, "
+        f"to retry only these. This error's failures has all their tracebacks, and its results has the other results. "
+        f"The traceback of {reprlib.repr(first)}:\n\n{traceback}"
+    )
+
+
+def _raise_pool_failure(name: str, traceback: str, pickled_error: bytes) -> NoReturn:
+    """Raise a constructor's own exception, or else a ConcoordError with its traceback."""
+    explanation = ConcoordError(
+        f"No actor of {name!r} could start. The results so far are kept, so mend the cause, and run it again. The last "
+        f"actor's error:\n\n{traceback}"
+    )
+    try:
+        (error,) = pickle.loads(pickled_error)
+    except Exception:  # The actor has died, or its exception does not survive pickling.
+        raise explanation from None
+    raise error from explanation
+
+
+# The object.
+
+
+def _limit_settings(max_in_flight: int | None) -> dict[str, Any]:
+    """Return the class attributes that say how many chunks a ``MapOfChunks`` runs at once."""
+    is_local = stand_in() is not None
+    if not is_local:
+        attach_or_init(*ensembles_in(None))  # That starts Ray too.
+    count_cpus = _count_local_cpus if is_local else map_workers.count_cpus
+    return {
+        "max_in_flight": None if max_in_flight is None else int(max_in_flight),
+        "first_n_cpus": count_cpus(),
+        "count_cpus": ray.remote(num_cpus=0)(count_cpus),
+    }
+
+
+def _count_local_cpus() -> int:
+    return os.cpu_count() or 1
+
+
+def _settings_for(function: Any, item_classes: dict[str, type], timeout: float | None) -> dict[str, Any]:
+    """Return the class attributes by which a ``MapOfChunks`` runs this function."""
+    is_partial = type(function) is functools.partial
+    inner = function.func if is_partial else function
+    options: dict[str, Any] = {}
+    if is_task_of_ray(type(inner)):
+        inner, options = task_parts(inner)
+    is_pool = isinstance(inner, type) and inner.__module__ != "builtins"  # ``str`` is meant as a function.
+    _check_callable(inner, is_pool=is_pool)
+    plain = functools.partial(inner, *function.args, **function.keywords) if is_partial else inner
+    timeout_s = None if timeout is None else float(timeout)
+    runner = map_workers.ChunkRunner(plain, item_classes, timeout_s, options)
+    if stand_in() is None:  # A local ensemble runs the test's own function, with its mocks.
+        runner.pack()
+    chosen = {key: value for key, value in options.items() if key not in _NOT_FOR_CHUNKS and value is not None}
+    crash_retries = chosen.get("max_task_retries" if is_pool else "max_retries", _CRASH_RETRIES)
+    if is_pool:
+        # Ray would retry on the same actor, even if its node is gone. The map gives the chunk to another.
+        chosen["max_task_retries"] = 0
+        # Otherwise the loss of a cluster would bring a warning for each actor.
+        chosen["max_restarts"] = -1
+    held = {"num_cpus": 0 if is_pool else 1} | chosen
+    wrap = map_workers.class_for if is_pool else map_workers.task_for
+    wrapped = wrap(runner, getattr(inner, "__name__", type(inner).__name__))
+    return {
+        "task": ray.remote(**chosen)(wrapped) if chosen else ray.remote(wrapped),
+        "is_pool": is_pool,
+        "signature": signature_of(plain),
+        "resources": repr([chosen.get(key) for key in _RESOURCES]),
+        "holds_resources": any(map(held.get, _HELD_RESOURCES)),
+        "crash_retries": crash_retries,
+        "timeout_s": timeout_s,
+    }
+
+
+def _has_call(cls: type) -> bool:
+    return any("__call__" in vars(base) for base in cls.__mro__)
+
+
+def _check_callable(function: Any, *, is_pool: bool) -> None:
+    if is_pool and not _has_call(function):
+        raise TypeError(f"durable_map calls the instances of {function.__name__}. Give it a __call__(self, item).")
+    if not callable(function):
+        raise TypeError(f"durable_map takes a function, a Ray task or a class, and not {function!r}.")
+    called = function.__call__ if is_pool else function
+    is_async = inspect.iscoroutinefunction(called) or inspect.isasyncgenfunction(called)
+    if is_async or inspect.isgeneratorfunction(called):
+        raise TypeError(
+            f"durable_map needs a plain function, and {called.__qualname__} is async or a generator. Wrap it in one "
+            f"that calls asyncio.run or list."
+        )
+
+
+@functools.cache
+def _object_module() -> Any:
+    """Load ``map_object`` as a user's module, so that its class is sent by value, checked and upgraded like any."""
+    spec: Any = importlib.util.spec_from_file_location(_OBJECT_MODULE, Path(__file__).with_name("map_object.py"))
+    module = sys.modules[_OBJECT_MODULE] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+def _begin_run(name: str, settings: dict[str, Any], *, redo: bytes | bool, has_items: bool) -> Any:
+    """Begin a run with these settings and this job's environment, and return the handle of its object."""
+    # The id makes it another version, even if the function differs only in data that a version does not cover.
+    attributes = {**settings, "__module__": _OBJECT_MODULE, "settings_id": uuid.uuid4().hex}
+    cls: Any = replicated(type(_CLASS_NAME, (_object_module().MapOfChunks,), attributes))
+    while True:
+        try:
+            return cls.options(name=name).remote()
+        except ObjectExists:
+            pass
+        try:
+            handle = get(name)
+        except NoSuchObject:  # It was deleted just now.
+            continue
+        break
+    info = handle.concoord_info()
+    if (info.about.module, info.class_name) != (_OBJECT_MODULE, _CLASS_NAME):
+        raise ObjectExists(f"The name {name!r} is that of a {info.class_name}. Give durable_map another name.")
+    if not has_items:  # Its function is not checked, so it must not get the items of others.
+        handle.begin(redo=redo)
+        return handle
+    try:
+        upgrade_routinely(handle, cls, operator.methodcaller("begin", redo=redo))
+    except ObjectExists as change:
+        raise ObjectExists(
+            f"The map {name!r} has results or running items of {change}. Nothing has changed. Give this run another "
+            f"name; or pass redo=False to keep those results as this function's; or pass redo=True, once, to delete "
+            f"them all and start over."
+        ) from None
+    return handle
+
+
+class _RunStatus(NamedTuple):
+    """The news that the object gives its callers, besides the records."""
+
+    run: int = 0
+    signature: Any = None
+    #: How many chunks of earlier runs are in flight.
+    n_older_chunks: int = 0
+    has_ending_actors: bool = False
+    n_bad_ends: int = 0
+    pool_failure: tuple[str, bytes] | None = None
+
+
+class _MapCaller:
+    """All that one caller has read of the object, as far as it concerns its own items."""
+
+    def __init__(self, name: str, handle: Any, items: MapItems, chunksize: int, signature: Any) -> None:
+        """With a ``signature``, the caller takes no results of a function that has another."""
+        self._name = name
+        self._handle = handle
+        self._items = items
+        self._labels = items.labels
+        self._chunksize = chunksize
+        self._signature = signature
+        self._status = _RunStatus()
+        self._start_over()
+
+    def _start_over(self) -> None:
+        self._results: dict[bytes, Any] = {}
+        self._tracebacks: dict[bytes, str] = {}
+        self._unreadable: dict[bytes, Exception] = {}
+        #: For the object's results, claims and failures: how many bytes it has read, and those of an unfinished record.
+        self._starts = [0, 0, 0]
+        self._unparsed = [bytearray(), bytearray(), bytearray()]
+        #: The keys of the items that have neither a result nor a claim.
+        self._unclaimed = dict.fromkeys(self._labels)
+
+    def finish(self) -> dict[Any, Any]:
+        """Have the items run that lack a result, and return or raise what ``durable_map`` does."""
+        self._read()
+        with ProgressDisplay(self._name, len(self._labels), len(self._results)) as display:
+            while True:
+                display.show(len(self._results), len(self._tracebacks), self._status.n_older_chunks)
+                have_all_ended = len(self._results) + len(self._tracebacks) == len(self._labels)
+                if have_all_ended and not self._status.has_ending_actors:
+                    break
+                if self._status.pool_failure is not None:
+                    _raise_pool_failure(self._name, *self._status.pool_failure)
+                if self._add_unclaimed():
+                    self._handle.wait(_POLL_S)
+                self._read()
+        if self._status.n_bad_ends:
+            logger.warning(
+                "%d of the actors of %r have failed while they ended, or were killed after %d s. Output that they had "
+                "not flushed may be lost.",
+                self._status.n_bad_ends,
+                self._name,
+                _object_module().ENDING_S,
+            )
+        results = self._items.labelled(self._results)
+        if self._tracebacks:
+            failures = self._items.labelled(self._tracebacks)
+            raise ItemsFailed(_failure_text(self._name, failures, len(self._labels)), failures, results)
+        return results
+
+    def _read(self) -> None:
+        """Read all that is new."""
+        is_all = False
+        while not is_all:
+            pages, status = self._handle.read(self._status.run, self._starts)
+            is_all = max(map(len, pages)) < _object_module().PAGE_BYTES
+            self._note_status(_RunStatus(**status))
+            results, claims, failures = map(self._parse, range(len(pages)), pages)
+            for keys, data in results:
+                try:
+                    self._results |= self._own(keys, functools.partial(pickle.loads, data))
+                except Exception as error:  # Unpickling runs user code, which may raise anything.
+                    self._unreadable |= dict.fromkeys(keys, error)
+            for keys, data in failures:
+                self._tracebacks |= self._own(keys, functools.partial(_load_tracebacks, data, len(keys)))
+            for keys, _ in (*results, *claims) if self._unclaimed else ():
+                for key in keys:
+                    self._unclaimed.pop(key, None)
+        if self._unreadable:
+            self._raise_unreadable()
+
+    def _note_status(self, status: _RunStatus) -> None:
+        if self._signature not in (None, status.signature):
+            change = _object_module().describe_change(status.signature, self._signature)
+            raise ObjectExists(
+                f"Another caller has taken over the map {self._name!r}, and runs {change}. Give each its own name."
+            )
+        if status.run != self._status.run:
+            self._start_over()
+        self._status = status
+
+    def _parse(self, which: int, page: bytes) -> list[tuple[list[bytes], bytes]]:
+        """Return the records that a page completes."""
+        self._starts[which] += len(page)
+        self._unparsed[which] += page
+        records = iter(functools.partial(_object_module().take_record, self._unparsed[which]), None)
+        return [(_object_module().split_keys(keys), data) for keys, data in records]
+
+    def _own(self, keys: list[bytes], load: Callable[[], list[Any]]) -> dict[bytes, Any]:
+        """Return the values for those of these keys that are this caller's. Others' values are not even loaded."""
+        if self._labels.keys().isdisjoint(keys):
+            return {}
+        return {key: value for key, value in zip(keys, load(), strict=True) if key in self._labels}
+
+    def _raise_unreadable(self) -> NoReturn:
+        errors = self._items.labelled(self._unreadable)
+        first = next(iter(errors.values()))
+        listed = repr(list(errors))
+        if len(listed) > _LISTED_CHARACTERS:
+            remedy = f"pass redo=True, once, to delete all results and start over. They are {reprlib.repr([*errors])}"
+        elif self._items.label_of is None:
+            remedy = f"compute them again with redo={listed}"
+        else:
+            remedy = f"compute them again with redo=[item for item in items if key(item) in {listed}]"
+        raise UnreadableValue(
+            f"{len(errors):,} of the results of {self._name!r} cannot be unpickled in this process: {first!r}. Define "
+            f"or install what they need; or leave out their items, to get the other results; or {remedy}."
+        ) from first
+
+    def _add_unclaimed(self) -> bool:
+        """Add the items that nobody has claimed. Return False if another caller has got ahead, and must be read."""
+        for keys, chunks in self._pages_to_add():
+            joined = b"".join(keys)
+            if not self._handle.add(self._status.run, self._starts[1], joined, b"".join(chunks), len(chunks)):
+                return False
+            self._starts[1] += len(_object_module().make_record(joined, b""))  # It need not read its own claim.
+            for key in keys:
+                del self._unclaimed[key]
+        return True
+
+    def _pages_to_add(self) -> Iterator[tuple[list[bytes], list[bytes]]]:
+        """Yield unclaimed keys, with the records of their chunks."""
+        unclaimed = list(self._unclaimed)
+        chunks: list[bytes] = []
+        first = size_bytes = 0
+        for start in range(0, len(unclaimed), self._chunksize):
+            end = start + self._chunksize
+            keys = unclaimed[start:end]
+            items = [self._items.by_label[self._labels[key]] for key in keys]
+            data = map_workers.dump_values(items, self._items.classes)
+            chunks.append(_object_module().make_record(b"".join(keys), data))
+            size_bytes += len(chunks[-1])
+            if size_bytes >= _object_module().PAGE_BYTES or len(chunks) >= _CHUNKS_PER_PAGE or end >= len(unclaimed):
+                yield unclaimed[first:end], chunks
+                chunks = []
+                first = end
+                size_bytes = 0
+
+
+def _load_tracebacks(data: bytes, count: int) -> list[str]:
+    """Return the tracebacks that a worker has made, or so many times the text of an error of Ray's."""
+    text = data.removeprefix(_object_module().OF_RAY)
+    return [text.decode()] * count if len(text) < len(data) else map_workers.load_tracebacks(data)

@@ -1,0 +1,181 @@
+"""The hashes by which a later run of a ``durable_map`` knows the same items, and the same function."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import dataclasses
+import datetime as dt
+import functools
+import inspect
+import reprlib
+from collections.abc import Callable, Iterable
+from enum import Enum
+from numbers import Integral, Number
+from pathlib import PurePath
+from types import SimpleNamespace
+from typing import Any
+from uuid import UUID
+
+from concoord_ray.api.durable_map.map_workers import classes_of_script
+from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
+from concoord_ray.runtime.pickling.sampled_walk import hash_tokens
+
+#: A hasher remembers all that it has read, so it serves only so many items.
+_ITEMS_PER_HASHER = 1000
+#: The plain values that are compared by their texts.
+_KNOWN_BY_TEXT = (str, Number, PurePath, UUID, range, dt.date, dt.time, dt.timedelta)
+#: Stands for a value such as a client or a model, which may differ between two runs that mean the same.
+_NOT_PLAIN = "<not plain>"
+
+
+class MapItems:
+    """The different items of one call.
+
+    An item's **label** is its key in the call's result: the item itself, or what the user's ``key`` returns for it.
+    The label's hash is its key in the replicated object.
+    """
+
+    def __init__(self, items: Iterable[Any], label_of: Callable[[Any], Any] | None) -> None:
+        self.label_of = label_of
+        self.by_label = _by_label(list(items), label_of)
+        self._of_script = classes_of_script()
+        #: The script's classes that the items have, by their names.
+        self.classes: dict[str, type] = {}
+        for cls in set(map(type, self.by_label.values())):
+            self._note_class(cls)
+        #: The labels by their keys.
+        self.labels = self._hash_labels()
+
+    def _note_class(self, cls: type) -> str:
+        if self._of_script.get(cls.__name__) is cls:
+            self.classes[cls.__name__] = cls
+        return qualified_name(cls)
+
+    def _hash_labels(self) -> dict[bytes, Any]:
+        labels: dict[bytes, Any] = {}
+        hasher = ExactHasher(self._note_class, normalize=_as_compared)
+        for index, label in enumerate(self.by_label, 1):
+            if not index % _ITEMS_PER_HASHER:
+                hasher = ExactHasher(self._note_class, normalize=_as_compared)
+            try:
+                key = hash_tokens((hasher.hashed(label),))
+            except NoFingerprint as error:
+                raise TypeError(
+                    f"durable_map cannot know {reprlib.repr(label)} by its value: {error}. Give it a key= that returns "
+                    f"an item's id."
+                ) from None
+            if labels.setdefault(key, label) is not label:
+                raise TypeError(
+                    f"durable_map knows items by their value, and two that are not equal have the same: "
+                    f"{reprlib.repr(label)}. Give it a key= that returns an item's id."
+                )
+        return labels
+
+    def keys_to_redo(self, redo: Iterable[Any] | None) -> bytes:
+        """Return the joined keys of some of the items."""
+        if redo is None:
+            return b""
+        if isinstance(redo, (str, bytes)) or not isinstance(redo, Iterable):
+            raise TypeError(f"redo={reprlib.repr(redo)}: give a list of items, True, False or None.")
+        try:
+            chosen = _by_label(list(redo), self.label_of)
+        except (TypeError, LookupError, AttributeError) as error:
+            raise TypeError("redo takes a list of whole items, and not their keys or a single item.") from error
+        if unknown := [label for label in chosen if label not in self.by_label]:
+            raise ValueError(f"redo has {reprlib.repr(unknown)}, and the items do not. List only items of this run.")
+        return b"".join([key for key, label in self.labels.items() if label in chosen])
+
+    def labelled(self, by_key: dict[bytes, Any]) -> dict[Any, Any]:
+        """Return results or tracebacks by their labels, in the order of the items."""
+        return {label: by_key[key] for key, label in self.labels.items() if key in by_key}
+
+
+def _by_label(items: list[Any], label_of: Callable[[Any], Any] | None) -> dict[Any, Any]:
+    by_label: dict[Any, Any] = {}
+    for item in items:
+        label = item if label_of is None else label_of(item)
+        try:
+            first = by_label.setdefault(label, item)
+        except TypeError as error:
+            raise TypeError(
+                f"The result of durable_map is a dict, so each item needs a hashable key ({error}). Give it a key= "
+                f"that returns one, as in key=lambda row: row['id']."
+            ) from None
+        if first is not item and not _are_equal(first, item):
+            raise ValueError(
+                f"Two different items have the key {reprlib.repr(label)}, so only one would get a result. Give "
+                f"durable_map a key= that tells them apart."
+            )
+    return by_label
+
+
+def _are_equal(first: Any, second: Any) -> bool:
+    try:
+        return bool(first == second)
+    except (ValueError, RuntimeError):  # Arrays and tensors do not say.
+        return False
+
+
+def _as_compared(value: Any) -> Any:
+    """Return one form for the numbers and texts that are equal, such as 1, 1.0 and NumPy's 1."""
+    kind = type(value)
+    if kind is int or kind is str or kind is tuple:
+        return value
+    if isinstance(value, float):
+        return int(value) if value.is_integer() else float(value)
+    if isinstance(value, Integral):
+        return int(value)
+    return "".join([value]) if kind.__module__ == "numpy" and isinstance(value, str) else value
+
+
+def signature_of(function: Any) -> tuple[str, dict[str, bytes]]:
+    """Return the ``map_object.Signature`` of a function or a class, or of a ``functools.partial`` of one."""
+    args: tuple[Any, ...] = ()
+    keywords: dict[str, Any] = {}
+    while isinstance(function, functools.partial):
+        args = function.args + args
+        keywords = function.keywords | keywords
+        function = function.func
+    try:
+        positional = dict(inspect.signature(function).bind_partial(*args).arguments)
+    except (TypeError, ValueError):  # It has no signature, or will refuse the arguments.
+        positional = {f"argument {number}": value for number, value in enumerate(args, 1)}
+    hashes = {}
+    for name, value in (positional | keywords).items():
+        if _as_plain(value) is not _NOT_PLAIN:
+            with contextlib.suppress(NoFingerprint):  # A value that contains itself is not plain either.
+                hashes[name] = hash_tokens((ExactHasher(qualified_name, normalize=_as_plain).hashed(value),))
+    return _name_of(function), hashes
+
+
+def _name_of(function: Any) -> str:
+    """Return "score" or "Model.score", without the module or the function that it is defined in."""
+    if isinstance(function, type):
+        return function.__name__
+    name = getattr(function, "__qualname__", None) or getattr(function, "__name__", type(function).__name__)
+    return str(name).rpartition("<locals>.")[2]
+
+
+def _as_plain(value: Any) -> Any:
+    """Return a builtin value to compare in place of an argument, or of a part of one. No module's name is in it."""
+    if isinstance(value, Enum):
+        return [value.name, value.value]
+    value = _as_compared(value)
+    if value is None or type(value) in (int, float, str, bytes):
+        return value
+    if isinstance(value, _KNOWN_BY_TEXT):
+        return str(value)
+    if isinstance(value, dict):
+        return dict(value)
+    if isinstance(value, (list, tuple)):
+        return list(value)
+    if isinstance(value, (set, frozenset)):
+        return set(value)
+    if inspect.isroutine(value) or inspect.isclass(value):
+        return _name_of(value)
+    if dataclasses.is_dataclass(type(value)):
+        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value) if field.compare}
+    if isinstance(value, (argparse.Namespace, SimpleNamespace)) or hasattr(type(value), "model_dump"):
+        return vars(value)
+    return _NOT_PLAIN

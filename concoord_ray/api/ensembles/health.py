@@ -1,0 +1,337 @@
+"""Gather an ensemble's status from its members' reports. ``ensembles.status_warnings`` words its warnings and notes."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from dataclasses import dataclass
+
+from concoord_ray.api.ensembles.closed_ports import closed_port_warnings, find_unreached
+from concoord_ray.api.ensembles.status_warnings import (
+    member_notes,
+    member_warnings,
+    notes_on_versions,
+    run_notes,
+    starvation_notes,
+)
+from concoord_ray.api.outgoing_calls import outgoing_notes
+from concoord_ray.client.client_thread import Client
+from concoord_ray.errors import CallTimeout, NoSuchObject, QuorumLost, SessionExpired
+from concoord_ray.on_ray.caller.ensemble_connection import connection_to, find_relay
+from concoord_ray.on_ray.cluster import archive_requests, member_requests, named_actors
+from concoord_ray.on_ray.cluster.placement import placement, ray_nodes
+from concoord_ray.on_ray.cluster.placement.placement import Observed
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records.gcs import Run
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.paxos.messages import Role, View
+from concoord_ray.protocol.commands import Lookup, Quarantine
+from concoord_ray.protocol.executor_results import ExecutorLoad, Sizes
+from concoord_ray.protocol.net.handshake import Address
+from concoord_ray.roles.messaging.member_directory import MemberReport, gateway_index
+from concoord_ray.roles.telemetry.limit_warnings import limit_warnings
+
+_LOOK_AGAIN_S = 0.1
+#: How long the status waits for the members' answers while some are starved of CPU.
+_STARVED_TIMEOUT_S = 10.0
+#: How much longer the status waits for a silent replica, if no other says that it leads.
+_LATE_LEADER_S = 4.0
+#: How long the status of a guest waits for the other cluster's directory.
+_DIRECTORY_TIMEOUT_S = 3.0
+
+
+@dataclass(frozen=True, slots=True)
+class MemberStatus:
+    """The state of one member. If it does not answer, the fields after ``index`` come from the view, or are None.
+
+    ```py
+    for member in concoord.status().replicas:
+        print(member.index, member.alive, member.is_leader)
+    ```
+    """
+
+    role: str
+    #: The member's index. It grows by 100 with each move to another node: replica 102 has replaced replica 2.
+    index: int
+    incarnation: int | None
+    node_id: str | None
+    pid: int | None
+    address: Address | None
+    alive: bool
+    #: Whether the view includes this member. An acceptor that has restarted without its data votes only after a view
+    #: change has added it.
+    in_view: bool
+    #: Replicas: every slot of the log below this one is applied.
+    applied_slot: int | None = None
+    is_leader: bool = False
+    #: Replicas: the "object.method" that has been executing for longer than a second, if any.
+    executing: str | None = None
+    #: The member's fault, if known. For a member that is not alive, this is usually a disk error. A live replica has a
+    #: fault if it cannot execute a slot, or if an object holds something that cannot be saved in a snapshot. In the
+    #: second case a lost replica may not come back, and the text names the object.
+    fault: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class EnsembleStatus:
+    """The state of an ensemble at one moment, as reported by its members.
+
+    ```py
+    status = concoord.status()
+    print(status.has_quorum, status.tolerates_node_failures)
+    ```
+    """
+
+    name: str
+    id: str
+    #: The epoch of the current view, -1 before the first.
+    epoch: int
+    #: None while there is no leader.
+    leader: MemberStatus | None
+    replicas: tuple[MemberStatus, ...]
+    acceptors: tuple[MemberStatus, ...]
+    registries: tuple[MemberStatus, ...]
+    gateways: tuple[MemberStatus, ...]
+    #: Number of acceptors in the view, None before the first view. More may run during a resize.
+    voters: int | None = None
+    #: The objects whose calls raise ``Quarantined``.
+    quarantined: tuple[Quarantine, ...] = ()
+    #: How many nodes may fail at the same time, in the worst case, without stopping calls or losing data.
+    tolerates_node_failures: int = 0
+    #: How many failure domains, such as zones, may fail at the same time. None if ``failure_domain`` is not set.
+    tolerates_domain_failures: int | None = None
+    #: The reasons why the ensemble is not at full strength, short of memory, or less spread than the cluster allows;
+    #: the ports of running members that cannot be reached; ``near_limits``; and ``drifting``.
+    warnings: tuple[str, ...] = ()
+    #: Whether members stay on the head node because the cluster has an autoscaler. More nodes would not be used.
+    stays_on_head: bool = False
+    #: The ids of the nodes that the cluster's autoscaler cannot remove, because they have members.
+    nodes_kept_alive: tuple[str, ...] = ()
+    #: Texts for operators, which do not affect ``is_ready``. They explain ``stays_on_head`` and ``nodes_kept_alive``
+    #: and how to change them, name each slow method that delays other calls, and say why the archive is behind.
+    #: They also name jumps of the clock, and the node of a present or former leader whose link is slow.
+    #: The last ones name members that are starved of CPU, and say what does not work with this version of Ray.
+    notes: tuple[str, ...] = ()
+    #: How busy the leader's executor has been lately, and the methods that took most of its time.
+    load: ExecutorLoad = ExecutorLoad()  # noqa: RUF009  # It is frozen.
+    #: For how many seconds the archive has lacked something that was acknowledged; 0 if it lacks nothing. None without
+    #: an archive, or without a leader.
+    archive_lag_s: float | None = None
+    #: Whether the members run in another cluster, which owns the archive. Only that cluster reports ``quarantined``.
+    is_guest: bool = False
+    #: The members' release of this package; None if none answers.
+    release: str | None = None
+    #: The number of processes with a session, by their release.
+    callers: dict[str, int] = dataclasses.field(default_factory=dict, hash=False)
+    #: Those of the ``warnings`` that are about a limit that is 80 % used, or a certificate in the last tenth of its
+    #: life. They do not affect ``is_ready``: a readiness probe that failed for them would itself cause an outage.
+    near_limits: tuple[str, ...] = ()
+    #: The largest objects and families, as of the last snapshot. Empty in a guest's status.
+    sizes: Sizes = Sizes()  # noqa: RUF009  # It is frozen.
+    #: Those of the ``warnings`` that name an object which differs between the replicas, so that its values may
+    #: change in a failover. They do not affect ``is_ready`` either: all other objects are safe.
+    drifting: tuple[str, ...] = ()
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the ensemble is healthy, at full strength, caught up, and as well spread as the cluster allows."""
+        return self.is_healthy and set(self.warnings) <= {*self.near_limits, *self.drifting}
+
+    @property
+    def has_quorum(self) -> bool:
+        """Whether a majority of the view's acceptors is alive."""
+        voters = len(self.acceptors) if self.voters is None else self.voters
+        return 2 * sum(acceptor.alive and acceptor.in_view for acceptor in self.acceptors) > voters
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether calls are executed: there is a leader and a quorum. Single objects may be ``quarantined``."""
+        return self.leader is not None and self.has_quorum
+
+
+def gather_status(plan: Plan) -> EnsembleStatus:
+    """Ask all members at once, and return what they report; wait about a second for those that do not answer.
+
+    While members are starved of CPU the wait is longer, or they would seem dead. So is the wait for a leader.
+    """
+    if (relay := find_relay()) is not None:
+        return relay.run(gather_status, plan)
+    gateways = named_actors.gateways_of(plan)
+    layout = gcs.find_layout(plan)
+    nodes = ray_nodes.find_nodes()
+    run = gcs.find_run(plan)
+    starved = [] if run is None else starvation_notes(run, nodes)
+    timeout_s = _STARVED_TIMEOUT_S if starved else member_requests.DESCRIBE_TIMEOUT_S
+    reports, faults = member_requests.describe(plan, [*layout.members(plan.config), *gateways], timeout_s)
+    replicas = [(role, index) for role, index in layout.members(plan.config) if role is Role.REPLICA]
+    is_any_silent = any(replica not in reports and replica not in faults for replica in replicas)
+    if is_any_silent and not any(report.is_leader for report in reports.values()):  # The leader may just be late.
+        reports |= member_requests.find_leader(plan, replicas, _LATE_LEADER_S)
+    status = _status_of(plan, Observed(plan.config, layout, nodes, reports), faults, gateways)
+    closed_ports = closed_port_warnings(find_unreached(plan, reports.values()))
+    status = dataclasses.replace(status, warnings=(*closed_ports, *status.warnings))
+    if status.leader is not None and status.has_quorum:
+        notes = outgoing_notes(plan, has_unserved_jobs=any(report.unserved_jobs for report in reports.values()))
+        status = dataclasses.replace(status, notes=(*status.notes, *notes))
+    run = gcs.find_run(plan)  # It may have taken over meanwhile.
+    if run is not None and run.is_guest:
+        status = _status_of_guest(run, status)
+    return dataclasses.replace(status, notes=(*status.notes, *run_notes(run), *starved, *notes_on_versions()))
+
+
+def _status_of_guest(run: Run, own: EnsembleStatus) -> EnsembleStatus:
+    """Return the status of the owner's members, from their directory. ``own`` is the status of the guest's members."""
+    plan = run.plan
+    messenger = connection_to(plan.name, plan.ensemble, plan.clients_id).client.tracker.messenger
+    until_s = time.monotonic() + _DIRECTORY_TIMEOUT_S
+    while not messenger.listed.members and time.monotonic() < until_s:
+        time.sleep(_LOOK_AGAIN_S)
+    status = _status_of(plan, placement.observed_in(messenger.listed), faults={}, gateways=[])
+    waiting = (*own.acceptors, *own.replicas, *own.registries) if run.has_members else ()
+    absent = ", ".join(f"{member.role} {member.index}" for member in waiting if not member.alive)
+    warning = [f"this cluster is not ready to take over without its own {absent}."] if absent else []
+    part = "takes over after it" if run.has_members else "is only a client"
+    note = f"the members run in another cluster, which owns {archive_requests.chain_of(plan)}. This one {part}."
+    warnings = (*status.warnings, *warning)
+    notes = (run.obstacle or note, *status.notes)
+    return dataclasses.replace(status, gateways=own.gateways, warnings=warnings, notes=notes, is_guest=True)
+
+
+def _status_of(
+    plan: Plan, observed: Observed, faults: dict[named_actors.Key, str], gateways: list[named_actors.Key]
+) -> EnsembleStatus:
+    """Return the status that follows from the members' reports, and from the faults of those that cannot report."""
+    reports = observed.reports.values()
+    view = _newest_view(plan, observed)
+    members = _member_statuses(observed, faults, view)
+    replicas = _with_role(members, Role.REPLICA)
+    # The leader speaks for the replicated state. Without one, the replica that has applied the most does.
+    furthest = max(reports, key=lambda report: (report.is_leader, report.applied_slot), default=None)
+    load = (furthest and furthest.load) or ExecutorLoad()
+    archive = archive_requests.best_report(reports)
+    has_ended = archive is not None and archive.is_ending  # Then its leader serves no calls.
+    near_limits = limit_warnings(reports, plan.config)
+    drifting = () if furthest is None else tuple(warning.text for warning in furthest.divergences)
+    tolerance = observed.tolerance()
+    return EnsembleStatus(
+        name=plan.name,
+        id=plan.ensemble,
+        epoch=-1 if view is None else view.epoch,
+        leader=next((replica for replica in replicas if replica.is_leader and not has_ended), None),
+        replicas=replicas,
+        acceptors=_with_role(members, Role.ACCEPTOR),
+        registries=_with_role(members, Role.REGISTRY),
+        gateways=tuple(_gateway_status(str(node), observed, faults) for _, node in gateways),
+        voters=None if view is None else len(view.acceptors),
+        quarantined=() if furthest is None else furthest.quarantined,
+        tolerates_node_failures=max(0, tolerance.nodes),
+        tolerates_domain_failures=max(0, tolerance.domains) if observed.config.failure_domain else None,
+        warnings=(*member_warnings(observed), *near_limits, *drifting),
+        stays_on_head=observed.stays_on_head,
+        nodes_kept_alive=tuple(observed.nodes_kept_alive),
+        notes=member_notes(observed, furthest, load, archive),
+        load=load,
+        near_limits=near_limits,
+        drifting=drifting,
+        sizes=max((report.sizes for report in reports), key=lambda sizes: sizes.at_s, default=Sizes()),
+        archive_lag_s=None if archive is None else archive.lag_s,
+        release=None if furthest is None else furthest.release,
+        callers={} if furthest is None else furthest.callers,
+    )
+
+
+def _newest_view(plan: Plan, observed: Observed) -> View | None:
+    """Return the newest view that a replica reports, or else the one in the GCS."""
+    views = [
+        report.view
+        for (role, _), report in observed.reports.items()
+        if role is Role.REPLICA and report.view is not None
+    ]
+    return max(views, key=lambda view: view.epoch, default=None) or gcs.find_view(plan)
+
+
+def _member_statuses(observed: Observed, faults: dict[named_actors.Key, str], view: View | None) -> list[MemberStatus]:
+    """Return the status of each acceptor, replica and registry of the layout."""
+    # All replicas have the same objects. So the latest attempt at a snapshot tells what none of them can save.
+    latest_attempt = max(observed.reports.values(), key=lambda report: report.tried_slot, default=None)
+    unsaved = None if latest_attempt is None else latest_attempt.unsaved or None
+    statuses = []
+    for role, index in observed.layout.members(observed.config):
+        report = observed.reports.get((role, index))
+        fault = unsaved if role is Role.REPLICA and report is not None else faults.get((role, index))
+        statuses.append(_member_status(role, index, report, view, fault=fault))
+    return statuses
+
+
+def _gateway_status(node_id: str, observed: Observed, faults: dict[named_actors.Key, str]) -> MemberStatus:
+    key = Role.GATEWAY, node_id
+    report = observed.reports.get(key)
+    return _member_status(Role.GATEWAY, gateway_index(node_id), report, None, node_id=node_id, fault=faults.get(key))
+
+
+def _with_role(members: list[MemberStatus], role: Role) -> tuple[MemberStatus, ...]:
+    return tuple(member for member in members if member.role == role.value)
+
+
+def _member_status(
+    role: Role,
+    index: int,
+    report: MemberReport | None,
+    view: View | None,
+    *,
+    node_id: str | None = None,
+    fault: str | None = None,
+) -> MemberStatus:
+    """Return one member's status from its report, or from the view and ``node_id`` if it has not answered."""
+    incarnation_in_view = _incarnation_in_view(role, index, view)
+    is_index_in_view = _is_index_in_view(role, index, view)
+    if report is None:
+        return MemberStatus(
+            role=role.value,
+            index=index,
+            incarnation=incarnation_in_view,
+            node_id=node_id,
+            pid=None,
+            address=None,
+            alive=False,
+            in_view=is_index_in_view,
+            fault=fault,
+        )
+    return MemberStatus(
+        role=role.value,
+        index=index,
+        incarnation=report.member.incarnation,
+        node_id=report.node_id,
+        pid=report.pid,
+        address=report.address,
+        alive=True,
+        # An acceptor that has restarted without its data has the same index, and is not the one in the view.
+        in_view=is_index_in_view and incarnation_in_view in (None, report.member.incarnation),
+        applied_slot=report.applied_slot if role is Role.REPLICA else None,
+        is_leader=report.is_leader,
+        executing=report.executing or None,
+        fault=report.stopped or fault,
+    )
+
+
+def _incarnation_in_view(role: Role, index: int, view: View | None) -> int | None:
+    """Return the incarnation of acceptor ``index`` in ``view``; None if it is not in the view, or for other roles."""
+    acceptors = view.acceptors if view is not None and role is Role.ACCEPTOR else ()
+    return next((member.incarnation for member in acceptors if member.index == index), None)
+
+
+def _is_index_in_view(role: Role, index: int, view: View | None) -> bool:
+    if role is Role.REPLICA:
+        return view is not None and index in view.replicas
+    return _incarnation_in_view(role, index, view) is not None
+
+
+def await_answer(client: Client, timeout_s: float) -> None:
+    """Wait until a leader with a majority answers a read. Raises QuorumLost."""
+    try:
+        client.call(Lookup(""), readonly=True, timeout_s=timeout_s)
+    except (NoSuchObject, SessionExpired):  # These are answers: no object has this name.
+        if client.is_gone:
+            raise
+    except CallTimeout as error:
+        raise QuorumLost(f"The ensemble {client.boot.name!r} does not answer. {error}") from error

@@ -1,0 +1,93 @@
+"""Change the number of an ensemble's acceptors and replicas.
+
+A resize records a request in Ray's GCS, and then waits for the reconciler. So it continues even if the process that
+asked for it dies.
+"""
+
+from __future__ import annotations
+
+import time
+
+import msgspec
+
+from concoord_ray.advice import advise
+from concoord_ray.api.ensembles.health import EnsembleStatus, await_answer, gather_status
+from concoord_ray.config import MAX_MEMBERS
+from concoord_ray.errors import (
+    CallTimeout,
+    ConfigurationError,
+)
+from concoord_ray.on_ray.caller.ensemble_connection import connection_to
+from concoord_ray.on_ray.cluster import environment, named_actors
+from concoord_ray.on_ray.cluster.members import await_nodes
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records.layout import Layout, PendingResize
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.paxos.membership import Size
+
+_LOOK_AGAIN_S = 0.1
+
+
+def resize(
+    plan: Plan, replicas: int | None, acceptors: int | None, timeout_s: float, *, node: str = ""
+) -> EnsembleStatus:
+    """Implement ``Ensemble.resize`` for one run. New members start on ``node`` if that node is suitable."""
+    until_s = time.monotonic() + timeout_s
+    _check_count(replicas)
+    _check_count(acceptors)
+    size = _layout_to_resize(plan).size
+    gcs.check_is_owner(plan.name, "resize()")
+    connection = connection_to(plan.name, plan.ensemble, plan.clients_id)
+    at_least = Size(acceptors or 1, replicas or 1)
+    if max(at_least) > max(size):  # An acceptor and a replica share a node, so only the larger number needs more.
+        await_nodes(plan.name, plan.config, at_least, until_s)
+    await_answer(connection.client, plan.config.quorum_timeout_s)  # Fail before anything has changed.
+    _record_request(plan, replicas, acceptors, node)
+    environment.reconciler_of(plan, until_s).wake.remote()
+    while _layout_to_resize(plan).is_resizing or has_former_members(plan):
+        if time.monotonic() > until_s:
+            raise CallTimeout(
+                f"The ensemble {plan.name!r} has not reached the new size yet; the resize continues. "
+                f"concoord.status() says who is missing."
+            )
+        time.sleep(_LOOK_AGAIN_S)
+    return gather_status(plan)
+
+
+def _check_count(count: int | None) -> None:
+    if count is not None and (type(count) is not int or not 1 <= count <= MAX_MEMBERS):
+        raise ConfigurationError(
+            f"resize to {count!r}: give whole numbers from 1 to {MAX_MEMBERS}; an ensemble needs one of each."
+        )
+
+
+def _record_request(plan: Plan, replicas: int | None, acceptors: int | None, node: str) -> None:
+    """Write the wanted size to the GCS, by compare-and-swap. An omitted number keeps that of a pending request."""
+    while True:
+        layout = _layout_to_resize(plan)
+        earlier = layout.request or PendingResize()
+        request = PendingResize(acceptors or earlier.acceptors, replicas or earlier.replicas, node)
+        if gcs.change_layout(plan, layout, msgspec.structs.replace(layout, request=request)):
+            return
+
+
+def _layout_to_resize(plan: Plan) -> Layout:
+    """Return the run's present layout. Raises ConfigurationError if the run has ended."""
+    layout = gcs.find_layout(plan)
+    if not gcs.is_active(plan):
+        raise shut_down_error(plan.name)
+    return layout
+
+
+def has_former_members(plan: Plan) -> bool:
+    """Return whether actors still run that the layout no longer has."""
+    return not set(named_actors.running_members(plan)) <= set(gcs.members_of(plan))
+
+
+def shut_down_error(name: str) -> ConfigurationError:
+    """Return the error for a request that was meant for a run which has ended."""
+    return ConfigurationError(
+        f"The ensemble {name!r} that was meant here was shut down; what has that name now, if anything, is another, or "
+        f"was started again. Call {advise('init', name)} with the storage= or archive= that it had, and use what that "
+        f"gives."
+    )

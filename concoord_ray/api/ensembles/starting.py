@@ -1,0 +1,267 @@
+"""Start an ensemble on Ray, or attach to the one that runs: the steps of ``init``.
+
+``init`` is idempotent, and several processes may call it at once. They agree on one ``Plan`` (the ensemble's id, secret
+and settings) through ``records.gcs``, actors are created only if they do not exist, and one put-if-absent decides
+the first view. So exactly one ensemble results, even if some of these processes die half-way. If the start is abandoned
+meanwhile, each process stops the actors that it has started.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import time
+import uuid
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from concoord_ray.advice import advise
+from concoord_ray.api.ensembles.closed_ports import find_closed_ports
+from concoord_ray.api.ensembles.health import await_answer
+from concoord_ray.api.ensembles.status_warnings import notes_on_versions
+from concoord_ray.api.ensembles.update_from_disks import UpdateFromDisks
+from concoord_ray.api.outgoing_calls import adopt_calls
+from concoord_ray.config import Config
+from concoord_ray.errors import ConfigurationError, NoSuchObject, QuorumLost, SessionExpired
+from concoord_ray.on_ray.caller.ensemble_connection import connection_to
+from concoord_ray.on_ray.cluster import environment, member_requests, named_actors
+from concoord_ray.on_ray.cluster.initial_snapshot import retry_missing_code
+from concoord_ray.on_ray.cluster.members import build, check_disks, destroy
+from concoord_ray.on_ray.cluster.records import gcs, run_plan
+from concoord_ray.on_ray.cluster.records.gcs import NameRecord, Run
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.on_ray.cluster.records.settings import check_agreement, for_restart, read_switch
+from concoord_ray.on_ray.handover import desired_state
+from concoord_ray.on_ray.handover.driver_exit import watch_exit
+from concoord_ray.on_ray.handover.new_runs import first_run
+from concoord_ray.on_ray.handover.observer import find_stopped
+from concoord_ray.protocol.fencing_tokens import next_generation
+from concoord_ray.protocol.version_compatibility import RELEASE
+from concoord_ray.storage.archive.ownership import DesiredState
+
+logger = logging.getLogger(__name__)
+
+_LOOK_AGAIN_S = 0.1
+#: After waiting this long for a leader, ``init`` logs why there is none.
+_LEADERLESS_S = 10.0
+
+
+def start_and_await_leader(
+    name: str, config: Config, given: Mapping[str, Any], desired: DesiredState | None, until_s: float
+) -> Plan:
+    """Start the ensemble unless it is running, and return its ``Plan`` once its leader answers.
+
+    ``config`` is for a new ensemble; an existing one must agree with the ``given`` settings. ``desired`` is this
+    cluster's part if several share an archive, or None if the user has not chosen one.
+    """
+    is_start = gcs.find_plan(name) is None
+    plan = _await_serving_run(name, config, given, desired, until_s)
+    if desired is DesiredState.OWN and (run := gcs.find_run(plan)) is not None and run.way_back:
+        _warn_once(run.way_back)
+    warnings = notes_on_versions()
+    if is_start:
+        warnings += find_closed_ports(plan)
+    for warning in warnings:
+        _warn_once(warning)
+    if is_start and plan.config.storage and not gcs.is_guest(plan):  # For other starts, see ``build``.
+        retry_missing_code(connection_to(name).client)
+    if is_start:
+        adopt_calls(name)
+    return plan
+
+
+def _await_serving_run(
+    name: str, config: Config, given: Mapping[str, Any], desired: DesiredState | None, until_s: float
+) -> Plan:
+    """Start or find a run, and wait for its leader. Begin again if the run ends before it has answered."""
+    while True:
+        plan = _start(name, config, given, desired, until_s)
+        if plan is None:
+            continue
+        try:
+            _await_leader(plan, until_s)
+        except (NoSuchObject, QuorumLost, SessionExpired):
+            # If the archive's owner was lost meanwhile, this cluster has gone on to a new ensemble: wait for that one.
+            has_moved_on = gcs.find_current(plan) is not None and gcs.find_for_clients(plan) is None
+            if not has_moved_on:
+                raise
+        else:
+            return plan
+
+
+class _Claim(NamedTuple):
+    """The run that has an ensemble's name in the GCS, as one caller of ``init`` has found or recorded it."""
+
+    run: Run
+    #: Whether this process has recorded the run. Only that process gives the run up if its start fails.
+    is_ours: bool
+    #: Set if the run begins with data that the last release has left on the disks.
+    update: UpdateFromDisks | None = None
+
+
+def _start(
+    name: str, config: Config, given: Mapping[str, Any], desired: DesiredState | None, until_s: float
+) -> Plan | None:
+    """Start the ensemble unless it is running, and return its ``Plan`` once all of its actors run.
+
+    Return None if the caller has to look again: the run was stopped meanwhile, or another release is still starting it.
+    """
+    by_default = DesiredState.CALL if read_switch("takeover") is False else None
+    claim = None
+    while claim is None:
+        claim = _claim_name(name, config, given, desired, by_default, until_s)
+    run = claim.run
+    if run.release != RELEASE:
+        return _attach_to_other_release(run, desired, until_s)
+    if run.ownership is not None:  # With an archive, the controller starts the members.
+        watch_exit()
+        return desired_state.settle(run.plan, desired or by_default, until_s, is_ours=claim.is_ours)
+    if gcs.is_running(run.plan):
+        environment.reconciler_of(run.plan, until_s)  # Creates the reconciler if it is missing.
+    else:
+        _start_members(claim, until_s)
+    return run.plan
+
+
+def _claim_name(
+    name: str,
+    config: Config,
+    given: Mapping[str, Any],
+    desired: DesiredState | None,
+    by_default: DesiredState | None,
+    until_s: float,
+) -> _Claim | None:
+    """Find the run that has the name, or else record a new one. Return None if another process was faster."""
+    record = _await_end(name, until_s)
+    if record.run is not None:
+        check_agreement(record.run, given)
+        _check_has_archive(record.run, desired)
+        return _Claim(record.run, is_ours=False)
+    run = _first_run(name, config, given, desired or by_default or DesiredState.STAND_BY, until_s)
+    if run is None:
+        return None
+    update = None
+    if run.release != RELEASE:  # It was found on the disks.
+        update = UpdateFromDisks(run.plan, until_s)
+        run = update.run
+    _check_has_archive(run, desired)
+    return _Claim(run, is_ours=True, update=update) if gcs.propose(run, record) else None
+
+
+def _check_has_archive(run: Run, desired: DesiredState | None) -> None:
+    """Raise ConfigurationError if the user asks for a part that a cluster can have only with an archive."""
+    if desired in (DesiredState.CALL, DesiredState.OWN) and run.ownership is None:
+        request = "take_over()" if desired is DesiredState.OWN else "takeover=False"
+        raise ConfigurationError(
+            f"{request} is for clusters that share an archive, and {run.plan.name!r} has no archive=."
+        )
+
+
+def _start_members(claim: _Claim, until_s: float) -> None:
+    """Start the members of a run without an archive. If that fails and the run is ours, remove it again."""
+    plan = claim.run.plan
+    try:
+        if claim.update is None:
+            build(plan, until_s)
+        else:
+            claim.update.build(until_s)
+    except BaseException:
+        if claim.is_ours and gcs.give_up(plan):  # False if another process has completed the start.
+            destroy(plan)
+        raise
+
+
+def _await_end(name: str, until_s: float) -> NameRecord:
+    """Return the GCS record for an ensemble's name. If that ensemble is being stopped, first wait until it is gone."""
+    while True:
+        record = gcs.find_record(name)
+        is_stopping = record.is_ending or (record.run is not None and record.run.is_leaving)
+        if not is_stopping:
+            return record
+        if time.monotonic() > until_s:
+            raise _still_stopping_error(name, record.plan)
+        time.sleep(_LOOK_AGAIN_S)
+
+
+def _still_stopping_error(name: str, plan: Plan | None) -> ConfigurationError:
+    if plan is not None and plan.rescued is not None:
+        return ConfigurationError(
+            f"The ensemble {name!r} is being stopped for a recovery, which has not finished. Its state is in "
+            f"{plan.rescued}. If whoever recovers it has died, call {advise('recover', name)} there; or "
+            f"{advise('shutdown', name)}, if that state is not needed."
+        )
+    return ConfigurationError(
+        f"The ensemble {name!r} is being stopped, and is not gone yet. If whoever stops it has died, call "
+        f"{advise('shutdown', name)} again."
+    )
+
+
+def _first_run(
+    name: str, config: Config, given: Mapping[str, Any], desired: DesiredState, until_s: float
+) -> Run | None:
+    """Return the run to start, or None if another process has started one meanwhile.
+
+    Without an archive, its state comes from the nodes' disks, or else it is empty.
+    """
+    if config.archive:
+        return first_run(name, config, given, desired, until_s)
+    if (run := find_stopped(name, config, until_s)) is None:
+        return Run(Plan(name, uuid.uuid4().hex, run_plan.new_secret(), config, next_generation(time.time())))
+    run = for_restart(run, given)
+    if run.plan.config.archive:  # The disks remember their archive, which may be ahead of them.
+        return first_run(name, run.plan.config, given, desired, until_s)
+    if run.has_ended:
+        raise ConfigurationError(
+            f"The ensemble {name!r} in {config.storage} has handed its state over to an archive. Give that archive= "
+            f"(--archive). To go on without it, and lose all calls since the hand-over, call "
+            f"{advise('recover', name, storage=config.storage, archive='', force=True)}."
+        )
+    return run
+
+
+def _attach_to_other_release(run: Run, desired: DesiredState | None, until_s: float) -> Plan | None:
+    """Like ``_start``, for a run that only the processes of its own release may start or change."""
+    would_take_archive = desired is DesiredState.OWN and run.is_guest
+    would_start_members = desired is DesiredState.STAND_BY and not run.has_members
+    if would_take_archive or would_start_members:
+        gcs.check_own_release(run.plan.name, "Taking over")
+    if run.phase is gcs.Phase.RUNNING or run.is_guest:
+        return run.plan
+    if time.monotonic() > until_s:  # The check raises OtherVersion.
+        gcs.check_own_release(run.plan.name, "Another process has begun a start, and finishing it")
+    time.sleep(_LOOK_AGAIN_S)
+    return None
+
+
+def _await_leader(plan: Plan, until_s: float) -> None:
+    """Wait until the leader answers a new request; an open session is not enough. Log the reason for a long wait."""
+    client = connection_to(plan.name, plan.ensemble, plan.clients_id).client
+    logged = ""
+    faults: dict[named_actors.Key, str] = {}
+    while True:
+        left_s = until_s - time.monotonic()
+        patience_s = min(_LEADERLESS_S, max(1.0, left_s))
+        try:
+            client.wait_until_open(patience_s)
+            await_answer(client, patience_s)
+        except QuorumLost as error:
+            members = [] if gcs.is_guest(plan) else gcs.members_of(plan)
+            faults |= member_requests.describe(
+                plan, members
+            ).faults  # A member with a full disk fails anew after each start.
+            check_disks(plan, members, faults)
+            if closed := find_closed_ports(plan):
+                raise ConfigurationError(f"The ensemble {plan.name!r} does not answer: {' '.join(closed)}") from None
+            if left_s <= _LEADERLESS_S or client.is_gone:
+                raise
+            if str(error) != logged:
+                logged = str(error)
+                logger.warning("still waiting, for %.0f s at most: %s", until_s - time.monotonic(), logged)
+            time.sleep(_LOOK_AGAIN_S)
+        else:
+            return
+
+
+@functools.cache
+def _warn_once(text: str) -> None:
+    logger.warning("%s", text)

@@ -1,0 +1,179 @@
+"""Word the warnings and the notes of an ensemble's status.
+
+A warning makes ``EnsembleStatus.is_ready`` false, unless it is about a limit or a drifting object. A note never does.
+The texts about placement are in ``placement.placement_warnings``, and those about limits in
+``telemetry.limit_warnings``.
+"""
+
+from __future__ import annotations
+
+import sys
+import sysconfig
+from collections.abc import Collection, Iterable
+
+from concoord_ray.on_ray.cluster.placement import placement_warnings
+from concoord_ray.on_ray.cluster.placement.placement import Observed
+from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
+from concoord_ray.on_ray.cluster.records.gcs import Run
+from concoord_ray.on_ray.cluster.records.layout import Layout
+from concoord_ray.on_ray.ray_private.self_test import untested_release
+from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.executor_results import ExecutorLoad
+from concoord_ray.roles.messaging.member_directory import ArchiveReport, MemberReport
+from concoord_ray.roles.telemetry.slow_log import advice_on
+from concoord_ray.storage.archive.ownership import Reason
+
+#: A slow method is listed in ``EnsembleStatus.notes`` if it takes at least this share of the executor's time.
+_NOTED_SHARE = 0.1
+NEWEST_TESTED_PYTHON = (3, 14)
+
+
+def member_warnings(observed: Observed) -> list[str]:
+    """Return the warnings about members: missing or badly placed, short of memory, stuck, or of mixed releases."""
+    reports = observed.reports.values()
+    return [
+        *placement_warnings.warnings_of(observed),
+        *_memory_warnings(reports),
+        *_stall_warnings(reports),
+        *_release_warnings(reports),
+    ]
+
+
+def member_notes(
+    observed: Observed, furthest: MemberReport | None, load: ExecutorLoad, archive: ArchiveReport | None
+) -> tuple[str, ...]:
+    """Return the notes that follow from the members' reports. ``furthest`` is the leader's, if there is one."""
+    reports = observed.reports.values()
+    return (
+        *placement_warnings.notes_of(observed),
+        *_slow_method_notes(load),
+        *([furthest.polling] if furthest is not None and furthest.polling else []),
+        *(() if furthest is None else furthest.state_notes),
+        *_archive_notes(archive),
+        *clock_notes(reports),
+        *dict.fromkeys(text for report in reports for text in report.pickling_warnings),
+        *_slow_link_notes(reports),
+    )
+
+
+def run_notes(run: Run | None) -> list[str]:
+    """Return the notes in a run's record: what holds up its hand-over, and where the last release's state is kept."""
+    if run is None:
+        return []
+    notes = []
+    # A guest's status names its obstacle already, and a wait for the archive's writer has its own note.
+    if run.obstacle and not run.is_guest and run.waits_for != Reason.WRITER:
+        notes.append(run.obstacle)
+    if run.way_back:
+        notes.append(run.way_back)
+    return notes
+
+
+def _memory_warnings(reports: Iterable[MemberReport]) -> list[str]:
+    """Return a warning for each replica that is short of memory."""
+    short = sorted((report.member.index, report.memory_warning) for report in reports if report.memory_warning)
+    return [f"Replica {index} is short of memory: {warning}" for index, warning in short]
+
+
+def _stall_warnings(reports: Collection[MemberReport]) -> list[str]:
+    """Return a warning for each replica whose executor is stuck at a slot that another replica has executed."""
+    furthest = max((report.applied_slot for report in reports), default=0)
+    return [
+        f"The executor of replica {report.member.index}, a child of process {report.pid}, is stuck at slot "
+        f"{report.stuck_slot}, which another replica has passed. If it stays so, it is replaced."
+        for report in reports
+        if report.stuck_slot is not None and report.stuck_slot < furthest
+    ]
+
+
+def _release_warnings(reports: Iterable[MemberReport]) -> list[str]:
+    """Return a warning if Ray has restarted a member with a package that was updated on its node meanwhile."""
+    releases = sorted({report.release for report in reports if report.member.role is not Role.GATEWAY})
+    text = f"Members have the releases {' and '.join(releases)}, and refuse each other. Call concoord.restart()."
+    return [text] if len(releases) > 1 else []
+
+
+def _slow_method_notes(load: ExecutorLoad) -> list[str]:
+    """Return a note, with advice, for each slow method that takes a notable share of the executor's time."""
+    slow = [timing for timing in load.methods if timing.longest_s and timing.share >= _NOTED_SHARE]
+    return [
+        f"{timing.method} is slow, up to {timing.longest_s:.2f} s a call. {advice_on(timing.method)}" for timing in slow
+    ]
+
+
+def _archive_notes(report: ArchiveReport | None) -> list[str]:
+    """Return the texts for ``EnsembleStatus.notes`` about an archive that is behind or failing, or a run that ends.
+
+    They are not warnings, because a warning fails readiness probes, and trouble with the bucket must not stop calls.
+    """
+    if report is None:
+        return []
+    if report.is_ending:
+        ending = report.fenced or "This run serves no more calls: it hands over to the archive."
+        return [f"{ending} {report.error}".strip()]
+    if report.error or report.is_late:
+        return [f"The archive is {report.lag_s:.0f} s behind. {report.error}".strip()]
+    return []
+
+
+def clock_notes(reports: Iterable[MemberReport]) -> list[str]:
+    """Return a note for each replica that has lately seen wall time jump while it led."""
+    return [
+        f"The leader's clock has jumped {'; then '.join(report.clock_jumps)}. concoord.now() has followed it, and "
+        f"timers and ttls are not affected. Check that the nodes' clocks are synchronized."
+        for report in reports
+        if report.clock_jumps
+    ]
+
+
+def _slow_link_notes(reports: Iterable[MemberReport]) -> list[str]:
+    """Return a note for each present or former leader whose link is slow."""
+    return [
+        f"Replica {report.member.index} on node {report.node_id:.8} ({report.address.host}) has a slow link: "
+        f"{report.slow_link}. "
+        f"{'It leads, so all calls wait for it' if report.is_leader else 'It no longer leads'}."
+        for report in reports
+        if report.slow_link
+    ]
+
+
+def starvation_notes(run: Run, nodes: Collection[str]) -> list[str]:
+    """Return a note for each live node on which members are starved of CPU, with the remedy."""
+    layout = run.layout or Layout.first(run.plan.config)
+    names: dict[gcs.Starved, list[str]] = {}
+    for role, index, starved in sorted(run.starved, key=lambda entry: entry[:2]):
+        # The record outlives a member that was removed, or has moved to another node.
+        is_there = (role, index) in layout.members(run.plan.config) and layout.nodes[index] == starved.node_id
+        if starved.node_id in nodes and (is_there or role is Role.GATEWAY):
+            names.setdefault(starved, []).append(f"{role} {index}" if is_there else "the gateway")
+    notes = []
+    for starved, members in names.items():
+        remedy = "Run less on that node, or choose other nodes with label_selector."
+        if starved.niceness > 0:
+            remedy = (
+                f"They run at niceness {starved.niceness}, and may not change that. Set RAY_worker_niceness=0 where "
+                f"Ray starts, or in the env_vars of concoord.init(runtime_env=...)."
+            )
+        notes.append(f"Other processes on node {starved.node_id:.8} starve {', '.join(members)} of CPU. {remedy}")
+    return notes
+
+
+def notes_on_versions() -> list[str]:
+    """Return texts that say what no longer holds with this cluster's Ray, and whether it or Python is untested.
+
+    In the status they are not warnings, because a warning fails readiness probes, and no waiting would end them.
+    """
+    return [*untested_python(), *untested_release(), *gcs_notes.find_losses()]
+
+
+def untested_python() -> list[str]:
+    """Return a text for the user if this Python is newer than the tested ones, or another build; and else none."""
+    is_special_build = any(map(sysconfig.get_config_var, ("Py_GIL_DISABLED", "Py_DEBUG")))
+    if sys.implementation.name == "cpython" and not is_special_build and sys.version_info[:2] <= NEWEST_TESTED_PYTHON:
+        return []
+    major, minor = NEWEST_TESTED_PYTHON
+    text = (
+        f"concoord_ray was not tested with this Python ({sys.version}), and it relies on the interpreter's "
+        f"internals. For data that matter, use an ordinary build of CPython 3.10 to {major}.{minor}."
+    )
+    return [text]

@@ -1,0 +1,182 @@
+"""Encode a class for an ensemble: its pickle, the flags of its methods, and its version and origin (``About``)."""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from concoord_ray.api.class_checks.timed_reads import timed_reads
+from concoord_ray.api.objects.class_warnings import warn_of_settings
+from concoord_ray.errors import NotDeterministic
+from concoord_ray.on_ray.caller.actor_compatibility import option_of_method, with_num_returns
+from concoord_ray.protocol.commands import About, Help, MethodFlag, encode_message
+from concoord_ray.runtime.class_members import OnClass, functions_in, is_shipped, nested_code
+from concoord_ray.runtime.coroutines.checks import async_functions, check_asyncio, edits, with_its_file, without_source
+from concoord_ray.runtime.coroutines.source import has_async_code, has_source, needs_source
+from concoord_ray.runtime.methods import method_flags
+from concoord_ray.runtime.pickling.class_versions.class_names import found_at
+from concoord_ray.runtime.pickling.class_versions.code_versions import (
+    PYTHON,
+    read_again,
+    required_packages,
+    sent_functions,
+    version_of,
+)
+from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
+from concoord_ray.runtime.pickling.tracebacks import forget_sources, with_source
+from concoord_ray.runtime.pickling.values.values import encode_class
+from concoord_ray.runtime.signatures import method_help, with_declarations
+from concoord_ray.runtime.typed import Typed
+
+
+class DescribedClass(NamedTuple):
+    """A class, encoded to be sent to an ensemble."""
+
+    encoded: bytes
+    methods: dict[str, int]
+    about: About
+    uses_asyncio: bool
+    #: Whether its code has a ``.remote``.
+    may_call_ray: bool
+
+
+_last_encoded: WeakKeyDictionary[type, DescribedClass] = WeakKeyDictionary()
+
+
+class _RefusedMethods(OnClass):
+    """The attribute in which a class keeps why handles may not call some methods. Ray takes it along to workers."""
+
+    NAME = "_concoord_refused"
+
+    def __init__(self, cls: type, reasons: dict[str, str]) -> None:
+        super().__init__(cls, self.NAME)
+        self.reasons = reasons
+
+
+def keep_from_handles(cls: type, reasons: dict[str, str]) -> None:
+    """Record which methods of a class only callers may run, each with the reason."""
+    if reasons != _refused_methods(cls):
+        setattr(cls, _RefusedMethods.NAME, _RefusedMethods(cls, reasons))
+        _last_encoded.pop(cls, None)
+
+
+def _refused_methods(cls: type) -> dict[str, str]:
+    return getattr(vars(cls).get(_RefusedMethods.NAME), "reasons", {})
+
+
+def encode_for_ensemble(cls: type) -> DescribedClass:
+    """Encode a class as it is now, so that a new object sees the latest values of the class's attributes."""
+    last = _last_encoded.get(cls)
+    if last is not None and is_shipped(cls):  # It is sent by name, so its pickle never changes.
+        return last
+    pin(cls.__module__)
+    pickled = encode_class(cls)
+    if last is None or last.encoded != pickled:
+        last = _last_encoded[cls] = _describe(cls, pickled)
+    return last
+
+
+def _describe(cls: type, pickled: bytes) -> DescribedClass:
+    """Work out the methods and the version of a class that is new, or whose pickle has changed."""
+    refused = _refused_methods(cls)
+    methods = {
+        name: with_num_returns(flags, option_of_method(cls, name, "num_returns"))
+        for name, flags in method_flags(cls).items()
+        if name not in refused
+    }
+    methods |= timed_reads(cls, methods)
+    uses_asyncio = needs_asyncio(cls)
+    if uses_asyncio:
+        check_asyncio(cls)
+        if reasons := list(without_source(async_functions(cls, goes_by_value))):
+            raise NotDeterministic("\n".join(reasons))
+        # Even a plain method may start a task.
+        methods = {name: flags | int(MethodFlag.ON_LOOP) for name, flags in methods.items()}
+    if goes_by_value(cls):
+        attach_sources(cls)  # The decorator has not seen a helper below the class, or what ``%autoreload`` has made.
+        read_again(cls)
+        pickled = encode_class(cls)
+        class_id = version_of(cls).id
+    else:  # The pickle has only the class's name.
+        class_id = hashlib.blake2b(pickled + encode_message(methods), digest_size=16).digest()
+    if is_shipped(cls):  # A handle looks up the docstrings of this package's own classes locally.
+        about = About(class_id, help={} if issubclass(cls, Typed) else method_help(cls, methods))
+    else:
+        location = _location_of(cls)
+        warn_of_settings(cls, location)
+        about = About(
+            class_id=class_id,
+            place=location,
+            help=method_help(cls, methods) | {name: Help(reason, None) for name, reason in refused.items()},
+            module=cls.__module__,
+            source=_source_digest(cls),
+            python=PYTHON[1],
+        )
+    return DescribedClass(pickled, methods, with_declarations(about, cls, methods), uses_asyncio, _names_remote(cls))
+
+
+def _names_remote(cls: type) -> bool:
+    functions = sent_functions(cls) if goes_by_value(cls) else []
+    return any("remote" in code.co_names for function in functions for code in nested_code(function.__code__))
+
+
+def may_call_ray(cls: type) -> bool:
+    """Return whether a class that was just encoded may make outgoing calls."""
+    return _last_encoded[cls].may_call_ray
+
+
+def attach_sources(cls: type) -> None:
+    """Attach their text to a class's async functions and generators. Raises NotDeterministic if a file has another.
+
+    From then on the files may be edited, and Ray may take the class to a node that lacks them.
+    """
+    functions = sent_functions(cls)
+    if not any(has_async_code(function.__code__) for function in functions):
+        return
+    codes = {
+        function: with_its_file(function)
+        for function in functions
+        if needs_source(function.__code__) and not has_source(function.__code__)
+    }
+    if reasons := [reason for code in codes.values() for reason in edits(code)]:
+        forget_sources()
+        raise NotDeterministic("\n".join(reasons))
+    for function, code in codes.items():
+        function.__code__ = with_source(code)
+
+
+def needs_asyncio(cls: type) -> bool:
+    """Return whether a user's class uses asyncio. It may have no async method, and yet start a task."""
+    if is_shipped(cls):
+        return False
+    packages = required_packages(cls)
+    return "asyncio" in packages or "_asyncio" in packages
+
+
+def _source_digest(cls: type) -> bytes:
+    """Return a hash of the source code of a class and the classes it uses, or ``b""`` if its source is unavailable."""
+    uses = version_of(cls).uses if goes_by_value(cls) else ()
+    own_source = _source_text(cls)
+    if not own_source:
+        return b""
+    used_sources = [_source_text(found_at(*place.split(":"))) for place, _ in uses if place]
+    return hashlib.blake2b("".join([own_source, *used_sources]).encode(errors="replace"), digest_size=16).digest()
+
+
+def _source_text(cls: Any) -> str:
+    try:
+        return inspect.getsource(cls)
+    except (OSError, TypeError, SyntaxError):  # For example in a notebook, or after its file was edited.
+        return ""
+
+
+def _location_of(cls: type) -> str:
+    """Return the "file:line" of a class, or of its first method if the source of the class is unavailable."""
+    try:
+        return f"{inspect.getsourcefile(cls)}:{inspect.findsource(cls)[1] + 1}"
+    except (OSError, TypeError):  # For example in a notebook or a Ray worker.
+        codes = [function.__code__ for member in vars(cls).values() for function in functions_in(member)]
+        return f"{codes[0].co_filename}:{codes[0].co_firstlineno}" if codes else ""

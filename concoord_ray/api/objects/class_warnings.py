@@ -1,0 +1,129 @@
+"""Warn that an object will not run as its creator expects: with other code, other arguments or other libraries."""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from collections.abc import Callable
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+from concoord_ray.api.ensembles.ensemble import has_ray
+from concoord_ray.api.names import or_default
+from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
+from concoord_ray.on_ray.cluster.environment import differing_libraries
+from concoord_ray.protocol.commands import Create, ObjectInfo
+from concoord_ray.protocol.family_keys import IDLE_TTL
+from concoord_ray.runtime.class_members import is_shipped
+from concoord_ray.runtime.pickling.class_versions.class_names import found_at
+from concoord_ray.runtime.pickling.class_versions.code_versions import required_packages
+from concoord_ray.runtime.pickling.digests.constructor_arguments import differing_fields, is_field, texts_differ
+
+
+class EditedClassWarning(UserWarning):
+    """An existing object has a different version of its class, and keeps running that code until ``upgrade``."""
+
+
+class ArgumentsIgnored(UserWarning):
+    """``get_if_exists=True`` found an object that was created with other arguments. The new arguments are ignored."""
+
+
+class LibraryMismatch(UserWarning):
+    """A replicated class uses a library that the members lack, or that has another version or other settings there."""
+
+
+#: The settings of a process that change what a library computes, each with a test for its default.
+_SETTINGS: dict[str, Callable[[Any], bool]] = {
+    "decimal.getcontext": lambda context: (context.prec, context.rounding) == (28, "ROUND_HALF_EVEN"),
+    "calendar.firstweekday": lambda day: day == 0,
+    "numpy.geterr": lambda actions: "raise" not in actions.values(),
+    "sklearn.get_config": lambda config: config.get("transform_output", "default") == "default",
+    "torch.get_default_dtype": lambda dtype: str(dtype) == "torch.float32",
+}
+#: ``ArgumentsIgnored`` shows at most this many of the fields in which an argument differs.
+_MOST_FIELDS = 5
+#: The classes for which ``warn_of_edit`` has warned.
+_warned: WeakSet[type] = WeakSet()
+#: For each class, the ``run_id`` of the last ensemble that was checked for the libraries that the class uses.
+_compared: WeakKeyDictionary[type, str] = WeakKeyDictionary()
+
+
+def warn_of_edit(cls: type, creation: Create, info: ObjectInfo, ensemble: str) -> None:
+    """Warn, once for each class, if the object that ``creation`` has found runs another version of the class."""
+    if info.about.class_id == creation.about.class_id or cls in _warned or is_shipped(cls):
+        return
+    _warned.add(cls)
+    theirs, ours = (
+        f"version {about.class_id.hex()[:6]}" + (f", {about.place}" if about.place else "")
+        for about in (info.about, creation.about)
+    )
+    # Without it, the advice would upgrade a namesake in the default ensemble.
+    keyword = "" if ensemble == or_default() else f", ensemble={ensemble!r}"
+    text = (
+        f"The object called {info.name!r} exists, and was created from another version of {creation.origin} ({theirs}) "
+        f"than the one here ({ours}). Its methods do what the other version says. To give it the code here, and keep "
+        f"its state: concoord.upgrade({info.name!r}, {cls.__name__}{keyword})."
+    )
+    warn_caller(text, EditedClassWarning)
+
+
+def warn_of_other_arguments(info: ObjectInfo, texts: dict[str, str]) -> None:
+    """Warn if an existing object was created with other arguments than those in ``texts``."""
+    existing = {IDLE_TTL: "None", **info.given}
+    arguments = {name: text for name, text in texts.items() if not is_field(name)}
+    differing = [name for name, text in arguments.items() if texts_differ(existing.get(name, text), text)]
+    if differing:
+        shown = [
+            part for name in differing for part in differing_fields(name, existing, texts)[:_MOST_FIELDS] or [name]
+        ]
+        made = ", ".join(f"{name}={existing.get(name, '<missing>')}" for name in shown)
+        ignored = ", ".join(f"{name}={texts.get(name, '<missing>')}" for name in shown)
+        text = f"The {info.class_name} called {info.name!r} exists and was created with {made}; {ignored} is ignored."
+        if info.is_family and differing != [IDLE_TTL]:
+            text += " The family's configure(...) changes the arguments for its next objects."
+        warn_caller(text, ArgumentsIgnored)
+
+
+def warn_of_settings(cls: type, location: str) -> None:
+    """Warn if this process has changed a setting of a library that the class uses. Executors have the default."""
+    for setting, is_default in _SETTINGS.items():
+        library, getter_name = setting.split(".")
+        getter = found_at(library, getter_name)
+        is_changed = getter and not is_default(getter())
+        if is_changed and library in required_packages(cls):
+            text = (
+                f"{cls.__name__} ({location}) runs with the default of {setting}(), which this process has "
+                f"changed. Give its methods that setting in a with block, or as an argument such as dtype=."
+            )
+            warn_caller(text, LibraryMismatch)
+
+
+def has_compared_libraries(connection: EnsembleConnection, cls: type) -> bool:
+    """Return whether ``warn_of_libraries`` has checked this class against this run, so that it will not block."""
+    return _compared.get(cls) == connection.plan.run_id
+
+
+def warn_of_libraries(connection: EnsembleConnection, cls: type) -> None:
+    """Warn, once for each class and run, if the members lack a library of the class or have another version of it."""
+    if has_compared_libraries(connection, cls):
+        return
+    plan = connection.plan
+    differences = differing_libraries(plan, cls) if has_ray() else []
+    if differences:
+        text = (
+            f"{cls.__name__} runs in the environment of the ensemble {plan.name!r}, not in this job's: "
+            f"{'; '.join(differences)}. Install the same on every node, or call concoord.restart({plan.name!r}, "
+            f"runtime_env=...)."
+        )
+        warn_caller(text, LibraryMismatch)
+    _compared[cls] = plan.run_id
+
+
+def warn_caller(text: str, category: type[Warning]) -> None:
+    """Issue a warning that points at the line which called into ``concoord_ray.api``."""
+    frame = sys._getframe(1)
+    stacklevel = 2
+    while frame.f_back is not None and frame.f_globals.get("__package__") == __package__:
+        frame = frame.f_back
+        stacklevel += 1
+    warnings.warn(text, category, stacklevel=stacklevel)

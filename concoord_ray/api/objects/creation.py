@@ -1,0 +1,304 @@
+"""Create objects and families of a decorated class: ``.remote()``, ``.aio()``, ``.keyed()`` and ``.options()``."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from numbers import Real
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, TypeVar, cast
+
+import msgspec
+
+from concoord_ray.api.ensembles.ensemble import advising_take_over, attach_or_init
+from concoord_ray.api.names import ensembles_in, full_name, name_prefix
+from concoord_ray.api.objects import import_time_handles
+from concoord_ray.api.objects.class_encoding import encode_for_ensemble, may_call_ray
+from concoord_ray.api.objects.class_warnings import (
+    has_compared_libraries,
+    warn_caller,
+    warn_of_edit,
+    warn_of_libraries,
+    warn_of_other_arguments,
+)
+from concoord_ray.api.objects.spread_families import check_ensemble_list, create_spread_family
+from concoord_ray.api.outgoing_calls import enlist, own_environment
+from concoord_ray.client.call_sites import own_site
+from concoord_ray.client.caller_names import current_owner
+from concoord_ray.client.pending_call import GIVES_BACK
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.executor.outgoing.call_arguments import sent_arguments
+from concoord_ray.on_ray.caller.actor_compatibility import check_class_options, with_call_order
+from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connection_to
+from concoord_ray.on_ray.caller.handle import Handle, resolve_refs, resolve_refs_async
+from concoord_ray.on_ray.caller.reference_counting import CountedReference, watch_end
+from concoord_ray.on_ray.ray_private.worker import own_job, own_process
+from concoord_ray.protocol.callers import Creator
+from concoord_ray.protocol.commands import OWN, Create, HandleRef, Keep, Keeping, ObjectInfo
+from concoord_ray.protocol.family_keys import IDLE_TTL
+from concoord_ray.protocol.version_compatibility import addition_in
+from concoord_ray.runtime.accepted_calls import cannot_create
+from concoord_ray.runtime.class_members import OnClass, is_shipped
+from concoord_ray.runtime.context import executing, sandboxed_call
+from concoord_ray.runtime.pickling.digests.constructor_arguments import argument_texts, with_default_texts
+from concoord_ray.runtime.pickling.ray_types.ray_refs import deposit_refs
+from concoord_ray.runtime.pickling.references import check_ensemble, family_keys, mentions_tasks
+from concoord_ray.runtime.pickling.state.trial_pickling import unloadable_variable
+from concoord_ray.runtime.typed import Family, Options
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+P = ParamSpec("P")
+#: The result of ``.remote()``: ``Handle[T]``, or the class itself if it is ``Typed``.
+H_co = TypeVar("H_co", covariant=True)
+
+
+class ReplicatedClass(Generic[P, H_co]):
+    """A decorated class with its options. ``.remote(...)`` creates an object of it in an ensemble.
+
+    ```python
+    visits = concoord.Counter.options(name="visits", get_if_exists=True).remote(10)
+    print(visits.increment())  # 11
+    ```
+    """
+
+    def __init__(self, cls: type[Any], /, **options: Any) -> None:
+        warning = check_class_options(cls, options, Options.__annotations__)
+        if warning and executing() is None:  # Otherwise an executor is importing the module, and has nobody to tell.
+            warn_caller(warning, UserWarning)
+        self._cls = cls
+        #: The options that were given.
+        self.chosen = options
+        name = options.get("name")
+        namespace = options.get("namespace")
+        name_prefix(namespace)  # Checks the namespace, even if there is no name.
+        self._name = None if name is None else full_name(name, namespace)
+        lifetime = options.get("lifetime")
+        if lifetime not in (None, "detached", "non_detached"):
+            raise ConfigurationError(f'lifetime={lifetime!r}: give "detached" or "non_detached", or remove it.')
+        self._idle_ttl_s = _checked_idle_ttl(options.get("idle_ttl"))
+
+    def __repr__(self) -> str:
+        return f"<replicated class {self._cls.__module__}.{self._cls.__qualname__}>"
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Any:
+        """Create an unreplicated object, as ``Counter()`` does. Allowed only in methods of replicated classes."""
+        return self._cls(*args, **kwargs)
+
+    @property
+    def __wrapped__(self) -> Any:
+        """The class, for creating unreplicated objects in unit tests: ``Counter.__wrapped__(3).increment()``."""
+        return LocalClass(self._cls)
+
+    def options(self, **options: Unpack[Options]) -> ReplicatedClass[P, H_co]:
+        """Return this class with the given ``Options`` overriding its current ones, like Ray's ``.options()``."""
+        chosen = self.chosen | {name: value for name, value in options.items() if value is not None}
+        if chosen.get("get_if_exists") and chosen.get("name") is None:
+            raise ConfigurationError("get_if_exists=True needs a name: options(name=..., get_if_exists=True).")
+        return ReplicatedClass(self._cls, **chosen)
+
+    def remote(self, /, *args: P.args, **kwargs: P.kwargs) -> H_co:
+        """Create an object, and return its handle.
+
+        Raises what the constructor raised, and ``ObjectExists`` if the name is taken. Retried automatically when the
+        leader changes; the object is created once.
+        """
+        return self._create(args, kwargs, is_family=False)
+
+    def keyed(self, /, *args: P.args, **kwargs: P.kwargs) -> Family[H_co]:
+        """Return the family with this class's ``name``, which has one object for each key; create it if it is missing.
+
+        ``family[key]`` makes no call, and gives an ordinary handle. A key is a string or an integer. The first call of
+        a key creates its object, with a copy of these arguments. A lock, semaphore, rate limiter, event, queue, map or
+        set is dropped whenever it is as new again, which no call of it can notice. Other objects stay until they, or
+        their family, are deleted; or, with the option ``idle_ttl``, until they have had no call for that many seconds.
+
+        With a list as the option ``ensemble``, the keys are spread over those ensembles. Raises ConfigurationError if
+        the family was created with another list.
+
+        Raises ConfigurationError if there is no ``name``, ObjectExists if something else has that name, and TypeError
+        if the constructor does not take these arguments. Safe to repeat, in any process, like ``get_if_exists=True``.
+        """
+        if self._name is None:
+            raise ConfigurationError(f"keyed() needs a name: {self._cls.__name__}.options(name=...).keyed(...).")
+        return cast("Family[H_co]", self.options(get_if_exists=True)._create(args, kwargs, is_family=True))
+
+    async def aio(self, *args: P.args, **kwargs: P.kwargs) -> H_co:
+        """Do the same as ``remote``, for asyncio. The ensemble must have been started by ``concoord.init``."""
+        self._refuse_in_method()
+        connection = connection_to(ensembles_in(self.chosen.get("ensemble"))[0])
+        positional, keywords = await resolve_refs_async(args, kwargs)
+        texts = self._argument_texts(positional, keywords)
+        creation = self._creation(positional, keywords, texts)
+        if not has_compared_libraries(connection, self._cls):  # The comparison blocks, so it stays off the event loop.
+            await asyncio.to_thread(warn_of_libraries, connection, self._cls)
+        connection.client.tracker.tasks.note_caller(creation.owner)
+        with advising_take_over(connection):
+            info: ObjectInfo = await connection.client.call_async(_prepare_for(connection, creation))
+        if self._may_call_ray(creation.args):
+            await asyncio.to_thread(enlist, connection, info.object_id, may_exist=creation.get_if_exists)
+        return cast("H_co", self._make_handle(connection, creation, info, texts))
+
+    def _refuse_in_method(self) -> None:
+        if sandboxed_call() is not None:
+            raise TypeError(cannot_create(self._cls))
+
+    def _create(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, is_family: bool) -> H_co:
+        """Create an object or a family, or find the existing one, and return its handle."""
+        self._refuse_in_method()
+        ensembles = ensembles_in(self.chosen.get("ensemble"))
+        # A family in several ensembles starts them later, and only if none of them has it complete.
+        connection = attach_or_init(ensembles[0]) if len(ensembles) == 1 else None
+        args, kwargs = resolve_refs(args, kwargs)
+        texts = self._argument_texts(args, kwargs)
+        creation = self._creation(args, kwargs, texts, is_family=is_family)
+        if is_family:
+            check_ensemble_list(creation.name or "", ensembles)
+        if connection is None:
+            handle = create_spread_family(creation, partial(self._create_in, creation=creation, texts=texts))
+        else:
+            handle = self._create_in(connection, creation, texts)
+        if (module := import_time_handles.being_imported()) is not None:
+            repeatable = self.options(get_if_exists=self._name is not None)
+            create_again = partial(repeatable._create, args, kwargs, is_family=is_family)
+            import_time_handles.remember(handle, module, create_again, names_ensemble=bool(self.chosen.get("ensemble")))
+        return cast("H_co", handle)
+
+    def _create_in(self, connection: EnsembleConnection, creation: Create, texts: dict[str, str]) -> Handle[Any]:
+        """Send ``creation`` to one ensemble, and return the handle of its object."""
+        warn_of_libraries(connection, self._cls)
+        connection.client.tracker.tasks.note_caller(creation.owner)
+        try:
+            with advising_take_over(connection):
+                info: ObjectInfo = connection.client.call(_prepare_for(connection, creation))
+        except RecursionError as error:
+            # A ``__getattr__`` that wraps another object does this when it is unpickled, as in a bar of tqdm's.
+            if (explained := unloadable_variable(self._cls)) is None:
+                raise
+            raise explained from error
+        if self._may_call_ray(creation.args):
+            enlist(connection, info.object_id, may_exist=creation.get_if_exists)
+        return self._make_handle(connection, creation, info, texts)
+
+    def _may_call_ray(self, arguments: bytes) -> bool:
+        """Return whether a new object with these encoded arguments may call Ray. A shipped one only stores a task."""
+        return may_call_ray(self._cls) or (mentions_tasks(arguments) and not is_shipped(self._cls))
+
+    def _make_handle(
+        self, connection: EnsembleConnection, creation: Create, info: ObjectInfo, texts: dict[str, str]
+    ) -> Handle[Any]:
+        """Return a handle for the ensemble's answer ``info``. Warn if that is an existing object, and differs."""
+        warn_of_edit(self._cls, creation, info, connection.plan.name)
+        warn_of_other_arguments(info, texts)
+        counted_ref = None
+        if info.name is None:  # An object without a name is deleted when nothing keeps it.
+            if self.chosen.get("lifetime") == "detached":
+                connection.client.call(Keep(OWN, Keeping.FOR_GOOD, (HandleRef(info.object_id),)), flags=GIVES_BACK)
+            else:
+                counted_ref = CountedReference.of_creator(info.object_id, connection.client)
+        return Handle(connection.plan.name, connection.plan.ensemble, info, counted_ref)
+
+    def _argument_texts(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, str]:
+        """Return the constructor's arguments and ``idle_ttl`` as texts, to compare with those of an existing object."""
+        texts = {}
+        if self._name is not None:  # Without a name, the object is always new.
+            texts = argument_texts(self._cls, args, kwargs, _info_of)
+        if self._idle_ttl_s is None:
+            return texts
+        return {**texts, IDLE_TTL: repr(self._idle_ttl_s).removesuffix(".0")}
+
+    def _creation(
+        self,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        texts: dict[str, str] | None = None,
+        *,
+        is_family: bool = False,
+    ) -> Create:
+        """Build the ``Create`` command. Raises ConfigurationError for an option that only a family may have."""
+        if self._idle_ttl_s is not None and not is_family:
+            raise ConfigurationError("idle_ttl is for the objects of a family: write keyed(...), or remove it.")
+        ensembles = ensembles_in(self.chosen.get("ensemble"))
+        if len(ensembles) > 1 and not is_family:
+            raise ConfigurationError("Only a family spreads over several ensembles: write keyed(...), or name one.")
+        described = encode_for_ensemble(self._cls)
+        used: list[Any] = []
+        encoded = sent_arguments(0, described.about.stores.get("__init__", ()), args, kwargs, used)
+        for name in ensembles:
+            check_ensemble(used, name)
+            deposit_refs(used, name)
+        site = own_site()
+        creation = Create(
+            name=self._name,
+            get_if_exists=bool(self.chosen.get("get_if_exists")),
+            class_id=described.about.class_id,
+            class_name=self._cls.__name__,
+            cls=described.encoded,
+            methods=with_call_order(self._cls, described.methods, self.chosen),
+            args=encoded,
+            owner=current_owner(),
+            origin=f"{self._cls.__module__}.{self._cls.__qualname__}",
+            given={} if self._name is None else with_default_texts(self._cls, texts or {}),
+            about=described.about,
+            is_family=is_family,
+            uses_asyncio=described.uses_asyncio,
+            family_keys=family_keys(used, described.methods),
+            idle_ttl_s=self._idle_ttl_s,
+            ensembles=ensembles if len(ensembles) > 1 else (),
+            creator=Creator(
+                own_job(), site.file, site.line, own_environment() if self._may_call_ray(encoded) else None
+            ),
+            ends_with=own_process() if self._name and self.chosen.get("lifetime") == "non_detached" else None,
+        )
+        return msgspec.structs.replace(creation, addition=addition_in(creation, "__init__", kwargs))
+
+
+class LocalClass:
+    """The value of ``Counter.__wrapped__``. It stands in for ``Counter``, and calling it creates an ordinary object."""
+
+    def __init__(self, cls: type) -> None:
+        self._cls = cls
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Create an ordinary object."""
+        return self._cls(*args, **kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        if name in ("__wrapped__", "_cls"):  # While an instance is unpickled, it has no ``_cls`` yet.
+            raise AttributeError(name)
+        return getattr(self._cls, name)
+
+
+class ClassWithOptions(NamedTuple):
+    """A user's class, and the options that its decorator and ``.options()`` have given it."""
+
+    cls: Any
+    options: dict[str, Any]
+
+
+def find_options(cls: Any) -> ClassWithOptions | None:
+    """Take apart a decorated class or the result of its ``.options()``. Return None for anything else."""
+    if isinstance(getattr(cls, "__dict__", {}).get("options"), OnClass):
+        cls = cls.options()
+    if not isinstance(cls, ReplicatedClass):
+        return None
+    return ClassWithOptions(cls._cls, cls.chosen)
+
+
+def _checked_idle_ttl(ttl: Any) -> float | None:
+    if ttl is None:
+        return None
+    is_number = isinstance(ttl, Real) and not isinstance(ttl, bool)
+    if not (is_number and 0 < ttl <= 1e9):
+        raise ConfigurationError(f"idle_ttl={ttl!r}: give a positive number of seconds, at most 1e9.")
+    return float(ttl)
+
+
+def _prepare_for(connection: EnsembleConnection, creation: Create) -> Create:
+    """Return ``creation`` as it is sent to one ensemble, and see to it that this learns of the creator's end."""
+    watch_end(connection.client, creation.ends_with or "")
+    return msgspec.structs.replace(creation, is_only_cluster=not connection.plan.config.archive)
+
+
+def _info_of(value: Any) -> ObjectInfo | None:
+    return value.concoord_info() if isinstance(value, Handle) else None

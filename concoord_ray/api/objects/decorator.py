@@ -1,0 +1,260 @@
+"""Provide ``@replicated``, which checks a class and makes it replicable. ``objects.creation`` creates its objects.
+
+The decorated class stays an ordinary class. ``remote``, ``options`` and ``aio`` are set on the class itself, so its
+name keeps its meaning everywhere: ``isinstance(other, Money)``, ``super(Money, self)``, ``Money.ZERO``,
+``Money | None``. Only ``Money(5)`` is refused outside of replicated classes' methods, since there it would create an
+ordinary object by mistake.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Iterable, Mapping
+from types import FrameType, FunctionType
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    overload,
+)
+
+import ray
+
+from concoord_ray.api.class_checks.determinism import Determinism, check_determinism
+from concoord_ray.api.class_checks.determinism_scan import findings, unused_class_methods
+from concoord_ray.api.objects.class_encoding import attach_sources, keep_from_handles, needs_asyncio
+from concoord_ray.api.objects.creation import LocalClass, ReplicatedClass
+from concoord_ray.errors import (
+    ConfigurationError,
+    NotDeterministic,
+)
+from concoord_ray.on_ray.caller.actor_compatibility import check_methods
+from concoord_ray.on_ray.caller.handle import Handle
+from concoord_ray.protocol.commands import MethodFlag
+from concoord_ray.runtime.class_members import OnClass, find_definition, functions_in
+from concoord_ray.runtime.context import executing
+from concoord_ray.runtime.coroutines.checks import async_functions, refusals, shared_primitives
+from concoord_ray.runtime.methods import check_names, method_flags
+from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
+from concoord_ray.runtime.pickling.function_caches import make_replicable
+from concoord_ray.runtime.typed import Options, Typed
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+T = TypeVar("T")
+P = ParamSpec("P")
+C = TypeVar("C", bound=type[Typed])
+
+
+class _Attribute(OnClass):
+    """One of the attributes ``remote``, ``options``, ``aio``, ``keyed`` and ``__wrapped__`` of a decorated class."""
+
+    def __init__(self, cls: type, name: str, options: Mapping[str, Any]) -> None:
+        super().__init__(cls, name)
+        self._options = options
+
+    def __get__(self, instance: Any, owner: type) -> Any:
+        if instance is None and vars(owner).get(self.name) is self:
+            # ``inspect.signature`` and ``inspect.getsource`` follow ``__wrapped__``, and must see the class itself.
+            if self.name == "__wrapped__" and sys._getframe(1).f_globals.get("__name__") == inspect.__name__:
+                raise AttributeError("inspect would take the class for a wrapper, and look at something else")
+            return getattr(ReplicatedClass(owner, **self._options), self.name)
+        return self.of_class(instance, owner)
+
+
+class _Constructor(OnClass):
+    """The ``__init__`` of a decorated class. It refuses ``Counter()`` where ``Counter.remote()`` is meant.
+
+    Unpickling does not call it.
+    """
+
+    def __init__(self, cls: type) -> None:
+        super().__init__(cls, "__init__")
+
+    def __get__(self, instance: Any, owner: type) -> Any:
+        # The call ``super().__init__()`` of a subclass comes here too. Only the instance's own class may refuse.
+        is_construction = instance is not None and vars(type(instance)).get("__init__") is self
+        if is_construction and not _may_construct(owner):
+            raise TypeError(
+                f"{owner.__name__} is replicated: create one with {owner.__name__}.remote(...). For an ordinary local "
+                f"object, as in a unit test, call {owner.__name__}.__wrapped__(...)."
+            )
+        init = self.of_class(instance, owner)
+        if isinstance(instance, owner) and _has_only_new(owner):
+            # ``__new__`` has used the arguments. ``object.__init__`` would refuse them, now that the class has an
+            # ``__init__``.
+            return lambda *_, **__: None
+        return init
+
+
+def _has_only_new(cls: type) -> bool:
+    """Return whether the author of a class has given it a ``__new__`` and no ``__init__``."""
+    init_owner, _ = find_definition(cls.__mro__, "__init__")
+    new_owner, _ = find_definition(cls.__mro__, "__new__")
+    return init_owner is object and new_owner is not object
+
+
+def _may_construct(cls: type) -> bool:
+    """Return whether ``cls(...)`` may create an ordinary, unreplicated object at this point of the call stack.
+
+    That is allowed in an executor, through ``cls.__wrapped__(...)``, and inside a method of any replicated class.
+    """
+    if executing() is not None:
+        return True
+    frame: FrameType | None = sys._getframe(2)
+    while frame is not None:
+        receiver = _class_of_receiver(frame)
+        is_in_replicated_method = _is_replicated(receiver) and _is_method(frame, receiver)
+        # A static method has no receiver, so it is recognized only if it is one of ``cls`` itself.
+        if receiver is LocalClass or is_in_replicated_method or _is_method(frame, cls):
+            return True
+        frame = frame.f_back
+    return False
+
+
+def _class_of_receiver(frame: FrameType) -> type:
+    """Return the class of a frame's first variable: of ``self`` in a method, or ``cls`` itself in a class method."""
+    names = frame.f_code.co_varnames
+    first: Any = frame.f_locals.get(names[0]) if names else None
+    receiver: type = first if issubclass(type(first), type) else type(first)
+    return receiver
+
+
+def _is_replicated(cls: type) -> bool:
+    return any(isinstance(vars(base).get("__init__"), _Constructor) for base in cls.__mro__)
+
+
+def _is_method(frame: FrameType, cls: type) -> bool:
+    """Return whether a frame runs a method of ``cls``."""
+    member = find_definition(cls.__mro__, frame.f_code.co_name)[1]
+    return any(function.__code__ is frame.f_code for function in functions_in(member))
+
+
+class _Decorator(Protocol):
+    @overload
+    def __call__(self, cls: C) -> C: ...  # type: ignore[overload-overlap]
+
+    @overload
+    def __call__(self, cls: Callable[P, T]) -> ReplicatedClass[P, Handle[T]]: ...
+
+
+@overload
+def replicated(cls: C) -> C: ...  # type: ignore[overload-overlap]
+
+
+@overload
+def replicated(cls: Callable[P, T]) -> ReplicatedClass[P, Handle[T]]: ...
+
+
+@overload
+def replicated(*, determinism: Determinism = "refuse", **options: Unpack[Options]) -> _Decorator: ...
+
+
+def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **options: Any) -> Any:
+    """Make a class replicated: its objects exist on every replica of an ensemble, and survive the loss of all but one.
+
+    ```python
+    @concoord.replicated
+    class Account:
+        def __init__(self, balance):
+            self.balance = balance
+
+        def deposit(self, amount):
+            self.balance += amount
+            return self.balance
+
+    account = Account.remote(100)
+    print(account.deposit(10))  # 110
+    ```
+
+    The result is the class itself, with ``remote``, ``options`` and ``aio`` added; see ``ReplicatedClass``. It is an
+    ordinary class, with these rules: its methods do no input or output, and its attributes, arguments and results can
+    be pickled. Calls are executed one at a time, in the same order on every replica. Clocks and random numbers come
+    from the log.
+
+    If a call leaves different states on the replicas, as ``id()`` may, the leader's counts, and the others take it
+    over. The object's values may then change in a failover, so the status and the object's callers are warned.
+
+    A handle stays a handle in a method, which calls it as an actor would: ``await other.method.remote()``. In arguments
+    and results, ``self`` becomes its handle. An object without a name lives as long as another one has its handle.
+
+    A subclass must be decorated too if it is to be replicated. Calling the class creates an ordinary object in methods
+    of replicated classes, and raises TypeError elsewhere. For unit tests, ``Counter.__wrapped__(...)`` creates an
+    ordinary object anywhere.
+
+    Code that is certainly not deterministic is refused by the decorator (NotDeterministic), and doubtful code causes a
+    warning (NondeterminismWarning); see ``concoord_ray.api.class_checks.determinism``. ``determinism="warn"`` only
+    warns, and ``determinism="ignore"`` does not check.
+    """
+
+    def decorate(decorated: Any) -> type:
+        if isinstance(decorated, ray.actor.ActorClass):
+            raise ConfigurationError("@concoord.replicated takes the place of @ray.remote: remove that line.")
+        if not isinstance(decorated, type):
+            raise ConfigurationError(f"@replicated decorates a class, not {decorated!r}.")
+        ReplicatedClass(decorated, **options)  # Checks the options.
+        if executing() is None:  # Otherwise an executor is importing the module as a library of some object.
+            pin(decorated.__module__)
+        check_class(decorated, determinism)
+        for attribute, member in list(vars(decorated).items()):
+            if make_replicable(member) is not member:
+                setattr(decorated, attribute, make_replicable(member))
+        for attribute in ("remote", "options", "aio", "keyed", "__wrapped__"):
+            setattr(decorated, attribute, _Attribute(decorated, attribute, options))
+        decorated.__init__ = _Constructor(decorated)  # type: ignore[misc]
+        return decorated
+
+    return decorate if cls is None else decorate(cls)
+
+
+def check_class(cls: type, determinism: Determinism) -> None:
+    """Raise an error for a class that cannot be replicated, and warn of doubtful code.
+
+    A class method such as ``find()`` may be meant for callers. If no other method uses it, its faults do not count
+    against the class, and only its calls through a handle are refused.
+    """
+    methods = method_flags(cls)
+    unused = unused_class_methods(cls, methods)
+    refused = {name: reason for name in unused if (reason := _why_refused(cls, name, methods[name], determinism))}
+    methods = {name: flags for name, flags in methods.items() if name not in refused}
+    check_names(cls, methods)
+    check_methods(cls, methods)
+    _check_async(cls, determinism, skipped=_functions_of(cls, refused))
+    check_determinism(cls, methods, determinism)
+    keep_from_handles(cls, refused)
+
+
+def _why_refused(cls: type, name: str, flags: int, determinism: Determinism) -> str:
+    """Return why replicas cannot execute one method, or "" if they can."""
+    try:
+        check_names(cls, {name: flags})
+        check_methods(cls, (name,))
+    except ConfigurationError as error:
+        return str(error)
+    if determinism != "refuse":
+        return ""
+    reasons = [str(finding) for finding in findings(cls, {name: flags}) if finding.rule.is_sure]
+    if flags & MethodFlag.SUSPENDS:
+        reasons += refusals(filter(goes_by_value, _functions_of(cls, (name,))), uses_asyncio=needs_asyncio(cls))
+    return "\n".join(reasons)
+
+
+def _functions_of(cls: type, methods: Iterable[str]) -> list[FunctionType]:
+    return [function for name in methods for function in functions_in(find_definition(cls.__mro__, name)[1])]
+
+
+def _check_async(cls: type, determinism: Determinism, skipped: list[FunctionType]) -> None:
+    """Attach their source to a class's async functions, and raise NotDeterministic for an await that cannot work."""
+    async_code = async_functions(cls, lambda function: goes_by_value(function) and function not in skipped)
+    if not async_code:
+        return
+    attach_sources(cls)
+    if determinism == "refuse":
+        reasons = [*shared_primitives(cls, async_code), *refusals(async_code, uses_asyncio=needs_asyncio(cls))]
+        if reasons:
+            raise NotDeterministic("\n".join(reasons))

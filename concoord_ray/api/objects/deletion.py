@@ -1,0 +1,105 @@
+"""Delete an object or a family: ``delete``."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+from functools import partial
+from typing import Any
+
+from concoord_ray.api.names import or_default
+from concoord_ray.api.objects.lookup import handle_of, present_id
+from concoord_ray.client.call_sites import own_site
+from concoord_ray.client.sharded_families import in_each
+from concoord_ray.errors import ConfigurationError, NoSuchObject, ObjectHeld
+from concoord_ray.on_ray.caller.ensemble_connection import ask
+from concoord_ray.on_ray.caller.handle import Handle
+from concoord_ray.protocol.commands import Delete, Lookup, ObjectInfo
+from concoord_ray.runtime.typed import Family, Typed
+
+
+def delete(
+    target: str | int | Handle[Any] | Typed | Family[Any],
+    *,
+    force: bool = False,
+    namespace: str | None = None,
+    ensemble: str | None = None,
+    no_restart: bool | None = None,
+) -> None:
+    """Delete an object, given by name, id or handle. Waiting and later calls to it fail with NoSuchObject.
+
+    ```python
+    concoord.Counter.options(name="visits").remote()
+    concoord.delete("visits")
+    print(concoord.list_objects())  # []
+    ```
+
+    Raises ObjectHeld while somebody holds a lock, a permit or a delivery of the object, because a new object of the
+    same name could then have a second holder. ``force=True`` deletes it anyway, and the holders' blocks end with
+    GrantLost. Raises NoSuchObject if there is no such object.
+
+    A family is deleted with the objects of all its keys. After ``delete(family[key])`` the key's next call creates a
+    new object, and it is no error if the key had none. A key that is held cannot be deleted even with ``force``, since
+    its holder's release would reach the new object.
+
+    ``no_restart=True`` is for a line that was written for ``ray.kill``. As there, the handle's object may be gone.
+    """
+    if no_restart is not None and not no_restart:
+        raise ConfigurationError(
+            "no_restart=False: a replicated object has no process to restart. To begin anew without its data, delete "
+            "it and create it again. To test a failure, call kill_leader() of concoord.testing.Faults."
+        )
+    handle = handle_of(target, ensemble, namespace)
+    try:
+        _delete(handle, force=bool(force), may_be_gone=no_restart is not None)
+    except ObjectHeld as error:
+        if handle.concoord_info().key_text:  # Force would not help.
+            raise
+        raise ObjectHeld(f"{str(error).removesuffix('.')}, as in {_forced_call(handle)}.") from None
+
+
+def _forced_call(handle: Handle[Any]) -> str:
+    """Return the line that deletes an object by force. The replicas cannot write it: they lack the ensemble's name."""
+    info = handle.concoord_info()
+    ensemble = handle.concoord_ensemble_name()
+    target = info.name or info.object_id
+    keyword, flag = ("", "") if ensemble == or_default() else (f", ensemble={ensemble!r}", f" --name {ensemble}")
+    command = f"concoord delete {shlex.quote(str(target))} --force{flag}"
+    return f"concoord.delete({target!r}, force=True{keyword}) (or: {command})"
+
+
+def _delete(handle: Handle[Any], *, force: bool, may_be_gone: bool) -> None:
+    info = handle.concoord_info()
+    if info.is_family and handle.concoord_ensemble_name() in info.ensembles:
+        _delete_shards(handle.concoord_look_up(), handle.concoord_ensemble_name(), force=force)
+        return
+    if (object_id := present_id(handle)) is None:
+        return
+    try:
+        deletion = Delete(object_id, force, site=own_site())
+        handle.concoord_connection().client.call(deletion, about=info)
+    except NoSuchObject:
+        if not (info.key_text or may_be_gone):  # A key's object may have gone meanwhile.
+            raise
+
+
+def _delete_shards(family: ObjectInfo, own_ensemble: str, *, force: bool) -> None:
+    """Delete a family in several ensembles, in three rounds, so that an interrupted deletion can be repeated."""
+
+    def delete_shard(ensemble: str, *, is_trial: bool = False, keeps_name: bool = False) -> None:
+        """Only check with ``is_trial``; close the shard with ``keeps_name``; with neither, free its name."""
+        with contextlib.suppress(NoSuchObject):  # It was never created there, or an earlier attempt has deleted it.
+            connection, shard = ask(ensemble, Lookup(family.name or ""))
+            is_same_family = shard.ensembles == family.ensembles
+            # In the last round, a shard that is not closed has been created since, and stays.
+            if is_same_family and (is_trial or keeps_name or shard.is_closed):
+                deletion = Delete(shard.object_id, force, is_trial=is_trial, keeps_name=keeps_name, site=own_site())
+                connection.client.call(deletion)
+
+    action = f"delete() of {family.name!r}"
+    # Find out whether a shard would refuse, before any has changed.
+    in_each(f"{action} has changed nothing: its check", family.ensembles, partial(delete_shard, is_trial=True))
+    # Close every shard, which deletes the objects of its keys. The name stays taken.
+    in_each(action, family.ensembles, partial(delete_shard, keeps_name=True))
+    # Free the name. The handle's own ensemble goes last, so that a repeat still finds the family there.
+    in_each(action, family.ensembles, delete_shard, last=own_ensemble)

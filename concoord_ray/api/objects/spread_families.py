@@ -1,0 +1,144 @@
+"""Keep a family that spreads over several ensembles complete, and keep its list of ensembles fixed.
+
+Each ensemble has one **shard** of the family. A key's home follows from the list of ensembles, so with two different
+lists one key could have two objects. The family's handle is ``SpreadHandle`` in ``caller.handle``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import ray
+from msgspec.structs import replace
+
+from concoord_ray.api.ensembles.ensemble import attach_or_init, current_plan, has_ray
+from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
+from concoord_ray.on_ray.caller.ensemble_connection import (
+    EnsembleConnection,
+    ask,
+    ask_any,
+    connection_to,
+    find_connection,
+)
+from concoord_ray.on_ray.caller.handle import Handle
+from concoord_ray.on_ray.cluster.records import gcs_notes
+from concoord_ray.on_ray.ray_private.worker import is_forked
+from concoord_ray.protocol.commands import Create, LinkShards, Lookup, ObjectInfo
+from concoord_ray.protocol.family_keys import other_ensembles_error
+from concoord_ray.protocol.lineage import are_related
+
+#: How long ``keyed`` waits for a recovered ensemble to say whether it still has its shard.
+_LOOK_FOR_SHARD_S = 2.0
+
+
+def create_spread_family(creation: Create, create_in: Callable[[EnsembleConnection], Handle[Any]]) -> Handle[Any]:
+    """Find a family by asking one of its ensembles, or else create it in all. ``create_in`` sends ``creation`` to one.
+
+    Racing processes go through the ensembles in the same order, so one of two different lists fails at the first
+    ensemble that is in both, and before it can call a key. Ensembles that have the name already come first, so
+    that an attempt which one of them refuses leaves nothing in the others.
+    """
+    name = creation.name or ""
+    if (knowing := _find_complete(name, creation.ensembles)) is not None:
+        family = create_in(connection_to(knowing))
+    else:
+        connections = [attach_or_init(ensemble) for ensemble in sorted(creation.ensembles)]
+        connections.sort(key=partial(_lacks_name, name))
+        shards = [create_in(connection) for connection in connections]
+        family = shards[0]
+        family.concoord_update(link_shards(family.concoord_info()))
+    if has_ray():
+        _record_ensemble_list(name, creation.ensembles)
+    return family
+
+
+def _lacks_name(name: str, connection: EnsembleConnection) -> bool:
+    try:
+        connection.client.call(Lookup(name), readonly=True)
+    except NoSuchObject:
+        return True
+    return False
+
+
+def _find_complete(name: str, ensembles: tuple[str, ...]) -> str | None:
+    """Return an ensemble that knows all shards of a family, or refuses this list. None if shards may be missing."""
+    try:
+        connection, info = ask_any(ensembles, Lookup(name))
+    except (ConfigurationError, NoSuchObject):
+        return None
+    is_complete = bool(info.shards)
+    if is_complete and not is_forked():  # A forked child cannot ask Ray which ensembles run.
+        is_complete = not any(map(_has_lost_shard, info.ensembles, info.shards))
+    will_refuse = info.ensembles != ensembles
+    return connection.plan.name if is_complete or will_refuse else None
+
+
+def _has_lost_shard(ensemble: str, shard: tuple[str, int]) -> bool:
+    """Return whether an ensemble is known to have been made anew, or recovered without its shard."""
+    ensemble_id, family_id = shard
+    plan = current_plan(ensemble)
+    if plan is None or plan.ensemble == ensemble_id:
+        return False
+    try:
+        ask(ensemble, Lookup("", family_id), timeout_s=_LOOK_FOR_SHARD_S)
+    except ConcoordError as error:  # An ensemble that does not answer must stop only its own keys.
+        return isinstance(error, NoSuchObject)
+    return not are_related(plan.ensemble, ensemble_id)  # In an unrelated ensemble, the id is another object's.
+
+
+def link_shards(family: ObjectInfo) -> ObjectInfo:
+    """Tell each shard of a family where all are, and return it with these ``shards``; unchanged if one is missing."""
+    with contextlib.suppress(ConfigurationError, NoSuchObject):
+        answers = {ensemble: ask(ensemble, Lookup(family.name or "")) for ensemble in family.ensembles}
+        if all(info.ensembles == family.ensembles for _, info in answers.values()):
+            shards = tuple((connection.plan.ensemble, info.object_id) for connection, info in answers.values())
+            for _, (connection, info) in sorted(answers.items()):
+                connection.client.call(LinkShards(info.object_id, shards))
+            return replace(family, shards=shards)
+    return family
+
+
+def check_ensemble_list(name: str, ensembles: tuple[str, ...]) -> None:
+    """Raise ConfigurationError if a family with this name has another list, which overlaps with ``ensembles``.
+
+    An ensemble that has lost its state cannot refuse that itself. So the GCS records which others to ask.
+    """
+    if not has_ray():
+        return
+    if not ray.is_initialized() and find_connection(ensembles[0]) is None:
+        ray.init()  # The cluster that this connects to may have the family.
+    for spread in gcs_notes.find_spreads(name):
+        is_conflicting = not set(ensembles).isdisjoint(spread.ensembles) and set(ensembles) != set(spread.ensembles)
+        if is_conflicting:
+            _check_is_deleted(name, spread, ensembles)
+            gcs_notes.mark_spread(name, spread, is_spread=False)
+
+
+def _check_is_deleted(name: str, spread: gcs_notes.Spread, wanted: tuple[str, ...]) -> None:
+    """Raise ConfigurationError unless the family is gone from ``spread``, so that it may get the list ``wanted``."""
+    running = [ensemble for ensemble in spread.ensembles if current_plan(ensemble)]
+    for ensemble in sorted(running, key=lambda ensemble: ensemble not in wanted):
+        try:
+            _, info = ask(ensemble, Lookup(name))
+        except NoSuchObject:
+            continue
+        if info.shards and list(info.ensembles) == spread.ensembles:
+            raise other_ensembles_error(name, info.ensembles, wanted if len(wanted) > 1 else ())
+    # An ensemble with storage or an archive may come back with its shard.
+    stopped = [ensemble for ensemble in spread.durable if ensemble not in running]
+    if stopped:
+        raise ConfigurationError(
+            f"The family {name!r} was created for {spread.ensembles}, a list that cannot be changed. If you have "
+            f"deleted it, start {stopped} once more to confirm that. Else give the same ensemble=, or another name for "
+            f"a new, empty family."
+        )
+
+
+def _record_ensemble_list(name: str, ensembles: tuple[str, ...]) -> None:
+    """Record for ``check_ensemble_list`` that a family spreads over these ensembles."""
+    plans = filter(None, map(current_plan, ensembles))
+    durable = [plan.name for plan in plans if plan.config.storage or plan.config.archive]
+    gcs_notes.mark_spread(name, gcs_notes.Spread(list(ensembles), durable), is_spread=True)

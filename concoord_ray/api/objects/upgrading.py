@@ -1,0 +1,387 @@
+"""Give an object a new version of its class: the caller's side of ``upgrade``."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from types import FunctionType
+from typing import Any, Literal, NamedTuple, overload
+
+from msgspec.structs import replace
+
+from concoord_ray.api.ensembles.ensemble import advising_take_over
+from concoord_ray.api.objects.class_encoding import encode_for_ensemble
+from concoord_ray.api.objects.class_warnings import EditedClassWarning, warn_caller
+from concoord_ray.api.objects.creation import ClassWithOptions, find_options
+from concoord_ray.api.objects.decorator import check_class
+from concoord_ray.api.objects.lookup import handle_of
+from concoord_ray.api.outgoing_calls import moving_calls
+from concoord_ray.client.call_sites import own_site
+from concoord_ray.client.client_thread import Client
+from concoord_ray.errors import (
+    ConcoordError,
+    ConfigurationError,
+    NotDeterministic,
+    OutcomeUnknown,
+    Overloaded,
+    Quarantined,
+    QuorumLost,
+    SessionExpired,
+    UpgradeRefused,
+)
+from concoord_ray.on_ray.caller.actor_compatibility import with_call_order
+from concoord_ray.on_ray.caller.handle import Handle, SpreadHandle
+from concoord_ray.protocol.commands import EndWait, Lookup, ObjectInfo, Upgrade
+from concoord_ray.protocol.lineage import lineage_of
+from concoord_ray.protocol.reports import UpgradeReport, decode_upgrade_report
+from concoord_ray.runtime.constructor_attributes import constructed_attributes
+from concoord_ray.runtime.pickling.class_versions.class_names import found_at
+from concoord_ray.runtime.pickling.class_versions.code_versions import OtherPython, function_version
+from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
+from concoord_ray.runtime.pickling.state.state import named
+from concoord_ray.runtime.pickling.values.class_resolution import package_of
+from concoord_ray.runtime.pickling.values.values import encode
+from concoord_ray.runtime.typed import Family, Typed
+
+_Target = str | Handle[Any] | Typed | Family[Any]
+_Migrate = Callable[[Any], object] | None
+
+
+@overload
+def upgrade(
+    name_or_handle: _Target,
+    cls: Any,
+    migrate: _Migrate = None,
+    *,
+    classes: Iterable[type] = (),
+    force: bool = False,
+    check: bool = True,
+    dry_run: Literal[False] = False,
+    ensemble: str | None = None,
+) -> Handle[Any]: ...
+@overload
+def upgrade(
+    name_or_handle: _Target,
+    cls: Any,
+    migrate: _Migrate = None,
+    *,
+    classes: Iterable[type] = (),
+    force: bool = False,
+    check: bool = True,
+    dry_run: Literal[True],
+    ensemble: str | None = None,
+) -> UpgradeReport: ...
+def upgrade(
+    name_or_handle: str | Handle[Any] | Typed | Family[Any],
+    cls: Any,
+    migrate: Callable[[Any], object] | None = None,
+    *,
+    classes: Iterable[type] = (),
+    force: bool = False,
+    check: bool = True,
+    dry_run: bool = False,
+    ensemble: str | None = None,
+) -> Handle[Any] | UpgradeReport:
+    """Give an object a new class, as one command of the log, and return its handle.
+
+    ```python
+    @concoord.replicated
+    class Till:
+        def __init__(self):
+            self.euros = 3
+
+        def total(self):
+            return self.euros
+
+
+    @concoord.replicated
+    class TillWithCents:
+        def __init__(self):
+            self.cents = 0
+
+        def total(self):
+            return self.cents / 100
+
+
+    def to_cents(till):
+        till.cents = 100 * till.euros
+        del till.euros
+
+
+    till = Till.remote()
+    concoord.upgrade(till, TillWithCents, migrate=to_cents)
+    print(till.total())  # 3.0
+    ```
+
+    The object keeps its state, identity, holders and waiters, and all of its handles reach the new code.
+    ``migrate(obj)`` adapts the object's attributes, and must be deterministic, like a method. If ``migrate`` raises,
+    this call raises too, and nothing has changed. An upgrade to a new version ends a quarantine. If answered calls were
+    kept for the quarantined object (see ``resume``), they are executed with the new class.
+
+    A family is upgraded as a whole: ``migrate`` runs for the object of each key, and later keys get the new class.
+
+    A suspended call or task finishes with the code that it began with, and EditedClassWarning lists those. Only an
+    upgrade to another version of Python cancels them. Globals and class attributes are as the new source has them.
+
+    Raises UpgradeRefused if the object would break: if it lacks an attribute that the new ``__init__`` assigns, if a
+    stored dataclass lacks a new field, if a suspended call or a timer needs a method that is gone, or if a method has
+    changed a variable that would start anew.
+
+    ``check=False`` upgrades all the same. ``dry_run=True`` migrates and checks a copy, and changes nothing. It raises
+    what the upgrade would, and otherwise returns an ``UpgradeReport`` in place of the handle.
+
+    Values in the object's state are upgraded too, if their class is used by ``cls`` or is listed in ``classes``. Other
+    classes of the same package that this process has imported are upgraded along with these, but an edit of only such
+    a class makes no new version, and so upgrades nothing.
+
+    The Ray tasks that the object calls from now on run in this job, with its modules and variables, even if the class
+    is unchanged. They stay in the old job, with a warning, if this job has a ``runtime_env`` that the object had
+    earlier, or lacks the ``working_dir`` or ``py_modules`` that the old job had. ``force=True`` moves them anyway.
+
+    Safe to repeat: if the object has this version already, ``migrate`` does not run again; EditedClassWarning says so
+    if the object got this version without that function. If the object had this version earlier and has been upgraded
+    since, it keeps the later version, with the same warning. That happens when a worker with old code restarts.
+    ``force=True`` upgrades and migrates in both cases, for example to roll back. It also lets the kept calls of a
+    quarantined object return other results than their callers got. ``ensemble`` defaults to that of ``cls``.
+    """
+    decorated = _with_options(cls)
+    classes = tuple(classes)
+    _check_arguments(decorated.cls, classes, migrate)
+    handle = _find_handle(name_or_handle, decorated, ensemble)
+    command, may_call_ray = _make_command(decorated, migrate, classes)
+    command = replace(command, force=force, skips_checks=not check, is_trial=dry_run)
+    if dry_run:
+        return _try_shards(handle, command)
+    with moving_calls(list(_shards_of(handle)), may_call_ray=may_call_ray, force=force) as claim:
+        command = replace(command, claim=claim)
+        if isinstance(handle, SpreadHandle):
+            _upgrade_shards(handle, command)
+        else:
+            _upgrade_one(handle, command)
+    return handle
+
+
+def upgrade_routinely(handle: Handle[Any], cls: Any, migrate: _Migrate) -> None:
+    """Force an upgrade that is a part of an object's ordinary work, so that the leader does not log it."""
+    command, may_call_ray = _make_command(_with_options(cls), migrate, ())
+    with moving_calls([handle], may_call_ray=may_call_ray, force=True) as claim:
+        _upgrade_one(handle, replace(command, force=True, is_routine=True, claim=claim))
+
+
+def _with_options(cls: Any) -> ClassWithOptions:
+    """Return the class with the options of its decorator. One without a decorator gets the decorator's checks now."""
+    decorated = find_options(cls)
+    if decorated is None and isinstance(cls, type):
+        check_class(cls, "refuse")
+    return decorated or ClassWithOptions(cls, {})
+
+
+def _find_handle(name_or_handle: _Target, decorated: ClassWithOptions, ensemble: str | None) -> Handle[Any]:
+    options = decorated.options
+    handle = handle_of(name_or_handle, ensemble or options.get("ensemble"), options.get("namespace"))
+    if handle.concoord_info().key_text:
+        raise ConfigurationError(f"{handle!r} is one key of a family, whose keys share a class: upgrade the family.")
+    return handle
+
+
+def _shards_of(handle: Handle[Any]) -> Iterable[Handle[Any]]:
+    return handle.concoord_shards().values() if isinstance(handle, SpreadHandle) else (handle,)
+
+
+def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Sequence[type]) -> tuple[Upgrade, bool]:
+    """Return the command, as yet without an object, and whether the new class may call Ray."""
+    cls = decorated.cls
+    stored_classes = _encode_by_id(classes)
+    new_class = encode_for_ensemble(cls)
+    command = Upgrade(
+        object_id=0,
+        class_name=cls.__name__,
+        cls=new_class.encoded,
+        methods=with_call_order(cls, new_class.methods, decorated.options),
+        about=new_class.about,
+        migrate=b"" if migrate is None else encode(migrate),
+        classes=stored_classes,
+        class_names=tuple(f"{stored.__module__}:{stored.__qualname__}" for stored in classes),
+        site=own_site(),
+        uses_asyncio=new_class.uses_asyncio,
+        constructed=constructed_attributes(cls),
+        migration_id=b"" if migrate is None else _version_of_migration(migrate),
+    )
+    return command, new_class.may_call_ray
+
+
+def _version_of_migration(migrate: Callable[[Any], object]) -> bytes:
+    # Only a function has a version. That covers its closure, so a partial or a method goes into one.
+    function: Any = migrate if isinstance(migrate, FunctionType) else lambda: migrate
+    return function_version(function)
+
+
+def _check_arguments(cls: Any, classes: tuple[Any, ...], migrate: Any) -> None:
+    """Raise ConfigurationError for wrong types, and NotDeterministic if ``migrate`` would make replicas differ."""
+    are_classes = all(isinstance(given, type) for given in (cls, *classes))
+    if not are_classes or (migrate is not None and not callable(migrate)):
+        raise ConfigurationError("upgrade takes an object, its new class, and perhaps a function of the object.")
+    if inspect.iscoroutinefunction(migrate):  # Its call would only make a coroutine.
+        raise ConfigurationError("migrate cannot be async. For work that waits, let it call asyncio.create_task.")
+    if isinstance(migrate, FunctionType):
+        pin(migrate.__module__ or "")
+        # The check takes only classes, so the function becomes the one method of a class.
+        try:
+            check_class(type("upgrade", (), {"migrate": migrate, "__module__": migrate.__module__}), "refuse")
+        except NotDeterministic as error:
+            advice = "move it to a method that migrate calls, and decorate the class"
+            raise NotDeterministic(str(error).replace("decorate the class", advice)) from None
+
+
+def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
+    """Upgrade one object or shard, and give its handle the new methods. Warn if it keeps a later version."""
+    info, cancelled, report = _send_upgrade(handle, command)
+    confirm_upgrade(handle.concoord_connection().client, info)
+    handle.concoord_update(info)
+    if report.keeps_later:
+        has_class = info.about.class_id == command.about.class_id
+        earlier = " or ".join(command.class_names) if has_class else command.class_name
+        text = (
+            f"{handle!r} has had this version of {earlier} before, and keeps its later one (version "
+            f"{info.version}). To go back, upgrade with force=True (--force). That runs migrate again, on the present "
+            f"data, so pass only a function that converts these back."
+        )
+        warn_caller(text, EditedClassWarning)
+    for text in _warnings(info, cancelled, report):
+        warn_caller(text, EditedClassWarning)
+
+
+def _warnings(info: ObjectInfo, cancelled: dict[str, int], report: UpgradeReport) -> Iterator[str]:
+    """Yield what the caller of an upgrade may not expect."""
+    if report.skips_migrate:
+        yield (
+            f"The migrate function was skipped: {named(info)} has this version of its class already, and was upgraded "
+            f"to it without that function. To run it now, upgrade once with force=True (--force)."
+        )
+    if cancelled:
+        places = "; ".join(f"{count} in {place}" for place, count in cancelled.items())
+        yield (
+            f"The upgrade of {named(info)} has cancelled calls and tasks that could not go on: {places}. Start a task "
+            f"again in migrate, or in a method."
+        )
+    if report.older:
+        text = f"After the upgrade of {named(info)}, these go on with older code: {'; '.join(map(str, report.older))}."
+        if not all(tasks.is_call for tasks in report.older):
+            text += " A task that never ends keeps that code, unless migrate cancels it and starts it anew."
+        yield text
+
+
+def _try_shards(handle: Handle[Any], trial: Upgrade) -> UpgradeReport:
+    """Try an upgrade on a copy of an object, or of each shard of a family, and return one report."""
+    reports = [_send_upgrade(shard, trial).report for shard in _shards_of(handle)]
+    return UpgradeReport(
+        old_version=min(report.old_version for report in reports),
+        new_version=max(report.new_version for report in reports),
+        n_migrated=sum(report.n_migrated for report in reports),
+        skips_migrate=any(report.skips_migrate for report in reports),
+        older=tuple(tasks for report in reports for tasks in report.older),
+        n_cancelled=sum(report.n_cancelled for report in reports),
+        keeps_later=any(report.keeps_later for report in reports),
+    )
+
+
+def _upgrade_shards(family: SpreadHandle, command: Upgrade) -> None:
+    """Upgrade all shards. With ``force`` one of them goes last, so its version tells a repeat from a new upgrade."""
+    last = ""
+    if command.force:
+        last = max(family.concoord_info().ensembles)
+        last_shard = family.concoord_shards()[last]
+        info = last_shard.concoord_look_up()
+        ensemble_id, _ = last_shard.concoord_reference()
+        upgrade_id = f"{lineage_of(ensemble_id)} {info.object_id} {info.version}"
+        command = replace(command, upgrade_id=upgrade_id.encode())
+    if not command.skips_checks:
+        _raise_any_refusal(family, replace(command, is_trial=True))
+    family.concoord_in_each("upgrade", lambda shard: _upgrade_one(shard, command), last)
+    family.concoord_update(family.concoord_look_up())
+
+
+def _raise_any_refusal(family: SpreadHandle, trial: Upgrade) -> None:
+    """Try an upgrade on each shard, so that none has changed if one refuses it."""
+    for shard in _shards_of(family):
+        try:
+            _send_upgrade(shard, trial)
+        except UpgradeRefused:
+            raise
+        except ConcoordError:  # The upgrade itself will report this, and go on with the shards that it can reach.
+            continue
+
+
+class _UpgradeAnswer(NamedTuple):
+    """The answer to an upgrade."""
+
+    info: ObjectInfo
+    #: The number of cancelled tasks, by their await.
+    cancelled: dict[str, int]
+    report: UpgradeReport
+
+
+def _send_upgrade(handle: Handle[Any], command: Upgrade) -> _UpgradeAnswer:
+    """Send an upgrade for one object or shard."""
+    with advising_take_over(handle.concoord_connection()):
+        answer = _send_with_spares(handle, replace(command, object_id=handle.concoord_info().object_id))
+    info, cancelled, report = answer
+    return _UpgradeAnswer(info, cancelled, decode_upgrade_report(report))
+
+
+def _send_with_spares(handle: Handle[Any], command: Upgrade) -> Any:
+    """Send an upgrade, together with this process's versions of other classes that the object's state contains.
+
+    Classes of the new class's package are always sent. If the ensemble answers that another class was stored by a
+    different version of Python, the upgrade is sent again with that class too.
+    """
+    client = handle.concoord_connection().client
+    package = package_of(command.about.module)
+    stored = client.call(
+        Lookup("", command.object_id, stored_classes=True), readonly=True, about=handle.concoord_info()
+    )
+    spares = _encode_own_versions(place for place in stored if package_of(place) == package)
+    while True:
+        try:
+            return client.call(replace(command, spares=spares))
+        except UpgradeRefused as refusal:
+            raise refusal from None  # The replica's traceback would only repeat the text.
+        except OtherPython as error:
+            missing = _encode_own_versions([error.full_name])
+            if missing.keys() <= spares.keys():  # This process has nothing new to send.
+                raise
+            spares.update(missing)
+
+
+def _encode_by_id(classes: Iterable[type]) -> dict[bytes, bytes]:
+    return {described.about.class_id: described.encoded for described in map(encode_for_ensemble, classes)}
+
+
+def _encode_own_versions(places: Iterable[str]) -> dict[bytes, bytes]:
+    """Encode this process's classes at these places, "module:Class". Skip those that it has not imported."""
+    classes = []
+    for place in places:
+        module, _, qualified_name = place.partition(":")
+        cls = found_at(module, qualified_name)
+        if isinstance(cls, type):
+            classes.append(cls)
+    return _encode_by_id(classes)
+
+
+def confirm_upgrade(client: Client, info: ObjectInfo) -> None:
+    """Raise Quarantined if the upgrade whose reply was ``info`` has been rolled back since.
+
+    An upgrade is undone if it crashes on all replicas but the leader, and that leader is lost before it proposes
+    another slot. So this function sends a no-op command to force another slot. After that slot the upgrade is either
+    safe, or known to be rolled back.
+    """
+    try:
+        client.call(EndWait(0))  # No call has this number, so the command does nothing.
+        version = client.call(Lookup("", info.object_id), readonly=True).version
+    except (Overloaded, QuorumLost, SessionExpired) as error:  # These would imply that the upgrade has not run.
+        raise OutcomeUnknown(f"The upgrade was executed, but it could not be confirmed: {error}") from error
+    if version < info.version:
+        raise Quarantined(
+            f"The upgrade of {named(info)} has crashed on all replicas but the leader, which was lost just then. The "
+            f"object has its old class, and may be quarantined. Fix the code, and upgrade again."
+        )

@@ -1,0 +1,120 @@
+"""Move the members of all ensembles off a node.
+
+A drain marks the node in Ray's GCS, and then waits for the reconcilers. So it continues even if the process that asked
+for it dies.
+"""
+
+from __future__ import annotations
+
+import logging
+import socket
+import time
+
+import ray
+
+from concoord_ray.api.ensembles.resizing import has_former_members
+from concoord_ray.errors import CallTimeout, ConfigurationError
+from concoord_ray.on_ray.cluster import member_requests
+from concoord_ray.on_ray.cluster.members import is_cluster_ending
+from concoord_ray.on_ray.cluster.placement import placement_warnings, ray_nodes
+from concoord_ray.on_ray.cluster.placement.placement import Observed
+from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
+from concoord_ray.on_ray.cluster.records.gcs import Phase, Run
+from concoord_ray.storage.archive.ownership import Reason, holds_up_drain
+
+logger = logging.getLogger(__name__)
+
+_LOOK_AGAIN_S = 0.2
+#: The shortest prefix of a node's id that is accepted as a name for the node.
+_LEAST_ID = 4
+#: How long a drain that has spent its timeout on holders then waits for the release.
+_RELEASE_AFTER_HOLDERS_S = 45.0
+_TELL_OF_HOLDERS_S = 10.0
+
+
+def find_node(text: str | None) -> str:
+    """Return the id of the live node that ``text`` names, or of this machine's node if ``text`` is None.
+
+    ``text`` is a node id, a prefix of a node id, an IP address or a host name.
+
+    Raises ConfigurationError unless exactly one node matches.
+    """
+    nodes = ray_nodes.alive_nodes()
+
+    def nodes_called(name: str) -> list[str]:
+        keys = ("NodeManagerAddress", "NodeManagerHostname", "NodeName")
+        return [node_id for node_id, node in nodes.items() if any(node[key] == name for key in keys)]
+
+    if text is None:  # Ray's own "this node" is the head for a driver on a machine without a node.
+        text = socket.gethostname()
+        matches = nodes_called(text)
+        if len(matches) > 1:
+            matches = nodes_called(str(ray.util.get_node_ip_address()))  # type: ignore[no-untyped-call]
+    else:
+        matches = nodes_called(text)
+        if not matches and len(text) >= _LEAST_ID:
+            matches = [node_id for node_id in nodes if node_id.startswith(text)]
+    if len(matches) != 1:
+        listed = ", ".join(f"{node_id[:8]} ({nodes[node_id]['NodeManagerAddress']})" for node_id in matches or nodes)
+        how_many = "several nodes" if matches else "no live node"
+        raise ConfigurationError(f"{text!r} names {how_many} of this Ray cluster. Give one of these ids: {listed}.")
+    return matches[0]
+
+
+def drain(node_id: str, timeout_s: float) -> None:
+    """Move the members of all ensembles off a node, and return when the node can be removed safely.
+
+    If an ensemble with an archive has no other node to move to, wait until it has released that archive. Unless another
+    cluster is ready to take over, it first waits for its holders, for at most ``timeout_s``. They are named in the log.
+
+    Raises CallTimeout after ``timeout_s``, or a little later if holders have used that time up. Safe to repeat.
+    """
+    until_s = time.monotonic() + timeout_s
+    for name in gcs.plan_names():  # If another release runs one, this raises before the node is marked.
+        gcs.find_record(name)
+    for gone in gcs_notes.drained_nodes() - ray_nodes.alive_nodes().keys():
+        gcs_notes.mark_drained(gone, is_drained=False)
+    gcs_notes.mark_drained(node_id, is_drained=True, patience_s=timeout_s)
+    for name in gcs.plan_names():
+        _await_unneeded(name, node_id, until_s)
+
+
+def _await_unneeded(name: str, node_id: str, until_s: float) -> None:
+    """Wait until one ensemble can do without a node. Meanwhile, log the holders that keep it from handing over."""
+    holders = ""
+    tell_at_s = 0.0
+    while (run := gcs.find_record(name).run) is not None:
+        reason = _why_needed(run, node_id)
+        if not reason:
+            break
+        now_s = time.monotonic()
+        if run.waits_for == Reason.HOLDERS:
+            holders = run.obstacle
+            if now_s >= tell_at_s:
+                logger.warning("no other cluster is ready to take %r over, so the drain waits. %s", name, holders)
+                tell_at_s = now_s + _TELL_OF_HOLDERS_S
+        if now_s > until_s + (_RELEASE_AFTER_HOLDERS_S if holders else 0.0):
+            raise CallTimeout(
+                f"The ensemble {name!r} still needs node {node_id[:8]}: {reason}. The drain continues; to cancel it: "
+                f"concoord drain --undo {node_id[:8]}"
+            )
+        time.sleep(_LOOK_AGAIN_S)
+    if holders and time.monotonic() > until_s:
+        logger.warning("%r has released its archive; these holds end with their leases. %s", name, holders)
+
+
+def _why_needed(run: Run, node_id: str) -> str:
+    """Return why a run still needs a node, or "" if it does not."""
+    plan = run.plan
+    if run.phase is Phase.ENDING:
+        return ""
+    if run.ownership is not None and holds_up_drain(run.ownership, is_drained=is_cluster_ending(plan.config)):
+        if run.is_guest:
+            return "its members could still take the archive over"
+        return f"it has not handed its archive over yet{f' ({run.obstacle})' if run.obstacle else ''}"
+    if run.is_guest:
+        return ""
+    layout = gcs.find_layout(plan)
+    reports = member_requests.describe(plan, layout.members(plan.config)).reports
+    reason = placement_warnings.why_needed(Observed(plan.config, layout, ray_nodes.find_nodes(), reports), node_id)
+    return reason or ("former members are being stopped" if has_former_members(plan) else "")

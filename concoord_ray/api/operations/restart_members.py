@@ -1,0 +1,482 @@
+"""Replace all members of an ensemble by those of a new run in the same cluster, while its clients wait.
+
+A restart is a hand-over within one cluster. The new run keeps the ensemble's id, so the sessions go on:
+
+1. The new run is recorded beside the current one (``records.gcs``). Its members start, and wait for a first view.
+2. They load a recent snapshot as a trial. Up to here the old members serve, so most failures disturb nobody.
+3. The runs change places in the GCS, and the new one gets the old one's last state. With an archive, the old run first
+   releases that, and the controller claims it. Without one, the old members stop serving and give a snapshot.
+   Clients wait at the new replicas meanwhile (``HandingOver``).
+4. ``_finish_or_undo`` removes the run that has lost.
+
+The old members keep their data until the new ones have a leader. If the new run gets no first view, the old members
+are started again as after a crash. But a release is final: from then on the controller tries until it has claimed.
+
+The new run's reconciler takes steps 2 to 4, so they do not end with the process that has asked for them. If that actor
+dies, the two records tell ``_finish_or_undo`` what is left to do.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import ray
+from msgspec.structs import asdict, replace
+
+from concoord_ray.advice import advise_new_setting
+from concoord_ray.api.ensembles.ensemble import Ensemble
+from concoord_ray.api.ensembles.health import await_answer
+from concoord_ray.api.ensembles.replica_snapshots import snapshot_of_any
+from concoord_ray.api.names import or_default
+from concoord_ray.client.client_thread import Client
+from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, OtherVersion, QuorumLost
+from concoord_ray.on_ray.caller.ensemble_connection import check_has_members, connection_to
+from concoord_ray.on_ray.cluster import archive_requests, discovery, environment, member_requests, members, named_actors
+from concoord_ray.on_ray.cluster.initial_snapshot import (
+    check_kept_calls,
+    find_quarantined,
+    replay_log,
+    retry_missing_code,
+)
+from concoord_ray.on_ray.cluster.node_disks.state_on_disks import delete_stored
+from concoord_ray.on_ray.cluster.placement import ray_nodes
+from concoord_ray.on_ray.cluster.records import gcs, run_plan
+from concoord_ray.on_ray.cluster.records.gcs import Phase, Run
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.on_ray.cluster.records.settings import config_of
+from concoord_ray.on_ray.handover import claiming
+from concoord_ray.on_ray.handover.controller import create_controller
+from concoord_ray.on_ray.ray_private.cluster import session_directory
+from concoord_ray.paxos.membership import Size
+from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.fencing_tokens import next_generation
+from concoord_ray.protocol.net.probe import is_member
+from concoord_ray.protocol.saved_state import SavedState, encode_slot_of_records
+from concoord_ray.protocol.snapshots import format_of, header
+from concoord_ray.protocol.version_compatibility import RELEASE, is_older
+from concoord_ray.roles.messaging.member_directory import MemberReport
+from concoord_ray.roles.persistence.archiver import contacts, run_info
+from concoord_ray.storage.archive import ownership
+from concoord_ray.storage.archive.manifest import Successor
+from concoord_ray.storage.archive.ownership import Begin, OwnershipState, Release, Secret
+from concoord_ray.storage.disk.snapshot_format import write_file
+
+logger = logging.getLogger(__name__)
+
+_LOOK_AGAIN_S = 0.05
+_ASK_AGAIN_S = 0.5
+#: How long a member may take to answer.
+_ANSWER_S = 10.0
+#: How long step 4 may take beyond the timeout.
+_TIDY_S = 120.0
+#: The old acceptors go on for so long, so that the leader can log its last digests (Rule R25).
+_LAST_SLOT_S = 0.2
+#: Stopped members are restarted after so long, before they end with an error. They then find no others, and stay idle.
+_STOPPED_S = 6.0
+
+
+def restart(
+    name: str | None = None, *, new_secret: bool = False, timeout_s: float = 600.0, **settings: Any
+) -> Ensemble:
+    """Replace all members by new ones, and keep objects, sessions, holders, waiters, watches and refs.
+
+    ```py
+    concoord.restart(method_timeout_s=120)  # Changes one setting, and keeps the others.
+    ```
+
+    Calls wait meanwhile. The new members have this process's release of the package, and read the TLS certificate anew.
+    ``settings`` are as for ``init``. Those that are not given stay, whatever the environment says. ``archive`` cannot
+    change, and ``max_frame_bytes`` can only rise. Processes that are connected already keep their own timeouts and
+    their lease. With ``new_secret=True`` they read the new secret from Ray; proxies and forked children cannot, and
+    lose their sessions.
+
+    After a change of release, a warning says where the old release's last snapshot is kept.
+
+    Raises ConfigurationError if the new members cannot start or cannot load the state within ``timeout_s``, and
+    QuorumLost if the old ones have no leader. The old members then go on. If this process is interrupted or dies, a
+    restart whose members have started goes on. A second restart waits for the first. Safe to repeat.
+    """
+    check_has_members("restart()")
+    name = or_default(name)
+    until_s = time.monotonic() + timeout_s
+    if not ray.is_initialized():
+        ray.init()
+    ray_nodes.check_is_in_cluster("restart()")
+    with _one_at_a_time(name, until_s):
+        return _restart(name, settings, until_s, new_secret=new_secret)
+
+
+@contextlib.contextmanager
+def _one_at_a_time(name: str, until_s: float) -> Iterator[None]:
+    """Wait until no other call restarts the ensemble. It would take our waiting members for abandoned ones."""
+
+    class Restarter:  # A local class is sent by value, to nodes of any release.
+        """Only the name of this actor matters. Ray gives it to one process, and frees it if that process dies."""
+
+    turns = ray.remote(Restarter).options(
+        name=f"restart of {name}", namespace=run_plan.NAMESPACE, num_cpus=0, resources=ray_nodes.on_head()
+    )
+    turn: Any = None
+    while turn is None:
+        try:
+            turn = turns.remote()
+        except ValueError:  # The name is taken.
+            if time.monotonic() > until_s:
+                raise CallTimeout(f"Another call is still restarting {name!r}. Call restart() again later.") from None
+            time.sleep(_ASK_AGAIN_S)
+    try:
+        yield
+    finally:
+        ray.kill(turn)
+
+
+def _restart(name: str, settings: dict[str, Any], until_s: float, *, new_secret: bool) -> Ensemble:
+    """Record the new run beside the current one, and wait until its reconciler has switched them."""
+    _finish_last_restart(name, until_s)
+    client = connection_to(name).client
+    gcs.check_is_owner(name, "restart()")
+    old = _serving_run(name)
+    plan = _next_plan(old, settings, new_secret=new_secret)
+    await_answer(client, old.plan.config.quorum_timeout_s)
+    members.await_nodes(name, plan.config, Size(plan.config.acceptors, plan.config.replicas), until_s)
+    if not gcs.replace_beside(name, None, Run(plan)):
+        raise ConfigurationError(f"Another process has just begun to restart {name!r}. Try again.")
+    try:
+        _start_and_switch(plan, old.plan, until_s)
+    except (ConcoordError, ray.exceptions.RayError) as error:
+        _finish_last_restart(name, time.monotonic() + _TIDY_S)
+        cause = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
+        outcome = "has its old members" if gcs.is_running(old.plan) else "has changed: see concoord.status()"
+        kind = QuorumLost if isinstance(cause, QuorumLost) else ConfigurationError
+        raise kind(f"The restart of {name!r} has failed, and the ensemble {outcome}. {cause}") from error
+    if (run := gcs.find_run(plan)) is not None and run.way_back:
+        logger.warning("%s", run.way_back)
+    retry_missing_code(connection_to(name, plan.ensemble, plan.clients_id).client)
+    return Ensemble(plan)
+
+
+def _serving_run(name: str, run_id: str | None = None) -> Run:
+    """Return the current run. Raises ConfigurationError unless it serves, and is the one with this id, if given."""
+    run = gcs.find_record(name).run
+    if run is not None and run_id in (None, run.plan.run_id):
+        may_serve = run.is_owner or run.ownership is None
+        if may_serve and run.phase is Phase.RUNNING:
+            return run
+    raise ConfigurationError(f"The ensemble {name!r} is starting, stopping or changing. Try again later.")
+
+
+def _next_plan(old: Run, settings: dict[str, Any], *, new_secret: bool) -> Plan:
+    """Return the plan of the run that is to replace ``old``. Raises ConfigurationError if none can."""
+    plan = old.plan
+    before = old.plan.config
+    run_id = run_plan.new_run_id()
+    # A resize changes the layout, and not the plan's config.
+    size = {} if old.layout is None else (old.layout.wanted or old.layout.size)._asdict()
+    given = {setting: value for setting, value in settings.items() if value is not None}
+    config = config_of(**(asdict(before) | size | given))
+    if is_older(RELEASE, old.release):
+        raise OtherVersion(f"{plan.name!r} has release {old.release}, whose state {RELEASE} cannot read.")
+    if config.archive != before.archive or config.max_frame_bytes < before.max_frame_bytes:
+        raise ConfigurationError(
+            f"restart() can neither change archive nor lower max_frame_bytes, since connected processes rely on them. "
+            f"A recovery can, if you give it the new setting. {advise_new_setting(plan.name)}"
+        )
+    return replace(
+        plan,
+        config=config,
+        secret=run_plan.new_secret() if new_secret else plan.secret,
+        generation=next_generation(time.time(), (plan.generation,)),
+        run_id=run_id,
+        data_name=f"{plan.ensemble}.{run_id}",  # The old members keep their directories until the new ones serve.
+        replaced=(),
+        is_first=False,
+    )
+
+
+def _start_and_switch(plan: Plan, old: Plan, until_s: float) -> None:
+    """Start the members of ``plan``, and have their reconciler take steps 2 to 4."""
+    try:
+        reconciler = environment.reconciler_of(plan, until_s)
+        members.await_members(plan, until_s)
+    except BaseException:
+        _finish_or_undo(Run(plan))
+        raise
+    ray.get(reconciler.create.remote(_switch, old, _left_s(until_s)), timeout=_left_s(until_s) + _TIDY_S)
+
+
+def _finish_last_restart(name: str, until_s: float) -> None:
+    """Wait until no reconciler is busy with a restart, and remove what that has left. Raises CallTimeout."""
+    while (beside := gcs.find_beside(name)) is not None:
+        actor_names = [actor_name for actor_name in named_actors.all_names(name) if actor_name.endswith(":reconciler")]
+        reconcilers = filter(None, map(named_actors.find_actor, actor_names))
+        calls = [reconciler.wake.remote() for reconciler in reconcilers]  # It answers only after ``_switch``.
+        if len(member_requests.wait_for_all(calls, _left_s(until_s))) < len(calls):
+            raise CallTimeout(f"A restart of {name!r} has not ended yet, and goes on. Call restart() again later.")
+        _finish_or_undo(beside)
+    members.sweep(name)
+
+
+# In the new run's reconciler.
+
+
+def _switch(plan: Plan, old: Plan, timeout_s: float) -> None:
+    """Try the state on the waiting members of ``plan``, and then have them serve in place of those of ``old``."""
+    until_s = time.monotonic() + timeout_s
+    named_actors.spare(plan.reconciler_name)  # If the restart fails, this actor still has to say why.
+    try:
+        _try_state(_serving_run(plan.name, old.run_id).plan, plan, until_s)
+        reports = members.await_members(plan, until_s)
+        for report in reports:
+            if not is_member(report.address, report.member, plan.ensemble, _ANSWER_S):
+                raise ConfigurationError(
+                    f"The head node cannot connect to the new {report.member}, at {report.address}."
+                )
+        # Clients that are sent to the new members do not ask Ray, which alone has a new secret or limit for them.
+        may_be_sent = (old.secret, old.config.max_frame_bytes) == (plan.secret, plan.config.max_frame_bytes)
+        successor = Successor(plan.run_id, plan.run_id, contacts(reports if may_be_sent else ()))
+        if plan.config.archive:
+            _hand_over_archive(old, plan, successor, until_s)
+        else:
+            _hand_over_snapshot(old, plan, successor, until_s)
+    finally:
+        if (beside := gcs.find_beside(plan.name)) is not None and beside.plan.run_id in (old.run_id, plan.run_id):
+            _finish_or_undo(beside)
+
+
+def _try_state(old: Plan, plan: Plan, until_s: float) -> None:
+    """Raise ConfigurationError if the members of ``plan`` would lose an object, or quarantine one that works."""
+    replicas = _describe(old, _running_with_role(old, Role.REPLICA))
+    if not replicas:
+        raise QuorumLost("No replica answers.")
+    saved = _recent_state(old, replicas, until_s)
+    check_kept_calls(saved, f"the ensemble {old.name!r}")
+    if reason := header(saved.snapshot).only_in_memory:
+        raise ConfigurationError(
+            f"A restart would lose all data of an object, which no snapshot can keep: {reason.rstrip('.')}. Resume it, "
+            f"and call a method that removes the cause, or that returns its data. Deleting it gives its data up."
+        )
+    quarantined_before = {quarantine.object_id for quarantine in find_quarantined(saved)}
+    with_empty_slot = replace(
+        saved, values=(encode_slot_of_records(()),)
+    )  # Faults are found only when a slot is executed.
+    tried = find_quarantined(SavedState.of(replay_log(plan, 0, with_empty_slot, until_s)))
+    failed = [quarantine for quarantine in tried if quarantine.object_id not in quarantined_before]
+    if failed:
+        raise ConfigurationError(
+            f"The new members cannot load {len(failed)} of its objects. With them, {failed[0]} Give them what they "
+            f"lack in runtime_env=, or delete those objects with their data."
+        )
+
+
+def _recent_state(plan: Plan, replicas: list[MemberReport], until_s: float) -> SavedState:
+    """Return the state of one of these replicas, with all that any of them has applied."""
+    # A follower is preferred, since a snapshot would delay the leader's calls. But one that differs refuses.
+    prefers_leader = any(report.divergences for report in replicas)
+    in_order = sorted(replicas, key=lambda report: (report.is_leader != prefers_leader, -report.applied_slot))
+    slot = max(report.applied_slot for report in replicas)
+    _, snapshot = snapshot_of_any(plan, [(report.member.index, slot) for report in in_order], until_s)
+    return SavedState.of(snapshot)
+
+
+def _hand_over_archive(old: Plan, plan: Plan, successor: Successor, until_s: float) -> None:
+    """Have the old run release its archive, and the new one claim it. No process has to start while calls wait."""
+    archive_requests.await_writer(old, until_s, "")
+    named_actors.kill(plan.controller_name)  # Its successor has the new members' release and environment.
+    _await(lambda: named_actors.find_actor(plan.controller_name) is None, until_s, "The old controller's end")
+    controller = create_controller(plan)
+    ray.get(controller.wake.remote(), timeout=_left_s(until_s))
+    while (run := _serving_run(plan.name, old.run_id)).ownership is not None:
+        if gcs.change_ownership(run, ownership.record_before_step(run.ownership, Release(successor))):
+            break
+    controller.wake.remote()
+    _await(lambda: _has_released(old), until_s, "The release")
+    last = archive_requests.chain_of(old).last()
+    claim = Begin(OwnershipState.CLAIMING, plan.ensemble, Secret.KEPT)
+    if last is None or last.successor != successor or run.ownership is None:
+        raise ConfigurationError("Another cluster has taken its archive meanwhile.")
+    record = ownership.record_of_new_run(run.ownership, claim, run_info(plan.boot(Role.REPLICA, 0)), last)
+    _change_places(old, plan, lambda waiting: waiting.with_ownership(record))
+    controller.wake.remote()
+    for member in _running_with_role(old, Role.REGISTRY):  # Their clients then ask Ray.
+        named_actors.kill(old.actor_name(*member))
+    _await(lambda: gcs.is_running(plan), until_s, "The claim")
+
+
+def _has_released(plan: Plan) -> bool:
+    """Return whether a run has written its release, or is fenced and has saved its state."""
+    report = archive_requests.find_report(plan)
+    return report is not None and report.is_over
+
+
+def _hand_over_snapshot(old: Plan, plan: Plan, successor: Successor, until_s: float) -> None:
+    """Stop the old run, and begin the new one with a snapshot that has every call that was answered.
+
+    The replicas that answer a read have all earlier calls between them. If the same processes have then stopped
+    serving, they have the later ones too. A replica that restarts finds no view any more, and so serves nobody.
+    """
+    before = _describe(old, gcs.members_of(old))
+    for report in before:
+        if report.data_fault:  # If the restart fails, the old members start again from their data.
+            raise ConfigurationError(f"{report.member} could not come back after a failure: {report.data_fault}.")
+    _await_leader(old, old.config.quorum_timeout_s)
+    serving = {
+        (Role.REPLICA, report.member.index): report.member for report in before if report.member.role is Role.REPLICA
+    }
+    former = _change_places(old, plan, lambda waiting: replace(waiting, phase=Phase.RUNNING))
+    replicas = named_actors.find_members(old, serving)
+    ray.get([actor.stop_serving.remote() for actor in replicas.values()], timeout=_ANSWER_S)
+    after = _describe(old, serving)
+    are_same_processes = {report.member for report in after} == set(serving.values())
+    in_views = {(Role.REPLICA, index) for report in after if report.view for index in report.view.replicas}
+    if not (are_same_processes and in_views <= serving.keys()):
+        raise ConfigurationError("A replica has failed meanwhile. Try again.")
+    # The leader's state is the one that callers have seen, also if there is no time left to repair a follower's.
+    source = max(after, key=lambda report: (report.is_leader, report.applied_slot))
+    taking = replicas[Role.REPLICA, source.member.index].snapshot.remote(max(report.applied_slot for report in after))
+    member_requests.wait_for_all([taking], _LAST_SLOT_S)
+    _stop(old, Role.ACCEPTOR)  # Or the old leader would end the sessions, whose renewals it ignores.
+    stopped = [(role, index) for role, index in named_actors.running_members(old) if role is not Role.REPLICA]
+    timer = threading.Timer(_STOPPED_S, _restart_processes, (old, stopped))
+    with claiming.callers_waiting(plan, 0), contextlib.ExitStack() as stack:
+        timer.start()
+        stack.callback(timer.cancel)
+        archive_requests.tell_replicas(old, "end_run", successor)
+        _stop(old, Role.REGISTRY)
+        saved = SavedState.of(ray.get(taking, timeout=_left_s(until_s)))
+        if is_older(former.release, RELEASE):
+            _keep_way_back(plan, saved)
+        members.build(plan, until_s, saved)
+
+
+def _change_places(old: Plan, plan: Plan, as_current: Callable[[Run], Run]) -> Run:
+    """Make the waiting run of ``plan`` the current one, and put that of ``old`` beside it. Return the latter."""
+    waiting = gcs.find_run(plan)
+    former = gcs.find_run(old)
+    if waiting is not None and former is not None and gcs.replace_beside(plan.name, waiting, former):
+        while (run := gcs.find_run(old)) is not None and run.phase is Phase.RUNNING:
+            if gcs.succeed(run, as_current(waiting)):
+                named_actors.kill(old.reconciler_name)
+                return former
+    raise ConfigurationError("Another process has stopped or restarted it meanwhile.")
+
+
+def _keep_way_back(plan: Plan, saved: SavedState) -> None:
+    """Write an earlier release's last snapshot to this node's disk, in that release's format."""
+    folder = Path(plan.config.storage, plan.name)
+    if not (plan.config.storage and folder.is_dir()):
+        folder = session_directory(ray_nodes.alive_nodes()[ray.get_runtime_context().get_node_id()])
+    path = folder / f"{plan.name}-{claiming.WAY_BACK}"
+    write_file(path, saved.snapshot, ensemble=saved.ensemble, slot=saved.next_slot, version=format_of(saved.snapshot))
+    claiming.record_way_back(plan, f"{path} on {socket.gethostname()}")
+
+
+# The end of a restart.
+
+
+def _finish_or_undo(beside: Run) -> None:
+    """Finish or undo a restart that nobody works on any more, given the run that it has left beside the current one."""
+    current = gcs.find_for_clients(beside.plan)
+    if current is None or current.phase is Phase.ENDING or current.plan.run_id == beside.plan.run_id:
+        gcs.replace_beside(beside.plan.name, beside, None)
+        members.sweep(beside.plan.name)
+        return
+    winner = current
+    loser = beside
+    have_changed_places = beside.view is not None  # Only the former run has had a view.
+    # With an archive there is no way back: the former run has released it.
+    if have_changed_places and current.view is None and current.ownership is None:
+        _bring_back(beside, current)
+        winner = beside
+        loser = current
+    elif have_changed_places:
+        _complete(beside, current)
+    if gcs.replace_beside(beside.plan.name, beside, None):
+        _remove(loser, winner.plan)
+
+
+def _bring_back(former: Run, failed: Run) -> None:
+    """Restart the former run's processes, which have stopped serving but have their data. Then make it current."""
+    plan = former.plan
+    running = named_actors.running_members(former.plan)
+
+    def find_processes() -> set[tuple[str, int]]:
+        return {(report.node_id, report.pid) for report in _describe(plan, running)}
+
+    with claiming.callers_waiting(failed.plan, 0):
+        stopped = find_processes()
+        _restart_processes(plan, running)
+        with contextlib.suppress(CallTimeout):  # The ensemble may do without those that are late.
+            _await(lambda: len(find_processes() - stopped) >= len(stopped), time.monotonic() + _TIDY_S / 2, "")
+    gcs.succeed(failed, replace(former, started=()))
+    member_requests.announce_view(plan, running)
+
+
+def _complete(former: Run, current: Run) -> None:
+    """Wait until the new run serves. Then restart the gateways if they need a new package, certificate or limit.
+
+    After a new secret, the old gateways go on until their clients leave.
+    """
+    old = former.plan
+    plan = current.plan
+    _await_leader(plan, _TIDY_S / 2)
+    if old.secret != plan.secret:
+        return
+    has_changed = (former.release, old.config.max_frame_bytes) != (RELEASE, plan.config.max_frame_bytes)
+    for key, report in member_requests.describe(old, named_actors.gateways_of(old), _ANSWER_S).reports.items():
+        if (has_changed or report.certificates) and (actor := named_actors.find_actor(old.actor_name(*key))):
+            ray.kill(actor, no_restart=False)
+
+
+def _remove(run: Run, current: Plan) -> None:
+    """Remove the members of a run that is in no record, and their data."""
+    plan = run.plan
+    if plan.config.storage:  # A member that still runs would write its files again.
+        member_requests.wait_for_all([*_stop(plan, Role.ACCEPTOR), *_stop(plan, Role.REPLICA)], _ANSWER_S)
+    members.remove_succeeded(plan, current)
+    if plan.config.storage:
+        delete_stored(plan, run.layout.nodes.values() if run.layout else ray_nodes.alive_nodes())
+
+
+def _running_with_role(plan: Plan, role: Role) -> list[tuple[Role, int]]:
+    return [(its_role, index) for its_role, index in named_actors.running_members(plan) if its_role is role]
+
+
+def _describe(plan: Plan, asked: Iterable[named_actors.Key]) -> list[MemberReport]:
+    return list(member_requests.describe(plan, list(asked), _ANSWER_S).reports.values())
+
+
+def _stop(plan: Plan, role: Role) -> list[Any]:
+    """Tell the members with this role to close their connections, and return the refs of these calls."""
+    return [actor.stop.remote() for actor in named_actors.find_members(plan, _running_with_role(plan, role)).values()]
+
+
+def _restart_processes(plan: Plan, keys: Iterable[named_actors.Key]) -> None:
+    for actor in named_actors.find_members(plan, keys).values():
+        ray.kill(actor, no_restart=False)
+
+
+def _await_leader(plan: Plan, timeout_s: float) -> None:
+    """Wait until a run's leader answers a read. Raises QuorumLost."""
+    boot = plan.boot(Role.CLIENT, 0)
+    with contextlib.closing(Client(boot, discovery.RayDiscovery(boot), "a restart")) as client:
+        client.start()
+        client.wait_until_open(timeout_s)
+        await_answer(client, timeout_s)
+
+
+def _await(is_done: Callable[[], bool], until_s: float, step: str) -> None:
+    while not is_done():
+        if time.monotonic() > until_s:
+            raise CallTimeout(f"{step} has taken too long.")
+        time.sleep(_LOOK_AGAIN_S)
+
+
+def _left_s(until_s: float) -> float:
+    return max(1.0, until_s - time.monotonic())

@@ -1,0 +1,107 @@
+"""Write the state of a running ensemble to a file or a bucket: ``backup``."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from concoord_ray.api.ensembles.ensemble import current_run, status
+from concoord_ray.api.ensembles.replica_snapshots import replicas_to_ask, snapshot_of_any
+from concoord_ray.api.names import or_default
+from concoord_ray.api.outgoing_calls import read_summary
+from concoord_ray.api.saved_state.restore_sources import split_url
+from concoord_ray.errors import ConfigurationError, QuorumLost
+from concoord_ray.on_ray.caller.ensemble_connection import check_has_members, connection_to
+from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress, reporting_step
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.protocol.commands import ListObjects
+from concoord_ray.protocol.snapshots import format_of, header
+from concoord_ray.protocol.snapshots import header as snapshot_header
+from concoord_ray.storage.archive.bucket import Bucket, checked_url, is_url
+from concoord_ray.storage.disk.durable_writes import machine_faults, make_directory
+from concoord_ray.storage.disk.snapshot_format import checked_target, file_pieces, write_file
+
+logger = logging.getLogger(__name__)
+
+_LOOK_AGAIN_S = 0.1
+
+
+def backup(
+    path: str | Path, name: str | None = None, *, timeout_s: float = 120.0, progress: OnProgress = ignore_progress
+) -> int:
+    """Write the state of the whole ensemble to a file on this machine, or to a URL, while calls go on.
+
+    ```py
+    concoord.backup("monday.backup")
+    ```
+
+    A URL names one object, as in ``s3://team/monday``, in any store that ``archive=`` takes. ``progress`` is called
+    with three arguments: a description of the current step, the amount done, and the step's total, which is 0 while it
+    is unknown.
+
+    The backup includes everything that was acknowledged before this call. Returns the first slot that it does not
+    include. The file is written completely or not at all, and has a checksum. Safe to repeat.
+
+    An object that cannot be pickled does not prevent the backup. A warning names it, and a recovery quarantines it.
+
+    Raises ConfigurationError, at once, if a file cannot be written at ``path``; ArchiveUnavailable if the store
+    refuses; QuorumLost if there is no leader; SnapshotFailed if a replica cannot take a snapshot, as for lack of
+    memory; CallTimeout if no replica returns its state in time.
+    """
+    check_has_members("backup()")
+    write = backup_writer(path)
+    name = or_default(name)
+    until_s = time.monotonic() + timeout_s
+    connection_to(name).client.call(ListObjects(), readonly=True)  # The leader has now applied all earlier calls.
+    with_refs = read_summary(connection_to(name)).with_refs
+    gcs.check_is_owner(name, "backup()")
+    while (members := status(name)).leader is None:  # A busy leader may be too late for one status.
+        if time.monotonic() > until_s:
+            raise QuorumLost(f"There is no leader in the ensemble {name!r} at the moment. Try again a little later.")
+        time.sleep(_LOOK_AGAIN_S)
+    asked = replicas_to_ask(members)
+    # A deposed leader may still report that it leads, and lack the latest slots. So the snapshot must include
+    # the highest slot that any replica has applied.
+    reached = max(replica.applied_slot or 0 for replica in asked)
+    plan = current_run(connection_to(name).plan).plan
+    with reporting_step(progress, "Taking a snapshot"):
+        _, snapshot = snapshot_of_any(plan, [(replica.index, reached) for replica in asked], until_s)
+    with reporting_step(progress, "Writing the backup"):
+        write(snapshot)
+    head = snapshot_header(snapshot)
+    for gap in head.gaps:
+        logger.warning("the backup %s does not have the whole state of an object: %s", path, gap)
+    if with_refs:
+        logger.warning("the backup %s has the ObjectRefs of these objects, but not their values: %s", path, with_refs)
+    return head.next_slot
+
+
+def backup_writer(target: str | Path) -> Callable[[bytes], None]:
+    """Return a function that writes a snapshot as a backup. Raises ConfigurationError if ``target`` is unusable.
+
+    The file has the format of the snapshot, so that an ensemble of the last release can be recovered from its backup.
+    """
+    if not is_url(target):
+        return partial(_write_file, checked_target(target))
+    parent, key = split_url(checked_url(target, "path"))
+    if not key or str(target).endswith("/"):
+        raise ConfigurationError(f"path={target!r}: add the name of the object to write, as in s3://team/monday.")
+    bucket = Bucket(parent)
+    if bucket.directory is None:
+        return partial(_upload, bucket, key)
+    with machine_faults(bucket.directory):
+        make_directory(bucket.directory)
+    return backup_writer(bucket.directory / key)  # ``obstore`` would let every user read the file.
+
+
+def _write_file(path: Path, snapshot: bytes) -> None:
+    head = header(snapshot)
+    write_file(path, snapshot, ensemble=head.ensemble, slot=head.next_slot, version=format_of(snapshot))
+
+
+def _upload(bucket: Bucket, key: str, snapshot: bytes) -> None:
+    head = header(snapshot)
+    bucket.put(key, file_pieces(snapshot, ensemble=head.ensemble, slot=head.next_slot, version=format_of(snapshot)))

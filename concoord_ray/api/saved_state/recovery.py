@@ -1,0 +1,279 @@
+"""Start an ensemble again from what is left of it, or from the past: ``recover``.
+
+``saved_state.recovery_state`` chooses the state, and ``saved_state.rescue_directory`` keeps it safe while no ensemble
+has it.
+
+The ensemble's name in Ray's GCS passes directly from the old ensemble to the new one. Until the first view is decided,
+only the recovery can start its members, and callers of ``init`` wait. After an interruption the name stays taken, so
+that no empty ensemble begins in its place; the next ``recover`` continues from there.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import time
+from collections.abc import Mapping
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import ray
+
+from concoord_ray.api.ensembles.ensemble import Ensemble, flush
+from concoord_ray.api.ensembles.health import gather_status
+from concoord_ray.api.names import check_name, or_default
+from concoord_ray.api.outgoing_calls import adopt_calls
+from concoord_ray.api.saved_state.recovery_state import (
+    RecoveredState,
+    archive_if_further,
+    earlier_state,
+    furthest_state,
+    state_on_disks,
+)
+from concoord_ray.api.saved_state.rescue_directory import naming_rescue_directory, rescue
+from concoord_ray.api.saved_state.restore_sources import checked_time, own_archive
+from concoord_ray.config import Config
+from concoord_ray.errors import (
+    ConcoordError,
+    ConfigurationError,
+)
+from concoord_ray.on_ray.caller.ensemble_connection import check_has_members, connection_to, detach
+from concoord_ray.on_ray.cluster import member_requests
+from concoord_ray.on_ray.cluster.initial_snapshot import Restored, check_kept_calls, open_snapshot, retry_missing_code
+from concoord_ray.on_ray.cluster.members import await_nodes, build, destroy
+from concoord_ray.on_ray.cluster.node_disks.start_from_disks import await_release
+from concoord_ray.on_ray.cluster.node_disks.state_on_disks import find_replaced
+from concoord_ray.on_ray.cluster.placement import ray_nodes
+from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress
+from concoord_ray.on_ray.cluster.records import gcs, run_plan
+from concoord_ray.on_ray.cluster.records.gcs import Run
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.on_ray.cluster.records.settings import config_of, with_environment
+from concoord_ray.on_ray.handover.controller import Controller, wake_controller
+from concoord_ray.on_ray.handover.driver_exit import watch_exit
+from concoord_ray.on_ray.handover.new_runs import recovery_run
+from concoord_ray.paxos.membership import Size
+from concoord_ray.protocol.decoding import decode_outline
+from concoord_ray.protocol.fencing_tokens import next_generation
+from concoord_ray.protocol.lineage import recovered_id
+from concoord_ray.protocol.saved_state import EarlierState, SavedState
+
+logger = logging.getLogger(__name__)
+
+#: An ensemble counts as lost only if it stays unhealthy for this many election timeouts.
+_PATIENCE_ELECTIONS = 3
+_LOOK_AGAIN_S = 0.1
+#: How long a recovery waits for the old ensemble to flush its last calls to the archive.
+_LAST_FLUSH_S = 20.0
+
+
+def recover(
+    name: str | None = None,
+    *,
+    source: str | Path | None = None,
+    at: datetime | None = None,
+    force: bool = False,
+    timeout_s: float = 120.0,
+    progress: OnProgress = ignore_progress,
+    **settings: Any,
+) -> Ensemble:
+    """Start an ensemble again from what is left of it, or from an earlier state. This never happens automatically.
+
+    ```py
+    concoord.recover()  # From what is left of an ensemble that has lost too many members.
+    concoord.recover(source="monday.backup")  # Or from a backup.
+    ```
+
+    ``source`` is the file or URL of a backup, the URL of an archive, or the directory of one replica. ``at`` selects
+    the state at that time from an archive: from ``source`` if it is given, and otherwise from the ensemble's own
+    archive. A time without a zone is local time.
+
+    Without ``source`` and ``at``, the state is the most advanced one in a replica's memory, on any node's disk, or in
+    the archive. After a ``shutdown``, or on a new cluster, give ``storage=`` so that the disks are found. One disk has
+    everything after an orderly stop, and all but the last seconds after a crash.
+
+    **Calls that were acknowledged after that state are lost**; a warning says at which slot and time it ends. The old
+    ensemble is stopped; its data, if it had ``storage``, stay on disk. Old sessions end at once and release what they
+    held. Each process gets one SessionExpired, and then its handles work again. Fencing tokens are higher than all
+    earlier ones. ``settings`` are as for ``init``; those that are not given stay as they were. The new ensemble writes
+    to an archive if the old one did or ``archive=`` is given, and that archive keeps its past. A ``source`` is only
+    read. ``progress`` is as for ``backup``. With ``source`` or ``at``, an object's calls of Ray wait for ``resume``.
+
+    Raises ConfigurationError if nothing is left of the ensemble, or if it needs no recovery. ``force=True`` rolls back
+    even a healthy ensemble; the warning then says how many slots it loses. Raises StorageError, before anything is
+    stopped, if the source is damaged or cannot be read; and OtherVersion if it needs an earlier release.
+
+    If the recovery is interrupted by ``timeout_s`` or by the death of this process, call ``recover`` again. A state
+    from a replica's memory is kept in a directory meanwhile. Error messages name that, and the next ``recover`` on the
+    same machine finds it.
+    """
+    check_has_members("recover()")
+    name = or_default(name)
+    check_name(name)
+    given = with_environment(settings)
+    wall_ns = checked_time(at)
+    if not ray.is_initialized():
+        ray.init()
+    ray_nodes.check_is_in_cluster("recover()")
+    until_s = time.monotonic() + timeout_s
+    gcs.check_own_release(name, "recover()")
+    old = gcs.find_plan(name)
+    if source is None and at is not None:
+        source = own_archive(name, given.get("archive") or ("" if old is None else old.config.archive))
+    is_healthy = old is not None and _is_healthy(old)
+    if source is not None:
+        state = earlier_state(name, old if is_healthy else None, source, wall_ns, progress, force=force)
+    elif old is None:
+        if storage := given.get("storage", ""):
+            await_release(storage, name, until_s)
+        state = state_on_disks(name, storage, force=force)
+    elif is_healthy:
+        raise ConfigurationError(f"The ensemble {name!r} has a majority and a leader: there is nothing to recover.")
+    else:
+        state = furthest_state(old, until_s)
+    return _recover_from(
+        state, name, old, given, until_s, progress, has_source=source is not None, is_healthy=is_healthy
+    )
+
+
+def _recover_from(
+    state: RecoveredState,
+    name: str,
+    old: Plan | None,
+    given: Mapping[str, Any],
+    until_s: float,
+    progress: OnProgress,
+    *,
+    has_source: bool,
+    is_healthy: bool,
+) -> Ensemble:
+    """Replace the ``old`` ensemble, if any, by a new one that begins with ``state`` and the ``given`` settings.
+
+    Unless the user has named the source, the archive's state is taken instead if it is further.
+    """
+    earlier_config = state.saved.config if old is None else old.config
+    config = msgspec.structs.replace(earlier_config or config_of(), **given)
+    await_nodes(name, config, Size(config.acceptors, config.replicas), until_s)
+    if config.storage and old is None and has_source:  # It would supersede all that another cluster writes there.
+        await_release(config.storage, name, until_s)
+    disks_generation, replaced = find_replaced(config.storage, name) if config.storage else (0, ())
+    if config.archive and not has_source:
+        generation = disks_generation if old is None else old.generation
+        state = archive_if_further(name, config.archive, state, generation, progress)
+    check_kept_calls(state.saved, state.origin)
+    loss = _describe_loss(old, state.saved) if old is not None and has_source else ""
+
+    # Up to here nothing has changed.
+    plan = _new_plan(name, config, old, state, disks_generation, replaced)
+    run = recovery_run(plan, old, until_s) if config.archive else Run(plan)
+    if old is not None and is_healthy and old.config.archive:
+        _archive_last_calls(name)
+    saved = EarlierState(*msgspec.structs.astuple(state.saved)) if has_source else state.saved
+    with naming_rescue_directory(plan):
+        restored = _replace_ensemble(run, old, saved, until_s, progress)
+    adopt_calls(name)
+
+    if old is None and not (config.storage or config.archive):  # A backup does not have the settings.
+        logger.warning("%r was given no storage= or archive=, so its objects end with this cluster.", name)
+    text = "%r was recovered from %s, as it was at %s: whatever was acknowledged after that is lost%s."
+    logger.warning(text, name, state.origin, restored.end, loss)
+    if state.archived is not None and not config.archive:
+        logger.warning("%r writes to no archive, because recover() was given no archive=.", name)
+    return Ensemble(plan)
+
+
+def _new_plan(
+    name: str, config: Config, old: Plan | None, state: RecoveredState, disks_generation: int, replaced: tuple[str, ...]
+) -> Plan:
+    """Return the plan of a recovered ensemble, after rescuing its state if stopping ``old`` would destroy that.
+
+    ``replaced`` are the ensembles whose data are on the nodes' disks, and ``disks_generation`` is their highest.
+    """
+    # Fencing tokens count up from the generation, so it must exceed all that any earlier run may have given out.
+    earlier = [0 if run is None else run.generation for run in (old, state.archived)]
+    generation = next_generation(time.time(), (disks_generation, *earlier), _last_token(old, state.saved))
+    rescued = rescue(old, state.saved) if old is not None and state.needs_rescue else state.rescued
+    return Plan(
+        name=name,
+        ensemble=recovered_id(state.saved.ensemble, secrets.token_hex(16)),
+        secret=run_plan.new_secret(),
+        config=config,
+        generation=generation,
+        rescued=rescued,
+        replaced=replaced,
+        is_first=False,
+    )
+
+
+def _archive_last_calls(name: str) -> None:
+    """Try to flush the ensemble that a recovery replaces, so that a later recovery can undo this one."""
+    try:
+        flush(name, timeout_s=_LAST_FLUSH_S)
+    except ConcoordError as error:
+        logger.warning("the archive may lack the last calls that this recovery undoes: %s", error)
+
+
+def _replace_ensemble(run: Run, old: Plan | None, saved: SavedState, until_s: float, progress: OnProgress) -> Restored:
+    """Stop the ``old`` ensemble, if any, and start ``run`` from ``saved``."""
+    plan = run.plan
+    detach(plan.name, plan.ensemble)
+    if old is not None:  # Its plan names the rescue directory too, for anyone who finds it half stopped.
+        destroy(msgspec.structs.replace(old, rescued=plan.rescued), run)
+    record = gcs.find_record(plan.name)
+    is_ours = record.plan is not None and record.plan.run_id == plan.run_id
+    if not is_ours and not gcs.propose(run, record):
+        raise ConfigurationError(
+            f"Somebody else has just started or recovered an ensemble called {plan.name!r}. Look at it first."
+        )
+    if plan.config.archive:
+        watch_exit()
+        restored = Controller(plan, saved, progress).claim(until_s)
+    else:
+        restored = build(plan, until_s, saved, progress)
+        if restored is not None and restored.has_quarantines:
+            retry_missing_code(connection_to(plan.name, plan.ensemble).client)
+    if restored is None:
+        raise ConfigurationError(f"The ensemble {plan.name!r} was stopped while it was being recovered.")
+    if plan.config.archive:
+        wake_controller(plan)
+    client = connection_to(plan.name, plan.ensemble, plan.clients_id).client
+    client.wait_until_open(max(1.0, until_s - time.monotonic()))
+    return restored
+
+
+def _is_healthy(plan: Plan) -> bool:
+    """Return whether a run has a majority and a leader, or gets them soon. A run that is being stopped is not healthy.
+
+    The status is polled for a few election timeouts, because a healthy ensemble looks lost during an election, or if a
+    member answers late.
+    """
+    if gcs.find_record(plan.name).is_ending:
+        return False
+    until_s = time.monotonic() + _PATIENCE_ELECTIONS * plan.config.election_timeout_s
+    while not gather_status(plan).is_healthy:
+        if time.monotonic() >= until_s:
+            return False
+        time.sleep(_LOOK_AGAIN_S)
+    return True
+
+
+def _last_token(old: Plan | None, saved: SavedState) -> int:
+    """Return the highest fencing token that ``saved`` knows of, or a replica of the ``old`` ensemble.
+
+    This also proves, before anything is stopped, that the snapshot can be read.
+    """
+    reports = () if old is None else member_requests.describe(old, gcs.members_of(old)).reports.values()
+    logged = (decode_outline(value).last_token for value in saved.values[-1:])
+    return max([open_snapshot(saved).state.tokens.last_token, *logged, *(report.last_token for report in reports)])
+
+
+def _describe_loss(old: Plan, saved: SavedState) -> str:
+    """Return the part of the warning that says how many slots the ``old`` ensemble had applied beyond ``saved``."""
+    reached = max((replica.applied_slot or 0 for replica in gather_status(old).replicas if replica.alive), default=0)
+    if reached == 0:
+        return ""
+    if saved.ensemble != old.ensemble:
+        return f"; the ensemble that it replaces, which is not the one of the source, was at slot {reached}"
+    return f"; the ensemble that it replaces was {max(0, reached - saved.next_slot)} slots further, at slot {reached}"

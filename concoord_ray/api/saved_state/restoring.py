@@ -1,0 +1,151 @@
+"""Bring one object back from an archive or a backup, beside the running others: ``restore``."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from datetime import datetime
+from difflib import get_close_matches
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from concoord_ray.advice import advise
+from concoord_ray.api.ensembles.ensemble import current_run, status
+from concoord_ray.api.ensembles.replica_snapshots import live_replicas
+from concoord_ray.api.names import full_name, or_default
+from concoord_ray.api.objects.spread_families import link_shards
+from concoord_ray.api.outgoing_calls import start_missing_dispatchers, warn_if_held
+from concoord_ray.api.saved_state.restore_sources import checked_time, flush_if_recent, own_archive, read_source
+from concoord_ray.client.call_sites import own_site
+from concoord_ray.client.client_thread import Client
+from concoord_ray.errors import ConfigurationError, FrameTooLarge, NoSuchObject, ObjectExists, Quarantined
+from concoord_ray.on_ray.caller.ensemble_connection import check_has_members, connection_to
+from concoord_ray.on_ray.caller.handle import Handle
+from concoord_ray.on_ray.cluster.initial_snapshot import open_snapshot, replay_log
+from concoord_ray.on_ray.cluster.placement import ray_nodes
+from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress, reporting_step
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records.gcs import Run
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.protocol.commands import Lookup, ObjectInfo, Reinstate, Resume
+from concoord_ray.protocol.family_keys import home_of, split_name
+from concoord_ray.protocol.saved_state import SavedState
+from concoord_ray.storage.archive.chain import time_text
+
+
+def restore(
+    name: str,
+    *,
+    at: datetime | None = None,
+    to: str | None = None,
+    source: str | Path | None = None,
+    namespace: str | None = None,
+    ensemble: str | None = None,
+    timeout_s: float = 120.0,
+    progress: OnProgress = ignore_progress,
+) -> Handle[Any]:
+    """Add to the running ensemble a copy of the object ``name`` as it was at the time ``at``, and return its handle.
+
+    ```py
+    an_hour_ago = datetime.now() - timedelta(hours=1)
+    earlier = concoord.restore("orders", at=an_hour_ago, to="orders-earlier")
+    ```
+
+    The copy is a new object called ``to``, by default ``name`` again. It has no holders and no waiters, and timers that
+    have come due since ``at`` fire now. If the state is another ensemble's, or from before a recovery, each timer and
+    ``ttl`` goes on with the time that it had left. A condition is copied with its lock. The copy's handles name the
+    originals, and its calls of tasks, actors and other objects are held until ``resume``.
+
+    The state comes from the ensemble's archive, or from a ``source`` as in ``recover``; a backup needs no ``at``. A
+    replica needs memory for a second copy of the whole state meanwhile. ``progress`` is as for ``backup``.
+
+    A family is copied with all its keys. A copy called ``accounts[17]`` becomes the object for that key.
+
+    Raises NoSuchObject if there was no such object then, and ObjectExists if the new name is taken, so a retry is safe.
+    Raises Quarantined if the object was quarantined then, or if the copy cannot be loaded. In the second case the copy
+    stays, for ``upgrade``, ``resume`` or ``delete``. Raises FrameTooLarge if the copy is larger than
+    ``max_frame_bytes``.
+    """
+    check_has_members("restore()")
+    ray_nodes.check_is_in_cluster("restore()")
+    until_s = time.monotonic() + timeout_s
+    wall_ns = checked_time(at)
+    name = full_name(name, namespace)
+    to = name if to is None else full_name(to, namespace)
+    if at is None and source is None:
+        raise ConfigurationError(f"restore({name!r}): give the time as at= (--at), or a backup as source= (--source).")
+    connection = connection_to(or_default(ensemble))
+    run = current_run(connection.plan)
+    client = connection.client
+    plan = run.plan
+    gcs.check_own_release(plan.name, "restore()")
+    if not run.has_members:
+        raise ConfigurationError(
+            f"This cluster is only a client of {plan.name!r}, and has no replica that could replay the log. Call "
+            f"restore() in a cluster that has members."
+        )
+    _check_new_name(client, to, plan.name)
+    source = own_archive(plan.name, plan.config.archive) if source is None else source
+    flush_if_recent(plan, source, wall_ns)
+    saved = read_source(source, plan.name, wall_ns, progress).saved
+    if saved.values:  # The log after the snapshot runs user code, so a replica has to execute it.
+        saved = SavedState.of(replay_log(plan, _choose_replaying_replica(run), saved, until_s, progress))
+    with reporting_step(progress, "Adding the object"):
+        info = client.call(msgspec.structs.replace(_reinstatement(saved, name, to, plan), site=own_site()))
+        client.call(Resume(info.object_id))  # This loads the copy, or raises Quarantined.
+    warn_if_held(start_missing_dispatchers(connection))
+    return Handle(plan.name, plan.ensemble, link_shards(info))
+
+
+def _check_new_name(client: Client, name: str, ensemble: str) -> None:
+    """Raise ObjectExists if a name is taken, and ConfigurationError if it is a key that belongs in another ensemble."""
+    with suppress(NoSuchObject):  # The log checks this too, but only after all the work.
+        client.call(Lookup(name), readonly=True)
+        advice = "Give another name as to= (--to). Deleting the object would lose its present data."
+        raise ObjectExists(f"An object called {name!r} exists. {advice}")
+    family_name, key_text = split_name(name)
+    with suppress(NoSuchObject):
+        _check_home(client.call(Lookup(family_name), readonly=True), key_text, ensemble)
+
+
+def _choose_replaying_replica(run: Run) -> int:
+    """Return the index of a follower if there is one, so that the replay does not slow calls."""
+    if run.is_guest:  # The status shows the owner's replicas. A guest's own replica 0 is idle.
+        return 0
+    followers_first = sorted(live_replicas(status(run.plan.name)), key=lambda replica: replica.is_leader)
+    return followers_first[0].index if followers_first else 0
+
+
+def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinstate:
+    """Return the command that copies the object ``name`` from ``saved`` into the running state, named ``to``."""
+    machine = open_snapshot(saved)
+    then = f"In the state at slot {machine.next_slot} ({time_text(machine.state.clock.wall_ns)})"
+    if (info := machine.objects.find(name)) is None:
+        similar = get_close_matches(name, [other.name or "" for other in machine.objects.named()])
+        advice = f"Did you mean {' or '.join(map(repr, similar))}? If not, choose" if similar else "Choose"
+        raise NoSuchObject(f"{then} there is no object called {name!r}. {advice} a time at which it existed.")
+    records = machine.state.keyed_objects.with_members(info.object_id)
+    for record in records[1:]:  # For a family, these are the objects of its keys.
+        _check_home(info, record.info.key_text, plan.name)
+    groups = dict.fromkeys(record.group for record in records)
+    copied_ids = {object_id for group in groups for object_id in group.objects}
+    for quarantine in machine.quarantined:
+        if quarantine.object_id in copied_ids:
+            raise Quarantined(f"{then}, {quarantine} Nothing was restored. Choose a time before that.")
+    command = machine.reinstatement(info, to, plan.ensemble)
+    most_bytes = plan.config.max_payload_bytes
+    if len(command.group) > most_bytes:
+        raise FrameTooLarge(
+            f"{name!r} has {len(command.group)} bytes, and at most {most_bytes} fit into a command. Nothing was "
+            f"changed. Start a second ensemble with {advise('recover', 'other', source=..., at=...)}, and copy from "
+            f"there."
+        )
+    return command
+
+
+def _check_home(family: ObjectInfo, key_text: str, ensemble: str) -> None:
+    """Raise ConfigurationError if a copy would give a key of a family in several ensembles a second object."""
+    if ensemble in family.ensembles and (home := home_of(key_text, family.ensembles)) != ensemble:
+        raise ConfigurationError(f"The key {key_text} of {family.name!r} belongs in {home!r}: restore it there.")

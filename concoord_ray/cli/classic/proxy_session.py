@@ -1,0 +1,182 @@
+"""The sessions of a process without Ray. It has one with each ensemble, however many proxies it has.
+
+The client learns the members' addresses by itself. It asks the endpoint at the given address (see ``join_ticket``)
+again only when no replica can be reached. If the ensemble has passed to another cluster, the session goes on there.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import socket
+import sys
+import threading
+import time
+
+from concoord_ray.cli.classic.join_ticket import DEFAULT_TIMEOUT_S, Ticket, Token, fetch_ticket, known_token
+from concoord_ray.client.caller_names import name_callers_by
+from concoord_ray.client.client_thread import Client
+from concoord_ray.errors import ConcoordError
+from concoord_ray.protocol.commands import OWN
+from concoord_ray.roles.messaging.member_directory import Directory
+
+#: Timeout for asking an endpoint, while there is no leader, whether the ensemble still exists.
+_LOOK_S = 1.0
+#: Connecting waits at least this long for a leader, even if fetching the ticket has used up the timeout.
+_LEAST_S = 1.0
+
+
+class ProxySession:
+    """This process's session in one ensemble."""
+
+    def __init__(self, ticket: Ticket) -> None:
+        """Start a client for the ensemble of the ticket. Use ``connect``, which shares sessions."""
+        self._ticket = ticket
+        #: The addresses where the ensemble was found, with the token for each.
+        self.endpoints: dict[tuple[str, Token], None] = {}
+        self._lock = threading.Lock()
+        self._client = self._open(ticket.directory)
+
+    def __repr__(self) -> str:
+        return f"<connection to ensemble {self._ticket.boot.name!r} ({self._ticket.boot.ensemble})>"
+
+    @property
+    def client(self) -> Client:
+        """The session's client, reopened if it was closed. If the ensemble is gone, its calls raise NoSuchObject."""
+        client = self._client
+        if client.is_closed and not client.is_gone:
+            with self._lock:
+                if self._client is client:
+                    self._client = self._open(client.directory)
+            client = self._client
+        return client
+
+    def close(self) -> None:
+        """End the session. Everything that this process holds, such as locks, is released at once."""
+        self._client.close()
+
+    def found_at(self, where: str, token: Token, ticket: Ticket) -> None:
+        """Add ``where`` to ``endpoints``, and give the client the members' addresses from its ``ticket``."""
+        self.endpoints[where, token] = None
+        self.client.learn(ticket.directory)
+
+    def forked(self) -> None:
+        """Drop the parent's client and sockets in a forked child, which lacks the client's threads.
+
+        The next call connects anew.
+        """
+        self._lock = threading.Lock()
+        _inherited_clients.append(self._client)
+        self._client.is_closed = True
+        for descriptor in self._client.descriptors():
+            with contextlib.suppress(OSError):
+                os.close(descriptor)
+
+    def _open(self, directory: Directory) -> Client:
+        client = Client(
+            self._ticket.boot,
+            None,
+            f"pid {os.getpid()} on {socket.gethostname()}",
+            is_current=self._is_current,
+        )
+        client.learn(directory)
+        client.start()
+        return client
+
+    def _is_current(self) -> bool:
+        """Refresh the members' addresses from the known endpoints. Return False if only other ensembles answer there.
+
+        The client calls this while it finds no leader.
+        """
+        other = ""
+        for where, token in list(self.endpoints):
+            with contextlib.suppress(ConcoordError):  # The client asks again soon.
+                ticket = fetch_ticket(where, token=token, timeout_s=_LOOK_S)
+                if _session_key(ticket) == _session_key(self._ticket):
+                    self._client.learn(ticket.directory)
+                    return True
+                other = ticket.boot.ensemble
+        self._client.tracker.replaced_by(other)
+        return not other
+
+
+_sessions: dict[tuple[str, bytes], ProxySession] = {}
+#: In a forked child: its parent's clients, referenced so that they are not finalized here.
+_inherited_clients: list[Client] = []
+_lock = threading.Lock()
+
+
+def _session_key(ticket: Ticket) -> tuple[str, bytes]:
+    """Return the ensemble's id and secret. One client can go on through all runs that share them."""
+    return ticket.boot.ensemble, ticket.boot.secret
+
+
+def connect(where: str, *, token: str | Token | None = None, timeout_s: float | None = None) -> ProxySession:
+    """Return this process's connection to the ensemble at an address, opened if need be.
+
+    ``where`` and ``token`` are as for ``fetch_ticket``. Waits for an ensemble that is not ready, for 60 s unless
+    ``timeout_s`` says otherwise. Raises CallTimeout or QuorumLost after that time, Unauthorized for a wrong token, and
+    ConfigurationError for an invalid address or wrong TLS settings.
+    """
+    session, _ = open_session(where, known_token(token), deadline_of(timeout_s))
+    return session
+
+
+def deadline_of(timeout_s: float | None) -> float:
+    """Return the time, by ``time.monotonic``, at which connecting gives up."""
+    return time.monotonic() + (DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
+
+
+def open_session(where: str, token: Token, until_s: float) -> tuple[ProxySession, Ticket]:
+    """Like ``connect``, with a deadline. Also return the ticket, which names the endpoint's object."""
+    ticket = fetch_ticket(where, token=token, timeout_s=max(0.0, until_s - time.monotonic()))
+    if sys.modules.get("ray") is not None:  # To release what a plain Ray task holds when it ends.
+        from concoord_ray.on_ray.ray_private.running_task import TASKS  # noqa: PLC0415
+        from concoord_ray.on_ray.ray_private.worker import is_worker  # noqa: PLC0415
+
+        if is_worker():
+            name_callers_by(TASKS)
+    with _lock:
+        session = _sessions.get(_session_key(ticket))
+        if session is None or session.client.is_gone:
+            session = ProxySession(ticket)
+            _succeed_namesakes(session)
+            _sessions[_session_key(ticket)] = session
+    session.found_at(where, token, ticket)
+    session.client.wait_until_open(max(_LEAST_S, until_s - time.monotonic()))
+    return session, ticket
+
+
+def _succeed_namesakes(session: ProxySession) -> None:
+    """Tell a new session of this process's earlier ones with ensembles of the same name. Forget those that are gone."""
+    for key, earlier in reversed(list(_sessions.items())):  # The latest comes first, and counts.
+        if earlier.client.boot.name == session.client.boot.name:
+            tracker = earlier.client.tracker
+            is_own = earlier.client.pid == os.getpid()  # Else it is a parent's.
+            session.client.tracker.inherit_loss(tracker.last_used, tracker.left_session if is_own else OWN)
+            if earlier.client.is_gone:
+                del _sessions[key]
+
+
+def token_used_at(where: str) -> Token | None:
+    """Return the security token with which this process, or its fork parent, has connected to an address."""
+    tokens = {address: token for session in _sessions.values() for address, token in session.endpoints}
+    return tokens.get(where)
+
+
+def _close_all() -> None:
+    for session in list(_sessions.values()):
+        session.close()
+
+
+def _after_fork() -> None:
+    global _lock  # noqa: PLW0603  # It may have been held at the fork.
+    _lock = threading.Lock()
+    for session in _sessions.values():
+        session.forked()
+
+
+atexit.register(_close_all)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)

@@ -1,0 +1,283 @@
+"""Generate the source code of a proxy's module from a replicated class."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import inspect
+import keyword
+import math
+import re
+import textwrap
+from collections.abc import Iterable, Iterator, Mapping
+from inspect import Parameter
+from typing import Any
+
+from concoord_ray.protocol.commands import MethodFlag
+from concoord_ray.runtime.accepted_calls import OPERATORS
+from concoord_ray.runtime.class_members import getter_of
+from concoord_ray.runtime.methods import method_flags
+from concoord_ray.runtime.safe_repr import annotations_of
+from concoord_ray.runtime.signatures import callers_signature
+
+_LINE_LENGTH = 88
+#: The module with the base class and decorators of proxies.
+_RUNTIME = "concoord_ray.cli.classic.proxy"
+_CONSTRUCTOR = "__concoordinit__"
+#: A default with more characters than this appears as ``OWN_DEFAULT`` in a proxy's signature.
+_LONGEST_DEFAULT = 50
+_STARS: dict[Any, str] = {Parameter.VAR_POSITIONAL: "*", Parameter.VAR_KEYWORD: "**"}
+_MAY_BE_NONE = re.compile(r"\b(_*Any|None|Optional|object)\b")
+#: An annotation is copied into a proxy only if it consists of these names.
+_PLAIN_TYPES = frozenset({"None", "bool", "bytes", "dict", "float", "frozenset", "int", "list", "set", "str", "tuple"})
+
+
+def proxy_source(cls: type, name: str, *, futures: bool = False) -> str:
+    """Return the source of a proxy's module for a class that is known as ``name``, "module.Class".
+
+    With ``futures``, its methods return a ``concurrent.futures.Future`` at once.
+
+    A proxy's method sends only the arguments that its caller gave. So the object itself applies the defaults, including
+    those that no literal can express. The proxy's signatures are only for people and type checkers.
+
+    Annotations of builtin types are copied. Others become Any: their modules may be missing where the proxy runs.
+
+    The text is formatted as ``ruff format`` and ``black`` would.
+    """
+    flags = method_flags(cls)
+    methods = list(_methods_to_write(cls, flags))
+    own = name.rpartition(".")[2]
+    names = _ProxyImports(own, methods)
+    base = names.use(_RUNTIME, "Proxy")
+    parts = [_docstring(inspect.cleandoc(cls.__doc__ or "") or f"A proxy of ``{name}``.")]
+    if cls.__init__ is not object.__init__:  # type: ignore[misc]  # It is only looked at.
+        again = "Run the constructor of the object again, for everybody: see ``Proxy``."
+        parts.append(_ProxyMethod(cls, "__init__", names).text(_CONSTRUCTOR, "constructs", "None", again))
+    parts += (_method_source(cls, method, flags, names, futures=futures) for method in methods)
+    docstring = _docstring(
+        f"A proxy of ``{name}``: its methods are those of the object that the ensemble has.\n\n"
+        f'``{own}("127.0.0.1:14000")`` connects, and needs no Ray. If the ensemble has a security\n'
+        f"token, set the environment variable CONCOORD_TOKEN. The decorators make the calls."
+    )
+    head = "\n\n".join([docstring, "from __future__ import annotations", *names.imports()])
+    body = textwrap.indent("\n\n".join(parts), "    ")
+    return f"{head}\n\n\nclass {own}({base}):\n{body}\n"
+
+
+def _methods_to_write(cls: type, methods: Mapping[str, int]) -> Iterator[str]:
+    """Yield the methods in the order of their definition, those of base classes last.
+
+    If the class has ``acquire`` and ``release``, its ``__enter__`` and ``__exit__`` are left out: ``with proxy`` then
+    acquires and releases, as ``with handle`` does. The same holds for an ``__enter__`` that runs in the caller.
+    """
+    is_lock = "acquire" in methods and "release" in methods
+    has_own_block = "__enter__" in methods and not methods["__enter__"] & MethodFlag.IN_CALLER
+    unwritten = set() if has_own_block and not is_lock else {"__enter__", "__exit__"}
+    for name in dict.fromkeys(name for base in cls.__mro__ for name in vars(base)):
+        if name in methods and name not in unwritten and name.isidentifier() and not keyword.iskeyword(name):
+            yield name
+
+
+def _method_source(cls: type, name: str, flags: Mapping[str, int], names: _ProxyImports, *, futures: bool) -> str:
+    """Return the source of one method. Operators and properties always wait for their result."""
+    method = _ProxyMethod(cls, name, names)
+    if name == "__enter__" and method.returns_self():
+        return method.text(name, "enters", names.own)
+    result = method.annotation("return")
+    if name == "__exit__":  # Unless it is annotated as None, type checkers may assume that it suppresses errors.
+        return method.text(name, "leaves", "None")
+    if name in ("__enter__", "__iter__"):
+        return method.text(name, "enters", result)
+    if flags[name] & MethodFlag.PROPERTY:
+        return f"@{names.use('builtins', 'property')}\n{method.text(name, 'calls', result)}"
+    if futures and not flags[name] & MethodFlag.IN_CALLER and name not in OPERATORS:
+        return method.text(name, "submits", f"{names.use('concurrent.futures', 'Future')}[{result}]")
+    return method.text(name, "calls", result)
+
+
+class _ProxyImports:
+    """The imports of the proxy's module, each with a unique local name."""
+
+    def __init__(self, own: str, methods: Iterable[str]) -> None:
+        #: The name of the proxy's class.
+        self.own = own
+        self._taken = {own, *methods}
+        self._imported: dict[tuple[str, str], str] = {}
+
+    def use(self, module: str, name: str) -> str:
+        """Add ``from module import name`` to the proxy's imports, and return the name to use for it in the proxy."""
+        if (module, name) not in self._imported:
+            local = name
+            while local in self._taken:
+                local = f"_{local}"
+            self._taken.add(local)
+            self._imported[module, name] = local
+        return self._imported[module, name]
+
+    def imports(self) -> Iterator[str]:
+        """Yield the import statements, in groups."""
+        ours = [key for key in self._imported if key[0] == _RUNTIME]
+        standard = [key for key in self._imported if key not in ours]
+        yield from filter(None, map(self._lines, (standard, ours)))
+
+    def _lines(self, keys: Iterable[tuple[str, str]]) -> str:
+        lines: list[tuple[str, str]] = []
+        plain: dict[str, list[str]] = {}
+        for module, name in keys:
+            local = self._imported[module, name]
+            if local != name:
+                lines.append((module, f"from {module} import {name} as {local}"))
+            elif module != "builtins":
+                plain.setdefault(module, []).append(name)
+        for module, names in plain.items():
+            # Constants, then classes, then functions, as isort orders them.
+            names.sort(key=lambda name: (not name.isupper(), not name[:1].isupper(), name))
+            line = f"from {module} import {', '.join(names)}"
+            if len(line) > _LINE_LENGTH - 4:  # Leave room for an indentation.
+                line = f"from {module} import (\n" + "".join(f"    {name},\n" for name in names) + ")"
+            lines.append((module, line))
+        return "\n".join(line for _, line in sorted(lines))
+
+
+class _ProxyMethod:
+    """One method of the class, to be written into the proxy."""
+
+    def __init__(self, cls: type, name: str, names: _ProxyImports) -> None:
+        method = getter_of(getattr(cls, name))
+        self._cls = cls
+        self._names = names
+        # An operator without a docstring would inherit one of Python's, such as "Return self==value."
+        inherits_pythons_doc = name in OPERATORS and not method.__doc__
+        self._doc = "" if inherits_pythons_doc else inspect.getdoc(method) or ""
+        self._signature = None if name == "__exit__" else callers_signature(cls, name)
+        annotations = annotations_of(inspect.unwrap(method)) if callable(method) else {}
+        #: As source code, by parameter.
+        self._annotations = {
+            parameter: annotation.strip("'\"") if isinstance(annotation, str) else inspect.formatannotation(annotation)
+            for parameter, annotation in annotations.items()
+        }
+
+    def text(self, name: str, decorator: str, result: str, doc: str = "") -> str:
+        """Return the source of the proxy's method."""
+        header = self._header(name, result)
+        body = [_docstring(doc or self._doc)] if doc or self._doc else []
+        body.append("raise NotImplementedError")
+        return "\n".join([f"@{self._names.use(_RUNTIME, decorator)}", header, textwrap.indent("\n".join(body), "    ")])
+
+    def annotation(self, of: str) -> str:
+        """Return the annotation in the proxy for the parameter ``of``, or for the result if ``of`` is "return"."""
+        written = self._annotations.get(of, "")
+        words = set(re.findall(r"\w+", written))
+        if words and words <= _PLAIN_TYPES and re.fullmatch(r"[\w\[\]|,. ]+", written):
+            with contextlib.suppress(SyntaxError):  # A string annotation may not be valid Python.
+                written = ast.unparse(ast.parse(written, mode="eval"))
+                return re.sub(r"\w+", lambda word: self._names.use("builtins", word[0]), written)
+        return self._names.use("typing", "Any")
+
+    def returns_self(self) -> bool:
+        """Return whether the method's return annotation is ``Self`` or the name of its class."""
+        return self._annotations.get("return") in ("Self", "typing.Self", self._cls.__name__)
+
+    def _header(self, name: str, result: str) -> str:
+        parameters = list(self._parameters())
+        line = f"def {name}({', '.join(parameters)}) -> {result}:"
+        if len(line) <= _LINE_LENGTH - 4:
+            return line
+        lines = [f"def {name}(", *(f"    {parameter}," for parameter in parameters), f") -> {result}:"]
+        # If a line is still too long, keep formatters from splitting its annotation.
+        return "\n".join(lines) + ("  # fmt: skip" if max(map(len, lines)) > _LINE_LENGTH - 4 else "")
+
+    def _parameters(self) -> Iterator[str]:
+        """Yield the items of the method's parameter list, including ``self`` and the markers "/" and "*"."""
+        if self._signature is None:
+            unknown = self._names.use("typing", "Any")
+            yield from ("self", f"*args: {unknown}", f"**kwargs: {unknown}")
+            return
+        yield "_self" if "self" in self._signature.parameters else "self"
+        previous = None
+        for parameter in self._signature.parameters.values():
+            kind = parameter.kind
+            if previous == Parameter.POSITIONAL_ONLY and kind != Parameter.POSITIONAL_ONLY:
+                yield "/"
+            if kind == Parameter.KEYWORD_ONLY and previous not in (Parameter.KEYWORD_ONLY, Parameter.VAR_POSITIONAL):
+                yield "*"
+            yield self._parameter(parameter)
+            previous = kind
+        if previous == Parameter.POSITIONAL_ONLY:
+            yield "/"
+
+    def _parameter(self, parameter: Parameter) -> str:
+        stars = _STARS.get(parameter.kind, "")
+        annotation = self.annotation(parameter.name)
+        if parameter.default is None and not _MAY_BE_NONE.search(annotation):
+            annotation += " | None"
+        default = "" if parameter.default is Parameter.empty else f" = {self._default(parameter.default)}"
+        return f"{stars}{parameter.name}: {annotation}{default}"
+
+    def _default(self, value: Any) -> str:
+        written = literal(value)
+        if written is None or len(written) > _LONGEST_DEFAULT:
+            return self._names.use(_RUNTIME, "OWN_DEFAULT")
+        return written
+
+
+def literal(value: Any) -> str | None:
+    """Return a value as source code, None if no literal can express it."""
+    kind = type(value)
+    if value is None or kind in (bool, int):
+        return repr(value)
+    if kind is float:
+        return repr(value).replace("e+", "e") if math.isfinite(value) else None
+    if kind is str:
+        return _quoted(value)
+    if kind is bytes:
+        return None if b"'" in value or b'"' in value else f'b"{repr(value)[2:-1]}"'
+    if kind in (tuple, list):
+        return _sequence_literal(value)
+    if kind is dict:
+        return _dict_literal(value)
+    return None
+
+
+def _sequence_literal(sequence: tuple[Any, ...] | list[Any]) -> str | None:
+    items = [literal(item) for item in sequence]
+    if None in items:
+        return None
+    inside = ", ".join(map(str, items))
+    if isinstance(sequence, list):
+        return f"[{inside}]"
+    return f"({inside},)" if len(items) == 1 else f"({inside})"
+
+
+def _dict_literal(mapping: dict[Any, Any]) -> str | None:
+    entries = [(literal(key), literal(value)) for key, value in mapping.items()]
+    if any(None in entry for entry in entries):
+        return None
+    return "{" + ", ".join(f"{key}: {value}" for key, value in entries) + "}"
+
+
+def _quoted(text: str) -> str:
+    """Return ``text`` as a string literal, with the quotes that ``ruff format`` and ``black`` would choose."""
+    inside = repr(f'"{text}')[2:-1]  # The added double quote makes repr use single quotes.
+    if text.count('"') > text.count("'"):
+        return f"'{inside}'"
+    return '"' + inside.replace("\\'", "'").replace('"', '\\"') + '"'
+
+
+def _docstring(text: str) -> str:
+    """Return ``text`` as a docstring in triple quotes, with everything escaped that would end or change it."""
+    text = "\n".join(line.rstrip() for line in text.strip().split("\n"))
+    escaped = "".join(map(_escape_in_docstring, text)).replace('"""', '\\"\\"\\"')
+    # A space keeps a quote at either end apart from the triple quotes.
+    if text.startswith('"'):
+        escaped = f" {escaped}"
+    if "\n" in escaped:
+        escaped += "\n"
+    elif escaped.endswith('"'):
+        escaped += " "
+    return f'"""{escaped}"""'
+
+
+def _escape_in_docstring(character: str) -> str:
+    is_plain = character == "\n" or (character.isprintable() and character != "\\")
+    return character if is_plain else _quoted(character)[1:-1]

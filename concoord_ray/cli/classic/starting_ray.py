@@ -1,0 +1,115 @@
+"""Start a Ray cluster on this machine for ``concoord replica``, if the user has none. Only that user can use it."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from concoord_ray.cli.classic.private_files import create_token, private_directory
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.on_ray.caller.ray_connection import connect, find_cluster
+
+_RAY_PORT = 6379
+
+
+def connect_or_start(address: str) -> None:
+    """Connect to Ray. If no address is given and this user has no cluster on this machine, first start a cluster.
+
+    That cluster goes on running after the command has ended.
+    """
+    if address == "auto" and not os.environ.get("RAY_ADDRESS"):
+        with (_ray_directory() / "starting.lock").open("a") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)  # Of several commands at once, only the first starts Ray.
+            if not _has_own_cluster():
+                print(
+                    "No Ray cluster of yours runs on this machine: starting one, which goes on when this command ends. "
+                    "To stop it, and lose all objects that have no storage or archive: ray stop",
+                    flush=True,
+                )
+                address = start_ray()
+    connect(address)
+
+
+def _has_own_cluster() -> bool:
+    try:
+        find_cluster("auto")
+    except ConfigurationError:
+        return False
+    return True
+
+
+def start_ray() -> str:
+    """Start a Ray cluster on this machine, in the background; return its address. Raises ConfigurationError.
+
+    The cluster demands Ray's token unless ``RAY_AUTH_MODE`` says otherwise. Before 2.61, Ray's default is to let
+    everybody run code.
+    """
+    if os.environ.setdefault("RAY_AUTH_MODE", "token").lower() == "token":
+        _provide_rays_token()
+    port = _free_port(_RAY_PORT) or _free_port(0)
+    exit_code, output_text = _run_ray(
+        "start", "--head", f"--port={port}", "--include-dashboard=false", "--disable-usage-stats"
+    )
+    if exit_code:
+        reason = output_text.splitlines()[-1] if output_text else f"'ray start' has ended with {exit_code}"
+        raise ConfigurationError(f"No Ray cluster runs on this machine, and none can be started: {reason}")
+    return f"127.0.0.1:{port}"
+
+
+def _provide_rays_token() -> None:
+    """Create Ray's token file if it is missing, and make it private. Do nothing if the environment names a token.
+
+    Before 2.61, Ray lets every user read the file.
+    """
+    if os.environ.get("RAY_AUTH_TOKEN") or os.environ.get("RAY_AUTH_TOKEN_PATH"):
+        return
+    try:
+        path = Path.home() / ".ray" / "auth_token"
+        if not path.exists():
+            create_token(path)
+        elif path.stat().st_mode & 0o077:
+            path.chmod(0o600)
+    except (OSError, RuntimeError) as error:
+        raise ConfigurationError(f"Ray's token cannot be written: {error}. Fix that, or set RAY_AUTH_TOKEN.") from error
+
+
+def _ray_directory() -> Path:
+    """Return a private directory for a new Ray cluster's files. The directories that Ray creates are world-writable."""
+    short = tempfile.gettempdir() if sys.platform == "linux" else "/tmp"  # The paths of Ray's sockets must be short.
+    return private_directory(Path(os.environ.get("RAY_TMPDIR") or short))
+
+
+def _run_ray(*arguments: str) -> tuple[int, str]:
+    """Run Ray's own command; return its exit code and its output."""
+    beside = Path(sys.executable).parent
+    command = shutil.which("ray", path=f"{beside}{os.pathsep}{os.environ.get('PATH', os.defpath)}")
+    if command is None:
+        raise ConfigurationError(f"There is no 'ray' beside {sys.executable}, nor on PATH. Start Ray by hand.")
+    with tempfile.TemporaryFile("w+") as output:  # Not a pipe, which background processes would keep open.
+        # A separate POSIX session protects Ray from Ctrl-C and from the end of the terminal.
+        done = subprocess.run(
+            [command, *arguments],
+            env={**os.environ, "RAY_TMPDIR": str(_ray_directory())},
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+            check=False,
+        )
+        output.seek(0)
+        return done.returncode, output.read().strip()
+
+
+def _free_port(port: int) -> int:
+    """Return the port if it is free, else 0. For 0, return any free port."""
+    with contextlib.suppress(OSError), socket.create_server(("", port)) as reserved:
+        bound_port: int = reserved.getsockname()[1]
+        return bound_port
+    return 0

@@ -1,0 +1,191 @@
+"""The actors that methods create, and their handles.
+
+An actor's life is one outgoing call, with two results. The first is Ray's handle, and the second comes when the actor
+has ended. So whatever holds for a running call holds for an actor: its class, arguments and options are in the outbox,
+a new term gets them again, ahead of the actor's own calls, and to cancel the call or to delete its object ends it.
+
+The state has a ``CreatedActor`` as the handle. That stays the same when the actor restarts, and Ray's handle does not.
+As with refs, only a read looks whether Python has freed the last one. The dispatcher then ends the actor.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import pickle
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakValueDictionary
+
+from typing_extensions import override
+
+from concoord_ray.executor.outgoing.outbox import CallOutbox, OutboxCall
+from concoord_ray.executor.outgoing.refs import Ref
+from concoord_ray.protocol.outgoing import CREATED, Order, RefResult, ResultKind, SentRef
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.context import current
+from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle, OwnedHandle, awaited_actor, dead_actor
+from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteClass
+from concoord_ray.runtime.pickling.values.values import Objects
+from concoord_ray.runtime.safe_repr import identity
+
+#: The size of Ray's ids of actors.
+_ID_BYTES = 16
+#: An outbox knows Ray's handles again for so many actors that have ended or restarted, and more if it is large.
+_FORMER_IDS = 1000
+
+#: The handles that this process has not freed.
+_handles: WeakValueDictionary[int, CreatedActor] = WeakValueDictionary()
+
+
+@stored("ActorLife")
+@dataclass(slots=True, eq=False)
+class ActorLife(OutboxCall):
+    """The call that creates an actor. It is unfinished until the actor has ended for good."""
+
+    @property
+    def birth(self) -> Ref:
+        """The ref of Ray's handle for the actor's present process, or of the reason why it has none."""
+        return self.results[0]
+
+    @property
+    def outbox(self) -> CallOutbox:
+        """The outbox of the object that has created the actor."""
+        outbox: Any = self.birth.source
+        assert isinstance(outbox, CallOutbox)
+        return outbox
+
+    @property
+    @override
+    def label(self) -> str:
+        return f"the actor {self.name}"
+
+    @property
+    @override
+    def actor_id(self) -> bytes:
+        return hashlib.blake2b(self.id.encode(), digest_size=_ID_BYTES).digest()
+
+    @override
+    def order(self, object_id: int) -> Order:
+        order = OutboxCall.order(self, object_id)
+        return order if order.submission is None else order.as_creation()
+
+    @override
+    def note_repeat(self) -> None:
+        self.results[0] = Ref(self.birth.id, self.name, self.outbox)
+        self.birth.is_passed_on = True
+
+    @override
+    def note_result(self, index: int, result: RefResult) -> None:
+        if index:  # A handle may outlive its actor, and must not keep the values of its arguments.
+            self.arguments = self.code = b""
+            self.refs = []
+        elif result.kind is ResultKind.VALUE:
+            self.n_fruitless_losses = 0  # Its creation has not killed the dispatcher.
+            outbox = self.outbox
+            if outbox.actors is None:
+                outbox.actors = {}
+            outbox.actors[_rays_handle(result)._actor_id] = self
+            if len(outbox.actors) > 2 * (_FORMER_IDS + len(outbox)):
+                _forget_former_ids(outbox.actors)
+
+
+def _forget_former_ids(actors: dict[bytes, ActorLife]) -> None:
+    present = {life.id: actor_id for actor_id, life in actors.items() if life.code}
+    former = [actor_id for actor_id, life in actors.items() if present.get(life.id) != actor_id]
+    for actor_id in former[:-_FORMER_IDS]:
+        del actors[actor_id]
+
+
+def _rays_handle(birth: RefResult) -> ActorHandle:
+    handle: ActorHandle = pickle.loads(birth.payload)  # It has only bytes and texts.
+    return handle
+
+
+@stored("CreatedActor")
+class CreatedActor(OwnedHandle):
+    """The handle of an actor that a method has created. The actor lives while the state has one of these."""
+
+    __slots__ = ("__weakref__", "_life")
+
+    def __init__(self, actor_id: bytes, class_name: str) -> None:
+        super().__init__(actor_id, class_name, CREATED, b"")
+
+    def __setstate__(self, life: ActorLife) -> None:
+        self._life = life
+        _handles[identity(self)] = self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Give only the id, for the comparison of states. Our picklers use ``concoord_reduce``."""
+        return _unpickled_by_user, (self._actor_id,)
+
+    def __copy__(self) -> CreatedActor:
+        return self
+
+    def __deepcopy__(self, _: object) -> CreatedActor:
+        return self
+
+    @override
+    def concoord_reduce(self, *, is_state: bool) -> tuple[Any, ...]:
+        life = self._life
+        if is_state:
+            return CreatedActor, (self._actor_id, life.name), life
+        if life.birth.outcome is None:
+            return awaited_actor, (life.name, life.birth)
+        handle = dead_actor(life.name) if life.birth.has_failed else _rays_handle(life.birth.outcome)
+        return handle.__reduce__()
+
+    @override
+    def concoord_to_send(self) -> SentRef:
+        return self._life.birth.to_send()
+
+    @override
+    def concoord_is_killed(self) -> bool:
+        return self._life.cancel is not None
+
+    @override
+    def concoord_kill(self, *, no_restart: bool) -> None:
+        if not no_restart:
+            super().concoord_kill(no_restart=False)
+            return
+        current().effects.changing()
+        self._life.outbox.cancel(self._life.birth, {"force": False})
+
+
+def _unpickled_by_user(_actor_id: bytes) -> None:
+    raise TypeError("The handle of a method's actor cannot be unpickled from its own pickle. Store the handle itself.")
+
+
+def _handle_for(life: ActorLife) -> CreatedActor:
+    handle = CreatedActor(life.actor_id, life.name)
+    handle.__setstate__(life)
+    return handle
+
+
+def create_actor(
+    outbox: CallOutbox, cls: RemoteClass, parts: tuple[Any, Any, Any], objects: Callable[[], Objects], most_bytes: int
+) -> CreatedActor:
+    """Add the call that creates an actor, and return the handle. The other arguments are as in ``CallOutbox.call``."""
+    _, _, options = parts
+    chosen = cls.sharing | options
+    if chosen.get("lifetime") == "detached" or chosen.get("get_if_exists"):
+        raise TypeError(
+            f"A replicated method cannot create {cls.name} with lifetime='detached' or get_if_exists=True, since its "
+            f"actors end with its object. Leave that out, or let a task create a detached actor and return its handle."
+        )
+    life = outbox.add_call(cls, parts, objects, most_bytes, n_results=2, kind=ActorLife)
+    assert isinstance(life, ActorLife)
+    for ref in life.results:
+        ref.is_passed_on = True  # As in Ray, the actor's calls raise its errors.
+    return _handle_for(life)
+
+
+def own_handle(outbox: CallOutbox, actor_id: bytes) -> CreatedActor | None:
+    """Return the handle of an outbox's actor, given by Ray's id, as when a caller passes it back. None for others."""
+    life = (outbox.actors or {}).get(actor_id)
+    return None if life is None else _handle_for(life)
+
+
+def lives_with_handles() -> set[int]:
+    """Return the identity of each ``ActorLife`` of which this process has a handle. Only a read may ask."""
+    return {identity(handle._life) for handle in list(_handles.values())}

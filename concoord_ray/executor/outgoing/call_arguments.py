@@ -1,0 +1,131 @@
+"""Prepare a call of a replicated object, in a process or in another object: its arguments, and its idempotency key.
+
+The pickles of equal arguments differ between processes, so the ensemble cannot compare them. It compares fingerprints
+instead. The caller computes the fingerprint, so all replicas see the same one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Mapping
+from inspect import Parameter, Signature
+from typing import Any
+
+from concoord_ray.errors import IdempotencyError
+from concoord_ray.protocol.commands import PLAIN_TYPES, CallKey, Help, MethodFlag, ObjectInfo, StoredParameter
+from concoord_ray.protocol.receipts import receipt_of
+from concoord_ray.runtime.accepted_calls import key_refusal
+from concoord_ray.runtime.pickling.ray_types.actor_handles import is_actor_handle
+from concoord_ray.runtime.pickling.ray_types.ray_refs import is_ref_of_ray
+from concoord_ray.runtime.pickling.references import Reference
+from concoord_ray.runtime.pickling.values.arguments import encode_arguments, with_advice
+from concoord_ray.runtime.safe_repr import identity
+
+_LONGEST_KEY_BYTES = 255
+#: A plain int, because every call tests it and the & of an IntFlag is slow.
+_BY_RECEIPT = int(MethodFlag.BY_RECEIPT)
+
+
+def sent_arguments(
+    flags: int,
+    stored: tuple[StoredParameter, ...],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    used: list[Any] | None = None,
+    objects: Callable[[], Any] = dict,
+) -> bytes:
+    """Encode the arguments for a method with these flags and stored parameters. Append any handles to ``used``.
+
+    ``objects`` is as for ``values.encode``.
+    """
+    if stored and not PLAIN_TYPES.issuperset(map(type, (*args, *kwargs.values()))):
+        from concoord_ray.runtime.pickling.values.opaque_values import make_arguments_opaque  # noqa: PLC0415
+
+        args, kwargs = with_advice(make_arguments_opaque, stored, args, kwargs, objects)
+    if flags & _BY_RECEIPT:
+        args = tuple(map(receipt_of, args))
+        kwargs = {name: receipt_of(value) for name, value in kwargs.items()}
+    return encode_arguments(args, kwargs, used, objects)
+
+
+def check_key(key: Any, method: str, flags: int) -> None:
+    """Raise TypeError or ValueError if ``key`` is not a valid key, and IdempotencyError if the method takes none."""
+    if not isinstance(key, str):
+        raise TypeError(f"idempotency_key={key!r}: give a string, such as 'order-17'; not a {type(key).__name__}")
+    if not 0 < len(key.encode()) <= _LONGEST_KEY_BYTES:
+        raise ValueError(f"idempotency_key={key[:80]!r}: give a string of 1 to {_LONGEST_KEY_BYTES} bytes in UTF-8")
+    if (error := key_refusal(method, flags)) is not None:
+        raise error
+
+
+def call_key(
+    key: str,
+    info: ObjectInfo,
+    method: str,
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    own: Mapping[int, Any] | None = None,
+) -> CallKey:
+    """Return the ``CallKey`` for a call of an object's method.
+
+    The fingerprint is the same whether an argument is given by position or by name. It is also the same whether a
+    default value of one of the ``PLAIN_TYPES`` is passed or left out.
+
+    ``own`` has the calling object, if the caller is one, as in ``values.Objects``.
+
+    Raises IdempotencyError if the arguments have no fingerprint.
+    """
+    from concoord_ray.runtime.pickling.digests.fingerprints import NoFingerprint, fingerprint  # noqa: PLC0415  # Slow to import.
+
+    signature = _signature(info.about.help.get(method), info.class_name, method)
+    arguments: Any = args, kwargs
+    if signature is not None:
+        with contextlib.suppress(TypeError):  # The method will refuse these arguments.
+            bound = signature.bind(*args, **kwargs).arguments
+            arguments = {
+                name: value for name, value in bound.items() if not _is_default(value, signature.parameters[name])
+            }
+    try:
+        return CallKey(str.__str__(key), fingerprint(arguments, functools.partial(_stand_in_for, own or {})))
+    except NoFingerprint as error:
+        raise IdempotencyError(
+            f"The arguments of {method} cannot be compared with those of a later call: {error}. This call was not "
+            f"executed. With an idempotency key, pass them in a simpler form, for example with ids as references."
+        ) from None
+
+
+@functools.lru_cache(maxsize=1024)
+def _signature(sent: Help | None, class_name: str, method: str) -> Signature | None:
+    """Return a method's signature. Shipped classes send no ``Help``, since every process can import them."""
+    from concoord_ray.runtime.signatures import method_help, signature_of  # noqa: PLC0415  # Slow to import.
+
+    if sent is None:
+        from concoord_ray import objects  # noqa: PLC0415  # A process that uses no keys need not load this.
+
+        sent = method_help(getattr(objects, class_name, object), (method,))[method]
+    return None if sent.parameters is None else signature_of(sent)
+
+
+def _is_default(value: Any, parameter: Parameter) -> bool:
+    return type(value) in PLAIN_TYPES and type(value) is type(parameter.default) and value == parameter.default
+
+
+def _stand_in_for(own: Mapping[int, Any], value: Any) -> list[Any] | None:
+    """Return what stands for a handle or a class in a fingerprint, or None for any other value.
+
+    For a handle that is its object's id, without the ensemble's id, which changes in a recovery. For a class it is the
+    name, to which ``fingerprint`` adds the module.
+    """
+    if isinstance(value, type):
+        is_own = any(info.class_name == value.__name__ for _, info in own.values())
+        return ["handle" if is_own or issubclass(value, Reference) or is_actor_handle(value) else value.__name__]
+    if is_actor_handle(type(value)) or is_ref_of_ray(type(value)):
+        return [repr(value)]
+    if identity(value) in own:
+        _, info = own[identity(value)]
+        return [info.target]
+    if isinstance(value, Reference):
+        _, object_id = value.concoord_reference()
+        return [object_id]
+    return None

@@ -1,0 +1,543 @@
+"""The handle that replicated code has of a replicated object: its methods, and its blocks of ``async with``.
+
+A handle has only an id or a key. It asks the table of objects for all else, so it never goes stale in a snapshot. Its
+calls go into the ``mailbox`` of the object whose code is running.
+
+A suspended coroutine of this module is in snapshots, and goes on using the module's globals by their names.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Awaitable, Coroutine
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import chain
+from typing import Any, NoReturn
+
+import msgspec
+from typing_extensions import override
+
+from concoord_ray.errors import LOST_BY, ConfigurationError, GrantLost, NoSuchObject, UnknownName
+from concoord_ray.executor.outgoing.call_arguments import call_key, check_key, sent_arguments
+from concoord_ray.executor.outgoing.mailbox import Acquire, CallRef, Mailbox
+from concoord_ray.executor.outgoing.outbox import calling_line
+from concoord_ray.executor.outgoing.refs import Ref
+from concoord_ray.protocol.callers import NO_JOB, BlockId, CallSite
+from concoord_ray.protocol.commands import FURTHER_REF, BlockCalls, Call, MethodFlag, ObjectInfo, WaitLoop
+from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, keyed_name, text_of_key
+from concoord_ray.protocol.lineage import are_related, lineage_of
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime import block_calls
+from concoord_ray.runtime.accepted_calls import OPERATORS, no_method
+from concoord_ray.runtime.context import AlwaysPicklable, current, executing
+from concoord_ray.runtime.pickling.references import OF_ANOTHER_ENSEMBLE, Reference, family_keys, mark_of
+from concoord_ray.runtime.wait_limits import checked_timeout
+
+#: Plain ints, because each operation on an enum flag takes half a microsecond.
+_TAKES = int(MethodFlag.TAKES)
+_GIVES_BACK = int(MethodFlag.GIVES_BACK)
+_FAMILY_METHODS = {"contains": CONTAINS, "configure": CONFIGURE}
+#: Options of Ray that make no difference to a call that executes exactly once.
+_IGNORED_OPTIONS = frozenset({"concurrency_group", "enable_task_events", "max_task_retries", "name"})
+_IN_A_TASK = "Do that in a function with @ray.remote, and write 'await task.remote(...)'."
+
+
+@stored("stored_handle")
+def handle_for(ensemble: str, target: int | FamilyKey | ObjectInfo, _mark: str = "") -> StoredHandle:
+    """Return the handle of an object or a key."""
+    return StoredHandle(lineage_of(ensemble), target.target if isinstance(target, ObjectInfo) else target)
+
+
+def _operator(name: str) -> Any:
+    """Return the attribute for an operator. To use the operator calls it, which says what to write instead."""
+    return property(lambda handle: StoredMethod(handle, name))
+
+
+@stored("StoredHandle")
+class StoredHandle(Reference, AlwaysPicklable):
+    """A handle on a replica. It is compared and hashed by its object's id or key."""
+
+    __slots__ = ("_lineage", "_target")
+
+    def __init__(self, lineage: str, target: int | FamilyKey) -> None:
+        self._lineage = lineage
+        self._target = target
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return handle_for, (self._lineage, self._target, mark_of(self._target))
+
+    def __deepcopy__(self, _: object) -> StoredHandle:
+        return self
+
+    def __eq__(self, other: object) -> bool:
+        return type(other) is StoredHandle and other._target == self._target and other._lineage == self._lineage
+
+    def __hash__(self) -> int:
+        object_id, key_text = self.concoord_key()
+        return zlib.crc32(key_text.encode()) ^ object_id
+
+    def __bool__(self) -> bool:
+        return True
+
+    def __repr__(self) -> str:
+        info = self.concoord_info()
+        number = f"#{self.concoord_key()[0]}"
+        if info is None:
+            return f"<concoord handle {number}>"
+        return f"<concoord handle {info.class_name} {number if info.name is None else repr(self.name)}>"
+
+    @property
+    def name(self) -> str | None:
+        """The object's name; None if it has none, or is deleted."""
+        info = self.concoord_info()
+        _, key_text = self.concoord_key()
+        if info is None:
+            return None
+        return keyed_name(info.name, key_text) if key_text else info.name
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith(("_", "concoord_")) and name not in OPERATORS:
+            raise AttributeError(f"In a replicated method, a handle has only its object's public methods, not {name!r}")
+        info = self.concoord_info()
+        if info is None:  # The object is deleted, and the call will say so.
+            return StoredMethod(self, name)
+        if self._is_family(info):
+            return self._method_of_family(name)
+        if name not in info.methods:
+            raise AttributeError(
+                f"{no_method(info, name)}\nA handle has no attributes of its object: give the class a method that "
+                f"returns the value, and write 'await handle.method.remote()'."
+            )
+        declared = info.about.in_caller.get(name)
+        if isinstance(declared, BlockCalls):
+            return partial(block_with, StoredBlock(self, declared), name)
+        return StoredMethod(self, name) if declared is None else _OnlyInProcesses(name)
+
+    def _method_of_family(self, name: str) -> Any:
+        if name == "keys":
+            return _OnlyInProcesses(name)
+        if name not in _FAMILY_METHODS:
+            raise AttributeError(f"a family has no attribute {name!r}: call the object for one key, family[key].{name}")
+        return StoredMethod(self, _FAMILY_METHODS[name])
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name not in self.__slots__:
+            raise AttributeError(
+                f"cannot set {name!r} of {self!r}: give the class a method that sets it, and write "
+                f"'await handle.method.remote(value)'."
+            )
+        super().__setattr__(name, value)
+
+    @property
+    def __getitem__(self) -> Any:  # noqa: PLE0302
+        info = self.concoord_info()
+        return self._for_key if info is not None and self._is_family(info) else StoredMethod(self, "__getitem__")
+
+    def _for_key(self, key: str | int) -> StoredHandle:
+        return StoredHandle(self._lineage, (self.concoord_existing().object_id, text_of_key(key)))
+
+    @property
+    def __contains__(self) -> Any:  # noqa: PLE0302
+        info = self.concoord_info()
+        return StoredMethod(self, CONTAINS if info is not None and self._is_family(info) else "__contains__")
+
+    __len__ = _operator("__len__")
+    __setitem__ = _operator("__setitem__")
+    __delitem__ = _operator("__delitem__")
+
+    def __iter__(self) -> NoReturn:
+        raise TypeError(
+            f"{self!r} is not iterable in a replicated method. Await a method that returns the items, as in "
+            f"'for key in await prices.keys.remote():'. List the keys of a family in a function with @ray.remote."
+        )
+
+    __aiter__ = __iter__
+
+    def __enter__(self, *_: object) -> NoReturn:
+        raise TypeError(
+            f"A replicated method cannot block in 'with' over {self!r}. Make the method async, and write "
+            f"'async with handle:'."
+        )
+
+    __exit__ = __enter__
+
+    def __aenter__(self) -> Awaitable[Any]:
+        info = self.concoord_existing()
+        if self._is_family(info):
+            raise TypeError(f"{self!r} is not a context manager: enter the object for one key, with family[key]")
+        return StoredBlock(self, block_calls.default_block(self, info)).enter(self)
+
+    def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> Awaitable[None]:
+        return leave_block(self, self, error)
+
+    # Used only by the package.
+
+    @override
+    def concoord_reference(self) -> tuple[str, int | FamilyKey]:
+        return self._lineage, self._target
+
+    def concoord_key(self) -> FamilyKey:
+        """Return the id of the object or of its family, and the text of its key or ""."""
+        return (self._target, "") if isinstance(self._target, int) else self._target
+
+    def concoord_info(self) -> ObjectInfo | None:
+        """Return the description of the object, or of a key's family. None if the running code cannot reach it."""
+        call = executing()
+        if call is None or not are_related(call.effects.ensemble_id(), self._lineage):
+            return None
+        return call.effects.find_object(self.concoord_key()[0])
+
+    def concoord_callable(self) -> ObjectInfo | None:
+        """Return ``concoord_info``, but raise ValueError if the object is not wholly in this ensemble."""
+        info = self.concoord_info()
+        if info is None and not are_related(current().effects.ensemble_id(), self._lineage):
+            raise ValueError(OF_ANOTHER_ENSEMBLE)
+        if info is not None and info.ensembles and self._is_family(info):
+            raise ValueError(f"A replicated method cannot use {info.name!r}, which has several ensembles. {_IN_A_TASK}")
+        return info
+
+    def concoord_existing(self) -> ObjectInfo:
+        """Return ``concoord_callable``, but raise NoSuchObject in place of None."""
+        info = self.concoord_callable()
+        if info is None:
+            raise NoSuchObject(f"The object of {self!r} does not exist: it was deleted.")
+        return info
+
+    def _is_family(self, info: ObjectInfo) -> bool:
+        return info.is_family and isinstance(self._target, int)
+
+
+def look_up(name: str, ensemble: object) -> StoredHandle:
+    """Do ``concoord.get`` in a method."""
+    if ensemble is not None:
+        raise ConfigurationError(
+            f"get({name!r}, ensemble=...): a replicated method finds only the objects of its own ensemble, so leave "
+            f"that out. Reach another ensemble in a function with @ray.remote."
+        )
+    effects = current().effects
+    info = effects.find_object(name)
+    if info is None:
+        raise UnknownName(f"No object is called {name!r}. concoord.list_objects() lists those that exist.")
+    return handle_for(effects.ensemble_id(), info)
+
+
+class _OnlyInProcesses:
+    """Stands for a method that a process's handle makes of many calls, such as ``watch``."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __call__(self, *_: object, **__: object) -> NoReturn:
+        is_wait = self._name == "wait_for"
+        advice = "Write 'while not predicate(): await condition.wait.aio()'." if is_wait else _IN_A_TASK
+        raise TypeError(f"A replicated method cannot use {self._name}() of a handle. {advice}")
+
+    remote = aio = __call__
+
+
+@stored("CallingTask")
+@dataclass(slots=True)
+class _Caller(AlwaysPicklable):
+    """The task and the line that make a call."""
+
+    mailbox: Mailbox
+    owner: str
+    site: CallSite
+
+
+def _running_caller(*, is_blocked: bool, in_block: bool = False, has_timeout: bool = False) -> _Caller:
+    """Describe the code that is running. Raises TypeError if it may not call other objects."""
+    call = current()
+    mailbox = call.effects.sender().mailbox_of(call.object_id)
+    task = call.effects.tasks_of(call.object_id).running()
+    file, line = calling_line(depth=2)
+    function = call.method if task is None else task.method
+    site = CallSite(file, line, function, in_block=in_block, is_blocked=is_blocked, has_timeout=has_timeout)
+    return _Caller(mailbox, "main" if task is None else f"task {task.number}", site)
+
+
+@stored("StoredMethod")
+@dataclass(slots=True, unsafe_hash=True)
+class StoredMethod(AlwaysPicklable):
+    """One method of a handle. ``caller.handle.Method`` describes it to users."""
+
+    handle: StoredHandle
+    name: str
+    timeout_s: float | None = None
+    key: str | None = None
+
+    def __call__(self, *args: Any, **kwargs: Any) -> NoReturn:
+        """Raise TypeError, or NoSuchObject if that is the greater fault."""
+        self.handle.concoord_existing()
+        line = f"handle.{self.name.rpartition('.')[2]}.remote({'...' if args or kwargs else ''})"
+        raise TypeError(
+            f"A replicated method cannot block in a call of {self.handle!r}. Make the method async, and write "
+            f"'await {line}'. If you need neither its result nor its error, '{line}' works in any method."
+        )
+
+    def __bool__(self) -> bool:
+        raise TypeError(f"{self.name} of {self.handle!r} is a method: write 'await handle.{self.name}.remote()'")
+
+    def options(
+        self, *, timeout: float | None = None, idempotency_key: str | None = None, **ray_options: Any
+    ) -> StoredMethod:
+        """Return this method with a timeout, by the ensemble's clock, or with an idempotency key."""
+        if unknown := sorted(ray_options.keys() - _IGNORED_OPTIONS):
+            raise TypeError(
+                f"In a replicated method, {self.name}.options() takes timeout and idempotency_key, not {unknown[0]}."
+            )
+        if idempotency_key is not None:
+            check_key(idempotency_key, self.name, self._flags_in(self.handle.concoord_info()))
+        return replace(self, timeout_s=checked_timeout(timeout) or self.timeout_s, key=idempotency_key or self.key)
+
+    def remote(self, /, *args: Any, **kwargs: Any) -> CallRef:
+        """Make the call, and return its ref."""
+        caller = _running_caller(is_blocked=False, has_timeout=self.timeout_s is not None)
+        return self.send(caller, args, kwargs, is_direct=False)
+
+    def aio(self, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+        """Return a coroutine that makes the call. To cancel it cancels the call."""
+        caller = _running_caller(is_blocked=True, has_timeout=self.timeout_s is not None)
+        info = self.handle.concoord_info()
+        is_condition = info is not None and isinstance(info.about.in_caller.get("wait_for"), WaitLoop)
+        make = _wait_with_lock if is_condition and self.name == "wait" else _call
+        return make(partial(self.send, caller, args, kwargs))
+
+    def send(
+        self,
+        caller: _Caller,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        *,
+        is_direct: bool = True,
+        block: BlockId | None = None,
+        releases: Acquire | None = None,
+    ) -> CallRef:
+        """Put the call into its caller's mailbox. ``block`` and ``releases`` are given for a block's own calls."""
+        mailbox = caller.mailbox
+        info = self.handle.concoord_callable()
+        flags = self._flags_in(info)
+        if flags >= FURTHER_REF and not is_direct:
+            raise TypeError(f"{self.name} has num_returns. In a method, write 'await handle.{self.name}.aio(...)'.")
+        args = tuple(map(_resolved, args))
+        kwargs = {name: _resolved(argument) for name, argument in kwargs.items()}
+        command = self._command(caller, info, args, kwargs, block or _block_around(caller, self.handle))
+        if flags & _GIVES_BACK and block is None:
+            releases = mailbox.take_acquire(self.handle, caller.owner)
+        label = self.name if info is None else f"{info.class_name}.{self.name}"
+        call = mailbox.call(self.handle, label, command, flags, releases)
+        current().effects.sender().note_call(mailbox.object_id, command, (args, kwargs))
+        if info is not None and flags & _TAKES and block is None and not kwargs.get("detach"):
+            call.expects_release = _is_like_lock(info)
+        call.ref.is_direct = is_direct
+        call.ref.ends_with_await = bool(is_direct or flags & _TAKES) and not flags & _GIVES_BACK
+        if self.timeout_s is not None:
+            mailbox.limit_time(call, self.timeout_s)
+        return call.ref
+
+    def _flags_in(self, info: ObjectInfo | None) -> int:
+        return 0 if info is None else info.methods.get(self.name, 0)
+
+    def _command(
+        self,
+        caller: _Caller,
+        info: ObjectInfo | None,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        block: BlockId | None,
+    ) -> Call:
+        object_id, key_text = self.handle.concoord_key()
+        if info is None:  # The log will refuse the call.
+            return Call(object_id, self.name, caller.owner, b"", site=caller.site)
+        used: list[Reference] = []
+        own = partial(current().effects.sender().own_instance, caller.mailbox.object_id)
+        encoded = sent_arguments(self._flags_in(info), info.about.stores.get(self.name, ()), args, kwargs, used, own)
+        return Call(
+            object_id=object_id,
+            method=self.name,
+            owner=caller.owner,
+            args=encoded,
+            key=None if self.key is None else call_key(self.key, info, self.name, args, kwargs, own()),
+            site=caller.site,
+            family_keys=family_keys(used, info.methods, ((object_id, key_text),) if key_text else ()),
+            block=block,
+            was_read=True,  # If the method is a read, it has to be run as one.
+        )
+
+
+def _is_like_lock(info: ObjectInfo) -> bool:
+    """Return whether an object's grants are released. A container hands out items, which their taker keeps."""
+    return not info.about.stores and any(flags & _GIVES_BACK for flags in info.methods.values())
+
+
+def _resolved(argument: Any) -> Any:
+    """Return an argument, or the value of one that is a ref of Ray's, as Ray does."""
+    return argument.present_value() if type(argument) is Ref else argument
+
+
+async def _call(send: Any) -> Any:
+    return await send()
+
+
+async def _wait_with_lock(send: Any) -> Any:
+    """Await a condition's wait. If that is cancelled, raise only with the lock, as asyncio does."""
+    ref = send()
+    ref.ends_with_await = False
+    cancellation = None
+    while ref.outcome is None:
+        try:
+            await ref
+        except Exception:
+            raise
+        except BaseException as error:
+            cancellation = error
+            ref.source.send_cancel(ref, timed_out=True, regains_lock=True)
+    if cancellation is not None:
+        raise cancellation
+    return await ref
+
+
+# Blocks.
+
+
+@stored("StoredBlock")
+@dataclass(slots=True, eq=False)
+class StoredBlock(AlwaysPicklable):
+    """The result of ``lock.holding(...)`` and the like, for ``async with``. It can be entered again and again."""
+
+    handle: StoredHandle
+    calls: BlockCalls
+    #: For a ``MultiLock``: its other locks.
+    others: list[StoredHandle] | None = None
+    kwargs: dict[str, Any] = field(default_factory=dict)
+
+    def __enter__(self, *_: object) -> NoReturn:
+        self.handle.__enter__()
+
+    __exit__ = __enter__
+
+    def __aenter__(self) -> Awaitable[Any]:
+        return self.enter(self)
+
+    def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> Awaitable[None]:
+        return leave_block(self.handle, self, error)
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(
+            f"In a replicated method this value is only for 'async with', and has no {name!r}. Inside the block, call "
+            f"the handle, as in 'await lock.extend.remote(60)'."
+        )
+
+    @property
+    def args(self) -> tuple[Any, ...]:
+        """The first arguments of both calls."""
+        return () if self.others is None else (self.others,)
+
+    def enter(self, manager: object) -> Awaitable[Any]:
+        """Acquire for the statement ``async with manager``."""
+        return _enter(self, manager, _running_caller(is_blocked=True, in_block=True))
+
+
+@stored("block_with")
+def block_with(block: StoredBlock, method: str, /, timeout: Any = None, **kwargs: Any) -> StoredBlock:
+    """Do a method such as ``holding``."""
+    if kwargs.get("detach"):
+        raise TypeError(
+            f"A replicated method has no {method}(detach=True). Its block outlasts every failure, so await the work "
+            f"inside of the block."
+        )
+    return replace(block, kwargs=block_calls.block_arguments(method, block.calls, timeout, kwargs))
+
+
+@stored("EnteredBlock")
+@dataclass(slots=True, eq=False)
+class _Entered(AlwaysPicklable):
+    """A block between its acquire and its release."""
+
+    block: StoredBlock
+    manager: object
+    id: BlockId
+    acquire: Acquire
+    #: The result of the acquire.
+    grant: Any = None
+
+
+async def _enter(block: StoredBlock, manager: object, caller: _Caller) -> Any:
+    mailbox = caller.mailbox
+    acquire = Acquire(mailbox.era, mailbox.last_seq + 1)
+    is_exact = block_calls.is_exact(block.calls, block.kwargs)
+    block_id = BlockId(caller.owner, acquire.seq, is_exact=is_exact, job=NO_JOB, is_named=True)
+    entered = _Entered(block, manager, block_id, acquire)
+    del acquire, block_id  # The await would pickle these on trial.
+    method = StoredMethod(block.handle, block.calls.enter)
+    entered.grant = await method.send(caller, block.args, block.kwargs, block=entered.id)
+    if not block_calls.is_grant(block.calls, entered.grant):
+        raise block_calls.not_entered(block.handle, block.kwargs)
+    mailbox.blocks.setdefault(block.handle, {}).setdefault(caller.owner, []).append(entered)
+    return entered.grant
+
+
+def _block_around(caller: _Caller, handle: StoredHandle) -> BlockId | None:
+    """Return the ``Call.block`` of a call that a task makes inside of its own blocks over the callee."""
+    entered = caller.mailbox.blocks and caller.mailbox.blocks.get(handle, {}).get(caller.owner)
+    if not entered:
+        return None
+    inner: BlockId = entered[-1].id
+    outer = tuple(each.id.number for each in entered[:-1])
+    return msgspec.structs.replace(inner, is_exact=False, is_named=False, outer=outer)
+
+
+def _take_entered(caller: _Caller, handle: StoredHandle, manager: object) -> _Entered:
+    """Remove and return the task's innermost block of a manager. An exit stack may leave that of another task."""
+    by_owner = caller.mailbox.blocks.get(handle, {})
+    for owner in chain((caller.owner,), by_owner):
+        stack: list[_Entered] = by_owner.get(owner, [])
+        for entered in reversed(stack):
+            if entered.manager == manager:
+                stack.remove(entered)
+                if not stack:
+                    del by_owner[owner]
+                if not by_owner:
+                    del caller.mailbox.blocks[handle]
+                return entered
+    raise RuntimeError(f"{handle!r} was exited, but was not entered")
+
+
+def leave_block(handle: StoredHandle, manager: object, error: BaseException | None) -> Awaitable[None]:
+    """Send a block's release at once, so that no cancellation can come before it."""
+    caller = _running_caller(is_blocked=True)
+    entered = _take_entered(caller, handle, manager)
+    block = entered.block
+    caller.owner = entered.id.holder
+    release = None
+    if block.calls.leave:
+        named = block_calls.release_arguments(block.calls, block.kwargs, entered.grant, error)
+        method = StoredMethod(handle, block.calls.leave)
+        release = method.send(caller, block.args, named, block=entered.id, releases=entered.acquire)
+        release.ends_with_await = False
+    return _await_release(entered, caller, release, error)
+
+
+async def _await_release(
+    entered: _Entered, caller: _Caller, release: CallRef | None, error: BaseException | None
+) -> None:
+    try:
+        if release is not None:
+            await release
+    except Exception as failure:
+        block = entered.block
+        if isinstance(failure, NoSuchObject) and block.others:  # The release of several locks is refused as a whole.
+            for lock in filter(StoredHandle.concoord_info, (block.handle, *block.others)):
+                StoredMethod(lock, "release").send(caller, (), {"token": entered.grant})
+        if error is None:
+            raise _as_lost(block.handle, failure) from None
+        block_calls.note_failed_release(error, block.handle, failure)
+
+
+def _as_lost(handle: StoredHandle, failure: Exception) -> Exception:
+    """Return the error of a release; as GrantLost if it shows that the grant had ended, or may have."""
+    text = f"{handle!r} was no longer held at the end of its block: {failure}"
+    if type(failure) in LOST_BY:
+        return LOST_BY[type(failure)](text)
+    return GrantLost(text) if "is_not_held" in vars(failure) else failure

@@ -1,0 +1,456 @@
+"""The outbox of one object: its outgoing calls, from ``.remote()`` until their results are in the log."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from itertools import islice
+from types import FrameType
+from typing import Any
+
+from typing_extensions import override
+
+from concoord_ray.errors import FrameTooLarge, Overloaded
+from concoord_ray.executor.outgoing.refs import Ref
+from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
+from concoord_ray.protocol.outgoing import (
+    ACTOR_ARGUMENT,
+    CREATED,
+    CallNews,
+    CallSpec,
+    CopiedObject,
+    Order,
+    RefKey,
+    RefResult,
+    ResultKind,
+)
+from concoord_ray.protocol.tags import PACKAGE, stored
+from concoord_ray.runtime.context import KeepsTimes, Primitive, current
+from concoord_ray.runtime.pickling.ray_types.actor_handles import OwnedHandle
+from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteTask
+from concoord_ray.runtime.pickling.references import Reference, mentions_objects
+from concoord_ray.runtime.pickling.values.values import Objects, ValuePickler, encode
+
+#: The most unfinished calls of one object.
+MOST_CALLS = 250_000
+#: The most errors that wait to be read. Beyond that the oldest is reported, although its ref may still be awaited.
+_MOST_UNREAD = 1000
+#: The beginnings of the names of the modules whose lines would tell a user nothing.
+_MACHINERY = f"{PACKAGE}.", "asyncio.", "contextlib"
+
+
+@stored("OutboxCall")
+@dataclass(slots=True, eq=False)
+class OutboxCall(KeepsTimes):
+    """One unfinished call. Without a ``target`` it only fetches a value from the object store."""
+
+    id: str
+    name: str
+    results: list[Ref]
+    made_ns: int
+    file: str
+    line: int
+    #: As in ``CallSpec``. The call has its task's code, so that an upgrade changes it only for a repeat.
+    target: Any = None
+    code: bytes = b""
+    arguments: bytes = b""
+    #: The ``Ref``s in the arguments, and the handles of created actors. The call keeps those alive.
+    refs: list[Any] = field(default_factory=list)
+    #: By index, the results that are in the object store and are awaited. Their values have yet to come.
+    fetching: dict[int, Ref] = field(default_factory=dict)
+    cancel: dict[str, bool] | None = None
+    revision: int = 0
+    #: Whether the present dispatcher may have the call, and whether it has said so.
+    is_offered: bool = False
+    is_received: bool = False
+    is_repeat: bool = False
+    n_losses: int = 0
+    n_fruitless_losses: int = 0
+    copies: dict[int, CopiedObject] | None = None
+
+    @property
+    def label(self) -> str:
+        """The task, or the actor's class and method."""
+        if self.target is None:
+            return f"the value of {self.name or 'a ref'}"
+        return self.name if self.code else f"{self.target[1]}.{self.name}"
+
+    @property
+    def actor_id(self) -> bytes | None:
+        """The id of the actor that is called or created; None for a task."""
+        return self.target[0] if type(self.target) is tuple else None
+
+    @property
+    def is_meant_to_fail(self) -> bool:
+        """Whether the object has cancelled the call or ended its actor, so that an error is no news."""
+        is_of_own_actor = type(self.target) is tuple and self.target[2] == CREATED
+        is_killed = is_of_own_actor and self.refs[-1].concoord_is_killed()
+        return is_killed or self.cancel is not None or self.name == "__ray_terminate__"
+
+    def order(self, object_id: int) -> Order:
+        """Return the call's order."""
+        submission = None
+        if self.target is not None and not self.is_received:
+            submission = CallSpec(
+                name=self.name,
+                target=self.target,
+                arguments=self.arguments,
+                refs=[ref.to_send() if type(ref) is Ref else ref.concoord_to_send() for ref in self.refs],
+                awaited=[ref.is_awaited for ref in self.results],
+                is_repeat=self.is_repeat,
+                n_losses=self.n_losses,
+                n_fruitless_losses=self.n_fruitless_losses,
+                copies=self.copies or {},
+            )
+        fetch = {index: ref.outcome for index, ref in self.fetching.items() if ref.outcome is not None}
+        return Order(object_id, self.id, self.revision, submission, fetch, self.cancel)
+
+    def note_offer(self) -> None:
+        """Record that the order is in an answer, so that the call may run from now on."""
+        self.is_offered = True
+
+    def use_task(self, task: RemoteTask) -> None:
+        """Have the call run another version of its task."""
+        self.target = task.digest
+        self.code = task.code
+
+    def rename_objects(self, copies: dict[int, CopiedObject]) -> None:
+        """Let the handles among the arguments name other objects, given by the ids that they name so far."""
+        if self.copies is not None:  # The object is the copy of a copy.
+            self.copies = {first_id: copies.get(last.object_id, last) for first_id, last in self.copies.items()}
+        elif mentions_objects(self.arguments):
+            self.copies = copies
+
+    def note_repeat(self) -> None:
+        """Prepare to be submitted again. Only the call that creates an actor has anything to do."""
+
+    def note_result(self, index: int, result: RefResult) -> None:
+        """Take note that a ref has got its result. Only the call that creates an actor has anything to do."""
+
+    @override
+    def _shift_times(self, by_ns: int) -> None:
+        self.made_ns += by_ns
+
+
+class _ArgumentPickler(ValuePickler):
+    """Leaves the refs out of the bytes, since their calls may end before the bytes are sent."""
+
+    @override
+    def persistent_id(self, obj: Any) -> Any:
+        is_ref = type(obj) is Ref
+        if not is_ref and not issubclass(type(obj), OwnedHandle):
+            return super().persistent_id(obj)
+        refs: Any = self.referred
+        refs.append(obj)
+        return None if is_ref else ACTOR_ARGUMENT, len(refs) - 1
+
+    @override
+    def _note_handle(self, handle: Reference) -> None:
+        """List no handle of a replicated object among the refs: all that the task needs of it is in the bytes."""
+
+
+@stored("LeftCalls")
+@dataclass(slots=True, eq=False)
+class _LeftCalls:
+    """The calls that stay with the dispatcher of a former job, for as long as its term lasts."""
+
+    term: int
+    calls: dict[str, OutboxCall]
+    unconfirmed: dict[str, OutboxCall]
+    #: The ``actor_id``s of these calls. Later calls of those actors join them, since Ray orders only one process's.
+    actors: dict[bytes, None]
+
+
+@stored("CallOutbox")
+class CallOutbox(Primitive):
+    """The unfinished calls of one object, in the order in which they were made."""
+
+    #: Once the object has created an actor: the ``actors.ActorLife`` for each of Ray's ids.
+    actors: dict[bytes, Any] | None = None
+    #: Those of the calls that former jobs have, by job. This dict is replaced, and never changed.
+    _left: dict[str, _LeftCalls] = {}  # noqa: RUF012
+    #: The time of the oldest call that has finished since calls were last lost.
+    _finished_ns: int | None = None
+
+    def __init__(self, object_id: int) -> None:
+        self.object_id = object_id
+        self._calls: dict[str, OutboxCall] = {}
+        #: The calls whose present order the dispatcher of the object's job has not confirmed.
+        self._unconfirmed: dict[str, OutboxCall] = {}
+        #: The errors that no code has read, by the id of their ref; each with the name of its task.
+        self._unread: dict[str, tuple[str, RefResult]] = {}
+        self._n_made = 0
+        #: The ensemble, this object's id there, and the term of the dispatcher that was last offered calls.
+        self._served_by = "", 0, 0
+        #: The text of each result's key, with a place for the ref's id.
+        self._key_format = ""
+
+    def __len__(self) -> int:
+        return len(self._calls)
+
+    def __iter__(self) -> Iterator[OutboxCall]:
+        return iter(self._calls.values())
+
+    # For the object's code.
+
+    def call(self, target: Any, parts: tuple[Any, Any, Any], objects: Callable[[], Objects], most_bytes: int) -> Any:
+        """Add a call of a task or an actor's method, with its args, kwargs and options. Return its ref or refs."""
+        is_task = type(target) is RemoteTask
+        _, _, options = parts
+        n_results = options.get("num_returns")
+        if n_results is None:
+            n_results = target.num_returns if is_task else 1
+        if type(n_results) is not int or n_results < 0:
+            raise TypeError(
+                f"A replicated method cannot call {target.name} with num_returns={n_results!r}, as for a streaming "
+                f"generator. Return a list, or make one call for each item."
+            )
+        call = self.add_call(target, parts, objects, most_bytes, n_results=max(1, n_results))
+        if n_results == 0:
+            return None
+        return call.results[0] if n_results == 1 else list(call.results)
+
+    def add_call(
+        self,
+        target: Any,
+        parts: tuple[Any, Any, Any],
+        objects: Callable[[], Objects],
+        most_bytes: int,
+        *,
+        n_results: int,
+        kind: type[OutboxCall] = OutboxCall,
+    ) -> OutboxCall:
+        """Do the part of ``call`` that the creation of an actor shares, and return the call."""
+        is_task = isinstance(target, RemoteTask)
+        refs: list[Any] = []
+        arguments = encode(parts, refs, objects, _ArgumentPickler)
+        if len(arguments) > most_bytes:
+            raise FrameTooLarge(
+                f"The arguments of {target.name} have over {most_bytes} bytes, so it was not called. Pass bulk data "
+                f"by a ref: that of a task which loads them, or a caller's ray.put, which it passes inside a list."
+            )
+        call = self._add(target.name, n_results, kind, None if is_task else target.actor._actor_id)
+        call.target = target.digest if is_task else target.actor._fields
+        call.code = target.code if is_task else b""
+        call.arguments = arguments
+        call.refs = refs
+        for ref in refs:
+            if type(ref) is Ref:
+                ref.is_passed_on = True
+                if ref.source is not None:
+                    ref.source.note_read(ref)
+        if not is_task and isinstance(target.actor, OwnedHandle):
+            refs.append(target.actor)
+        return call
+
+    def fetch(self, ref: Ref) -> Ref:
+        """Return a ref that gets the value which ``ref`` has in the object store."""
+        call = self._add(ref.name, 1)
+        call.fetching[0] = ref
+        return call.results[0]
+
+    def _add(
+        self, name: str, n_results: int, kind: type[OutboxCall] = OutboxCall, actor_id: bytes | None = None
+    ) -> OutboxCall:
+        if len(self._calls) >= MOST_CALLS:
+            raise Overloaded(
+                f"This object has {MOST_CALLS} unfinished calls of Ray, and cannot make more until some have ended. "
+                f"Limit them with an asyncio.Semaphore."
+            )
+        effects = current().effects
+        self._n_made += 1
+        if not self._n_made % MADE_PER_TIMEOUT:
+            MARKER.extend()
+        # With the time, an id is not used again even if the object goes back to an earlier state.
+        call_id = f"{self.object_id:x}_{effects.time_ns:x}_{self._n_made:x}"
+        results = [Ref(f"{call_id}.{index}", name, self) for index in range(n_results)]
+        call = self._calls[call_id] = kind(call_id, name, results, effects.time_ns, *calling_line(depth=4))
+        for left in self._left.values():
+            if actor_id in left.actors:
+                left.calls[call_id] = call
+                break
+        self._revise(call)
+        return call
+
+    def _revise(self, call: OutboxCall) -> None:
+        """Have the dispatcher told of a call that is new or has changed."""
+        call.revision += 1
+        self._unconfirmed_of(self.former_job_of(call.id))[call.id] = call
+        current().effects.note_orders(self.object_id)
+
+    def cancel(self, ref: Ref, keywords: dict[str, bool]) -> None:
+        """Cancel a ref's call, unless it has ended. Ray decides whether that is in time."""
+        call = self._calls.get(ref.id.partition(".")[0])
+        if call is None:
+            return
+        if keywords["force"] and not call.code:
+            raise ValueError("force=True is not supported for the calls of actors.")
+        call.cancel = keywords
+        self._revise(call)
+
+    def key_of(self, ref: Ref) -> str:
+        """Return the key under which the dispatcher has a result."""
+        key = self._key_format.format(ref.id)
+        job = self.former_job_of(ref.id)
+        return key if job is None else str(RefKey.parse(key)._replace(job=job))
+
+    def note_read(self, ref: Ref) -> None:
+        """Record that a ref's error need not be reported."""
+        self._unread.pop(ref.id, None)
+
+    # For the state machine.
+
+    def move_to(self, object_id: int, key_format: str) -> None:
+        """Record the present id and job of the object, as in its keys. The calls so far stay with their job."""
+        self.object_id = object_id
+        last_job = RefKey.parse(self._key_format or key_format).job
+        self._key_format = key_format
+        job, ensemble, _ = RefKey.parse(key_format)
+        if job == last_job:
+            return
+        last_ensemble, last_id, last_term = self._served_by
+        is_same_object = (last_ensemble, last_id) == (ensemble, object_id)
+        calls = {call.id: call for call in self._calls.values() if self.former_job_of(call.id) is None}
+        if calls:
+            actors = dict.fromkeys(filter(None, (call.actor_id for call in calls.values())))
+            left = _LeftCalls(last_term if is_same_object else 0, calls, self._unconfirmed, actors)
+            self._left = {**self._left, last_job: left}
+        self._unconfirmed = {}
+        self._served_by = "", 0, 0
+
+    def former_job_of(self, ref_id: str) -> str | None:
+        """Return the former job that has a ref's call, or None."""
+        for job, left in self._left.items():
+            if ref_id.partition(".")[0] in left.calls:
+                return job
+        return None
+
+    def _unconfirmed_of(self, former_job: str | None) -> dict[str, OutboxCall]:
+        return self._unconfirmed if former_job is None else self._left[former_job].unconfirmed
+
+    @property
+    def former_terms(self) -> dict[str, int]:
+        """For each former job that has calls: the term of the dispatcher that they were left with, or 0."""
+        return {job: left.term for job, left in self._left.items()}
+
+    def take_back(self, job: str, *, is_orderly: bool) -> None:
+        """Give the calls of a former job to the present one, since their dispatcher has ended."""
+        calls = self._left[job].calls
+        self._forget_former(job)
+        self._lose(calls, is_orderly=is_orderly)
+        self._unconfirmed = {key: call for key, call in self._calls.items() if key in calls or key in self._unconfirmed}
+
+    def _forget_former(self, job: str) -> None:
+        self._left = {other: left for other, left in self._left.items() if other != job}
+
+    def number_after(self, former: CallOutbox) -> None:
+        """Use no id of the object's former outbox, whose results may still come."""
+        self._n_made = former._n_made
+
+    def fail(self, call: OutboxCall, result: RefResult) -> None:
+        """End a call with an error, without its dispatcher."""
+        for index in range(len(call.results)):
+            self._finish(call, index, result)
+
+    def serve_by(self, ensemble: str, term: int, orderly_terms: list[int]) -> None:
+        """If this is another dispatcher than the last, have it offered all calls. Those that the last had are lost."""
+        last_ensemble, last_id, last_term = self._served_by
+        is_same_object = (last_ensemble, last_id) == (ensemble, self.object_id)
+        if is_same_object and last_term >= term:
+            return
+        self._served_by = ensemble, self.object_id, term
+        is_orderly = is_same_object and last_term in orderly_terms
+        self._unconfirmed = {key: call for key, call in self._calls.items() if self.former_job_of(key) is None}
+        self._lose(self._unconfirmed, is_orderly=is_orderly)
+
+    def _lose(self, calls: dict[str, OutboxCall], *, is_orderly: bool) -> None:
+        """Prepare calls for another dispatcher."""
+        for call in calls.values():
+            if call.is_offered and call.target is not None:
+                call.is_repeat = True
+                call.n_losses += not is_orderly
+                # A call that only waits for its turn is not to blame. There is an end to the calls that are as old.
+                if self._finished_ns is not None and self._finished_ns <= call.made_ns:
+                    call.n_fruitless_losses = 0
+                call.n_fruitless_losses += not is_orderly
+                call.fetching = {}
+                call.note_repeat()
+            call.is_offered = call.is_received = False
+        self._finished_ns = None
+
+    def next_calls(self, limit: int, former_job: str | None = None) -> list[OutboxCall]:
+        """Return the first calls whose orders a dispatcher lacks: that of the object's job, or of a former one."""
+        is_known = former_job is None or former_job in self._left
+        return list(islice(self._unconfirmed_of(former_job).values(), limit)) if is_known else []
+
+    def find_call(self, ref_id: str) -> OutboxCall | None:
+        """Return the call of a ref, if that is unfinished."""
+        return self._calls.get(ref_id.partition(".")[0])
+
+    @property
+    def unread_ids(self) -> list[str]:
+        """The ids of the refs whose errors no code has read."""
+        return list(self._unread)
+
+    def take_news(self, term: int, news: CallNews) -> list[Ref]:
+        """Apply what the dispatcher has told. Return refs with the errors to report."""
+        _, _, present_term = self._served_by  # A replay of kept calls may have brought a later one.
+        for call_id, revision in news.received:
+            job = self.former_job_of(call_id)
+            is_of_term = term == (present_term if job is None else self._left[job].term)
+            if is_of_term and (call := self._calls.get(call_id)) is not None:
+                call.is_offered = call.is_received = True
+                if revision == call.revision:
+                    self._unconfirmed_of(job).pop(call_id, None)
+        for call_id, index, result in news.results:
+            if (call := self._calls.get(call_id)) is not None:
+                self._finish(call, index, result)
+        n_too_many = max(0, len(self._unread) - _MOST_UNREAD)
+        errors = []
+        for ref_id in (*islice(self._unread, n_too_many), *news.dropped):
+            error = self._unread.pop(ref_id, None)
+            if error is not None and not news.dropped.get(ref_id):
+                ref = Ref(ref_id)
+                ref.name, ref.outcome = error
+                errors.append(ref)
+        return errors
+
+    def _finish(self, call: OutboxCall, index: int, result: RefResult) -> None:
+        """Give a ref its result, unless it has one. The call ends with its last result."""
+        ref = call.results[index]
+        if ref.outcome is not None:
+            return
+        if result.kind is ResultKind.STORED and ref.is_awaited:
+            # The call stays unfinished, so that it runs again if the dispatcher is lost with the value.
+            if index not in call.fetching:
+                call.fetching[index] = Ref.arrived(result.text, result)
+                self._revise(call)
+            return
+        call.fetching.pop(index, None)
+        is_heeded = ref.is_awaited or ref.is_passed_on or call.is_meant_to_fail or call.target is None
+        ref.settle(result)
+        call.note_result(index, result)
+        if ref.has_failed and not is_heeded:
+            self._unread[ref.id] = f"{call.label} at {call.file}:{call.line}", result
+        if all(other.outcome is not None for other in reversed(call.results)):
+            self._remove(call)
+
+    def _remove(self, call: OutboxCall) -> None:
+        job = self.former_job_of(call.id)
+        del self._calls[call.id]
+        self._unconfirmed_of(job).pop(call.id, None)
+        if job is not None:
+            del self._left[job].calls[call.id]
+            if not self._left[job].calls:
+                self._forget_former(job)
+        if self._finished_ns is None or call.made_ns < self._finished_ns:
+            self._finished_ns = call.made_ns
+
+
+def calling_line(depth: int) -> tuple[str, int]:
+    """Return the file and the line of the user's code that is running. At least ``depth`` frames are ours."""
+    frame: FrameType | None = sys._getframe(depth)  # To look at a frame takes a while.
+    while frame is not None and str(frame.f_globals.get("__name__")).startswith(_MACHINERY):
+        frame = frame.f_back
+    return ("", 0) if frame is None else (frame.f_code.co_filename, frame.f_lineno)

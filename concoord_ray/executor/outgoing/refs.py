@@ -1,0 +1,292 @@
+"""``Ref``: the ``ObjectRef`` that replicated code has, for the result of its own call or for a caller's value.
+
+Like Ray's, a ref is no future. Each await gets a future of its own, and a copy of the value. So a ``wait_for`` that
+times out leaves the call running, and the ref can be awaited again.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import sys
+import zlib
+from collections.abc import Callable, Generator
+from typing import Any, Protocol
+from weakref import WeakValueDictionary
+
+from typing_extensions import override
+
+from concoord_ray.errors import UnreadableValue
+from concoord_ray.protocol.outgoing import RefKey, RefResult, ResultKind, SentRef, keys_in
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.context import current, executing
+from concoord_ray.runtime.pickling.ray_types.ray_refs import ReplicatedRef
+from concoord_ray.runtime.pickling.ray_types.task_errors import task_error
+from concoord_ray.runtime.pickling.values.values import encode
+from concoord_ray.runtime.safe_repr import ADDRESS, identity, summary_of
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
+
+#: The size of Ray's ids of objects.
+_ID_BYTES = 28
+
+_AWAIT_IT = "Another object cannot get the value of this ref. Await it, and pass the value on: value = await ref"
+#: The refs of this process on whose end something depends: those that keep values in the object store, or have failed.
+watched: WeakValueDictionary[int, Ref] = WeakValueDictionary()
+
+
+class FatalResult(Exception):
+    """Unpickling a result has crashed or hung the executors. The text is the cause in the fault record."""
+
+
+class RefSource(Protocol):
+    """The outbox whose call has a ref as its result."""
+
+    def key_of(self, ref: Ref) -> str:
+        """Return the key under which the dispatcher has the result."""
+
+    def note_read(self, ref: Ref) -> None:
+        """Record that the ref's error need not be reported."""
+
+    def cancel(self, ref: Ref, keywords: dict[str, bool]) -> None:
+        """Cancel the ref's call, unless it has ended."""
+
+
+@stored("Ref")
+class Ref(ReplicatedRef):
+    """A reference to a value. It is compared and hashed by its id, which is the same on all replicas."""
+
+    __slots__ = ("__weakref__", "_shared", "_waiting", "holder_id", "id", "is_passed_on", "name", "outcome", "source")
+    _IF_UNREADABLE = "Return plain data, or pass the ref on without awaiting it."
+
+    def __init__(self, ref_id: str, name: str = "", source: RefSource | None = None) -> None:
+        self.id = ref_id
+        #: The task or method whose result this is, and the outbox of the call. One that has arrived has neither.
+        self.name = name
+        self.source = source
+        #: None while the call is unfinished.
+        self.outcome: RefResult | None = None
+        #: Whether another outgoing call has got the ref, and with it any error.
+        self.is_passed_on = False
+        #: The futures of the awaits, and the one that ``asyncio.wait`` looks at.
+        self._waiting: list[Any] = []
+        self._shared: Any = None
+        #: The object that has the ref. It is only reported, and replicas may differ in it.
+        call = executing()
+        self.holder_id = 0 if call is None else call.object_id
+
+    @classmethod
+    def arrived(cls, key: str, result: RefResult | None, result_id: str = "") -> Ref:
+        """Return the ref for a value in the object store. The arguments are the fields of a ``SentRef``."""
+        if result is None:  # Only the object that has made the call will hear of its end.
+            raise TypeError(_AWAIT_IT)
+        ref = cls(result_id or RefKey.parse(key).name)
+        ref.settle(result)
+        return ref
+
+    # The methods of an ``ObjectRef``.
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        """Let ``isinstance(ref, ray.ObjectRef)`` be true. Code that asks has imported Ray."""
+        return getattr(sys.modules.get("ray"), "ObjectRef", Ref)
+
+    def __repr__(self) -> str:
+        return f"ObjectRef({self.hex()})"
+
+    def __eq__(self, other: object) -> bool:
+        return type(other) is type(self) and other.id == self.id
+
+    def __hash__(self) -> int:
+        return zlib.crc32(self.id.encode())
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        waiting: Generator[Any, None, Any] = self.future().__await__()
+        return waiting
+
+    def hex(self) -> str:
+        """Return the ref's id as text. For a caller's ref it is Ray's id."""
+        return hashlib.blake2b(self.id.encode(), digest_size=_ID_BYTES).hexdigest() if self._result_id else self.id
+
+    @property
+    def _result_id(self) -> str:
+        """The id, if this is the result of an outgoing call; and else ""."""
+        return self.id if "." in self.id else ""
+
+    def binary(self) -> bytes:
+        """Return the ref's id as bytes."""
+        return bytes.fromhex(self.hex())
+
+    def future(self) -> Any:
+        """Return a new future of the value."""
+        call = current()
+        if self.outcome is not None and self.outcome.kind is ResultKind.STORED:
+            return call.effects.outbox_of(call.object_id).fetch(self).future()
+        future = call.effects.tasks_of(call.object_id).create_future()
+        if self.outcome is not None:
+            self._resolve(future)
+            return future
+        while self._waiting and self._waiting[-1].done():  # A loop may time out on one ref for days.
+            self._waiting.pop()
+        self._waiting.append(future)
+        return future
+
+    #: ``Tasks.create_task`` looks for the second name, so that ``gather`` needs no task for each ref.
+    as_future = concoord_future = future
+
+    def present_value(self) -> Any:
+        """Return the value, or raise the error, for another object's argument. Raises TypeError if it is not here."""
+        if self.outcome is None or self.outcome.kind is ResultKind.STORED:
+            raise TypeError(_AWAIT_IT)
+        return self.future().result()
+
+    def cancel_call(self, *, force: bool = False, recursive: bool = True) -> None:
+        """Do ``ray.cancel``."""
+        call = current()
+        # An object's own ref may have come back from a task or a caller. Its id begins with that of the object.
+        if self.source is None and not self.id.startswith(f"{call.object_id:x}_"):
+            raise TypeError(f"A method can cancel only its own calls, and {self!r} is another's. Cancel it there.")
+        call.effects.changing()
+        source = call.effects.outbox_of(call.object_id) if self.source is None else self.source
+        source.cancel(self, {"force": bool(force), "recursive": bool(recursive)})
+
+    # From Python 3.11 on, ``asyncio.wait`` takes what it is given for futures.
+
+    def _as_shared_future(self) -> Any:
+        self._shared = self._shared or self.future()
+        return self._shared
+
+    def add_done_callback(self, callback: Callable[[Any], object]) -> None:
+        """Have a function called with a future of the value, when that is done."""
+        self._as_shared_future().add_done_callback(callback)
+
+    def remove_done_callback(self, callback: Callable[[Any], object]) -> Any:
+        """Undo ``add_done_callback``."""
+        return self._as_shared_future().remove_done_callback(callback)
+
+    def done(self) -> Any:
+        """Return whether the value or the error is there."""
+        return self._as_shared_future().done()
+
+    def cancel(self, msg: object = None) -> Any:
+        """Stop waiting for the value. Only ``ray.cancel`` stops the call."""
+        return self._as_shared_future().cancel(msg)
+
+    def cancelled(self) -> Any:
+        """Return whether ``cancel`` has come before the value."""
+        return self._as_shared_future().cancelled()
+
+    def result(self) -> Any:
+        """Return the value of a ref that is ``done``, or raise its error."""
+        return self._as_shared_future().result()
+
+    def exception(self) -> Any:
+        """Return the error of a ref that is ``done``, or None."""
+        return self._as_shared_future().exception()
+
+    # For the outbox.
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether some code waits for the value."""
+        return not all(future.done() for future in self._waiting)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the ref has an error."""
+        return self.outcome is not None and self.outcome.kind in (ResultKind.RAISED, ResultKind.FAILED)
+
+    def kept_keys(self) -> list[str]:
+        """Return the keys of the values in the object store that the ref needs: its own, or those in its value."""
+        if self.outcome is None:
+            return []
+        return [self.outcome.text] if self.outcome.kind is ResultKind.STORED else keys_in(self.outcome.payload)
+
+    def settle(self, result: RefResult) -> None:
+        """Give the ref its result, and wake those that wait. If any does, the result must not be ``STORED``."""
+        self.outcome = result
+        self._watch()
+        waiting = self._waiting
+        self._waiting = []
+        for future in waiting:
+            if not future.done():
+                self._resolve(future)
+
+    def _watch(self) -> None:
+        if self.has_failed or self.kept_keys():
+            watched[identity(self)] = self
+
+    def _resolve(self, future: Any) -> None:
+        assert self.outcome is not None
+        if self.has_failed:
+            if self.source is not None:
+                self.source.note_read(self)
+            future.set_exception(self.error())
+            return
+        try:
+            future.set_result(self._load())
+        except UnreadableValue as error:
+            future.set_exception(error)
+
+    def error(self) -> BaseException:
+        """Return the exception of a ref that has failed."""
+        result = self.outcome
+        assert result is not None
+        error: BaseException
+        try:
+            error = self._load()
+        except UnreadableValue as unreadable:
+            return task_error(self.name, f"{result.text}\n{unreadable}", unreadable)
+        return task_error(self.name, result.text, error) if result.kind is ResultKind.RAISED else error
+
+    def _load(self) -> Any:
+        """Unpickle the result's payload with the classes of the running object. Raises UnreadableValue."""
+        assert self.outcome is not None
+        call = current()
+        try:
+            return call.effects.load_result(call.object_id, self.id, self.outcome.payload)
+        except FatalResult as fatal:
+            unreadable = self._unreadable(f"that {fatal}")
+            # Otherwise each later await would stop the executors again.
+            self.outcome = RefResult(ResultKind.FAILED, encode(unreadable), str(unreadable))
+        except BaseException as error:  # User code may raise anything, and a library may be missing.
+            if is_out_of_memory(error):
+                raise
+            unreadable = self._unreadable(ADDRESS.sub("", summary_of(error)))
+        raise unreadable
+
+    def _unreadable(self, reason: str) -> UnreadableValue:
+        return UnreadableValue(
+            f"The result of {self.name or 'this ref'} cannot be unpickled on the replicas: {reason.rstrip('.')}. "
+            f"{self._IF_UNREADABLE}"
+        )
+
+    # Pickles.
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Give only the id, for the comparison of states. Our picklers use the next two methods."""
+        return _unpickled_by_user, (self.id,)
+
+    @override
+    def reduce_to_store(self) -> tuple[Any, ...]:
+        return Ref, (self.id, self.name), (self.source, self.outcome, self.is_passed_on, self._waiting, self._shared)
+
+    @override
+    def to_send(self) -> SentRef:
+        if self.outcome is not None and self.outcome.kind is ResultKind.STORED:
+            return SentRef(self.outcome.text, self.outcome, self._result_id)
+        # A ref from another object has its value with it, so no dispatcher is ever asked for its key.
+        key = str(RefKey("", "", self.id)) if self.source is None else self.source.key_of(self)
+        return SentRef(key, self.outcome, self.id)
+
+    def __setstate__(self, state: tuple[Any, ...]) -> None:
+        self.source, self.outcome, self.is_passed_on, self._waiting, self._shared = state
+        self._watch()
+
+    def __copy__(self) -> Ref:
+        return self
+
+    def __deepcopy__(self, _: object) -> Ref:
+        return self
+
+
+def _unpickled_by_user(_ref_id: str) -> None:
+    raise TypeError("An ObjectRef cannot be unpickled from a method's own pickle. Store the ref itself.")

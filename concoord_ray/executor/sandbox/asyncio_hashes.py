@@ -1,0 +1,66 @@
+"""Let asyncio's queues, locks and futures hash by a number, as users' classes do (``runtime.hash_numbers``).
+
+The tasks and futures that our event loop creates have numbers of their own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from concoord_ray.executor.sandbox.hash_of_none import HashedInPython, tp_hash
+from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch
+from concoord_ray.protocol.tags import PACKAGE
+from concoord_ray.runtime.class_members import added_method
+from concoord_ray.runtime.context import sandboxed_call
+from concoord_ray.runtime.hash_numbers import first_hash, number_of
+
+#: Python 3.10 lacks the last three.
+_CLASSES = ("Queue", "Lock", "Event", "Condition", "Semaphore", "Future", "Barrier", "TaskGroup", "Timeout")
+
+
+@added_method
+def _hash(obj: Any) -> int:
+    number = number_of(obj)
+    if number is not None:
+        return number
+    return first_hash(obj, may_draw=_may_be_state(obj))
+
+
+def _may_be_state(obj: Any) -> bool:
+    """Return False for what other threads and event loops use. They may have it in a set by its address."""
+    if sandboxed_call() is None:
+        return False
+    return not hasattr(obj, "get_loop") or type(obj.get_loop()).__module__.startswith(f"{PACKAGE}.")
+
+
+class _HashPatch:
+    """Gives ``_hash`` to a class, even to one that is written in C, and to its subclasses in asyncio."""
+
+    def __init__(self, cls: type[object]) -> None:
+        self._method = Assignment(cls, "__hash__", _hash)
+        classes = [cls, *(sub for sub in cls.__subclasses__() if sub.__module__.startswith("asyncio."))]
+        self._slots = list(map(tp_hash, classes))
+
+    def apply(self) -> None:
+        self._method.apply()
+        for slot in self._slots:
+            slot.value = _CALLS_METHOD
+
+    def undo(self) -> None:
+        for slot in self._slots:
+            slot.value = _BY_ADDRESS
+        self._method.undo()
+
+
+#: Two of the C functions that a class may have for its hash.
+_BY_ADDRESS = tp_hash(object).value
+_CALLS_METHOD = tp_hash(HashedInPython).value
+
+
+def asyncio_hash_patches(asyncio: Any) -> Iterator[Patch]:
+    """Yield the patches of asyncio's classes. There are none in a Python whose classes have an unusual layout."""
+    for name in _CLASSES:
+        cls = getattr(asyncio, name, None)
+        if isinstance(cls, type) and tp_hash(cls).value == _BY_ADDRESS != _CALLS_METHOD:
+            yield _HashPatch(cls)

@@ -1,0 +1,132 @@
+"""Seed the shared random generators of libraries (``pickling.random_generators``), such as that of ``numpy.random``.
+
+They cannot tell us that they are about to draw, so they are seeded before each piece of user code, once their module is
+imported.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import random
+import sys
+from collections.abc import Callable, Iterable
+from hashlib import shake_128
+from typing import Any, NamedTuple
+
+from concoord_ray.executor.sandbox.randomness import Draws
+from concoord_ray.runtime.pickling.random_generators import OF_RANDOM, kind_of
+
+_TORCH_STATE_BYTES = 5056
+
+
+class Seeding(NamedTuple):
+    """The functions that handle one type of generator. Each takes the generator first."""
+
+    get_state: Callable[[Any], Any]
+    set_state: Callable[[Any, Any], object]
+    seed: Callable[[Any, bytes], object]
+
+
+def _seed_random_state(generator: Any, seed: bytes) -> None:
+    words = sys.modules["numpy"].frombuffer(seed, "<u4")
+    try:
+        generator.seed(words)
+    except TypeError:  # ``numpy.random.set_bit_generator`` has replaced the Mersenne Twister.
+        generator.__init__(words)
+
+
+def _set_random_state(generator: Any, state: dict[str, Any]) -> None:
+    try:
+        generator.set_state(state)
+    except ValueError:  # The state is that of another bit generator.
+        generator.__init__(getattr(sys.modules["numpy.random"], state["bit_generator"])(0))
+        generator.set_state(state)
+
+
+def _set_bits(generator: Any, state: dict[str, Any]) -> None:
+    generator.bit_generator.state = state
+
+
+def _seed_bits(generator: Any, seed: bytes) -> None:
+    _set_bits(generator, type(generator.bit_generator)(int.from_bytes(seed, "little")).state)
+
+
+def _seed_torch(generator: Any, seed: bytes) -> None:
+    """Seed a generator of PyTorch with all of ``seed``.
+
+    ``manual_seed`` uses only 32 bits, so two of some 65,000 calls would draw the same numbers. The state of the CPU's
+    generator is in the format of PyTorch's checkpoints: a header of 24 bytes, and then 624 words of 8 bytes each.
+    """
+    state = generator.manual_seed(int.from_bytes(seed[:8], "little")).get_state()
+    if state.numel() == _TORCH_STATE_BYTES:
+        words = shake_128(seed).digest(624 * 4)
+        memory = (ctypes.c_char * _TORCH_STATE_BYTES).from_address(state.data_ptr())
+        memoryview(memory).cast("B").cast("I")[6 : 6 + 2 * 624 : 2] = memoryview(words).cast("I")
+        generator.set_state(state)
+
+
+#: By the names that ``pickling.random_generators.kind_of`` returns.
+_SEEDINGS = {
+    "random.Random": Seeding(
+        get_state=random.Random.getstate,
+        set_state=random.Random.setstate,
+        seed=lambda generator, seed: generator.seed(int.from_bytes(seed, "little")),
+    ),
+    "numpy.RandomState": Seeding(
+        get_state=lambda generator: generator.get_state(legacy=False),
+        set_state=_set_random_state,
+        seed=_seed_random_state,
+    ),
+    "numpy.Generator": Seeding(
+        get_state=lambda generator: generator.bit_generator.state, set_state=_set_bits, seed=_seed_bits
+    ),
+    "torch.Generator": Seeding(
+        get_state=lambda generator: generator.get_state(),
+        set_state=lambda generator, state: generator.set_state(state),
+        seed=_seed_torch,
+    ),
+}
+
+
+class LibraryGenerators:
+    """The generators to seed before user code runs."""
+
+    def __init__(self) -> None:
+        #: Each generator with its ``Seeding``, by its place.
+        self.by_place: dict[str, tuple[Any, Seeding]] = {}
+        #: The states that they had before they were first seeded, by place.
+        self._unseeded_states: dict[str, Any] = {}
+
+    def add(self, generators: Iterable[tuple[str, Any]]) -> list[str]:
+        """Take (place, generator) pairs, and return the places that are new."""
+        new_places = []
+        for place, generator in generators:
+            # The generator of ``random`` needs no seeding, since ``randomness`` redirects its functions.
+            if place != OF_RANDOM and place not in self.by_place:
+                self.by_place[place] = generator, _SEEDINGS[kind_of(generator)]
+                new_places.append(place)
+        return new_places
+
+    def seed(self, draws: Draws, places: Iterable[str]) -> None:
+        """Seed the generators at these places, each with a value of its own from ``draws``."""
+        for place in places:
+            generator, seeding = self.by_place[place]
+            if place not in self._unseeded_states:
+                self._unseeded_states[place] = seeding.get_state(generator)
+            seeding.seed(generator, draws.derive(f"/generator/{place}"))
+
+    def undo_seeding(self) -> None:
+        """Give the generators the states that they had before they were first seeded."""
+        states = self._unseeded_states
+        self._unseeded_states = {}
+        self.set_states(states)
+
+    def get_states(self) -> dict[str, Any]:
+        """Return the states of all generators, by place."""
+        return {place: seeding.get_state(generator) for place, (generator, seeding) in self.by_place.items()}
+
+    def set_states(self, states: dict[str, Any]) -> None:
+        """Put back states that ``get_states`` has returned."""
+        for place, state in states.items():
+            generator, seeding = self.by_place[place]
+            seeding.set_state(generator, state)

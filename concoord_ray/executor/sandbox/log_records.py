@@ -1,0 +1,111 @@
+"""Make ``logging`` work for a method as it does in an actor, although all objects of all jobs share one process.
+
+- **The job's configuration.** If the caller's job has a ``ray.LoggingConfig``, its level is that of the root logger,
+  and the records go to the caller, whose handler formats them (``caller.job_logs``).
+- **An object's handlers.** Three objects that each call ``addHandler`` leave three handlers on one logger. Of each
+  class of handler, an object uses those that it has added itself. If it has none, it uses those of one other object,
+  since it may have asked ``if not logger.handlers``.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import sys
+from collections.abc import Iterator
+
+from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch
+from concoord_ray.protocol.printed_text import TextKind
+from concoord_ray.runtime.context import CallContext, sandboxed_call
+
+_real_add_handler = logging.Logger.addHandler
+_real_call_handlers = logging.Logger.callHandlers
+_real_is_enabled_for = logging.Logger.isEnabledFor
+
+#: A handler's attribute for the id of the object that has added it. One that an import has added serves all objects.
+_ADDED_BY = "_concoord_added_by"
+#: Marks a handler of ``basicConfig``, which ``logging.info`` calls too. In an actor with a LoggingConfig it adds none.
+_IS_BASIC = "_concoord_is_basic"
+
+
+def logging_patches() -> list[Patch]:
+    """Return the patches of ``logging.Logger``."""
+    methods = {"addHandler": _add_handler, "callHandlers": _call_handlers, "isEnabledFor": _is_enabled_for}
+    return [Assignment(logging.Logger, name, method) for name, method in methods.items()]
+
+
+def _add_handler(logger: logging.Logger, hdlr: logging.Handler) -> None:
+    _real_add_handler(logger, hdlr)
+    if (call := sandboxed_call()) is not None:
+        vars(hdlr).setdefault(_ADDED_BY, call.object_id)
+    caller = sys._getframe(1)
+    if caller.f_code.co_name == "basicConfig" and not caller.f_locals.get("force"):
+        setattr(hdlr, _IS_BASIC, True)
+
+
+def _is_enabled_for(logger: logging.Logger, level: int) -> bool:
+    call = sandboxed_call()
+    job_level = 0 if call is None else call.effects.log_level(call)
+    if not job_level or _has_own_level(logger):
+        return _real_is_enabled_for(logger, level)
+    return level >= job_level and level > logger.manager.disable and not logger.disabled
+
+
+def _has_own_level(logger: logging.Logger) -> bool:
+    """Return whether a logger's level does not come from the root logger."""
+    return logger.parent is not None and (logger.level != logging.NOTSET or _has_own_level(logger.parent))
+
+
+def _call_handlers(logger: logging.Logger, record: logging.LogRecord) -> None:
+    call = sandboxed_call()
+    if call is None:
+        _real_call_handlers(logger, record)
+        return
+    loggers = list(_propagation(logger))
+    handlers = [handler for reached in loggers for handler in _handlers_of(reached, call.object_id)]
+    job_level = call.effects.log_level(call)
+    # A LoggingConfig also replaces the handler that Ray's own logger has from its import.
+    if job_level and loggers[-1].name in ("root", "ray"):
+        replaced = logging.getLogger("ray").handlers
+        handlers = [handler for handler in handlers if handler not in replaced and not hasattr(handler, _IS_BASIC)]
+        handlers.append(_ToCaller(call, job_level))
+    if not handlers:  # Python then uses its handler of last resort.
+        _real_call_handlers(logger, record)
+    for handler in handlers:
+        if record.levelno >= handler.level:
+            handler.handle(record)
+
+
+def _propagation(logger: logging.Logger | None) -> Iterator[logging.Logger]:
+    """Yield the loggers whose handlers get the records of this one."""
+    while logger is not None:
+        yield logger
+        logger = logger.parent if logger.propagate else None
+
+
+def _handlers_of(logger: logging.Logger, object_id: int) -> Iterator[logging.Handler]:
+    """Yield the handlers of a logger that one object uses."""
+    chosen = {type(handler): object_id for handler in logger.handlers if vars(handler).get(_ADDED_BY) == object_id}
+    for handler in logger.handlers:
+        adder = vars(handler).get(_ADDED_BY)
+        if adder is None or adder == chosen.setdefault(type(handler), adder):
+            yield handler
+
+
+class _ToCaller(logging.Handler):
+    """Adds records to the output of a call."""
+
+    def __init__(self, call: CallContext, level: int) -> None:
+        super().__init__(level)
+        self._call = call
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            self.format(record)  # This sets ``message`` and ``exc_text``.
+            attributes = vars(record) | {"msg": record.message, "args": None, "exc_info": None}
+            del attributes["message"]
+            line = json.dumps(attributes, default=str) + "\n"
+        except Exception:  # As with any handler, a wrong format string does not fail the method.
+            self.handleError(record)
+        else:
+            self._call.effects.take_output(self._call, line.encode(), is_stderr=True, kind=TextKind.RECORDS)

@@ -1,0 +1,64 @@
+"""Ray's own functions inside a replicated method: ``cancel`` and ``kill`` work; the others say what to write instead.
+
+The decorator refuses most of them already. But it cannot see all, and any of them would connect the executor to Ray.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, NoReturn
+
+from concoord_ray.executor.sandbox.stdlib_patches import Patch
+from concoord_ray.runtime.context import sandboxed_call
+from concoord_ray.runtime.pickling.ray_types.ray_tasks import cancel_call, kill_actor
+
+_REFUSALS = {
+    "get": "cannot block in ray.get. Make the method async, and write 'await ref' or 'await asyncio.gather(*refs)'",
+    "wait": (
+        "cannot block in ray.wait. Make the method async, and write "
+        "'await asyncio.wait(refs, return_when=asyncio.FIRST_COMPLETED)'"
+    ),
+    "put": "cannot call ray.put. Pass the value itself, or the ref of a task that returns it",
+    # Every other function of Ray calls this one first.
+    "init": (
+        "can call only Ray's tasks and actors. Use the rest of Ray in a task, and write 'await task.remote()'. "
+        "Import a library's task, or the class of its actor, by its own name, at the top of your file"
+    ),
+}
+
+
+class _InMethods:
+    """Replaces a function of Ray for replicated code. Other code gets the function that was there before."""
+
+    def __init__(self, ray: Any, name: str, replacement: Callable[..., Any]) -> None:
+        self._ray = ray
+        self._name = name
+        self._replacement = replacement
+        self._outer = getattr(ray, name)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return (self._outer if sandboxed_call() is None else self._replacement)(*args, **kwargs)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, (self._ray, self._name)
+
+    def apply(self) -> None:
+        self._outer = getattr(self._ray, self._name)  # A local ensemble has replaced some of them too.
+        setattr(self._ray, self._name, self)
+
+    def undo(self) -> None:
+        if getattr(self._ray, self._name) is self:
+            setattr(self._ray, self._name, self._outer)
+
+
+def ray_patches(ray: Any) -> Iterator[Patch]:
+    """Yield the patches for the module ``ray``."""
+    yield _InMethods(ray, "cancel", cancel_call)
+    yield _InMethods(ray, "kill", kill_actor)
+    for name, text in _REFUSALS.items():
+        yield _InMethods(ray, name, partial(_refuse, text))
+
+
+def _refuse(text: str, /, *_: Any, **__: Any) -> NoReturn:
+    raise TypeError(f"A replicated method {text}.")

@@ -1,0 +1,192 @@
+"""The sandbox, in which ordinary Python takes its time and its random numbers from the log.
+
+Inside ``with SANDBOX:`` the functions of ``clocks``, ``randomness``, ``empty_arrays``, ``thread_locks`` and
+``log_records`` are replaced. An executor stays inside for its whole life. A local ensemble enters for each slot and
+each read, and leaves the test's process as it found it.
+
+The model is the sandbox of Temporal's TypeScript workflows. It is no defence against hostile code.
+"""
+
+from __future__ import annotations
+
+import importlib
+import random
+import sys
+import threading
+from collections.abc import Callable, Iterable
+from types import BuiltinFunctionType
+from typing import Any
+
+from concoord_ray.executor.sandbox.asyncio_hashes import asyncio_hash_patches
+from concoord_ray.executor.sandbox.clocks import CLOCK_FUNCTIONS, bound_clock_patch, bound_clocks, clock_patches
+from concoord_ray.executor.sandbox.empty_arrays import numpy_empty_patches, torch_empty_patches
+from concoord_ray.executor.sandbox.library_generators import LibraryGenerators
+from concoord_ray.executor.sandbox.log_records import logging_patches
+from concoord_ray.executor.sandbox.randomness import RANDOM_FUNCTIONS, draws_of, random_patches, redirect_drawing
+from concoord_ray.executor.sandbox.ray_functions import ray_patches
+from concoord_ray.executor.sandbox.side_effects import torch_save_patches
+from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch, Redirect
+from concoord_ray.executor.sandbox.thread_locks import lock_patches
+from concoord_ray.runtime.context import CallContext, Inside, sandboxed_call
+from concoord_ray.runtime.pickling.random_generators import share, well_known
+
+#: Every import of a new module goes through ``_find_and_load`` here: the statement, ``import_module``, and C code.
+_IMPORTER: Any = importlib._bootstrap
+#: By the name of a library: the functions that make its patches, once it is imported.
+_LIBRARY_PATCHES: dict[str, tuple[Callable[[Any], Iterable[Patch]], ...]] = {
+    "asyncio": (asyncio_hash_patches,),
+    "numpy": (numpy_empty_patches,),
+    "torch": (torch_empty_patches, torch_save_patches),
+    "ray": (ray_patches,),
+}
+#: For each of these libraries, a name that it gets late in its import.
+_LATE_NAMES = {"asyncio": "to_thread", "numpy": "empty_like", "torch": "empty_like", "ray": "cancel"}
+
+
+class Sandbox:
+    """A context manager that one thread at a time can be inside. It is reentrant."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        #: The thread that is inside, or 0.
+        self._thread = 0
+        #: How often that thread has entered.
+        self._depth = 0
+        self._patches: list[Patch] = []
+        #: The functions that have no patch yet. One stays here for as long as a test has put a mock in its place.
+        self._unpatched_functions = {**CLOCK_FUNCTIONS, **RANDOM_FUNCTIONS}
+        #: The libraries that have no patches yet, since nobody has imported them.
+        self._unpatched_libraries = _LIBRARY_PATCHES.copy()
+        #: The ``id`` of each of the ``bound_clocks`` that has a patch.
+        self._patched_clocks: set[int] = set()
+        #: The size and the last module of ``sys.modules`` at the last search for bound methods and for generators. The
+        #: size alone would miss a module that has taken the place of another.
+        self._modules: tuple[int, object] = 0, None
+        self._generators = LibraryGenerators()
+        #: The modules that the import in progress has loaded so far.
+        self._imported: list[str] = []
+
+    def __enter__(self) -> None:
+        """Replace the functions. Only this thread notices, and only while it runs replicated code."""
+        self._lock.acquire()
+        try:
+            if not self._depth:
+                self._prepare()
+                for patch in self._patches:
+                    patch.apply()
+                Inside.thread = self._thread = threading.get_ident()
+        except BaseException:
+            self._lock.release()
+            raise
+        self._depth += 1
+
+    def __exit__(self, *_: object) -> None:
+        """Put back the functions, and the states of the shared generators."""
+        self._depth -= 1
+        try:
+            if not self._depth:
+                Inside.thread = self._thread = 0
+                for patch in self._patches:
+                    patch.undo()
+                self._generators.undo_seeding()
+        finally:
+            self._lock.release()
+
+    @property
+    def has_this_thread(self) -> bool:
+        """Whether the calling thread is inside."""
+        return self._thread == threading.get_ident()
+
+    def seed_generators(self, call: CallContext) -> None:
+        """Prepare for the user code that a call is about to run. Give this to the state machine as ``on_user_code``."""
+        # Seeds without a session are numbered, so every replica must take one, whatever modules it has imported.
+        if (self._generators.by_place or not call.session) and Inside.thread:
+            self._generators.seed(draws_of(call), self._generators.by_place)
+
+    def _prepare(self) -> None:
+        """Make the patches that are still missing."""
+        if not self._patches:
+            importing = Assignment(_IMPORTER, "_find_and_load", self._wrap_import(_IMPORTER._find_and_load))
+            self._patches = [*clock_patches(), *random_patches(), *lock_patches(), *logging_patches(), importing]
+        for module, name in list(self._unpatched_functions):
+            function = getattr(module, name)
+            is_mocked = type(function) is not BuiltinFunctionType or function.__name__ != name
+            if not is_mocked:
+                self._patches.append(Redirect(function, self._unpatched_functions.pop((module, name))))
+                if module is random:
+                    self._patches.append(redirect_drawing(function))
+        modules = len(sys.modules), _last_module()
+        if modules != self._modules:
+            self._modules = modules
+            self._adopt_outside_imports()
+
+    def _adopt_outside_imports(self) -> None:
+        """Look for the generators, libraries and bound clocks of modules that were imported outside the sandbox."""
+        self._generators.add(well_known())
+        self._patches += self._patches_of_new_libraries()
+        for method in bound_clocks():
+            if id(method) not in self._patched_clocks:
+                self._patched_clocks.add(id(method))
+                self._patches.append(bound_clock_patch(method))
+
+    def _patches_of_new_libraries(self) -> list[Patch]:
+        patches: list[Patch] = []
+        for name in list(self._unpatched_libraries):
+            library = sys.modules.get(name)
+            # Without this name it is not imported, or another thread is just importing it.
+            if hasattr(library, _LATE_NAMES[name]):
+                for patches_of in self._unpatched_libraries.pop(name):
+                    patches += patches_of(library)
+        return patches
+
+    def _wrap_import(self, load: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a replacement for ``_find_and_load`` under which it makes no difference when a module is imported."""
+
+        def find_and_load(name: str, *args: Any) -> Any:
+            if name in sys.modules or not self.has_this_thread:
+                return load(name, *args)
+            is_outermost = bool(Inside.thread)  # It is 0 during an import, so nested imports do not begin again.
+            states = self._begin_import() if is_outermost else None
+            try:
+                module = load(name, *args)
+                self._imported.append(name)
+                return module
+            finally:
+                if states is not None:
+                    self._end_import(states)
+
+        return find_and_load
+
+    def _begin_import(self) -> dict[str, Any]:
+        """Give the importing thread the real clock and entropy. Returns the states of the shared generators."""
+        states = self._generators.get_states()
+        Inside.thread = 0
+        return states
+
+    def _end_import(self, states: dict[str, Any]) -> None:
+        """Undo what the import has drawn, and seed its generators as if they had been there when the call began."""
+        Inside.thread = self._thread
+        imported = self._imported
+        self._imported = []
+        self._generators.set_states(states)
+        for patch in self._patches_of_new_libraries():
+            self._patches.append(patch)
+            patch.apply()
+        generators = list(well_known())
+        for module in imported:
+            generators += share(module)
+        new_places = self._generators.add(generators)
+        if new_places and (call := sandboxed_call()) is not None:
+            self._generators.seed(draws_of(call), new_places)
+
+
+def _last_module() -> object:
+    """Return the module that was imported last, or None if another thread is just importing one."""
+    try:
+        return next(reversed(sys.modules.values()))
+    except RuntimeError:
+        return None
+
+
+#: The patches are those of the process, so there is one sandbox.
+SANDBOX = Sandbox()

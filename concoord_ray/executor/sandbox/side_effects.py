@@ -1,0 +1,166 @@
+"""Warn of a method that uses a file, connects or starts a program, as ``df.to_csv(path)`` does inside a library.
+
+Every replica does that, and does it again in a replay. The decorator reads only the user's own code, so an audit hook
+(PEP 578) watches what happens. It misses native code that asks the operating system itself.
+
+The warning goes to the caller like anything that the method prints (``protocol.printed_text``), so it shows once, and
+not for each replica. It changes neither the state nor the result.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import sys
+from collections.abc import Callable, Iterator
+from functools import wraps
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch
+from concoord_ray.executor.state_machine.state_machine import StateMachine
+from concoord_ray.protocol.commands import MethodFlag
+from concoord_ray.protocol.execution_marker import MARKER
+from concoord_ray.protocol.printed_text import TextKind
+from concoord_ray.runtime.context import CallContext, sandboxed_call
+from concoord_ray.runtime.coroutines.source import has_source
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import is_installed
+from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
+
+#: These packages write logs or scratch files, or start a program only to learn about the machine.
+_HARMLESS = frozenset({"logging", "loguru", "structlog", "tempfile", "ctypes", "platform", "threadpoolctl", "uuid"})
+#: These read source lines, the records of installed packages, or the system's tables. Each name is a prefix.
+_HARMLESS_READERS = ("linecache", "importlib.metadata", "mimetypes", is_installed.__module__)
+#: Devices, the kernel's files and time zones, as ``_safe_text`` writes their paths.
+_OF_THE_SYSTEM = re.compile(r"^'/(dev/(?!shm/)|proc/|sys/|etc/localtime)|/zoneinfo/")
+_UNKNOWN = "..."
+_READS = "reads the file"
+
+
+def _safe_text(name: Any) -> str:
+    """Return a path, command or address for a message. No code of the user's runs, since only some replicas ask."""
+    is_plain = type(name) in (str, bytes, tuple) or type(name).__module__.startswith("pathlib")
+    if not is_plain:
+        return _UNKNOWN
+    return repr(os.fsdecode(name) if isinstance(name, (bytes, os.PathLike)) else name)
+
+
+def _describe_open(path: Any, _mode: Any, flags: int) -> str:
+    is_open_already = type(path) is int
+    name = _safe_text(path)
+    if is_open_already or _OF_THE_SYSTEM.search(name):
+        return ""
+    if flags & (os.O_WRONLY | os.O_RDWR):
+        return f"writes the file {name}"
+    # This comes first, since ``is_installed`` reads files itself.
+    if any(str(frame.f_globals.get("__name__")).startswith(_HARMLESS_READERS) for frame in _frames_of_call()):
+        return ""
+    return f"{_READS} {name}" if name == _UNKNOWN or _is_users_file(Path(os.fsdecode(path))) else ""
+
+
+def _is_users_file(path: Path) -> bool:
+    """Return whether a path is no folder, and belongs neither to Python nor to an installed package."""
+    try:
+        path = path.absolute()
+        return not (path.is_dir() or is_installed(str(path)) or any(map(_is_imported_package, path.parents)))
+    except (OSError, ValueError):  # The method gets this error from its own ``open``.
+        return True
+
+
+def _is_imported_package(folder: Path) -> bool:
+    """Return whether this process has imported a folder, as that of a package after ``pip install -e``."""
+    return getattr(sys.modules.get(folder.name), "__file__", None) == str(folder / "__init__.py")
+
+
+def _describe_database(database: Any) -> str:
+    name = _safe_text(database)
+    is_in_memory = name == "''" or ":memory:" in name or "mode=memory" in name
+    return "" if is_in_memory else f"connects to the database {name}"
+
+
+def _describe_connection(_socket: Any, address: Any) -> str:
+    return f"connects to {_safe_text(address)}"
+
+
+def _describe_program(program: Any, *_: Any) -> str:
+    return f"starts the program {_safe_text(program)}"
+
+
+#: By audit event: a function of the event's arguments that says what the method does, or "" if that is harmless.
+_EVENTS: dict[str, Callable[..., str]] = {
+    "open": _describe_open,
+    "os.remove": lambda path, *_: f"deletes the file {_safe_text(path)}",
+    "os.rename": lambda _, path, *__: f"writes the file {_safe_text(path)}",
+    "sqlite3.connect": _describe_database,
+    "socket.connect": _describe_connection,
+    "socket.sendto": _describe_connection,
+    "subprocess.Popen": _describe_program,
+    "os.system": _describe_program,
+    "os.exec": _describe_program,
+    "os.posix_spawn": _describe_program,
+    "os.fork": lambda: "starts a process",
+}
+
+
+def warn_of_side_effects(machine: StateMachine) -> None:
+    """Watch the calls of a state machine, for the rest of this process's life."""
+    warned: set[tuple[bytes, str, str]] = set()
+
+    def hook(event: str, arguments: tuple[Any, ...]) -> None:
+        # Python calls this for every ``id()`` too, so the other events must cost as little as possible.
+        if event in _EVENTS and (call := sandboxed_call()) is not None:
+            with contextlib.suppress(RecursionError):  # It would change the result on some replicas only.
+                _warn_once(machine, call, _EVENTS[event](*arguments), warned)
+
+    sys.addaudithook(hook)
+
+
+def _warn_once(machine: StateMachine, call: CallContext, action: str, warned: set[tuple[bytes, str, str]]) -> None:
+    """Warn a call's caller of an action. ``warned`` has the class, the method and the advice of each warning."""
+    record = machine.objects.record(call.object_id)
+    # A read runs on one replica, and is never replayed.
+    if not action or record is None or isinstance(call.effects, ReadOnlyEffects):
+        return
+    method = MARKER.position().method
+    is_readonly = record.info.methods.get(call.method, 0) & MethodFlag.READONLY  # It may go through the log.
+    advice = "Do it in a Ray task, or in the caller"
+    if action.startswith(_READS):
+        advice = "If the file is gone by then, the object is quarantined. Read it in the caller, and pass the data"
+    if is_readonly or (record.code.id, method, advice) in warned:
+        return
+    frames = list(_frames_of_call())
+    if any(str(frame.f_globals.get("__name__")).partition(".")[0] in _HARMLESS for frame in frames):
+        return
+    warned.add((record.code.id, method, advice))
+    lines = (f" at {frame.f_code.co_filename}:{frame.f_lineno}" for frame in frames if has_source(frame.f_code))
+    text = (
+        f"Warning: {method} {action}{next(lines, '')}. That happens on every replica, and again whenever a replica "
+        f"replays the call. {advice}.\n"
+    )
+    call.effects.take_output(call, text.encode(errors="backslashreplace"), is_stderr=True, kind=TextKind.WARNING)
+
+
+def _frames_of_call() -> Iterator[FrameType]:
+    """Yield the frames of the executing call, the innermost first."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_code is not CallContext.run.__code__:
+        yield frame
+        frame = frame.f_back
+
+
+def torch_save_patches(torch: Any) -> Iterator[Patch]:
+    """Yield the patch by which ``torch.save`` raises the audit event of ``open``. It opens its file in C++."""
+    writer = getattr(torch._C, "PyTorchFileWriter", None)
+    if writer is None:
+        return
+    real = writer.__init__
+
+    @wraps(real)
+    def announced(self: Any, target: Any, /, *args: Any, **kwargs: Any) -> None:
+        if type(target) is str:
+            sys.audit("open", target, "wb", os.O_WRONLY)
+        real(self, target, *args, **kwargs)
+
+    yield Assignment(writer, "__init__", announced)

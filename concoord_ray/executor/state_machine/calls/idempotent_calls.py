@@ -1,0 +1,204 @@
+"""Execute the calls that have an idempotency key: the first call with a key runs, and later ones get its answer.
+
+A key is used up in the step in which its call has its effect, and nothing can undo the call afterwards. So the stored
+answer stays true.
+
+Only an ``@undoable`` method, such as ``put``, may wait with a key, because it has no effect until it returns. Several
+calls may wait with one key, each with its own timeout. The first that returns uses the key up, and the others get its
+answer in the same step.
+
+An async method may have effects before it is suspended. So its key is taken from the start, and a repeat waits for the
+same task. The key gets the answer when the task ends, even if it is cancelled or has no caller any more.
+"""
+
+from __future__ import annotations
+
+from concoord_ray.config import Config
+from concoord_ray.errors import IdempotencyError, Overloaded
+from concoord_ray.executor.state_machine.calls.method_results import MethodResults
+from concoord_ray.executor.state_machine.cancellation import Cancellation
+from concoord_ray.executor.state_machine.effects.idempotent_answers import IdempotentAnswers, refuse_if_other_call
+from concoord_ray.executor.state_machine.quarantine.quarantine_modes import keep_release
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.tables.answers import Answer, raised, refuse, run, value
+from concoord_ray.executor.state_machine.tables.idempotency_keys import WaitingKey
+from concoord_ray.executor.state_machine.tables.keyed_objects import FAMILY_METHODS
+from concoord_ray.executor.state_machine.tables.sessions import Session
+from concoord_ray.protocol.callers import Owner
+from concoord_ray.protocol.commands import REFUSED, Call, CallKey, MethodFlag, Outcome
+from concoord_ray.runtime import coroutines
+from concoord_ray.runtime.accepted_calls import key_refusal
+from concoord_ray.runtime.context import CallContext, Effects, Waiter
+from concoord_ray.runtime.waiting import PARKED
+
+
+class IdempotentCalls:
+    """The handler of calls that have an idempotency key."""
+
+    def __init__(
+        self,
+        state: ReplicatedState,
+        effects: Effects,
+        answers: IdempotentAnswers,
+        results: MethodResults,
+        cancellation: Cancellation,
+        config: Config,
+    ) -> None:
+        self._state = state
+        self._effects = effects
+        self._answers = answers
+        self._results = results
+        self._cancellation = cancellation
+        self._config = config
+
+    def call(self, session: Session, seq: int, command: Call, key: CallKey) -> Answer | None:
+        """Return the answer that is stored for ``key``. If the key is new, execute the call; return None if it waits.
+
+        A release that ``keep_release`` stores for a frozen group uses up its key when the group thaws.
+        """
+        state = self._state
+        object_id = command.object_id
+        state.keys.expire(state.clock.time_ns, self._config.idempotency_ttl_s)
+        used = state.keys.find(object_id, key.text)
+        info = state.objects.info(object_id)
+        flags = None if info is None else info.methods.get(command.method, FAMILY_METHODS.get(command.method))
+        if used is not None:
+            if self._would_leave_held(session, command, flags or 0):
+                return _refuse_still_held(command.method, key)
+            return self._answers.answer_repeat(used, command.method, key)
+        if flags is None:  # There is no such object, or no such method, and the answer says so.
+            return self._results.read_in_log(session, seq, command)
+        if (error := key_refusal(command.method, flags)) is not None:  # The handle is older than an upgrade.
+            return refuse(error)
+        tasks = state.objects[object_id].tasks
+        if tasks is not None and key.text in tasks.keyed and state.objects.find_usable(object_id):
+            return self._wait_for_first_call(session, seq, command, key, tasks.keyed[key.text])
+        if (refusal := self._refuse_if_no_room(object_id, key)) is not None:
+            return refusal
+        if state.quarantines.cases and keep_release(state, session.id, seq, command):
+            return value(None)
+        return self._execute_first_call(session, seq, command, key, flags)
+
+    def _refuse_if_no_room(self, object_id: int, key: CallKey) -> Answer | None:
+        """Return a refusal if a new key would exceed ``max_idempotency_keys``. A key that waits is not new."""
+        state = self._state
+        limit = self._config.max_idempotency_keys
+        n_keys = len(state.keys) + len(state.waiting_keys)
+        if n_keys < limit or state.waiting_keys.find(object_id, key.text):
+            return None
+        text = (
+            f"The ensemble has {n_keys} idempotency keys, and max_idempotency_keys is {limit}. This call was not "
+            f"executed. Try again when older keys have expired; or raise the limit with "
+            f"concoord.restart(max_idempotency_keys=...). A shorter idempotency_ttl_s makes room too, but a call that "
+            f"is repeated after that time is executed again."
+        )
+        return refuse(Overloaded(text))
+
+    def _execute_first_call(self, session: Session, seq: int, command: Call, key: CallKey, flags: int) -> Answer | None:
+        """Execute a call whose key is not used up, and store its answer. Return None if the call waits.
+
+        A refusal does not use up the key, whether it is the ensemble's, as during a quarantine, or the exception of an
+        ``@undoable`` method, such as ``queue.Full``.
+        """
+        is_undoable = bool(flags & MethodFlag.UNDOABLE)
+        answer: Answer | None
+        if flags & MethodFlag.READONLY:
+            answer = self._results.read_in_log(session, seq, command)
+        else:
+            answer = self._run_method(session, seq, command, may_wait=is_undoable)
+        if answer is None:
+            task = self._awaited_task(session.parked[seq])
+            if task is not None:
+                task.take_key(key)
+            else:
+                waiting = WaitingKey(
+                    session=session.id, seq=seq, object_id=command.object_id, method=command.method, key=key
+                )
+                self._state.waiting_keys.add(waiting)
+            return None
+        is_declined = is_undoable and answer.outcome is Outcome.RAISED
+        if answer.outcome is not REFUSED and not is_declined:
+            self._answers.store(command.object_id, command.method, key, answer)
+        return answer
+
+    def _run_method(self, session: Session, seq: int, command: Call, *, may_wait: bool) -> Answer | None:
+        """Run a method, and return an answer without grants, so that cancelling the call undoes nothing.
+
+        Return None if the call waits. A method that waits although it may not, or that acquires something, gets an
+        error instead: a repeat would be told of a grant that it does not have.
+        """
+        state = self._state
+        context = CallContext(self._effects, session.id, seq, command.owner, command.object_id, command)
+        held_before = set(session.holdings.get(context.owner.scope, ()))
+        self._effects.is_idempotent = True
+        result = state.methods.call(context, command)
+        self._effects.is_idempotent = False
+
+        waiter = session.parked.get(seq)
+        if waiter is not None:
+            if result is PARKED and (may_wait or self._awaited_task(waiter) is not None):
+                return None
+            if type(result) is not Answer:
+                self._cancellation.withdraw((waiter,))
+                result = _misuse_error(command.method, "began to wait", "blocking")
+
+        newly_held = session.holdings.get(context.owner.scope, {}).keys() - held_before
+        taken = [grant for grant in state.grants.take(session.id, seq) if grant.primitive in newly_held]
+        if taken and not context.may_wait:  # With ``may_wait``, a grant is only the means to undo a put.
+            self._cancellation.give_back(taken)
+            result = _misuse_error(command.method, "took something for its caller, which was given back", "takes")
+
+        answer = self._results.answer_for(session, seq, command.object_id, command.method, result)
+        if answer is None:  # The method has woken its own call.
+            answer = session.answers[seq]
+        return Answer(answer.outcome, answer.payload, output=answer.output)
+
+    def _wait_for_first_call(
+        self, session: Session, seq: int, command: Call, key: CallKey, task: coroutines.CallTask
+    ) -> Answer | None:
+        """Let the repeat of an async call wait for the task of the first."""
+        refusal = refuse_if_other_call(task.method, task.key.fingerprint, command.method, key)
+        if refusal is not None:
+            return refusal
+        context = CallContext(self._effects, session.id, seq, command.owner, command.object_id, command)
+        context.method = command.method
+        result = run(context, task.owner.park, (task,))
+        return self._results.answer_for(session, seq, command.object_id, command.method, result)
+
+    def _awaited_task(self, waiter: Waiter) -> coroutines.CallTask | None:
+        """Return the task for which a parked call waits; None if it waits in something else."""
+        return waiter.note if waiter.primitive is self._state.objects[waiter.object_id].tasks else None
+
+    def _would_leave_held(self, session: Session, command: Call, flags: int) -> bool:
+        """Return whether a call is a release whose caller holds a grant in the object's group.
+
+        A retried task acquires again before it repeats its release. That release is meant for the new grant, so the
+        stored answer would be false. A call with a receipt names its grant, and leaves no such doubt.
+        """
+        group = self._state.objects.group(command.object_id)
+        is_release = flags & MethodFlag.GIVES_BACK and not flags & MethodFlag.BY_RECEIPT
+        if not is_release or group is None:
+            return False
+        scope = Owner(session.id, command.owner).scope
+        if group.frozen is not None:
+            return any(holder == scope for holder, _ in group.frozen.holdings)
+        return any(map(group.has, session.holdings.get(scope, ())))
+
+
+def _refuse_still_held(method: str, key: CallKey) -> Answer:
+    """Return the refusal of a release whose key is used up, and whose caller still holds a grant."""
+    text = (
+        f"The idempotency key {key.text!r} was used by an earlier call, so this call of {method} was not executed. But "
+        f"this process or Ray task holds a grant of the object, or of one that is linked with it, and that grant stays "
+        f"held. Release without a key what you have acquired yourself."
+    )
+    return refuse(IdempotencyError(text))
+
+
+def _misuse_error(method: str, misuse: str, decorator: str) -> Answer:
+    """Return the error for an idempotent call whose method waited or acquired a grant, but lacks ``decorator``."""
+    text = (
+        f"{method} {misuse}. A call with an idempotency key cannot do that. The method's other changes remain. Mark it "
+        f"with @concoord.{decorator}, and call it without a key."
+    )
+    return raised(IdempotencyError(text))

@@ -1,0 +1,66 @@
+"""Turn what a method has returned in the log into the answer to its call."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from concoord_ray.executor.state_machine.cancellation import Cancellation
+from concoord_ray.executor.state_machine.effects.execution_notes import ExecutionNotes
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.tables.answers import Answer, raised
+from concoord_ray.executor.state_machine.tables.sessions import Session
+from concoord_ray.protocol.commands import REFUSED, Call
+from concoord_ray.runtime.context import CallContext, Effects
+from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
+from concoord_ray.runtime.waiting import PARKED
+
+
+class MethodResults:
+    """Makes the answers of ordinary and idempotent calls, and of reads that have come through the log."""
+
+    def __init__(
+        self, state: ReplicatedState, effects: Effects, notes: ExecutionNotes, cancellation: Cancellation
+    ) -> None:
+        self._state = state
+        self._effects = effects
+        self._notes = notes
+        self._cancellation = cancellation
+
+    def answer_for(self, session: Session, seq: int, object_id: int, method: str, result: Any) -> Answer | None:
+        """Return the answer to a call whose method has run, or None if the call is parked or answered already.
+
+        ``result`` is the method's value, or ``PARKED``, or an ``Answer`` if the method has raised or was refused.
+        """
+        if seq in session.answers:  # The call parked, and its own method then woke it, which stored the answer.
+            self._state.grants.make_final(session.id, seq)
+            return None
+        if result is PARKED:
+            self._notes.note_reply(object_id, method, None)
+            if seq in session.parked:
+                return None
+            return raised(RuntimeError(f"{method} returned PARKED, but nothing was parked by this call"))
+        if seq in session.parked:  # The method has begun to wait, and has then raised or returned something else.
+            self._notes.note_reply(object_id, method, None)
+            self._cancellation.withdraw((session.parked[seq],))
+            if type(result) is not Answer:
+                text = f"{method} must return what the blocking operation returned, since its caller has to wait"
+                return raised(RuntimeError(text))
+        if type(result) is Answer:  # Not isinstance: that would run code of the result's class, which may be a user's.
+            answer = result
+            self._notes.note_if_raised(object_id, method, answer)
+        else:
+            answer = self._state.methods.encode_result(object_id, result)
+        self._notes.note_reply(object_id, method, answer, result)
+        return answer
+
+    def read_in_log(self, session: Session, seq: int, command: Call) -> Answer:
+        """Run a ``@readonly`` method. It need not be deterministic, so the replicas do not compare its result.
+
+        But a cache or an idempotency key may keep what it has computed, so it counts as a run of the object's code.
+        """
+        context = CallContext(ReadOnlyEffects(self._effects), session.id, seq, command.owner, command.object_id)
+        result = self._state.methods.call(context, command)
+        is_refused = type(result) is Answer and result.outcome is REFUSED
+        if not is_refused:
+            self._notes.note_run(command.object_id, command.method)
+        return result if type(result) is Answer else self._state.methods.encode_result(command.object_id, result)

@@ -1,0 +1,221 @@
+"""Digest the state after a slot, for a comparison between the replicas: which parts of it, and how closely (Rule R25).
+
+- An object that is due (``comparison_schedule``) is sampled: a **budget** bounds how many of its values are read.
+- An object whose answer has differed is **examined**: all of it is read (``Batch.examines``).
+- Every ``digest_interval_slots`` a sample of all objects is taken too. That covers the shipped classes, and other parts
+  of a large state.
+- The **variables** of the code that has run are compared too: class attributes, globals and shared caches.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from functools import partial
+from itertools import islice
+from typing import Any, NamedTuple
+
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.tables.comparison_keys import COUNTERS, key_of_variable
+from concoord_ray.executor.state_machine.tables.groups import Record
+from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
+from concoord_ray.executor.state_machine.user_code.user_code import Code
+from concoord_ray.protocol.applied import Applied
+from concoord_ray.protocol.batches import Batch, SlotDigests
+from concoord_ray.protocol.commands import PLAIN_TYPES
+from concoord_ray.runtime.pickling.digests.state_digests import WHOLE, Sampler, digest_graph
+
+#: The objects that were called share the first of these budgets, in values, and each gets the second at least.
+_SHARED_BUDGET = 2000
+_LEAST_BUDGET = 32
+#: A sample of all objects covers at most this many of them, and this many values in each.
+_SAMPLED_OBJECTS = 64
+_SAMPLED_BUDGET = 250
+#: An object that is too large to be examined is sampled with this budget.
+_TOO_LARGE_BUDGET = 100_000
+#: The budget for each variable, and how many items of a dict count: in a comparison, and in an examination.
+_VARIABLE_BUDGET = 16
+_NEWEST_ITEMS = 4
+_EXAMINED_VARIABLE_BUDGET = 2000
+_EXAMINED_NEWEST_ITEMS = 32
+_MOST_VARIABLES = 256
+#: Searching one name of a code counts as reading this many values.
+_VALUES_PER_NAME = 3
+#: This budget covers all of the counters.
+_COUNTERS_BUDGET = 100
+_BUILTIN_TYPES = PLAIN_TYPES | {list, set, deque, bytearray}
+
+
+def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, samples_all: bool) -> None:
+    """Digest what is due or to be examined after a slot; with ``samples_all``, a sample of all other objects too."""
+    slot = state.next_slot - 1
+    is_regular = samples_all or batch.compares  # Otherwise the slot only examines.
+    due = state.comparisons.take_due() if is_regular else []
+    state.comparisons.exempt(batch.examines)
+    sampled_ids = []
+    if samples_all:
+        sampled_ids = [info.object_id for info, _ in state.objects.instances(slot, _SAMPLED_OBJECTS)]
+
+    budgets = _share_budgets(due, sampled_ids)
+    with_variables = _choose_one_per_code(state.objects, due)
+    digester = _Digester(slot)
+    for object_id in sorted({*budgets, *with_variables, *batch.examines}):
+        record = state.objects.find_usable(object_id)
+        if record is None:
+            continue
+        check = partial(state.given_up_checks.run, object_id)
+        if object_id in batch.examines:
+            check(digester.examine, record)
+            continue
+        if object_id in budgets:
+            check(digester.sample, record, budgets[object_id])
+        if object_id in with_variables:
+            check(digester.sample_variables, record)
+
+    if is_regular:
+        state.comparisons.pause(digester.n_values, state.next_slot)
+        if not state.quarantines.pending:  # Else calls are being skipped that the leader may have executed.
+            digester.add_counters(state)
+    if digester.states:
+        state.checks.digests_of(slot, applied).add_states(digester.states, digester.names)
+
+
+def sample_as_logged(state: ReplicatedState, logged: SlotDigests, object_ids: Iterable[int], applied: Applied) -> None:
+    """Sample these objects after a slot with the budgets that the leader has used there.
+
+    The objects that are due share a budget, so a replay in which some of them are frozen reads more of the others.
+    Its own digests could then not be checked against the leader's.
+    """
+    digester = _Digester(logged.slot)
+    for object_id in object_ids:
+        budget, _ = logged.states.get(object_id, (WHOLE, b""))
+        record = state.objects.find_usable(object_id)
+        if record is not None and budget != WHOLE:
+            state.given_up_checks.run(object_id, digester.sample, record, budget)
+    if digester.states:
+        state.checks.digests_of(logged.slot, applied).add_states(digester.states, digester.names)
+
+
+def _share_budgets(due: Sequence[int], sampled_ids: Iterable[int]) -> dict[int, int]:
+    """Return how many values to read of each object, by its id."""
+    budgets = dict.fromkeys(sampled_ids, _SAMPLED_BUDGET)
+    for object_id in due:
+        budgets[object_id] = max(_SHARED_BUDGET // len(due), budgets.get(object_id, _LEAST_BUDGET))
+    return budgets
+
+
+def _choose_one_per_code(objects: ObjectTable, due: Iterable[int]) -> set[int]:
+    """Return the ids of the objects whose variables are compared. Objects with the same codes share their variables."""
+    by_codes: dict[tuple[Code, ...], int] = {}
+    for object_id in due:
+        record = objects.find_usable(object_id)
+        if record is not None:
+            by_codes[record.group.codes] = object_id
+    return set(by_codes.values())
+
+
+class _Digester:
+    """Collects the digests of one slot."""
+
+    def __init__(self, slot: int) -> None:
+        self._sampler = Sampler(slot)
+        #: The ``SlotDigests.states`` and the ``OwnDigests.names``.
+        self.states: dict[int, tuple[int, bytes]] = {}
+        self.names: dict[int, tuple[str, ...]] = {}
+        #: How many values were read. Examinations do not count, since the replica limits their share of the time.
+        self.n_values = 0
+
+    def sample(self, record: Record, budget: int) -> None:
+        """Digest about ``budget`` values of an object."""
+        self._add_object(record, budget, self._sampler.digest_of_state(record.instance, budget))
+        self.n_values += self._sampler.n_values
+
+    def sample_variables(self, record: Record) -> None:
+        """Digest a few values of each variable of an object's code."""
+        self.n_values += self._add_variables(record, is_examined=False)
+
+    def examine(self, record: Record) -> None:
+        """Digest all of an object, and much of each variable of its code."""
+        digest = digest_graph(record.instance)
+        if digest is None:
+            self.sample(record, _TOO_LARGE_BUDGET)
+        else:
+            self._sampler.digest_of_state(record.instance, _SHARED_BUDGET)  # Only a sample tells attributes apart.
+            self._add_object(record, WHOLE, digest)
+        self._add_variables(record, is_examined=True)
+
+    def _add_object(self, record: Record, budget: int, digest: bytes) -> None:
+        """Add the digest of an object that has just been sampled, and after it the checksums of its attributes."""
+        object_id = record.info.object_id
+        checksums, self.names[object_id] = self._sampler.attribute_checksums(record.instance)
+        self.states[object_id] = budget, digest + checksums
+
+    def add_counters(self, state: ReplicatedState) -> None:
+        """Digest the ``COUNTERS``. They are never sampled, so their budget is logged as 0."""
+        counters = (
+            state.clock.time_ns,
+            state.clock.wall_ns,
+            state.tokens.last_token,
+            state.sessions.next_id,
+            state.sessions.n_parked,
+            state.sessions.n_processes,
+            len(state.keys),
+            len(state.objects),
+        )
+        self.states[COUNTERS] = 0, self._sampler.digest(counters, _COUNTERS_BUDGET)
+
+    def _add_variables(self, record: Record, *, is_examined: bool) -> int:
+        """Digest the variables of an object's code, and return how many values that has read."""
+        sampler = self._sampler
+        budget = _EXAMINED_VARIABLE_BUDGET if is_examined else _VARIABLE_BUDGET
+        variables, n_names = _find_variables(record, is_examined=is_examined)
+        n_values = _VALUES_PER_NAME * n_names
+        for name, item_key, value in _choose_values(variables, is_examined=is_examined):
+            name_digest = sampler.digest((record.info.object_id, name, item_key), _SHARED_BUDGET)
+            key = key_of_variable(name_digest)
+            self.states[key] = budget, sampler.digest_of_state(value, budget)
+            self.names[key] = (name.partition("/")[0],)
+            n_values += len(sampler.tokens)
+        return n_values
+
+
+class _ComparedValue(NamedTuple):
+    """A variable, or one item of it."""
+
+    name: str
+    #: The item's key if the variable is a dict, and otherwise the empty tuple.
+    item_key: Any
+    value: Any
+
+
+def _find_variables(record: Record, *, is_examined: bool) -> tuple[list[tuple[str, Any]], int]:
+    """Return the name and value of each variable of an object's code, and the number of names that were searched."""
+    by_name: dict[str, Any] = {}
+    n_names = 0
+    # Of equal names the first counts, because classes that arrived together may share a global only until a restore.
+    for code in reversed(record.group.codes):
+        found = code.find_variables()
+        by_name |= found.by_name
+        n_names += found.n_names
+    variables = sorted(by_name.items())
+    if is_examined and record.caches:
+        for version, entries in record.caches.items():
+            variables.append((f"{record.info.class_name}'s cache/{version!r}", entries))
+    return variables, n_names
+
+
+def _choose_values(variables: Iterable[tuple[str, Any]], *, is_examined: bool) -> list[_ComparedValue]:
+    """Return what to compare of these variables.
+
+    Replicas may differ harmlessly in the keys of a cache or a memo, and in their order. So the newest items of a dict
+    count one by one. Objects count only in an examination, since a read may change them, as it does a decimal context.
+    """
+    n_items = _EXAMINED_NEWEST_ITEMS if is_examined else _NEWEST_ITEMS
+    chosen = []
+    for name, value in variables:
+        if issubclass(type(value), dict):
+            for item_key, item in islice(reversed(dict.items(value)), n_items):
+                chosen.append(_ComparedValue(name, item_key, item))
+        elif value is not None and (is_examined or type(value) in _BUILTIN_TYPES):
+            chosen.append(_ComparedValue(name, (), value))
+    return chosen[:_MOST_VARIABLES]

@@ -1,0 +1,82 @@
+"""Bound the size of one result, and that of all answers which their clients have not acknowledged.
+
+Replicas may differ in these sizes, since the pickles of equal results can differ. So no replica refuses a call by its
+own count. The leader puts its list of **crowded** sessions into ``Batch.crowded``, and all replicas refuse their calls.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from concoord_ray.config import Config
+from concoord_ray.errors import OutcomeUnknown, Overloaded, ResultTooLarge
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.tables.answers import Answer, refuse
+from concoord_ray.executor.state_machine.tables.sessions import Session
+
+#: New calls are refused when too many results are unacknowledged, but calls that were already in flight are executed.
+#: The result of such a call is dropped only if its session would exceed ``max_kept_bytes``, or all sessions together
+#: would exceed this multiple of ``max_kept_bytes``.
+_EXCESS = 2
+#: A result below this size is never dropped because of ``max_kept_bytes``.
+_SMALL_BYTES = 1 << 10
+#: Maximum length of ``Batch.crowded``.
+_MOST_CROWDED = 1000
+
+
+class AnswerLimits:
+    """Finds the sessions that keep too many answers, and the results that are too large."""
+
+    def __init__(self, state: ReplicatedState, config: Config) -> None:
+        self._state = state
+        self._config = config
+        #: An answer below this size need not be passed to ``refuse_if_too_large``.
+        self.small_bytes = min(_SMALL_BYTES, config.max_payload_bytes + 1)
+        #: While the unacknowledged answers of all sessions have fewer bytes than this, no session is crowded.
+        self.uncrowded_bytes = min(config.max_unacknowledged_bytes, config.max_kept_bytes)
+
+    def find_crowded(self) -> tuple[int, ...]:
+        """Return the sessions whose next calls should be refused, since their unacknowledged answers are too large."""
+        config = self._config
+        sessions = self._state.sessions
+        limit = config.max_unacknowledged_bytes
+        if sessions.kept_bytes >= config.max_kept_bytes:  # Refuse sessions that use over half of an equal share.
+            limit = min(limit, config.max_kept_bytes // (2 * len(sessions)))
+        crowded = (session.id for session in sessions.of_processes() if session.kept_bytes > limit)
+        return tuple(islice(crowded, _MOST_CROWDED))
+
+    def refuse_crowded(self) -> Answer:
+        """Return the ``Overloaded`` refusal for a call of a crowded session."""
+        config = self._config
+        text = (
+            f"Too many results are kept that their callers have not acknowledged: for this process "
+            f"(max_unacknowledged_bytes is {config.max_unacknowledged_bytes}) or for all processes together (the "
+            f"limit, which grows with that setting, is {config.max_kept_bytes}). Keep fewer calls in flight, or "
+            f"return smaller results. This call was not executed."
+        )
+        return refuse(Overloaded(text))
+
+    def refuse_if_too_large(self, session: Session, seq: int, answer: Answer) -> Answer:
+        """Return the answer of an executed call, or a refusal if its result is too large to be sent or kept.
+
+        Replicas may decide differently here. That does no harm: every replica has executed the call, and the state does
+        not depend on answers.
+        """
+        config = self._config
+        size = len(answer.payload)
+        kept_bytes = self._state.sessions.kept_bytes
+        if size > config.max_payload_bytes:
+            text = (
+                f"Call {seq} was executed, and its changes stay, but its result is lost: it has {size} bytes, and at "
+                f"most {config.max_payload_bytes} fit. Return less at a time, or raise max_frame_bytes with "
+                f"concoord.restart(). Items that it took from a queue go back there."
+            )
+            return refuse(ResultTooLarge(text))
+        if session.kept_bytes + size > config.max_kept_bytes or kept_bytes + size > _EXCESS * config.max_kept_bytes:
+            text = (
+                f"Call {seq} was executed, but its result of {size} bytes is not kept: there are {kept_bytes} "
+                f"bytes of results already that their callers have not acknowledged. Keep fewer calls in flight, or "
+                f"raise max_unacknowledged_bytes. Check the object before a retry."
+            )
+            return refuse(OutcomeUnknown(text))
+        return answer

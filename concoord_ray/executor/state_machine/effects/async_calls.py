@@ -1,0 +1,153 @@
+"""Run the callbacks of the event loop (``coroutines``), after the command or the timers that have made them ready.
+
+Each callback, such as a step of a task, runs as a timer's does: as code of its object, without a caller.
+
+An object's callbacks run in rounds, as in asyncio, until none is left. Tasks may keep waking each other for ever, as by
+``sleep(0)``. So after ``_STEPS_PER_TURN`` the rest is put off by an alarm, and other commands run meanwhile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import Context
+from typing import Any
+
+from typing_extensions import override
+
+from concoord_ray.executor.state_machine.effects.execution_notes import ExecutionNotes
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.tables.answers import run
+from concoord_ray.executor.state_machine.tables.deadlines import ON_HOLD_NS
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime import coroutines
+from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, Waiter, current
+
+#: No new round begins after this many steps, which take some 15 ms.
+_STEPS_PER_TURN = 500
+#: A task that has done ``sleep(0)`` this often in a row most likely polls. It then gets only a few steps in a turn, so
+#: that it costs other calls as little as a timer without a delay.
+_POLLING_SPINS = 25
+_STEPS_PER_POLL = _STEPS_PER_TURN // 3
+#: The pause after a turn, for each callback that has run in it. It is longer than they usually take.
+_PAUSE_NS = 100_000
+
+
+@stored("PostponedCallbacks")
+class _PostponedCallbacks(Primitive):
+    """Callbacks of one object that were ready, and are put off."""
+
+    def __init__(self, object_id: int, callbacks: list[coroutines.Callback]) -> None:
+        self.object_id = object_id
+        self._callbacks = callbacks
+
+    @override
+    def _may_poll(self) -> bool:
+        return True
+
+    @override
+    def _rings(self, alarm: Alarm) -> None:
+        for callback in self._callbacks:
+            current().effects.schedule(callback)
+
+
+class CallbackRunner:
+    """Holds the callbacks that are ready, and runs them."""
+
+    def __init__(self, state: ReplicatedState, effects: Effects, notes: ExecutionNotes) -> None:
+        self._state = state
+        self._effects = effects
+        self._notes = notes
+        #: The callbacks that have to run before the next command.
+        self.ready: list[coroutines.Callback] = []
+        #: While an async method goes on after an ``await``: its parked call, which gets what it prints.
+        self.resumed: Waiter | None = None
+        #: A local ensemble's function that is offered each round, and returns True if it has taken that for later.
+        self.put_off: Callable[[list[coroutines.Callback]], bool] | None = None
+
+    def schedule(self, callback: coroutines.Callback) -> None:
+        """Have a callback run before the next command."""
+        self.ready.append(callback)
+
+    def run_ready(self) -> None:
+        """Run the callbacks that are ready, and those that these make ready. ``ready`` is empty afterwards."""
+        by_owner: dict[coroutines.Tasks, list[coroutines.Callback]] = {}
+        for callback in self._take_ready():
+            by_owner.setdefault(callback.owner, []).append(callback)
+        with coroutines.running():
+            for owner, callbacks in by_owner.items():
+                record = self._state.objects.record(owner.object_id)
+                if record is not None and record.tasks is owner:  # Else it is deleted, or its constructor has failed.
+                    self._run_turn(callbacks)
+
+    def _take_ready(self) -> list[coroutines.Callback]:
+        ready = self.ready
+        self.ready = []
+        return ready
+
+    def _run_turn(self, callbacks: list[coroutines.Callback]) -> None:
+        """Run one object's callbacks. Each object has its own budget, so that it does not depend on the others."""
+        n_steps = 0
+        n_callbacks = 0
+        quarantined: list[coroutines.Callback] = []
+        while callbacks and n_steps < _STEPS_PER_TURN:
+            if self.put_off is not None and self.put_off(callbacks):
+                callbacks = []
+            for callback in callbacks:
+                if self._is_quarantined(callback.owner.object_id):
+                    quarantined.append(callback)
+                elif not callback.cancelled():
+                    n_steps += self._run_callback(callback)
+                    n_callbacks += 1
+            callbacks = self._take_ready()
+        pause_ns = _PAUSE_NS * min(max(1, n_callbacks), _STEPS_PER_TURN)
+        self._postpone(quarantined + callbacks, pause_ns)
+
+    def _run_callback(self, callback: coroutines.Callback) -> int:
+        """Run a callback, and return the number of steps that it counts as."""
+        state = self._state
+        object_id = callback.owner.object_id
+        task = coroutines.task_of(callback)
+        name = getattr(callback.function, "__name__", "a callback") if task is None else task.method
+        mark(object_id, f"{state.objects.class_name(object_id)}.{name}")
+        state.touched.note(object_id)
+        self._notes.note_run(object_id, name)
+        if callback.lead_ns:  # The callback of a timer must not seem early to the code that has set it.
+            state.clock.tick_until(object_id, callback.lead_ns)
+        context = CallContext(self._effects, session=0, seq=0, caller="", object_id=object_id)
+        context.begin_user_code()
+        self.resumed = None if task is None else task.owner.waiter_of(task)
+        error = run(context, _call_and_drop_result, (callback.function, callback.args, callback.context))
+        self.resumed = None
+        state.clock.tick(object_id)
+        if error is not None:
+            kind = "callback" if task is None else "task"
+            self._notes.report_background_error(object_id, f"the {kind} {name}", error)
+        is_polling = task is not None and task.n_spins > _POLLING_SPINS
+        return _STEPS_PER_POLL if is_polling else 1
+
+    def _is_quarantined(self, object_id: int) -> bool:
+        return self._state.is_frozen(object_id) or self._state.is_suspended(object_id)
+
+    def _postpone(self, callbacks: list[coroutines.Callback], pause_ns: int) -> None:
+        """Set an alarm for each object's callbacks. That of a quarantined object rings when the quarantine ends."""
+        state = self._state
+        by_object: dict[int, list[coroutines.Callback]] = {}
+        for callback in callbacks:
+            by_object.setdefault(callback.owner.object_id, []).append(callback)
+        for object_id, of_object in by_object.items():
+            postponed = _PostponedCallbacks(object_id, of_object)
+            group = state.objects.group(object_id)
+            if group is not None and group.frozen is not None:
+                group.frozen.add_alarm(Alarm(postponed, state.clock.time_ns + pause_ns))
+            elif state.is_suspended(object_id):
+                state.timers.set(Alarm(postponed, ON_HOLD_NS))
+            else:
+                self._effects.alarm(postponed, pause_ns / 1e9)
+
+
+def _call_and_drop_result(function: Any, args: tuple[Any, ...], variables: Context | None) -> None:
+    if variables is None:
+        function(*args)
+    else:
+        variables.run(function, *args)

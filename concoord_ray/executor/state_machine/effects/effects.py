@@ -1,0 +1,366 @@
+"""Implement ``Effects``: all that a method, a hook or a timer can ask of the state machine while it runs in the log.
+
+``runtime.context.Effects`` documents each method.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterable
+from contextvars import ContextVar
+from itertools import chain
+from typing import Any
+
+from concoord_ray.config import Config
+from concoord_ray.executor.state_machine.effects.async_calls import CallbackRunner
+from concoord_ray.executor.state_machine.effects.call_sender import CallSender
+from concoord_ray.executor.state_machine.effects.execution_notes import ExecutionNotes
+from concoord_ray.executor.state_machine.effects.idempotent_answers import IdempotentAnswers
+from concoord_ray.executor.state_machine.effects.outbox import SlotOutbox
+from concoord_ray.executor.state_machine.effects.outgoing_calls import OutgoingCalls
+from concoord_ray.executor.state_machine.effects.parked_calls import ParkedCalls
+from concoord_ray.executor.state_machine.effects.random_seeds import RandomSeeds
+from concoord_ray.executor.state_machine.state import ReplicatedState, StoredState
+from concoord_ray.executor.state_machine.tables.answers import RevocableGrant, raised
+from concoord_ray.executor.state_machine.tables.inbound_references import InboundReferences
+from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
+from concoord_ray.executor.state_machine.tables.sessions import Session
+from concoord_ray.executor.state_machine.user_code.inner_values import places_in
+from concoord_ray.protocol.applied import Audited, NotesChanged
+from concoord_ray.protocol.callers import DETACHED, Scope
+from concoord_ray.protocol.commands import CallKey, MethodFlag, ObjectInfo
+from concoord_ray.protocol.execution_marker import Marker, mark
+from concoord_ray.protocol.family_keys import IDLE_TTL, shorten_name
+from concoord_ray.protocol.object_sessions import object_of
+from concoord_ray.protocol.printed_text import Printed, TextKind
+from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, FaultKind
+from concoord_ray.runtime import coroutines
+from concoord_ray.runtime.context import Alarm, CallContext, Pin, Primitive, RepeatedAlarm, Waiter, current
+from concoord_ray.runtime.pickling.python_types.context_variables import belongs_to_code, search_libraries
+from concoord_ray.runtime.pickling.state.state import named
+from concoord_ray.runtime.pickling.state.trial_pickling import by_identity, is_too_deep, size_of
+from concoord_ray.runtime.safe_repr import memo_keeping
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
+from concoord_ray.runtime.waiting import Raised, Shared
+
+#: How much of a cached result is pickled, to find out whether a snapshot can hold it.
+_TRIED_BYTES = 1 << 16
+#: A context variable is looked for among about this many values of each attribute.
+_SEARCHED_VALUES = 40
+_MAY_WRITE = int(MethodFlag.MAY_SAVE | MethodFlag.MAY_CHANGE)
+
+
+class LogEffects:
+    """The ``TableEffects`` of code that every replica runs.
+
+    It creates the state and the parts that serve such code. The state machine cannot pass them in, because the object
+    table and the event loop need the effects themselves.
+    """
+
+    is_in_log = True
+
+    def __init__(
+        self, ensemble: str, config: Config, on_user_code: Callable[[CallContext], None], marker: Marker
+    ) -> None:
+        self.on_user_code = on_user_code
+        self.is_idempotent = False
+        self._marker = marker
+
+        self.state = state = ReplicatedState.from_stored(StoredState(ensemble=ensemble), ObjectTable(ensemble, self))
+        self.outbox = SlotOutbox(state, config)
+        self.notes = ExecutionNotes(state, self.outbox, marker)
+        self.parked_calls = ParkedCalls(state, self.outbox, config)
+        self.idempotent_answers = IdempotentAnswers(state, self.outbox, self.parked_calls, config)
+        self.callbacks = CallbackRunner(state, self, self.notes)
+        self.outgoing = OutgoingCalls(state, self, self.outbox, self.notes, marker, config)
+        self.seeds = RandomSeeds(state, marker)
+        self.call_sender = CallSender(state, self, self.notes, config)
+        self.outbox.answer_object = self.call_sender.note_answer
+        self.notes.on_unread_errors = self.call_sender.note_change
+
+        # One part implements each of these methods alone.
+        self.parked = self.parked_calls.park
+        self.waits = self.parked_calls.is_parked
+        self.schedule = self.callbacks.schedule
+        self.run_callbacks = self.callbacks.run_ready
+        self.call_ray = self.outgoing.call_ray
+        self.outbox_of = self.outgoing.outbox_of
+        self.note_orders = self.outgoing.note_orders
+        self.load_result = self.outgoing.load_result
+        self.random = self.seeds.new_generator
+        self.seed = self.seeds.seed_for
+        self.hash_number = self.seeds.hash_number
+
+    def own_context(self) -> CallContext:
+        """Return a context for code that the ensemble runs on its own behalf, such as a timer."""
+        return CallContext(self, session=0, seq=0, caller="", object_id=0)
+
+    # Time.
+
+    @property
+    def time_ns(self) -> int:
+        """Ensemble time."""
+        return self.state.clock.time_ns
+
+    @property
+    def wall_ns(self) -> int:
+        """The Unix time."""
+        return self.state.clock.wall_ns
+
+    def lead_ns(self, object_id: int) -> int:
+        """Return how far the clocks of an object's code are ahead."""
+        return self.state.clock.lead_ns_of(object_id)
+
+    def alarm(self, primitive: Primitive, seconds: float) -> Alarm:
+        """Set an alarm. It rings in a later slot, however short the delay."""
+        delay_ns = max(1, int(seconds * 1e9))
+        if self._marker.entry == BEFORE_ENTRIES and primitive._may_poll():
+            alarm: Alarm = RepeatedAlarm(primitive, self.state.clock.time_ns, delay_ns)
+        else:
+            alarm = Alarm(primitive, self.state.clock.time_ns + delay_ns)
+        self.state.timers.set(alarm)
+        return alarm
+
+    def pin(self, primitive: Primitive) -> Pin:
+        """Record that a primitive has a detached grant."""
+        pin = Pin(primitive)
+        self.state.timers.set(pin)
+        return pin
+
+    def turn_off(self, alarm: Alarm) -> None:
+        """Keep an alarm from ringing."""
+        self.state.timers.turn_off(alarm)
+
+    # Waiting calls and grants.
+
+    def changing(self) -> None:
+        """Do nothing: a command from the log may change the state, unlike a read."""
+
+    changing_tasks = changing
+
+    def answer(self, waiter: Waiter, result: Any) -> None:
+        """Unpark and answer the call of a waiter that its primitive has taken out of its queue."""
+        session = self.state.sessions[waiter.session]
+        waiting_key = self.parked_calls.unpark(session, waiter.seq)
+        methods = self.state.methods
+        if type(result) is Shared:  # Many waiters get this result, and it is pickled only for the first.
+            result.answer = result.answer or methods.encode_result(waiter.object_id, result.result)
+            answer = result.answer
+            result = result.result
+        elif type(result) is Raised:
+            answer = raised(result.error)
+        else:
+            answer = methods.encode_result(waiter.object_id, result)
+        self.notes.note_reply(waiter.object_id, waiter.method, answer, result)
+        if waiting_key is None:
+            self.outbox.reply_and_keep(session, waiter.seq, answer)
+        else:
+            self.idempotent_answers.answer_woken(waiting_key, answer)
+
+    def next_token(self) -> int:
+        """Draw a fencing token."""
+        return self.state.tokens.next_token()
+
+    def new_ids(self, count: int) -> range:
+        """Draw ids that no call has got before."""
+        return self.state.tokens.new_ids(self.state.ensemble, count)
+
+    def granted(self, session: int, seq: int, primitive: Primitive, grant: Any) -> None:
+        """Record a grant to a call, so that cancelling the call can undo it."""
+        if session:  # Else it is a timer's callback, which nobody can cancel.
+            self.state.grants.add(session, seq, RevocableGrant(primitive, grant))
+
+    def holds(self, scope: Scope, primitive: Primitive) -> None:
+        """Record that a scope holds a grant, so that the end of the scope releases it."""
+        session = self.state.sessions.get(scope.session)
+        if session is not None:
+            session.hold(scope, primitive)
+
+    def holds_no_more(self, scope: Scope, primitive: Primitive) -> None:
+        """Undo ``holds``."""
+        session = self.state.sessions.get(scope.session)
+        if session is not None:
+            session.let_go(scope, primitive)
+            if holder_id := object_of(session.id):
+                self.call_sender.note_change(holder_id)
+
+    def has_task_ended(self, scope: Scope) -> bool:
+        """Return whether a scope is a Ray task that has lately ended, in a session that goes on."""
+        session = self.state.sessions.get(scope.session)
+        return session is not None and scope.task in session.ended_tasks
+
+    def released(self, since_ns: int) -> None:
+        """Record for the metrics how long a grant was held."""
+        self.outbox.applied.held_s.append((self.state.clock.time_ns - since_ns) / 1e9)
+
+    @property
+    def inbound(self) -> InboundReferences:
+        """The references from sessions and deadlines into groups."""
+        return self.state.inbound
+
+    # Async methods.
+
+    def tasks_of(self, object_id: int) -> coroutines.Tasks:
+        """Return the tasks of an object. Without one, as in a finalizer, they never run."""
+        record = self.state.objects.record(object_id)
+        return coroutines.Tasks(object_id) if record is None else record.own_tasks()
+
+    def store_result(self, object_id: int, method: str, key: CallKey, result: Any) -> None:
+        """Store the result of an async call that was suspended, for the repeats of its idempotency key."""
+        answer = raised(result.error) if type(result) is Raised else self.state.methods.encode_result(object_id, result)
+        self.idempotent_answers.store(object_id, method, key, answer)
+
+    # Calls of other objects.
+
+    def sender(self) -> CallSender:
+        """Return the part that sends an object's calls."""
+        return self.call_sender
+
+    def find_object(self, id_or_name: int | str) -> ObjectInfo | None:
+        """Return the description of an object; None if it does not exist."""
+        objects = self.state.objects
+        return objects.find(id_or_name) if isinstance(id_or_name, str) else objects.info(id_or_name)
+
+    def ensemble_id(self) -> str:
+        """Return the id of the ensemble."""
+        return self.state.ensemble
+
+    def keep_handles(self, object_id: int, handle_ids: Iterable[int]) -> None:
+        """Record that an object has received the handles of these objects."""
+        self.state.keep_handles(object_id, handle_ids)
+
+    # Caches of ``functools``.
+
+    def may_write(self, read: CallContext) -> bool:
+        """Return whether a read's method has ``MAY_SAVE`` or ``MAY_CHANGE``."""
+        info = self.state.objects.info(read.object_id)
+        return info is not None and bool(info.methods.get(read.method, 0) & _MAY_WRITE)
+
+    def may_store(self) -> bool:
+        """Return True: every replica fills its caches alike in the log."""
+        return True
+
+    def caches(self, object_id: int) -> dict[Any, Any]:
+        """Return the ``Record.caches`` of an object. For a deleted object, return a dict that is not kept."""
+        record = self.state.objects.record(object_id)
+        return {} if record is None else record.own_caches()
+
+    def keeps_variable(self, variable: ContextVar[Any]) -> bool:
+        """Return whether the running object will have the same context variable after a snapshot."""
+        called = self.state.objects.record(current().object_id)
+        attributes = {} if called is None else getattr(called.instance, "__dict__", {})
+        inside = (place.value for value in attributes.values() for place in places_in(value, _SEARCHED_VALUES))
+        if belongs_to_code(variable) or any(value is variable for value in chain(attributes.values(), inside)):
+            return True
+        search_libraries()
+        return belongs_to_code(variable)
+
+    def can_snapshot(self, value: Any) -> bool:
+        """Return whether the beginning of a value can be pickled as state."""
+        called = self.state.objects.record(current().object_id)
+        try:
+            size_of(value, by_identity([None if called is None else called.instance]), _TRIED_BYTES)
+        except Exception as error:  # User code may raise anything.
+            if is_out_of_memory(error):
+                raise
+            return is_too_deep(error)  # Snapshots are taken with a deeper stack than this call has.
+        return True
+
+    # Text for people.
+
+    def audit(self, call: CallContext, action: str) -> None:
+        """Have the leader log an action, with its caller."""
+        if call.session:  # Else it is a timer's callback.
+            text = f"{action}, by {call.describe_caller()}"
+            self.outbox.applied.events.append(Audited(call.session, call.seq, text))
+
+    def report_differences(self) -> None:
+        """Tell the status which objects differ between the replicas, and which are not checked."""
+        state = self.state
+        notes = state.differing.describe(state.next_slot) + state.given_up_checks.describe(state.next_slot)
+        self.outbox.applied.replace_event(NotesChanged(notes))
+
+    def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool, kind: TextKind = TextKind.PLAIN) -> bool:
+        """Buffer what a call prints, for its caller or else for the leader. Return False to print it here instead."""
+        state = self.state
+        record = state.objects.record(call.object_id)
+        printed = Printed("" if record is None else record.info.class_name, is_stderr, data, kind)
+        caller = self.callbacks.resumed or call
+        session = self._showing_session(call)
+        if session is not None and session.shows_output:
+            seq = 0 if object_of(caller.session) else caller.seq
+            self.outbox.output.write(state.next_slot, session.id, seq, printed)
+        elif call.effects.is_in_log:
+            self.outbox.output.write(state.next_slot, session=0, seq=0, printed=printed)
+        else:
+            return False  # Only the leader executes a read.
+        return True
+
+    def log_level(self, call: CallContext) -> int:
+        """Return the ``OpenSession.log_level`` of the process that shows a call's output; 0 if there is none."""
+        session = self._showing_session(call)
+        return 0 if session is None else session.log_level
+
+    def _showing_session(self, call: CallContext) -> Session | None:
+        record = self.state.objects.record(call.object_id)
+        last_caller = 0 if record is None else record.last_caller
+        caller = self.callbacks.resumed or call
+        # A migration prints for the entry that has set it off. A timer has no entry.
+        session = caller.session or self._marker.session or last_caller
+        return self.state.sessions.get(self.state.objects.process_behind(session))
+
+    def named(self, object_id: int) -> str:
+        """Return the class, id and name of an object; empty if there is no such object."""
+        info = self.state.objects.info(object_id)
+        return "" if info is None else named(info)
+
+    def describe(self, session: int) -> str:
+        """Return the description of a session's process or object."""
+        if session == DETACHED.session:
+            return "a detached grant"
+        if object_id := object_of(session):
+            return self._describe_caller(object_id)
+        live = self.state.sessions.get(session)
+        return "a process that has ended" if live is None else live.description
+
+    def _describe_caller(self, object_id: int) -> str:
+        info = self.state.objects.info(object_id)
+        if info is None:
+            return "a deleted object"
+        name = f"#{object_id}" if info.name is None else repr(shorten_name(info.name))
+        quarantine = ", quarantined" if object_id in self.state.quarantines.cases else ""
+        return f"{info.class_name} {name}{quarantine}"
+
+    # Objects.
+
+    def is_object(self, object_id: int, instance: Any) -> bool:
+        """Return whether ``instance`` is the replicated object ``object_id`` itself."""
+        record = self.state.objects.record(object_id)
+        return record is not None and record.instance is instance
+
+    def copy(self, object_id: int, value: Any) -> Any:
+        """Return a deep copy of a value that an object stores. The object itself is not copied."""
+        return copy.deepcopy(value, memo_keeping([self.state.objects[object_id].instance]))
+
+    def has_idle_ttl(self, object_id: int) -> bool:
+        """Return whether an object is that of a key, in a family with ``idle_ttl``."""
+        info = self.state.objects.info(object_id)
+        return info is not None and IDLE_TTL in info.given
+
+    def settings_changed(self, object_id: int) -> None:
+        """Record that a call has set what the constructor sets, so that a family's ``configure`` does not undo it."""
+        self.state.keyed_objects.forget_blueprint(object_id)
+
+    def open_opaque(self, object_id: int, opaque: Any, *, for_good: bool = True) -> Any:
+        """Return the value in an ``OpaqueValue``, with the classes of the object."""
+        return self.state.arguments.open_opaque(object_id, opaque, for_good=for_good)
+
+
+def begin_hook(state: ReplicatedState, primitive: Primitive, hook: str) -> bool:
+    """Prepare for a hook of a primitive. Return False if the hook must not run, because the primitive's group is gone.
+
+    A hook may run user code, so the executor's marker is set to blame the primitive's object for any fault.
+    """
+    mark(primitive.object_id, f"{type(primitive).__name__}.{hook}", FaultKind.HOOK)
+    state.touched.note(primitive.object_id)
+    return state.objects.group(primitive.object_id) is not None

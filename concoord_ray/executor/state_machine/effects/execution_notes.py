@@ -1,0 +1,101 @@
+"""Note which user code has run and what has come of it: a reply, an exception, or an exception that has no caller.
+
+The notes let a replica check its execution against the leader's (``divergence_checks``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from concoord_ray.executor.state_machine.effects.outbox import SlotOutbox
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.tables.answers import Answer
+from concoord_ray.executor.state_machine.tables.comparison_schedule import may_differ
+from concoord_ray.protocol.applied import CallRaised, TimerRaised
+from concoord_ray.protocol.commands import REFUSED, Outcome
+from concoord_ray.protocol.execution_marker import Marker
+from concoord_ray.protocol.user_code_faults import RAISES_IN_REPLAY, FaultKind, FaultRecord
+from concoord_ray.runtime.pickling.state.state import named
+from concoord_ray.runtime.pickling.values.exceptions import error_summary, error_text
+
+_ERROR_CHARACTERS = 300
+#: A longer traceback of a timer's callback is cut to its last characters, this many of them.
+_TRACEBACK_CHARACTERS = 4000
+#: A timer's traceback is not logged if its object has had the same one within this time.
+_LOG_AGAIN_S = 60.0
+
+
+class ExecutionNotes:
+    """Takes notes on the code that runs in the present entry."""
+
+    def __init__(self, state: ReplicatedState, outbox: SlotOutbox, marker: Marker) -> None:
+        self._state = state
+        self._outbox = outbox
+        self._marker = marker
+        #: Is told of an object that may have dropped the ref of a failed call.
+        self.on_unread_errors: Callable[[int], None]
+
+    def note_run(self, object_id: int, method: str) -> bool:
+        """Record that code of an object has run. If that may differ, have it compared, and return True."""
+        state = self._state
+        record = state.objects.by_id.get(object_id)
+        if record is None or not may_differ(record, method):
+            return False
+        if record.tasks is not None and record.tasks.mailbox is not None and record.tasks.mailbox.unread:
+            self.on_unread_errors(object_id)
+        if object_id not in state.comparisons.uncompared:
+            state.comparisons.make_due(object_id, state.next_slot, self._marker.entry)
+        return True
+
+    def note_reply(self, object_id: int, method: str, answer: Answer | None, result: Any = None) -> None:
+        """Add the answer that a method has made from ``result`` to the slot's digest of its object's replies.
+
+        ``answer`` is None if the call waits. The leader logs its digests, and so a replica finds out that it would have
+        told a caller something else (Rule R25).
+        """
+        state = self._state
+        own = state.checks.unchecked.get(state.next_slot)
+        if answer is not None and answer.outcome is REFUSED:  # The ensemble has answered, and not the method.
+            return
+        if own is None or (object_id, method) not in own.entries:  # This is the method's first reply in the slot.
+            if not self.note_run(object_id, method):
+                return
+            own = state.checks.digests_of(state.next_slot, self._outbox.applied)
+            own.add_method(object_id, method, self._marker.entry)
+        own.add_reply(state.given_up_checks, object_id, answer, result)
+
+    def note_if_raised(self, object_id: int, method: str, answer: Answer, kind: FaultKind = FaultKind.OTHER) -> None:
+        """If an answer is an exception, report it as ``CallRaised``.
+
+        The log says which calls have raised on the leader. A call that raises only in a replay, as after a library has
+        changed, would silently lose what its caller was told had happened. So it becomes a fault (Rule R24).
+        """
+        if answer.outcome is not Outcome.RAISED or self._state.differing.find(object_id) is not None:
+            return
+        error = error_summary(answer.payload)[:_ERROR_CHARACTERS]
+        fault = FaultRecord(
+            objects=(object_id,),
+            method=method,
+            cause=f"{RAISES_IN_REPLAY}: {error}",
+            slot=self._state.next_slot,
+            entry=self._marker.entry,
+            kind=kind,
+            is_missing_code=True,
+        )
+        self._outbox.applied.events.append(CallRaised(fault))
+
+    def report_background_error(self, object_id: int, name: str, error: Answer) -> None:
+        """Record the exception of a timer or a task for ``inspect``, logging and the metrics. No caller gets it."""
+        self.note_if_raised(object_id, name, error)
+        events = self._outbox.applied.events
+        traceback = error_text(error.payload)[-_TRACEBACK_CHARACTERS:]
+        now_s = self._state.clock.wall_ns / 1e9
+        record = self._state.objects.record(object_id)
+        if record is None:
+            events.append(TimerRaised(f"{name} of the deleted object {object_id}", traceback))
+            return
+        last = record.timer_failure
+        is_repeat = last is not None and last.traceback == traceback and abs(now_s - last.at_s) < _LOG_AGAIN_S
+        events.append(TimerRaised(f"{name} of {named(record.info)}", "" if is_repeat else traceback))
+        record.note_timer_failure(now_s, traceback)

@@ -1,0 +1,98 @@
+"""Store the answer to the first call with an idempotency key, and give it to the repeats of that call.
+
+``idempotent_calls`` decides when a call uses up its key.
+"""
+
+from __future__ import annotations
+
+from concoord_ray.config import Config
+from concoord_ray.errors import IdempotencyError, ResultTooLarge
+from concoord_ray.executor.state_machine.effects.outbox import SlotOutbox
+from concoord_ray.executor.state_machine.effects.parked_calls import ParkedCalls
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.tables.answers import Answer, refuse
+from concoord_ray.executor.state_machine.tables.idempotency_keys import UsedKey, WaitingKey
+from concoord_ray.protocol.commands import CallKey, Outcome
+
+
+class IdempotentAnswers:
+    """Uses up idempotency keys, and answers repeats."""
+
+    def __init__(self, state: ReplicatedState, outbox: SlotOutbox, parked_calls: ParkedCalls, config: Config) -> None:
+        self._state = state
+        self._outbox = outbox
+        self._parked_calls = parked_calls
+        self._config = config
+
+    def answer_woken(self, call: WaitingKey, answer: Answer) -> None:
+        """Answer a call that has waited with a key, and use up the key unless the call has raised."""
+        state = self._state
+        # The stored answer must stay true, so cancelling the call must undo nothing.
+        state.grants.make_final(call.session, call.seq)
+        self._outbox.reply_and_keep(state.sessions[call.session], call.seq, answer)
+        if answer.outcome is not Outcome.RAISED:
+            self.store(call.object_id, call.method, call.key, answer)
+
+    def store(self, object_id: int, method: str, key: CallKey, answer: Answer) -> None:
+        """Store the key of an executed call, with the call's answer, and answer the calls that wait with that key.
+
+        A result above ``max_idempotency_bytes`` or ``max_payload_bytes`` is left out, so that it does not evict the
+        results of other keys.
+        """
+        state = self._state
+        config = self._config
+        fits = len(answer.payload) <= min(config.max_idempotency_bytes, config.max_payload_bytes)
+        used = self.use_up(object_id, method, key, answer.outcome, answer.payload if fits else None)
+        state.keys.trim_results(config.max_idempotency_bytes)
+        # These calls leave without the hook ``_gone``. Their primitive is serving its waiters, and goes on doing so.
+        for repeat in state.waiting_keys.find(object_id, key.text):
+            session = state.sessions[repeat.session]
+            waiter = session.parked[repeat.seq]
+            waiter.queue.remove(waiter)
+            self._parked_calls.unpark(session, repeat.seq)
+            self._outbox.reply_and_keep(session, repeat.seq, self.answer_repeat(used, repeat.method, repeat.key))
+
+    def use_up(self, object_id: int, method: str, key: CallKey, outcome: Outcome, payload: bytes | None) -> UsedKey:
+        """Add a key to the state, and return its record."""
+        state = self._state
+        used = UsedKey(
+            object_id=object_id,
+            key=key.text,
+            method=method,
+            fingerprint=key.fingerprint,
+            used_at_ns=state.clock.time_ns,
+            outcome=outcome,
+            payload=payload,
+        )
+        state.keys.add(used)
+        if state.keyed_objects.unused_instance(object_id) is not None:
+            # The idempotency key keeps an object of a family from being dropped as new. Look again when it expires.
+            state.touch_later(object_id, int(self._config.idempotency_ttl_s * 1e9))
+        return used
+
+    def answer_repeat(self, used: UsedKey, method: str, key: CallKey) -> Answer:
+        """Return the answer to a call whose key is used up: the stored one, or a refusal."""
+        refusal = refuse_if_other_call(used.method, used.fingerprint, method, key)
+        if refusal is not None:
+            return refusal
+        if used.payload is None:
+            text = (
+                f"The call of {used.method} with the idempotency key {key.text!r} was executed earlier, and is not "
+                f"executed again. But its result or exception is not kept: it exceeded max_frame_bytes, or the results "
+                f"of all keys exceeded max_idempotency_bytes ({self._config.max_idempotency_bytes}). Look at the "
+                f"object instead."
+            )
+            return refuse(ResultTooLarge(text))
+        return Answer(used.outcome, used.payload)
+
+
+def refuse_if_other_call(first_method: str, first_fingerprint: bytes, method: str, key: CallKey) -> Answer | None:
+    """Return the refusal for a call that is no repeat of the first call with its key; None if it is one."""
+    if first_method == method and first_fingerprint == key.fingerprint:
+        return None
+    difference = "with other arguments" if first_method == method else f"and not of {method}"
+    text = (
+        f"The idempotency key {key.text!r} was used on this object for a call of {first_method}, {difference}. This "
+        f"call was not executed. Give each operation a key of its own, and repeat a call with equal arguments."
+    )
+    return refuse(IdempotencyError(text))

@@ -1,0 +1,109 @@
+"""Give each key of a family its object: create it for the first command that needs it, and drop it when it is as new.
+
+The object for a key is an ordinary named object (``protocol.family_keys``). A command lists the keys that it needs, for
+its target and for the locks of a ``MultiLock``, and the missing objects are created just before it executes.
+
+Invariants:
+
+- A key has at most one object, and callers refer to it only by its key. An object is dropped between two commands, and
+  only if no condition has it as its lock. So no call can tell the next object of that key from the last.
+- A command uses up one id for each key that it lists, whether or not it creates anything. So a replay gives other
+  objects the same ids again, even if a quarantine keeps an object from being dropped.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from concoord_ray.errors import NoSuchObject, ObjectExists
+from concoord_ray.executor.state_machine.effects.execution_notes import ExecutionNotes
+from concoord_ray.executor.state_machine.lifecycle.object_creation import Creation, refuse_if_too_long
+from concoord_ray.executor.state_machine.quarantine.fault_records import FaultRecords
+from concoord_ray.executor.state_machine.quarantine.quarantine_errors import refuse_command
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.tables.answers import Answer, refuse
+from concoord_ray.executor.state_machine.tables.groups import Record
+from concoord_ray.executor.state_machine.tables.sessions import Session
+from concoord_ray.protocol.commands import Call, Command, Create
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.family_keys import FamilyKey, keyed_name
+from concoord_ray.protocol.user_code_faults import FaultKind
+from concoord_ray.runtime.context import CallContext, Effects
+
+
+class Families:
+    """Finds or creates the objects for the keys that a command lists."""
+
+    def __init__(
+        self, state: ReplicatedState, effects: Effects, notes: ExecutionNotes, creation: Creation, faults: FaultRecords
+    ) -> None:
+        self._state = state
+        self._effects = effects
+        self._notes = notes
+        self._creation = creation
+        self._faults = faults
+
+    def provide_objects(self, session: Session, seq: int, command: Any) -> tuple[Command, Answer | None]:
+        """Create the missing objects for the ``family_keys`` of a ``Call`` or ``Create``.
+
+        Return the command to execute, in which a call of a key has become a call of that key's object. If an object
+        cannot be created, also return the error.
+        """
+        objects = self._state.objects
+        first_id = objects.take_ids(len(command.family_keys))
+        for new_id, key in enumerate(command.family_keys, first_id):
+            record = self._state.keyed_objects.find(key)
+            if record is None:
+                error = self._create(session, CallContext(self._effects, session.id, seq, command.owner, new_id), key)
+                if error is not None:
+                    if type(command) is Create:  # A failed creation uses up its own id too.
+                        objects.take_ids()
+                    return command, error
+                record = objects[new_id]
+                self._state.share_handles(record.info.family, new_id)
+            self._state.touched.note(record.info.object_id)
+        if type(command) is Call:
+            command = replace(command, object_id=self._state.keyed_objects.target_of(command))
+        return command, None
+
+    def _create(self, session: Session, context: CallContext, key: FamilyKey) -> Answer | None:
+        """Create the object for a key, with the id ``context.object_id``. Return the error if that fails."""
+        objects = self._state.objects
+        family_id, key_text = key
+        family = objects.record(family_id)
+        if family is None or not family.info.is_family or family.info.is_closed:
+            text = f"The family with id {family_id} was deleted, with the objects of all its keys."
+            return refuse(NoSuchObject(text))
+        name = keyed_name(family.info.name, key_text)
+        if objects.find(name) is not None:
+            text = (
+                f"An object called {name!r} exists, and is not of that family. Deleting it frees the key, but loses "
+                f"its data: read them first, through concoord.get({name!r})."
+            )
+            return refuse(ObjectExists(text))
+        shown_key = key_text[1:-1]  # Without the quotes of a string.
+        if refusal := self._creation.refuse_if_no_room() or refuse_if_too_long("key", shown_key):
+            return refusal
+        fault = self._faults.take_fault_of_key(family, context.object_id)
+        if fault is None:
+            return self._construct(session, context, family, key_text)
+        if not fault.keeps_calls:  # No caller was told that the object exists.
+            return refuse_command(fault, None)
+        self._faults.keep_creation(family, key_text, context.object_id, fault)
+        return None
+
+    def _construct(self, session: Session, context: CallContext, family: Record, key_text: str) -> Answer | None:
+        """Run the constructor of the object for a key. Return its error, if any."""
+        state = self._state
+        object_id = context.object_id
+        method = f"{family.info.class_name}.__init__"
+        mark(object_id, method, FaultKind.CONSTRUCTOR)
+        error = state.constructors.create_keyed(context, family, key_text)
+        error = self._creation.finish_constructor(session, context, error)
+        self._notes.note_run(object_id, "__init__")
+        state.clock.tick(object_id)  # The method that follows in the same entry gets a later time.
+        if error is not None:
+            self._notes.note_if_raised(object_id, method, error, FaultKind.CONSTRUCTOR)
+        return error

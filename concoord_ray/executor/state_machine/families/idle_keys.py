@@ -1,0 +1,163 @@
+"""Delete the objects of a family with ``idle_ttl`` that nobody has called for that long.
+
+Reads count as calls. But a read does not enter the log, and a new leader knows nothing of the last one's reads. So time
+is divided into **rounds**, each an eighth of ``idle_ttl`` or longer, and the state has the round of each object's last
+call in the log. A read may bypass the log only if its key was called through the log in the present round. Otherwise
+the client sends the read through the log.
+
+No object goes early. Say that a read has found round r. Round r + 1 was not decided when that read arrived. A round
+begins only in a batch whose leader had executed the beginning of the last one, so round r + 2 began after the read. The
+object goes eight rounds after that. It goes between two slots, so each call finds either this object or the next.
+"""
+
+from __future__ import annotations
+
+from concoord_ray.config import Config
+from concoord_ray.executor.outgoing.actors import ActorLife
+from concoord_ray.executor.state_machine.effects.effects import LogEffects
+from concoord_ray.executor.state_machine.effects.outgoing_calls import find_outbox
+from concoord_ray.executor.state_machine.inspection.holders_and_waiters import in_use as held_or_awaited
+from concoord_ray.executor.state_machine.lifecycle.garbage_collection import find_unreached
+from concoord_ray.executor.state_machine.lifecycle.object_deletion import Deletion
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.tables.family_records import Rounds
+from concoord_ray.executor.state_machine.tables.groups import Group, Record, object_id_of
+from concoord_ray.protocol.family_keys import FamilyKey
+from concoord_ray.protocol.object_sessions import object_of
+from concoord_ray.runtime.context import Waiter
+
+_ROUNDS_PER_TTL = 8
+#: An object is idle this many rounds after that of its last call.
+_IDLE_ROUNDS = _ROUNDS_PER_TTL + 2
+#: Each round costs a slot.
+_SHORTEST_ROUND_S = 0.01
+#: Calls wait while objects are deleted, so the rest is left to the next slots.
+_DELETIONS_PER_SLOT = 1000
+
+
+class IdleKeys:
+    """Notes the calls of keys, begins rounds, and deletes idle objects."""
+
+    def __init__(self, state: ReplicatedState, effects: LogEffects, deletion: Deletion, config: Config) -> None:
+        self._state = state
+        self._effects = effects
+        self._deletion = deletion
+        self._idempotency_ttl_s = config.idempotency_ttl_s
+
+    def may_read(self, key: FamilyKey) -> bool:
+        """Return whether a key has an object that may be read outside the log."""
+        record = self._state.keyed_objects.find(key)
+        if record is None:
+            return False
+        family_id, _ = key
+        rounds = self._state.rounds.get(family_id)
+        return rounds is None or rounds.called.get(record.info.object_id) == rounds.number
+
+    def end_slot(self, touched: list[int], applied_below: int) -> None:
+        """Note a call of each key in ``touched``. Then advance the families among them, whose alarms have rung.
+
+        The leader had executed every slot below ``applied_below`` when it proposed this one.
+        """
+        state = self._state
+        for info in filter(None, map(state.objects.info, touched)):
+            if info.key_text:
+                rounds = state.rounds.get(info.family) or self._begin_rounds(info.family)
+                if rounds is not None:
+                    rounds.note_call(info.object_id, has_tasks=_has_tasks(state.objects[info.object_id]))
+        for family_id in touched:
+            # A frozen family has no blueprint. Its thaw touches it again.
+            if family_id in state.rounds and state.keyed_objects.blueprint(family_id) is not None:
+                self._advance(family_id, state.rounds[family_id], applied_below)
+
+    def _begin_rounds(self, family_id: int) -> Rounds | None:
+        """Begin the first round of a family. Return None if the family has no ``idle_ttl``."""
+        state = self._state
+        blueprint = state.keyed_objects.blueprint(family_id)
+        if blueprint is None or blueprint.idle_ttl_s is None:
+            return None
+        length_s = max(blueprint.idle_ttl_s / _ROUNDS_PER_TTL, _SHORTEST_ROUND_S)
+        length_ns = int(length_s * 1e9) + 1  # Rounded up, so that no object goes early.
+        rounds = state.rounds.begin(family_id, length_ns, state.clock.time_ns, state.next_slot)
+        state.touch_later(family_id, length_ns)
+        return rounds
+
+    def _advance(self, family_id: int, rounds: Rounds, applied_below: int) -> None:
+        """Begin a family's next round if it is time, delete some of its idle objects, and set its next alarm."""
+        state = self._state
+        if rounds.advance(state.clock.time_ns, state.next_slot, applied_below):
+            self._find_idle(rounds)
+        due_ids = rounds.take_overdue(_DELETIONS_PER_SLOT)
+        self._deletion.delete_idle(list(filter(self._is_idle, due_ids)))  # Some may have been called since.
+        if not rounds.called:
+            state.rounds.end(family_id)
+        elif rounds.overdue:
+            state.touch_later(family_id, delay_ns=1)
+        else:
+            state.touch_later(family_id, rounds.end_ns - state.clock.time_ns)
+
+    def _find_idle(self, rounds: Rounds) -> None:
+        """Look at the objects that have just become idle, and once in every ``idle_ttl`` at those that had to stay.
+
+        One that is alone in its group is added to ``rounds.overdue``. A shared lock stays while a condition
+        has it. Only a search of the group can tell, and what that does not reach is deleted at once.
+        """
+        objects = self._state.objects
+        due_ids = []
+        for object_id, called_in in rounds.called.items():
+            rounds_overdue = rounds.number - called_in - _IDLE_ROUNDS
+            if rounds_overdue >= 0 and rounds_overdue % _ROUNDS_PER_TTL == 0:
+                due_ids.append(object_id)
+        if not due_ids:
+            return
+        in_use = self._find_in_use()
+        shared_groups: dict[Group, None] = {}
+        for object_id in due_ids:
+            if object_id in in_use:
+                continue
+            group = objects[object_id].group
+            if len(group.objects) == 1:
+                rounds.add_overdue(object_id)
+            elif self._is_idle(object_id):
+                shared_groups[group] = None
+
+        def is_kept(object_id: int) -> bool:
+            return object_id in in_use or not self._is_idle(object_id)
+
+        for group in shared_groups:
+            self._deletion.delete_idle(find_unreached(objects, self._effects.own_context(), group, is_kept))
+
+    def _find_in_use(self) -> set[int]:
+        """Return the objects with a holder, a waiting call or a timer, and those that hold a grant themselves."""
+        state = self._state
+        in_use = set()
+        state.keys.expire(state.clock.time_ns, self._idempotency_ttl_s)  # For ``_is_idle``.
+        for target in state.inbound.all():
+            in_use.add(object_id_of(target))
+            if type(target) is Waiter:
+                in_use.add(target.primitive.object_id)  # A condition's call may wait in its lock.
+        for primitive in held_or_awaited(session for session in state.sessions.values() if object_of(session.id)):
+            if state.objects.group(primitive.object_id) is not None:
+                _, grants = primitive._held()
+                in_use.update(object_of(grant.owner.session) for grant in grants)
+        return in_use.union(object_of(scope.session) for scope in state.frozen_holders)
+
+    def _is_idle(self, object_id: int) -> bool:
+        """Return whether an object is long uncalled, and has no quarantine, idempotency key, task or outgoing call."""
+        state = self._state
+        record = state.objects.find_usable(object_id)
+        rounds = None if record is None else state.rounds.get(record.info.family)
+        if record is None or rounds is None:
+            return False
+        if state.keys.has_any(object_id) or _has_tasks(record) or _has_calls(record) or state.has_open_calls(object_id):
+            return False
+        return rounds.number - rounds.called.get(object_id, rounds.number) >= _IDLE_ROUNDS
+
+
+def _has_calls(record: Record) -> bool:
+    """Return whether an object has an unfinished outgoing call. An actor that merely lives is none."""
+    return any(type(call) is not ActorLife for call in find_outbox(record) or ())
+
+
+def _has_tasks(record: Record) -> bool:
+    """Return whether an object has an unfinished task. One that waits for an event may have no timer and no caller."""
+    return record.tasks is not None and bool(record.tasks.pending)

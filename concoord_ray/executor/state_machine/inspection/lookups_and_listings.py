@@ -1,0 +1,237 @@
+"""Answer the reads that call no method of an object: look-ups, listings, and reports of who holds what."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from concoord_ray.errors import ConfigurationError, ProtocolViolation
+from concoord_ray.executor.state_machine.effects.call_sender import CALLS_ARE_HELD
+from concoord_ray.executor.state_machine.inspection.holders_and_waiters import (
+    find_obstacle,
+    in_use,
+    page_in_use,
+    uses,
+    wait_graph,
+)
+from concoord_ray.executor.state_machine.inspection.object_listings import describe_object, list_page
+from concoord_ray.executor.state_machine.inspection.older_tasks import find_older_tasks
+from concoord_ray.executor.state_machine.inspection.outgoing_reports import (
+    count_calls,
+    count_unsent,
+    describe_outgoing,
+    find_held_callers,
+    find_refs,
+    list_calls,
+    list_unsent,
+)
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.tables.answers import Answer, no_such_id, no_such_name, refuse, value
+from concoord_ray.protocol.commands import (
+    Call,
+    Command,
+    DescribeObject,
+    DescribeOutgoing,
+    FindRefs,
+    HasGrants,
+    KeptUntil,
+    ListMissingCode,
+    ListObjects,
+    ListUses,
+    ListWaits,
+    Lookup,
+    encode_message,
+)
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.executor_results import TimedNote
+from concoord_ray.protocol.reports import SessionUses, Uses
+from concoord_ray.runtime.context import Effects, Primitive
+
+#: The status has at most this many notes of each kind.
+_MOST_NOTES = 10
+
+
+def answer_read(state: ReplicatedState, command: Command) -> bytes | Answer:
+    """Return a read's ``Answer``, or a report encoded as bytes. A command that may change the state is refused."""
+    handler = _HANDLERS.get(type(command))
+    if handler is None:
+        return refuse(ProtocolViolation(f"{type(command).__name__} cannot be read outside the log."))
+    # Set the marker, so that a slow read is not blamed on the last method or mistaken for a stuck executor.
+    mark(0, type(command).__name__)
+    return handler(state, command)
+
+
+def uses_of_session(
+    state: ReplicatedState, session_id: int, limit: int, used: Iterable[Primitive] | None = None
+) -> bytes | Answer:
+    """Return the encoded ``SessionUses`` of a session, or of ``used`` alone; a refusal if there is no such session."""
+    session = state.sessions.get(session_id)
+    if session is None:
+        text = f"There is no session {session_id}: it has ended, or never was. 'concoord ps' lists those in use."
+        return refuse(ConfigurationError(text))
+    if used is None:
+        used = in_use((session,))
+    n_used, listed = uses(used, state.objects.info, limit, session_id)
+    report = SessionUses(
+        session=session_id,
+        process=state.objects.effects.describe(session_id),
+        n_waiting=len(session.parked),
+        n_used=n_used,
+        used=listed,
+    )
+    return encode_message(report)
+
+
+def find_status_notes(state: ReplicatedState, effects: Effects) -> tuple[TimedNote, ...]:
+    """Return the notes on calls that hold up all others or are held, and on the keys that unfinished tasks keep."""
+    obstacles = [
+        TimedNote(f"{effects.named(primitive.object_id)} is stuck. {note.text}", note.from_ns)
+        for primitive in _find_awaited(state)
+        if (note := find_obstacle(primitive, effects.describe)) is not None
+    ]
+    obstacles.sort(key=lambda note: note.from_ns)
+    kept_keys = [
+        TimedNote(
+            f"{effects.named(family_id)} has keys with unfinished tasks: {len(rounds.with_tasks):,}. Its idle_ttl does "
+            f"not delete such a key, so a task that never ends keeps its key for ever."
+        )
+        for family_id, rounds in state.rounds.items()
+        if rounds.with_tasks
+    ]
+    held = [TimedNote(f"{effects.named(copy_id)} {CALLS_ARE_HELD}") for copy_id in sorted(find_held_callers(state))]
+    return *obstacles[:_MOST_NOTES], *held[:_MOST_NOTES], *kept_keys[:_MOST_NOTES]
+
+
+def _find_awaited(state: ReplicatedState) -> dict[Primitive, None]:
+    """Return the primitives in which calls may wait, without a look at the sessions of thousands of waiting objects.
+
+    So this misses a primitive in an attribute, if only objects wait for it. ``ps`` shows that one too.
+    """
+    awaited = in_use(session for session in state.sessions.of_processes() if session.parked)
+    for record in filter(None, map(state.objects.find_usable, state.sessions.n_parked_in)):
+        if issubclass(type(record.instance), Primitive):
+            awaited[record.instance] = None
+    return awaited
+
+
+def _all_in_use(state: ReplicatedState) -> dict[Primitive, None]:
+    """Return all primitives that are held or waited for."""
+    return in_use(state.sessions.values()) | dict.fromkeys(state.timers.pinned())
+
+
+def _look_up(state: ReplicatedState, command: Lookup) -> Answer:
+    """Answer with an object's ``ObjectInfo``, by id or by name; or with the names of the classes in its group."""
+    if command.stored_classes:
+        group = state.objects.group(command.object_id)
+        return value([] if group is None else group.stored_classes())
+    if command.object_id:
+        info = state.objects.info(command.object_id)
+        return no_such_id(command.object_id) if info is None else value(info)
+    info = state.objects.find(command.name)
+    return no_such_name(command.name) if info is None else value(info)
+
+
+def _list_objects(state: ReplicatedState, command: ListObjects) -> bytes | Answer:
+    is_gone = command.family and state.objects.info(command.family) is None
+    return no_such_id(command.family) if is_gone else list_page(state.objects, command)
+
+
+def _list_uses(state: ReplicatedState, command: ListUses) -> Answer:
+    """Answer with one page of the holders and waiters, of one session or of all, and with where the next one begins."""
+    if command.session:
+        all_used = in_use(session for session in state.sessions.values() if session.id == command.session)
+    else:
+        all_used = _all_in_use(state)
+    used, after = page_in_use(all_used, command.after)
+    if command.session:
+        report = uses_of_session(state, command.session, command.limit, used)
+        return report if isinstance(report, Answer) else value((report, after))
+    n_used, listed = uses(used, state.objects.info, command.limit)
+    enlisted = () if after else state.dispatchers.job_of  # The caller takes these from the last page.
+    callers = () if after else state.sent_calls.waiting
+    page = Uses(
+        n_objects=len(state.objects),
+        n_sessions=state.sessions.n_processes,
+        n_waiting=state.sessions.n_parked,
+        n_used=n_used,
+        used=listed,
+        n_outgoing=count_calls(state, enlisted) + count_unsent(state, callers),
+        outgoing=list_calls(state, enlisted, command.limit) + list_unsent(state, callers, command.limit),
+        older=() if after else find_older_tasks(state.objects, state.objects.by_id.values(), command.limit),
+    )
+    return value((encode_message(page), after))
+
+
+def _describe(state: ReplicatedState, command: DescribeObject) -> bytes | Answer:
+    report = describe_object(state.objects, command, _all_in_use(state), state.differing)
+    if isinstance(report, Answer):
+        return report
+    own = (report.info.object_id,)
+    calls = list_calls(state, own, command.limit) + list_unsent(state, own, command.limit)
+    records = () if command.only_size else state.keyed_objects.with_members(report.info.object_id)
+    older = find_older_tasks(state.objects, records, command.limit)
+    return encode_message(
+        dataclasses.replace(
+            report, n_outgoing=count_calls(state, own) + count_unsent(state, own), outgoing=calls, older=older
+        )
+    )
+
+
+def _find_kept_until(state: ReplicatedState, command: KeptUntil) -> Answer:
+    """Answer with the wall time up to which recoveries have kept the state of the client's ensemble.
+
+    A recovery into the past may have skipped that ensemble. The time of the last recovery applies then.
+    """
+    last_recovery_ns = next(reversed(state.kept_until_ns.values()), 0)
+    return value(state.kept_until_ns.get(command.ensemble, last_recovery_ns))
+
+
+def _has_grants(state: ReplicatedState, command: HasGrants) -> Answer:
+    """Answer whether a session holds anything. One that has ended counts as a holder, unless it expired while idle."""
+    session = state.sessions.get(command.session)
+    if session is None:
+        return value(command.session not in state.ended_sessions.idle)
+    return value(state.has_grants(session))
+
+
+def _list_missing_code(state: ReplicatedState, _: ListMissingCode) -> Answer:
+    """Answer with the objects that are quarantined for missing code: a list for each cause, with one id per component.
+
+    A frozen group that has a suspended object is left out, since resuming the group would end that quarantine too.
+    """
+    cases = state.quarantines.cases
+    records = list(filter(None, map(state.objects.record, cases)))
+    left_out = {
+        cases[record.info.object_id].component for record in records if record.suspension and record.group.frozen
+    }
+    by_cause: dict[str, dict[int, int]] = {}
+    for record in records:
+        case = cases[record.info.object_id]
+        if case.fault.is_missing_code and case.component not in left_out:
+            by_component = by_cause.setdefault(case.fault.cause, {})
+            by_component.setdefault(case.component, record.info.object_id)
+    return value([list(by_component.values()) for by_component in by_cause.values()])
+
+
+def _refuse_call(_: ReplicatedState, command: Call) -> Answer:
+    text = (
+        f"{command.method} is not @readonly, and was not executed. If the object was upgraded, get a new handle with "
+        f"concoord.get."
+    )
+    return refuse(ProtocolViolation(text))
+
+
+_HANDLERS: dict[type, Callable[[ReplicatedState, Any], bytes | Answer]] = {
+    Lookup: _look_up,
+    ListObjects: _list_objects,
+    KeptUntil: _find_kept_until,
+    HasGrants: _has_grants,
+    ListMissingCode: _list_missing_code,
+    ListUses: _list_uses,
+    ListWaits: lambda state, _: encode_message(wait_graph(state.sessions.values(), state.objects.info)),
+    DescribeObject: _describe,
+    FindRefs: find_refs,
+    DescribeOutgoing: describe_outgoing,
+    Call: _refuse_call,
+}

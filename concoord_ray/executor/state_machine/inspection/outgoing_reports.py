@@ -1,0 +1,178 @@
+"""Answer the reads about outgoing calls and about the refs in the state.
+
+Python itself knows which refs the state still has: those that it has not freed (``outgoing.refs.watched``). Replicas
+may differ in that for a while, so only reads may ask.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Collection, Iterable, Iterator
+from itertools import islice
+
+from concoord_ray.executor.outgoing.actors import ActorLife, lives_with_handles
+from concoord_ray.executor.outgoing.refs import Ref, watched
+from concoord_ray.executor.state_machine.effects.call_sender import find_mailbox
+from concoord_ray.executor.state_machine.effects.outgoing_calls import family_or_own_id, find_outbox
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.tables.dispatchers import JobRecord
+from concoord_ray.protocol.commands import PLAIN, DescribeOutgoing, FindRefs, encode_message
+from concoord_ray.protocol.outgoing import OutgoingSummary, RefKey, RefsInUse, keys_in
+from concoord_ray.protocol.reports import OutgoingCall
+from concoord_ray.runtime.context import current
+from concoord_ray.runtime.pickling.state.state import named
+from concoord_ray.runtime.safe_repr import identity
+
+#: A text of the status names at most this many objects.
+_NAMED_OBJECTS = 10
+
+
+def find_refs(state: ReplicatedState, command: FindRefs) -> bytes:
+    """Return the encoded ``RefsInUse`` for a job's dispatcher."""
+    if command.collects:
+        gc.collect()
+    job = state.dispatchers.jobs.get(command.job) or JobRecord()
+    refs = list(watched.values())
+    keys = {key for ref in refs for key in ref.kept_keys()}
+    for data in _encoded_parts(state):
+        keys.update(keys_in(data))
+    keys = {key for key in keys if f"|{command.job}|" in key}
+    moved = {}
+    held_lives = lives_with_handles()
+    for key in command.awaited:
+        object_id, _, ref_id = RefKey.parse(key).name.partition(".")
+        record = state.objects.record(int(object_id))
+        outbox = find_outbox(record)
+        is_unloaded = record is not None and record.group.unloaded is not None
+        call = None if outbox is None else outbox.find_call(ref_id)
+        is_dropped_actor = type(call) is ActorLife and identity(call) not in held_lives
+        present_key = key if outbox is None or is_unloaded else outbox.key_of(Ref(ref_id))
+        if RefKey.parse(present_key).job != command.job:
+            moved[key] = present_key
+        elif is_unloaded or (call is not None and not is_dropped_actor):
+            keys.add(key)
+    live_ids = {ref.id for ref in refs}
+    unread = []
+    for member_id in job.objects:
+        if (outbox := find_outbox(state.objects.find_usable(member_id))) is not None:
+            unread += [(member_id, ref_id, ref_id not in live_ids) for ref_id in outbox.unread_ids]
+    return encode_message(RefsInUse(keys, unread, has_objects=bool(job.objects), moved=moved))
+
+
+def _encoded_parts(state: ReplicatedState) -> Iterator[bytes]:
+    """Yield the bytes in the state that may have refs: answers on their way, and all that a quarantine holds up."""
+    for session in state.sessions.values():
+        yield from (answer.payload for answer in session.answers.values() if answer.outcome is not PLAIN)
+    for waiting in state.sent_calls.waiting.values():
+        yield from (entry.command for entry in waiting.values())
+    for job in state.dispatchers.jobs.values():
+        yield encode_message(job.waiting)
+    for group in dict.fromkeys(map(state.objects.group, state.quarantines.cases)):
+        if group is not None and group.unloaded is not None:
+            yield bytes(group.unloaded.data)
+    for incident in state.quarantines.incidents.values():
+        yield from (entry.command for batch in incident.batches for entry in batch.entries)
+
+
+def describe_outgoing(state: ReplicatedState, _: DescribeOutgoing) -> bytes:
+    """Return the encoded ``OutgoingSummary``."""
+    table = state.dispatchers
+    summary = OutgoingSummary(
+        jobs=[name for name, job in table.jobs.items() if job.objects],
+        stalled_jobs=[name for name in table.unserved if count_calls(state, table.jobs[name].objects)],
+        held=_name_objects(state, (table.held.keys() & table.job_of.keys()) | _find_calling_copies(state)),
+        without_files=_name_objects(state, list(filter(table.waits_for_files, table.histories))),
+        with_refs=_name_objects(state, {ref.holder_id for ref in list(watched.values()) if ref.kept_keys()}),
+        working_jobs=[name for name, job in table.jobs.items() if _has_lasting_work(state, job)],
+    )
+    return encode_message(summary)
+
+
+def _find_calling_copies(state: ReplicatedState) -> set[int]:
+    """Return the copies that wait for a ``resume``, and are known to call other objects."""
+    have_called = {copy_id for copy_id in state.sent_calls.held if find_mailbox(state.objects.record(copy_id))}
+    return have_called | find_held_callers(state)
+
+
+def find_held_callers(state: ReplicatedState) -> set[int]:
+    """Return the copies, or their families, whose calls of other objects wait for a ``resume``."""
+    sent = state.sent_calls
+    if not sent.held:
+        return set()
+    return sent.held.keys() & {*sent.waiting, *map(state.objects.family_or_own, sent.waiting)}
+
+
+def _has_lasting_work(state: ReplicatedState, job: JobRecord) -> bool:
+    records = filter(find_outbox, filter(None, map(state.objects.record, job.objects)))
+    return any(state.keepers.is_permanent(family_or_own_id(record.info)) for record in records)
+
+
+def _name_objects(state: ReplicatedState, object_ids: Collection[int]) -> str:
+    infos = list(filter(None, map(state.objects.info, sorted(object_ids))))
+    more = [f"and {len(infos) - _NAMED_OBJECTS} more"] if len(infos) > _NAMED_OBJECTS else []
+    return "; ".join([*map(named, infos[:_NAMED_OBJECTS]), *more])
+
+
+def count_calls(state: ReplicatedState, object_ids: Iterable[int]) -> int:
+    """Return how many unfinished outgoing calls these objects have."""
+    return sum(len(find_outbox(state.objects.record(object_id)) or ()) for object_id in object_ids)
+
+
+def list_calls(state: ReplicatedState, object_ids: Iterable[int], limit: int) -> tuple[OutgoingCall, ...]:
+    """Return the oldest ``limit`` calls of each of the first ``limit`` of these objects that have any."""
+    listed = []
+    records = filter(None, map(state.objects.record, object_ids))
+    for record in islice(filter(find_outbox, records), limit):
+        info = record.info
+        is_held = info.object_id in state.dispatchers.held
+        waits_for_files = state.dispatchers.waits_for_files(family_or_own_id(info))
+        outbox = find_outbox(record)
+        assert outbox is not None
+        for call in islice(outbox, limit):
+            progress = "submitted" if call.is_offered else "queued"
+            if waits_for_files and outbox.former_job_of(call.id) is None:
+                progress = "waits for files"
+            listed.append(
+                OutgoingCall(
+                    object_id=info.object_id,
+                    name=info.name,
+                    class_name=info.class_name,
+                    target=call.label,
+                    age_s=max(0, current().effects.time_ns - call.made_ns) / 1e9,
+                    attempt=call.n_losses + 1,
+                    state="held" if is_held else progress,
+                    file=call.file,
+                    line=call.line,
+                )
+            )
+    return tuple(listed)
+
+
+def count_unsent(state: ReplicatedState, object_ids: Iterable[int]) -> int:
+    """Return how many of these objects' calls of others are not in the log. Those that are show as waiters."""
+    return sum(len(state.sent_calls.waiting.get(object_id, ())) for object_id in object_ids)
+
+
+def list_unsent(state: ReplicatedState, object_ids: Iterable[int], limit: int) -> tuple[OutgoingCall, ...]:
+    """Do ``list_calls`` for such calls."""
+    listed = []
+    for record in islice(filter(None, map(state.objects.record, object_ids)), limit):
+        info = record.info
+        mailbox = find_mailbox(record)
+        for entry in state.sent_calls.first_waiting(info.object_id, limit):
+            call = None if mailbox is None else mailbox.calls.get(entry.seq)
+            if call is not None:
+                listed.append(
+                    OutgoingCall(
+                        object_id=info.object_id,
+                        name=info.name,
+                        class_name=info.class_name,
+                        target=call.ref.name,
+                        age_s=max(0, current().effects.time_ns - call.made_ns) / 1e9,
+                        attempt=1,
+                        state="held" if state.sent_calls.is_held(info) else "queued",
+                        file=call.site.file,
+                        line=call.site.line,
+                    )
+                )
+    return tuple(listed)

@@ -1,0 +1,173 @@
+"""Show the beginning of an object's state as text, for ``inspect``.
+
+This runs on the leader while all other calls wait. So the work depends on how much is shown, and not on the size of
+the state. A value that a container keeps as bytes is not unpickled here, since that could import a library. The caller
+gets those bytes if they are few, and makes the text itself.
+"""
+
+from __future__ import annotations
+
+import dis
+from collections.abc import Callable, Iterable
+from itertools import islice, pairwise
+from types import FunctionType
+from typing import Any
+
+from typing_extensions import override
+
+from concoord_ray.objects.bases import Shipped
+from concoord_ray.objects.values import AtomicReference, Map, Set
+from concoord_ray.protocol.reports import StateEntry
+from concoord_ray.protocol.tags import PACKAGE
+from concoord_ray.runtime.brief_repr import StateRepr, attributes_of, has_repr, is_repr_affordable, shown_attributes
+from concoord_ray.runtime.context import Primitive
+from concoord_ray.runtime.pickling.state.trial_pickling import size_of
+from concoord_ray.runtime.pickling.values.opaque_values import OpaqueValue
+from concoord_ray.runtime.pickling.values.values import encode
+from concoord_ray.runtime.safe_repr import ADDRESS, text_of
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
+
+#: A report has at most this many entries, whatever limit its caller gives.
+_MOST_ENTRIES = 200
+#: The pickled values in one report have at most this many bytes together.
+_MOST_PICKLED_BYTES = 128 << 10
+#: Characters shown of an object's repr.
+_REPR_CHARACTERS = 2_000
+#: The repr of a large object is used if the attributes that it reads have at most this many bytes.
+_MOST_SUMMARY_BYTES = 16 << 10
+
+
+class _ShippedRepr(StateRepr):
+    """Also shows what is in the shipped containers, whose own reprs only count it."""
+
+    @override
+    def repr1(self, x: Any, level: int) -> str:
+        kind = type(x)
+        if issubclass(kind, Map):
+            return f"{kind.__name__}({super().repr1(x._items, level)})"
+        if issubclass(kind, Set):
+            return f"{kind.__name__}({self.enclosed('{}', x._members._items, self.repr1, level)})"
+        if issubclass(kind, AtomicReference):
+            return f"<{kind.__name__} value={self.repr1(x._value, level - 1)}>"
+        if kind is OpaqueValue and x.data is None:
+            return self.repr1(x.parts[0], level)
+        if kind is OpaqueValue or _has_shipped_repr(kind):
+            return repr(x)
+        return super().repr1(x, level)
+
+
+def _has_shipped_repr(kind: type) -> bool:
+    """Return whether a class has the repr of a shipped one. Except for a reference's, that is a short summary."""
+    return issubclass(kind, Shipped) and getattr(kind.__repr__, "__module__", "").startswith(f"{PACKAGE}.")
+
+
+def short_repr(instance: Any, *, is_large: bool = False) -> str:
+    """Return an object's repr, shortened. If its class defines no repr, show the class name and the attributes.
+
+    The same goes for a user's object that ``is_large``, unless its repr reads only small attributes, such as counts.
+    """
+
+    def make() -> str:
+        kind = type(instance)
+        if _has_shipped_repr(kind):
+            return _ShippedRepr().repr(instance) if issubclass(kind, AtomicReference) else repr(instance)
+        if has_repr(instance) and (_has_summary(instance) if is_large else is_repr_affordable(instance)):
+            return repr(instance)
+        shown = _ShippedRepr()
+        return shown.with_attributes(instance, shown.maxlevel)
+
+    text = _text_or_error(make)
+    return text if len(text) <= _REPR_CHARACTERS else f"{text[:_REPR_CHARACTERS]}... ({len(text)} characters)"
+
+
+def _has_summary(instance: Any) -> bool:
+    """Return whether an object's repr uses ``self`` only to read attributes that are small."""
+    method = type(instance).__repr__
+    if type(method) is not FunctionType or method.__code__.co_argcount != 1 or method.__code__.co_cellvars:
+        return False
+    code = method.__code__
+    attributes = attributes_of(instance)
+    read = []
+    for step, following in pairwise(dis.get_instructions(code)):
+        names = step.argval if type(step.argval) is tuple else (step.argval,)
+        if "FAST" in step.opname and code.co_varnames[0] in names:
+            if (
+                names[-1] != code.co_varnames[0]
+                or following.opname != "LOAD_ATTR"
+                or following.argval not in attributes
+            ):
+                return False
+            read.append(attributes[following.argval])
+    is_small = size_of(read, {}, _MOST_SUMMARY_BYTES) is not None
+    return bool(read) and "super" not in code.co_names and is_small and is_repr_affordable(read)
+
+
+def preview(instance: Any, limit: int) -> tuple[tuple[StateEntry, ...], int]:
+    """Return the first ``limit`` entries of an object's state, and the number of all its entries."""
+    limit = min(limit, _MOST_ENTRIES)
+    attributes = _own_attributes(instance)
+    items = _items_of(instance)
+    named = list(islice(attributes.items(), limit))
+    named += ((_shown(key), value) for key, value in islice(items.items(), limit - len(named)))
+    if isinstance(instance, Set):  # Its members are the keys of a map, and have no values.
+        n_attributes = min(len(attributes), limit)
+        members = [StateEntry(name, "") for name, _ in named[n_attributes:]]
+        return (*_entries(named[:n_attributes]), *members), len(attributes) + len(items)
+    return tuple(_entries(named)), len(attributes) + len(items)
+
+
+def _own_attributes(instance: Any) -> dict[str, Any]:
+    """Return the attributes that mean something to the user. The private ones of a shipped class do not."""
+    attributes = shown_attributes(instance)
+    if not isinstance(instance, Shipped):
+        return attributes
+    public = {name: value for name, value in attributes.items() if not name.startswith("_")}
+    if isinstance(instance, Primitive):
+        public.pop("object_id", None)
+    return {"value": instance._value, **public} if isinstance(instance, AtomicReference) else public
+
+
+def _items_of(instance: Any) -> dict[Any, Any]:
+    """Return the items of an object that is a map or a set. Expired ones are among them until a timer removes them."""
+    if isinstance(instance, Set):
+        return instance._members._items
+    if isinstance(instance, Map):
+        return instance._items
+    return instance if isinstance(instance, dict) else {}
+
+
+def _entries(named: Iterable[tuple[str, Any]]) -> Iterable[StateEntry]:
+    room_bytes = _MOST_PICKLED_BYTES
+    for name, value in named:
+        pickled = b""
+        if type(value) is OpaqueValue and value.data is not None:
+            pickled = _pickle_within(value, room_bytes)
+            room_bytes -= len(pickled)
+        yield StateEntry(_encodable(str(name)), _shown(value), pickled)
+
+
+def _pickle_within(value: OpaqueValue, most_bytes: int) -> bytes:
+    """Return a pickled value as a caller gets it. Return nothing if it is large, or refers to objects or refs."""
+    if len(value.data or b"") > most_bytes or not value.is_self_contained or size_of(value, {}, most_bytes) is None:
+        return b""
+    return encode(value)
+
+
+def _shown(value: Any) -> str:
+    return _text_or_error(lambda: _ShippedRepr().line(value))
+
+
+def _text_or_error(make: Callable[[], str]) -> str:
+    """Return the text that ``make`` returns. That runs user code, whose error must not spoil the rest of the report."""
+    try:
+        text = make()
+    except BaseException as error:
+        if is_out_of_memory(error):
+            raise
+        text = f"<__repr__ raised {type(error).__name__}: {text_of(error)}>"
+    return _encodable(ADDRESS.sub("", text))  # Addresses differ between replicas.
+
+
+def _encodable(text: str) -> str:
+    """Escape lone surrogates, which MessagePack cannot encode."""
+    return text.encode(errors="backslashreplace").decode()

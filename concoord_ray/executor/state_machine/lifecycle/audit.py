@@ -1,0 +1,52 @@
+"""Describe the commands that delete or replace something, for the leader's log. Methods use ``@audited`` instead."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from concoord_ray.executor.state_machine.effects.effects import LogEffects
+from concoord_ray.executor.state_machine.lifecycle.object_restore import RESTORING
+from concoord_ray.executor.state_machine.tables.answers import Answer
+from concoord_ray.executor.state_machine.tables.sessions import Session
+from concoord_ray.executor.state_machine.upgrades.upgrade import is_needed
+from concoord_ray.protocol.callers import Owner
+from concoord_ray.protocol.commands import PLAIN, Delete, EndSession, Outcome, Reinstate, Resume, Upgrade
+from concoord_ray.runtime.context import CallContext
+from concoord_ray.runtime.pickling.state.state import named
+
+AUDITED_COMMANDS = (Delete, EndSession, Reinstate, Resume, Upgrade)
+
+
+def execute_audited(
+    effects: LogEffects, handler: Callable[..., Any], session: Session, seq: int, command: Any
+) -> Answer:
+    """Execute one of the ``AUDITED_COMMANDS``, and report it if it has changed something."""
+    action = _describe_action(effects, command)  # Afterwards the object or the session may be gone.
+    answer: Answer = handler(session, seq, command)
+    if action and answer.outcome in (PLAIN, Outcome.VALUE):
+        origin = Owner(session.id, "", site=command.site)
+        effects.audit(CallContext(effects, session.id, seq, caller="", object_id=0, origin=origin), action)
+    return answer
+
+
+def _describe_action(effects: LogEffects, command: Delete | EndSession | Reinstate | Resume | Upgrade) -> str:
+    """Return what a command is about to do. Return "" if that is nothing, or only finishes what was reported before."""
+    if isinstance(command, Reinstate):
+        return f"restore of {command.name!r}"
+    if isinstance(command, EndSession):
+        return f"kill_session of session {command.session} ({effects.describe(command.session)})"
+    state = effects.state
+    info = state.objects.info(command.object_id)
+    if info is None:
+        return ""
+    if isinstance(command, Delete):
+        is_news = not command.is_trial and not info.is_closed
+    elif isinstance(command, Upgrade):
+        records = state.keyed_objects.with_members(command.object_id)
+        is_news = not (command.is_trial or command.is_routine) and any(is_needed(record, command) for record in records)
+    else:
+        case = state.quarantines.cases.get(command.object_id)
+        finishes_restore = case is not None and case.fault.method == RESTORING
+        is_news = state.objects.find_usable(command.object_id) is None and not finishes_restore
+    return f"{type(command).__name__.lower()} of {named(info)}" if is_news else ""

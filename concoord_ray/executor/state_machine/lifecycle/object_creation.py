@@ -1,0 +1,229 @@
+"""Execute the commands that create an object, or construct an existing one again."""
+
+from __future__ import annotations
+
+from concoord_ray.config import Config
+from concoord_ray.errors import ConfigurationError, NoSuchObject, ObjectExists, Overloaded
+from concoord_ray.executor.state_machine.cancellation import Cancellation
+from concoord_ray.executor.state_machine.effects.effects import LogEffects
+from concoord_ray.executor.state_machine.effects.execution_notes import ExecutionNotes
+from concoord_ray.executor.state_machine.effects.outgoing_calls import find_outbox
+from concoord_ray.executor.state_machine.lifecycle.object_deletion import Deletion
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.tables.answers import Answer, no_such_id, raised, refuse, value
+from concoord_ray.executor.state_machine.tables.groups import Record, object_id_of
+from concoord_ray.executor.state_machine.tables.handle_references import IN_CODE
+from concoord_ray.executor.state_machine.tables.keyed_objects import not_one_object
+from concoord_ray.executor.state_machine.tables.object_table import refuse_unusable
+from concoord_ray.executor.state_machine.tables.sessions import Session
+from concoord_ray.protocol.callers import Creator, cluster_of
+from concoord_ray.protocol.commands import Construct, Create, Delete, LinkShards, ObjectInfo, Outcome
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.family_keys import LONGEST_NAME, other_ensembles_error, split_name
+from concoord_ray.protocol.user_code_faults import FaultKind
+from concoord_ray.runtime.context import Alarm, CallContext
+from concoord_ray.runtime.pickling.references import ids_of_handles
+
+
+class Creation:
+    """The handlers of ``Create``, ``Construct`` and ``LinkShards``."""
+
+    def __init__(
+        self,
+        state: ReplicatedState,
+        effects: LogEffects,
+        notes: ExecutionNotes,
+        cancellation: Cancellation,
+        deletion: Deletion,
+        config: Config,
+    ) -> None:
+        self._state = state
+        self._effects = effects
+        self._notes = notes
+        self._cancellation = cancellation
+        self._deletion = deletion
+        self._max_objects = config.max_objects
+
+    def create(self, session: Session, seq: int, command: Create) -> Answer:
+        """Create an object. With ``command.get_if_exists``, return the object of that name and class if it exists."""
+        objects = self._state.objects
+        if self._state.non_detached:
+            self._delete_leftover(command)
+        new_id = objects.next_id
+        method = f"{command.class_name}.__init__"
+        mark(new_id, method, FaultKind.CONSTRUCTOR)
+        answer = self._create_or_get(session, seq, command)
+        # A failed creation uses up its id too. So if a replay has another outcome, later objects still get their ids.
+        objects.skip_ids_below(new_id + 1)
+        self._notes.note_run(new_id, "__init__")
+        self._notes.note_if_raised(new_id, method, answer, FaultKind.CONSTRUCTOR)
+        return answer
+
+    def construct_again(self, session: Session, seq: int, command: Construct) -> Answer:
+        """Run an object's constructor again, and fail the calls that wait in its old data."""
+        object_id = command.object_id
+        record = self._state.objects.record(object_id)
+        if record is None or not record.is_usable:
+            return refuse_unusable(object_id, record)
+        if record.info.is_family:
+            answer = raised(not_one_object(record.info))
+            self._notes.note_if_raised(object_id, "__init__", answer)
+            return answer
+        if (refusal := self._deletion.refuse_if_held(object_id, "Wait for its release")) is not None:
+            return refusal
+        mark(object_id, f"{record.info.class_name}.__init__", FaultKind.CONSTRUCTOR)
+        waiters = self._deletion.find_waiters((object_id,))
+        context = CallContext(self._effects, session.id, seq, command.owner, object_id)
+        error = self._replace_data(record, session, context, command.args)
+        self._effects.outgoing.look_at((object_id,))
+        self._notes.note_run(object_id, "__init__")
+        if error is not None:
+            self._notes.note_if_raised(object_id, "__init__", error)
+            return error
+        record.forget_arguments()
+        gone = NoSuchObject("The object was constructed again while this call waited in it.")
+        self._cancellation.fail_without_hooks(waiters, refuse(gone))
+        return value(None)
+
+    def _replace_data(self, record: Record, session: Session, context: CallContext, arguments: bytes) -> Answer | None:
+        """Give an object new data, timers and calls. If its constructor fails, put the old ones back."""
+        state = self._state
+        object_id = context.object_id
+
+        def is_own_alarm(timer: object) -> bool:
+            return isinstance(timer, Alarm) and object_id_of(timer) == object_id
+
+        old_outbox = find_outbox(record)
+        old_alarms = state.timers.remove(is_own_alarm)
+        old_data = record.replace_data(instance=None, tasks=None, caches=None)
+        last_seq = state.sent_calls.last_seq(object_id)
+        if last_seq:
+            self._effects.call_sender.start_over(object_id)
+        if old_outbox is not None:
+            self._effects.outbox_of(object_id).number_after(old_outbox)
+        error = state.constructors.construct_again(context, record, arguments)
+        error = self._end_wait(session, context) or error
+        if error is not None:
+            record.replace_data(*old_data)
+            state.sent_calls.drop_after(object_id, last_seq)
+            state.timers.remove(is_own_alarm)
+            for alarm in old_alarms:
+                state.timers.set(alarm)
+        return error
+
+    def link_shards(self, command: LinkShards) -> Answer:
+        """Record where the other shards of a family are."""
+        record = self._state.objects.record(command.object_id)
+        if record is None or record.info.is_closed:
+            return no_such_id(command.object_id)
+        record.link_shards(command.shards)
+        return value(record.info)
+
+    def finish_constructor(self, session: Session, context: CallContext, error: Answer | None) -> Answer | None:
+        """Clean up after a constructor that has raised ``error``, or has begun to wait. Return its error, if any."""
+        state = self._state
+        error = self._end_wait(session, context) or error
+        if error is not None:
+            state.delete_object(context.object_id)
+            state.timers.note_deletions(1, state.objects.group)
+            state.sent_calls.drop_waiting(context.object_id)
+            self._effects.outgoing.forget((context.object_id,))
+            self._effects.call_sender.note_change(context.object_id)
+            self._deletion.collect_garbage((context.object_id,))
+        return error
+
+    def _end_wait(self, session: Session, context: CallContext) -> Answer | None:
+        """If a constructor has begun to wait, withdraw its call and return an error."""
+        if context.seq not in session.parked:
+            return None
+        self._cancellation.withdraw((session.parked[context.seq],))
+        return raised(RuntimeError("a constructor cannot wait: the object that it waits in does not exist yet"))
+
+    def refuse_if_no_room(self, n_new: int = 1) -> Answer | None:
+        """Return a refusal if so many new objects would exceed ``max_objects``, else None."""
+        count = len(self._state.objects)
+        if count + n_new <= self._max_objects:
+            return None
+        text = f"There are {count} objects in the ensemble, and max_objects is {self._max_objects}."
+        advice = "Raise it with concoord.restart(max_objects=...), or delete objects whose data you no longer need."
+        return refuse(Overloaded(f"{text} {advice}"))
+
+    def _delete_leftover(self, command: Create) -> None:
+        """Delete the object that has the wanted name, if it should have ended with a process of a former cluster.
+
+        Nobody reports such an end. With an archive that cluster may still run, so the process's session must be gone.
+        """
+        state = self._state
+        existing = state.objects.find(command.name or "")
+        this_cluster = cluster_of((command.creator or Creator()).job)
+        if existing is None or existing.object_id not in state.non_detached or not this_cluster:
+            return
+        session_id, ends_with = state.non_detached[existing.object_id]
+        is_of_other_cluster = cluster_of(ends_with) not in ("", this_cluster)
+        if is_of_other_cluster and (command.is_only_cluster or session_id not in state.sessions):
+            self._deletion.delete(Delete(existing.object_id))
+
+    def _create_or_get(self, session: Session, seq: int, command: Create) -> Answer:
+        """Check the name, run the constructor, and record with whom the new object ends."""
+        state = self._state
+        existing = None if command.name is None else state.objects.find(command.name)
+        if existing is not None:
+            return self._answer_for_existing(existing, command)
+        family_name, key_text = split_name(command.name or "")
+        family = state.objects.find(family_name)
+        if family is not None and family.is_family:
+            text = f"The name {command.name!r} belongs to the family {family_name!r}: write family[{key_text}]."
+            return refuse(ObjectExists(text))
+        refusal = self.refuse_if_no_room() or refuse_if_too_long("name", command.name or "")
+        if refusal is not None:
+            return refusal
+        context = CallContext(self._effects, session.id, seq, command.owner, object_id=0)
+        answer = state.constructors.create(context, command)  # This sets ``context.object_id``.
+        error = self.finish_constructor(session, context, None if answer.outcome is Outcome.VALUE else answer)
+        if error is not None:
+            return error
+        state.keep_handles(context.object_id, ids_of_handles(command.cls), IN_CODE)
+        if command.name is None:
+            state.keepers.begin(session.id, context.object_id, (command.creator or Creator()).job)
+        elif command.ends_with is not None:
+            state.non_detached.begin(session.id, context.object_id, command.ends_with)
+        return answer
+
+    def _answer_for_existing(self, existing: ObjectInfo, command: Create) -> Answer:
+        """Return the object that has the wanted name if the command may share it, and a refusal otherwise."""
+        if existing.is_family != command.is_family:
+            kind = "a family, made by keyed()" if existing.is_family else "one object, not a family"
+            text = (
+                f"{command.name!r} exists, and is {kind}. Another name would start empty: to copy the data over, read "
+                f"them through concoord.get({command.name!r})."
+            )
+            return refuse(ObjectExists(text))
+        if existing.is_closed:
+            return refuse(ConfigurationError(f"{command.name!r} is partly deleted. Repeat its deletion first."))
+        if existing.ensembles != command.ensembles:
+            return refuse(other_ensembles_error(command.name, existing.ensembles, command.ensembles))
+        if not command.get_if_exists:
+            text = (
+                f"An object called {command.name!r} exists. Use get_if_exists=True to share it, or another name for "
+                f"a new, empty one. ray.get_actor does not find replicated objects: write "
+                f"concoord.get({command.name!r})."
+            )
+            return refuse(ObjectExists(text))
+        record = self._state.objects[existing.object_id]
+        if not record.may_be_of_class(command.origin):
+            text = (
+                f"The object called {command.name!r} is a {record.code.origin}, not a {command.origin}. If you have "
+                f"moved or renamed its class, call concoord.upgrade({command.name!r}, {command.class_name}) first, "
+                f"with the same ensemble= if you gave one. That keeps its data. Another name would give you a new, "
+                f"empty object."
+            )
+            return refuse(ObjectExists(text))
+        return value(existing)
+
+
+def refuse_if_too_long(noun: str, text: str) -> Answer | None:
+    """Return a refusal if a text is too long for a new object, else None. ``noun`` is "name" or "key"."""
+    if len(text) <= LONGEST_NAME:
+        return None
+    problem = f"The {noun} {text[:40]!r}... has {len(text):,} characters, and at most {LONGEST_NAME:,} are allowed."
+    return refuse(ConfigurationError(f"{problem} Use a hash of it, such as its SHA-256."))

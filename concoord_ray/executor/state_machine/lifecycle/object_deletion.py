@@ -1,0 +1,279 @@
+"""Delete objects, and fail the calls that wait in them. An object goes for one of these reasons:
+
+- somebody asks for it;
+- it ends with the process that has created it, which has ended;
+- it has no name, and neither a handle nor a condition refers to it;
+- it is the object of a key, and is as new, or has been idle for too long (``idle_keys``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from itertools import chain
+
+from concoord_ray.config import Config
+from concoord_ray.errors import NoSuchObject, ObjectHeld
+from concoord_ray.executor.state_machine.cancellation import Cancellation
+from concoord_ray.executor.state_machine.effects.effects import LogEffects
+from concoord_ray.executor.state_machine.lifecycle.garbage_collection import find_dropped, find_garbage
+from concoord_ray.executor.state_machine.quarantine.quarantine import Quarantines
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.tables.answers import Answer, no_such_id, refuse, value
+from concoord_ray.executor.state_machine.tables.groups import Frozen, Record, object_id_of
+from concoord_ray.executor.state_machine.tables.handle_references import IN_DATA
+from concoord_ray.protocol.commands import Delete, Ended, HandleRef, Keep, Keeping, shares_locks
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.object_sessions import session_of
+from concoord_ray.protocol.user_code_faults import FaultKind
+from concoord_ray.runtime.context import Primitive, Waiter, entered
+from concoord_ray.runtime.pickling.state.state import named
+from concoord_ray.runtime.waiting import WaitQueue
+
+#: The time after which a reply is probably acknowledged, so that its call can no longer be cancelled.
+_ACKNOWLEDGED_NS = 1_000_000_000
+
+
+class Deletion:
+    """Decides which objects go, and removes all traces of them."""
+
+    def __init__(
+        self,
+        state: ReplicatedState,
+        effects: LogEffects,
+        cancellation: Cancellation,
+        quarantines: Quarantines,
+        config: Config,
+    ) -> None:
+        self._state = state
+        self._effects = effects
+        self._cancellation = cancellation
+        self._quarantines = quarantines
+        self._idempotency_ttl_s = config.idempotency_ttl_s
+        #: Whether a ``Delete`` has run since the executor has last collected Python's garbage.
+        self.has_deleted = False
+
+    # On request.
+
+    def delete(self, command: Delete) -> Answer:
+        """Delete an object, and a nameless lock that only it had. A family goes with its keys."""
+        objects = self._state.objects
+        info = objects.info(command.object_id)
+        refusal = None
+        if info is not None and info.key_text:
+            # The holder's release would reach the key's next object, and free another caller's grant.
+            advice = (
+                "Even force=True does not delete the object of a key then: release it, or do so with kill_session "
+                "(or: concoord kill-session)"
+            )
+            refusal = self.refuse_if_held(command.object_id, advice, counts_expired=True)
+        elif not command.force:
+            advice = "Wait for its release, or take it from its holder with force=True"
+            refusal = self.refuse_if_held(command.object_id, advice)
+        if refusal is not None:
+            return refusal
+        records = self._state.keyed_objects.with_members(command.object_id)
+        if not records:
+            return no_such_id(command.object_id)
+        if command.keeps_name:
+            records.pop(0).close()
+        if not command.is_trial:
+            object_ids = [record.info.object_id for record in records]
+            self._remove(object_ids)
+            self.collect_garbage(object_ids)
+        self.has_deleted = True
+        return value(None)
+
+    def refuse_if_held(self, object_id: int, advice: str, *, counts_expired: bool = False) -> Answer | None:
+        """Return a refusal if somebody holds a grant of the object or of one of its keys, and None otherwise.
+
+        With ``counts_expired``, a caller counts as a holder until it has tried to release, even if its ``ttl`` is over.
+        """
+        state = self._state
+        held_by_object: dict[int, list[Primitive]] = {}
+        yet_to_release: list[int] = []
+        for session in state.sessions.values():
+            for primitive in chain.from_iterable(session.holdings.values()):
+                held_by_object.setdefault(primitive.object_id, []).append(primitive)
+                if counts_expired and primitive.object_id == object_id:
+                    yet_to_release.append(session.id)
+        for primitive in state.timers.pinned():
+            held_by_object.setdefault(primitive.object_id, []).append(primitive)
+        for record in state.keyed_objects.with_members(object_id):
+            holders = self._find_holders(record, held_by_object.get(record.info.object_id, []))
+            holder = next(chain(holders, yet_to_release), None)
+            if holder is not None:
+                text = f"{named(record.info)} is in use by {self._effects.describe(holder)}, so nothing was changed."
+                return refuse(ObjectHeld(f"{text} {advice}."))
+        return None
+
+    def _find_holders(self, record: Record, held: list[Primitive]) -> Iterator[int]:
+        """Yield the session of each holder of a grant of an object. Sessions list these primitives of it as held."""
+        if record.group.frozen is not None:  # Its primitives may not be loaded, so they cannot be asked.
+            yield from self._find_frozen_holders(record.group.frozen, record.info.object_id)
+            return
+        primitives = list(held)
+        if issubclass(type(record.instance), Primitive):  # A grant may outlast its session, as that of ``linger`` does.
+            primitives += (record.instance, *record.instance._lenders())
+        for primitive in primitives:
+            _, grants = primitive._held()
+            for grant in grants:
+                yield grant.owner.session
+
+    def _find_frozen_holders(self, frozen: Frozen, object_id: int) -> Iterator[int]:
+        """Yield the session of each live scope that holds a grant of an object in a frozen group."""
+        if frozen.new_ids:  # The group was copied from an earlier state, so all its holders count as ended.
+            return
+        for scope, primitive in frozen.holdings:
+            session = self._state.sessions.get(scope.session)
+            is_alive = session is not None and scope.task not in session.ended_tasks
+            if is_alive and object_id_of(primitive) == object_id:
+                yield scope.session
+
+    # With the last handle, or with a process.
+
+    def update_handles(self, command: Keep) -> None:
+        """Record which nameless objects a process has handles of, and delete those that have lost their last one."""
+        state = self._state
+        keepers = state.keepers
+        session_id = command.session
+        handles = command.holds or keepers.kept_by(session_id)
+        if command.what is Keeping.LETS_GO:
+            self.collect_garbage(keepers.let_go(session_id, handles))
+        elif command.what is Keeping.FOR_GOOD:
+            keepers.keep_for(command.job, [handle.object_id for handle in handles])
+        elif command.what is Keeping.GOES_ON:  # The process has a new session.
+            keepers.move(command.last_session, session_id)
+            state.non_detached.move(command.last_session, session_id)
+        else:
+            keepers.add(session_id, handles, command.job, is_giving=command.what is Keeping.GIVES)
+
+    def end_process(self, session_id: int) -> None:
+        """Delete the objects that end with the process of this session, or that only it had handles of."""
+        for object_id, (creator_session, _) in list(self._state.non_detached.items()):
+            if creator_session == session_id:
+                self.delete(Delete(object_id))
+        self.collect_garbage(self._state.keepers.end(session_id))
+
+    def end_jobs(self, command: Ended) -> Answer:
+        """Delete the objects that end with these jobs or processes, or that only these jobs had handles of."""
+        state = self._state
+        for object_id, (_, ends_with) in list(state.non_detached.items()):
+            if ends_with in command.names:
+                self.delete(Delete(object_id))
+        self.collect_garbage([object_id for name in command.names for object_id in state.keepers.end_job(name)])
+        return value(None)
+
+    def collect_garbage(self, object_ids: Iterable[int], n_lost: int = 1) -> None:
+        """Delete the objects that have become unreachable because ``object_ids`` lost their handles or were deleted.
+
+        ``n_lost`` is how many objects each of their groups has lost. It brings the group's next search nearer.
+        """
+        objects = self._state.objects
+        garbage: dict[int, None] = {}
+        for object_id in object_ids:
+            group = objects.group(object_id)
+            if group is None or object_id in garbage:
+                continue
+            if self._state.quarantines.has_kept_calls(object_id):  # Those calls may pass it on.
+                continue
+            unreachable = find_garbage(objects, self._effects.own_context(), group, self._is_kept, n_lost)
+            garbage.update(dict.fromkeys(unreachable))
+        self._remove(garbage)
+
+    def _is_kept(self, object_id: int) -> bool:
+        if self._state.has_open_calls(object_id):
+            return True
+        return self._state.keepers.is_kept(object_id) and not self._is_as_new(object_id)
+
+    def drop_unused_handles(self, object_ids: Iterable[int]) -> None:
+        """Search those of these objects that have received enough handles, and let go of the ones that are gone."""
+        state = self._state
+        for record in filter(None, map(state.objects.find_usable, object_ids)):
+            if record.group.until_search > 0 or shares_locks(record.info.methods):
+                continue
+            keeper = session_of(record.info.object_id)
+            kept_ids = [handle.object_id for handle in state.keepers.kept_by(keeper) if handle.number == IN_DATA]
+            in_calls = [entry.command for entry in state.sent_calls.waiting.get(record.info.object_id, {}).values()]
+            if keeper in state.sessions:
+                in_calls += (answer.payload for answer in state.sessions[keeper].answers.values())
+            dropped_ids = find_dropped(state.objects, self._effects.own_context(), record.group, kept_ids, in_calls)
+            self.collect_garbage(state.keepers.let_go(keeper, list(map(HandleRef, dropped_ids))))
+
+    # The objects of keys.
+
+    def drop_as_new(self, object_ids: Iterable[int]) -> None:
+        """Delete those of these objects that are of keys and as new, unless a condition has them."""
+        objects = self._state.objects
+        for object_id in object_ids:
+            record = objects.record(object_id)
+            if record is None or not record.info.key_text:
+                continue
+            if len(record.group.objects) > 1:
+                self.collect_garbage((object_id,), n_lost=0)
+            elif self._is_as_new(object_id):  # It has no waiters, holders or idempotency keys to clean up.
+                self._effects.call_sender.note_deletion(record)
+                self._state.delete_object(object_id)
+
+    def delete_idle(self, object_ids: Collection[int]) -> None:
+        """Delete idle objects of keys, and the nameless locks that only they had."""
+        one_per_group = {self._state.objects[object_id].group: object_id for object_id in object_ids}
+        self._remove(object_ids)
+        self.collect_garbage(one_per_group.values(), n_lost=len(object_ids))
+
+    def _is_as_new(self, object_id: int) -> bool:
+        """Return whether an object is that of a key, and the key's next call may as well get a new one."""
+        state = self._state
+        new = state.keyed_objects.unused_instance(object_id)
+        if new is None or object_id in state.sessions.n_parked_in:
+            return False
+        if object_id in state.sent_calls.waiting or session_of(object_id) in state.sessions:
+            return False
+        if state.keys.has_any(object_id):
+            state.keys.expire(state.clock.time_ns, self._idempotency_ttl_s)
+        mark(object_id, f"{type(new).__name__}._is_as_new", FaultKind.HOOK)
+        with entered(self._effects.own_context()):
+            if state.keys.has_any(object_id) or not state.objects[object_id].instance._is_as_new(new):
+                return False
+        # An empty queue gets its last item back if the call that has taken it is cancelled.
+        if getattr(new, "_GETS_ITEMS_BACK", False) and object_id in map(object_id_of, state.revocable_grants()):
+            state.touch_later(object_id, _ACKNOWLEDGED_NS)
+            return False
+        return True
+
+    # The removal itself.
+
+    def _remove(self, object_ids: Collection[int]) -> None:
+        """Remove objects from all parts of the state, and fail the calls that wait in them."""
+        state = self._state
+        deleted_ids = set()
+        waiters = self.find_waiters(set(filter(state.objects.record, object_ids)))
+        for object_id in object_ids:
+            mark(object_id, "__del__", FaultKind.FINALIZER)
+            if (record := state.objects.record(object_id)) is not None:
+                self._effects.call_sender.note_deletion(record)
+            if state.delete_object(object_id):
+                deleted_ids.add(object_id)
+        if deleted_ids:
+            self._quarantines.forget_ended()
+            state.keepers.forget(deleted_ids)
+            state.keys.forget(deleted_ids)
+            state.sent_calls.release(deleted_ids)
+            self._effects.outgoing.forget(deleted_ids)
+            self._cancellation.fail(
+                waiters, refuse(NoSuchObject("The object was deleted while this call waited in it."))
+            )
+            state.timers.note_deletions(len(deleted_ids), state.objects.group)
+
+    def find_waiters(self, object_ids: Collection[int]) -> list[Waiter]:
+        """Return the waiting calls of these objects, and other calls that wait in their queues.
+
+        A ``MultiLock`` calls only its first lock, but waits in all. It must not be granted a lock that is gone.
+        """
+        waiters = self._state.sessions.parked_in(object_ids)
+        for record in filter(None, map(self._state.objects.find_usable, sorted(object_ids))):
+            if issubclass(type(record.instance), Primitive):
+                waiters += filter(self._effects.waits, chain.from_iterable(record.instance._wait_queues()))
+                watchers = vars(record.instance).get("_watchers")  # The calls of ``lost``.
+                if type(watchers) is WaitQueue:
+                    waiters += filter(self._effects.waits, watchers)
+        return list(dict.fromkeys(waiters))

@@ -1,0 +1,119 @@
+"""Copy one object from an earlier state into the present one, for ``concoord.restore``.
+
+The caller loads the earlier state into a state machine of its own, which exports the object as a ``Reinstate`` command.
+The ensemble adds the copy frozen and still pickled, and a ``Resume`` loads it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from concoord_ray.errors import ObjectExists, ProtocolViolation
+from concoord_ray.executor.state_machine.effects.effects import LogEffects
+from concoord_ray.executor.state_machine.lifecycle.object_creation import Creation
+from concoord_ray.executor.state_machine.quarantine.quarantine import Quarantines
+from concoord_ray.executor.state_machine.quarantine.quarantine_modes import QuarantineModes
+from concoord_ray.executor.state_machine.snapshots import snapshot
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.tables.answers import Answer, refuse, value
+from concoord_ray.executor.state_machine.tables.groups import Group, Record
+from concoord_ray.executor.state_machine.tables.handle_references import IN_CODE
+from concoord_ray.protocol.commands import ObjectInfo, Reinstate
+from concoord_ray.protocol.family_keys import split_name
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
+from concoord_ray.runtime.pickling.references import ids_of_handles
+
+#: ``FaultRecord.method`` of a copy that waits for its ``Resume``.
+RESTORING = "restore()"
+_NOT_LOADED = "has copied it from an earlier state, and it is not loaded yet"
+
+
+class ObjectRestore:
+    """Makes and executes ``Reinstate`` commands."""
+
+    def __init__(
+        self,
+        state: ReplicatedState,
+        effects: LogEffects,
+        creation: Creation,
+        quarantines: Quarantines,
+        quarantine_modes: QuarantineModes,
+    ) -> None:
+        self._state = state
+        self._effects = effects
+        self._creation = creation
+        self._quarantines = quarantines
+        self._quarantine_modes = quarantine_modes
+
+    def export(self, info: ObjectInfo, name: str, ensemble: str) -> Reinstate:
+        """Return the command that adds a copy of an object, and of its group, to the state of ``ensemble``.
+
+        The object's copy is called ``name``. The object must not be quarantined. Its group is frozen here afterwards.
+        A family is copied with the objects for its keys.
+        """
+        state = self._state
+        one_per_group = {
+            record.group: record.info.object_id for record in state.keyed_objects.with_members(info.object_id)
+        }
+        for object_id in one_per_group.values():  # Freezing moves the alarms and grants into the group.
+            self._quarantine_modes.freeze(object_id, value(None))
+        exported = snapshot.export_groups(list(one_per_group), state.objects, self._effects)
+        member_ids = {object_id for group in one_per_group for object_id in group.objects}
+        return Reinstate(
+            name=name,
+            object_id=info.object_id,
+            group=exported,
+            time_ns=None if ensemble == state.ensemble else state.clock.time_ns,
+            enlisted=self._effects.outgoing.enlisted_among(member_ids),
+            served_as=self._effects.outgoing.served_as(info),
+        )
+
+    def reinstate(self, command: Reinstate) -> Answer:
+        """Add a copy of a group from an earlier state. The copy stays quarantined until a ``Resume`` loads it."""
+        state = self._state
+        try:
+            groups = snapshot.import_groups(command.group, state.objects.next_id, command.object_id, command.name)
+        except (ValueError, LookupError) as error:  # ValueError: also msgspec's errors.
+            return refuse(ProtocolViolation(f"The object to restore cannot be decoded: {error}"))
+        records = [record for group in groups for record in group.objects.values()]
+        by_name = {record.info.name: record for record in records if record.info.name is not None}
+        for name in by_name:
+            if state.objects.find(name) is not None:
+                advice = "Give another name as to= (--to). Deleting the object would lose its present data."
+                return refuse(ObjectExists(f"An object called {name!r} exists. {advice}"))
+        if (refusal := self._creation.refuse_if_no_room(len(by_name))) is not None:
+            return refusal
+
+        self._add_groups(groups, command.time_ns)
+        copy = by_name[command.name]
+        self._join_family(copy, command.name)
+        enlisted = set(command.enlisted)
+        new_ids = (pair for group in groups if group.frozen is not None for pair in group.frozen.new_ids.items())
+        enlisted_ids = [new_id for former_id, new_id in new_ids if former_id in enlisted]
+        self._effects.outgoing.enlist_copy(copy, command.served_as, enlisted_ids)
+        named_ids = tuple(record.info.object_id for record in by_name.values())
+        self._effects.outgoing.hold(dict.fromkeys(named_ids))
+        state.sent_calls.hold(copy.info.object_id)
+        state.keep_handles(copy.info.object_id, ids_of_handles(command.group), IN_CODE)
+        for record in records:
+            if record.info.name is None:  # A lock or condition that only the copy keeps alive.
+                state.keepers.begin_unkept(record.info.object_id)
+        fault = FaultRecord(named_ids, RESTORING, _NOT_LOADED, kind=FaultKind.UNPICKLING)
+        self._quarantines.freeze_together(named_ids, fault)
+        return value(copy.info)
+
+    def _add_groups(self, groups: Sequence[Group], their_time_ns: int | None) -> None:
+        """Add frozen groups. If they have another ensemble's clocks, their deadlines are shifted when they load."""
+        state = self._state
+        for group in groups:
+            if their_time_ns is not None and group.frozen is not None:
+                group.frozen.shift_clocks(state.clock.time_ns - their_time_ns)
+            state.objects.add_group(group)
+        state.frozen_holders.review(groups)
+
+    def _join_family(self, copy: Record, name: str) -> None:
+        """Make the copy the object of a key, if its new name is that of a key in an existing family."""
+        family_name, key_text = split_name(name)
+        family = self._state.objects.find(family_name)
+        if family is not None and family.is_family and not copy.info.is_family:
+            copy.join_family(family.object_id, key_text)

@@ -1,0 +1,104 @@
+"""Execute an ``Upgrade``: choose the objects, and see to their quarantines and comparisons.
+
+``upgrades.upgrade`` moves the data to the new class.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from concoord_ray.executor.state_machine.effects.effects import LogEffects
+from concoord_ray.executor.state_machine.effects.execution_notes import ExecutionNotes
+from concoord_ray.executor.state_machine.lifecycle.object_deletion import Deletion
+from concoord_ray.executor.state_machine.quarantine.quarantine_resume import Resumption
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.tables.answers import Answer, no_such_id, value
+from concoord_ray.executor.state_machine.tables.groups import Record
+from concoord_ray.executor.state_machine.tables.handle_references import IN_CODE
+from concoord_ray.executor.state_machine.upgrades.upgrade import (
+    Findings,
+    has_later_classes,
+    is_needed,
+    next_version,
+    skips_migration,
+)
+from concoord_ray.protocol.commands import Upgrade, encode_message
+from concoord_ray.protocol.execution_marker import MARKER
+from concoord_ray.protocol.reports import UpgradeReport
+from concoord_ray.protocol.user_code_faults import THE_UPGRADE
+from concoord_ray.runtime.pickling.references import ids_of_handles
+
+#: After the upgrade of a family, the replicas compare this many of its objects. The same code has migrated them all.
+_COMPARED_KEYS = 256
+
+
+class Upgrades:
+    """The handler of ``Upgrade``."""
+
+    def __init__(
+        self,
+        state: ReplicatedState,
+        effects: LogEffects,
+        notes: ExecutionNotes,
+        resumption: Resumption,
+        deletion: Deletion,
+    ) -> None:
+        self._state = state
+        self._effects = effects
+        self._notes = notes
+        self._resumption = resumption
+        self._deletion = deletion
+
+    def upgrade(self, command: Upgrade) -> Answer:
+        """Give an object another class, and end its quarantine if it has one. A family is upgraded with its keys."""
+        objects = self._state.objects
+        records = self._state.keyed_objects.with_members(command.object_id)
+        if not records:
+            return no_such_id(command.object_id)
+        outdated = [record for record in records if is_needed(record, command)]
+        old_version = records[0].info.version
+        new_version = next_version(records[0], command) if records[0] in outdated else old_version
+        skips_migrate = skips_migration(records[0], command)
+        findings = Findings()
+        # A fault that is blamed on the command's own object refuses the command, and quarantines nothing.
+        with MARKER.blaming(records[0].info.family):
+            error = self._resumption.upgrade(outdated, command, findings)
+        if error is not None:
+            self._notes.note_if_raised(command.object_id, THE_UPGRADE, error)
+            # A read may have changed a global on the leader alone. The others, which have not refused, must notice.
+            self._notes.note_run(command.object_id, "migrate")
+            return error
+
+        info = objects.info(command.object_id)
+        report = UpgradeReport(
+            old_version=old_version,
+            new_version=new_version,
+            n_migrated=findings.n_migrated,
+            skips_migrate=skips_migrate,
+            older=findings.older.report(objects),
+            n_cancelled=findings.cancelled.total(),
+            keeps_later=not outdated and has_later_classes(records[0], command),
+        )
+        if not command.is_trial:
+            self._finish(command, records, outdated)
+        return value((info, dict(findings.cancelled), encode_message(report)))
+
+    def _finish(self, command: Upgrade, records: list[Record], outdated: list[Record]) -> None:
+        """Have the upgraded objects compared, move their calls, and delete the keys that are now as new."""
+        # A replay of kept calls replaces records and groups, so they are looked up again by id.
+        upgraded_ids = [record.info.object_id for record in outdated]
+        self._state.given_up_checks.forget(upgraded_ids, self._state.next_slot)
+        if outdated:
+            self._state.checks.note_upgrade(command.object_id, self._state.next_slot, self._effects.outbox.applied)
+        in_code = ids_of_handles(command.cls)
+        in_migrate = ids_of_handles(command.migrate)
+        for object_id in upgraded_ids:
+            self._state.keep_handles(object_id, in_code, IN_CODE)
+            self._state.keep_handles(object_id, in_migrate)
+        for record in records[:_COMPARED_KEYS]:
+            self._notes.note_run(record.info.object_id, "migrate")
+        info = self._state.objects.info(command.object_id)
+        has_this_class = info is not None and info.about.class_id == command.about.class_id
+        if command.claim is not None and has_this_class:
+            self._effects.outgoing.claim(replace(command.claim, object_id=command.object_id))
+        self._deletion.drop_as_new(record.info.object_id for record in records)

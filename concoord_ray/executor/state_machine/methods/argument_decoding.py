@@ -1,0 +1,182 @@
+"""Decode a call's arguments with the classes of the called object.
+
+A method that may write can store its arguments. So their classes join the object's code, and their handles keep unnamed
+objects alive. A read changes neither, since it runs on one replica only.
+
+A handle stays a handle. Only a shipped lock or condition gets another lock itself, which then joins its group.
+"""
+
+from __future__ import annotations
+
+from collections import ChainMap
+from functools import partial
+from typing import Any
+
+from typing_extensions import override
+
+from concoord_ray.errors import NoSuchObject
+from concoord_ray.executor.outgoing.actors import own_handle
+from concoord_ray.executor.outgoing.handles import StoredHandle, handle_for
+from concoord_ray.executor.state_machine.tables.answers import CommandRefused
+from concoord_ray.executor.state_machine.tables.groups import Group, Record
+from concoord_ray.executor.state_machine.tables.keyed_objects import KeyedObjects, not_one_object
+from concoord_ray.executor.state_machine.tables.object_table import ObjectTable, refuse_unusable
+from concoord_ray.protocol.commands import Call, ObjectInfo, shares_locks
+from concoord_ray.protocol.family_keys import FamilyKey
+from concoord_ray.protocol.lineage import are_related
+from concoord_ray.runtime.context import CallContext, executing
+from concoord_ray.runtime.pickling.class_versions.code_versions import version_of
+from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
+from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle
+from concoord_ray.runtime.pickling.references import OF_ANOTHER_ENSEMBLE
+from concoord_ray.runtime.pickling.values.arguments import plain_arguments
+from concoord_ray.runtime.pickling.values.opaque_values import GroupTable, OpaqueValue
+from concoord_ray.runtime.pickling.values.unpickling import Makers
+
+#: The positional and the keyword arguments of a call.
+Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+
+
+class _ArgumentTable(GroupTable):
+    """Also turns Ray's handle of an actor that the object has created back into the object's own."""
+
+    record: Record
+
+    @override
+    def makers(self) -> Makers:
+        return {**super().makers(), pickled_name(ActorHandle): self._actor_handle}
+
+    def _actor_handle(self, actor_id: bytes, *fields: Any) -> ActorHandle:
+        outbox = None if self.record.tasks is None else self.record.tasks.outbox
+        if outbox is not None and (own := own_handle(outbox, actor_id)) is not None:
+            return own
+        return ActorHandle(actor_id, *fields)
+
+
+class ArgumentDecoder:
+    """Decodes arguments, and opens opaque values, for the objects of one table."""
+
+    def __init__(self, objects: ObjectTable, keyed_objects: KeyedObjects) -> None:
+        self._objects = objects
+        self._keyed_objects = keyed_objects
+        #: The latest read, and the classes that it has met, by the id of their version. A read adds none to a group.
+        self._last_read: CallContext | None = None
+        self._classes_of_read: dict[Any, Any] = {}
+
+    def decode_for_read(self, record: Record, call: Call) -> Arguments:
+        """Return the arguments of a read."""
+        if (plain := plain_arguments(call.args)) is not None:
+            return plain
+        classes = self._classes_of(record)
+        self._last_read = executing()
+        self._classes_of_read = classes.received
+        return classes.arguments(call.args, partial(self._make_handle, []), call.values)
+
+    def decode_for_write(self, record: Record, call: Call, locks: list[Record] | None = None) -> Arguments:
+        """Return arguments that the method may store. Append the locks that it gets themselves to ``locks``."""
+        classes = self._classes_of(record)
+        locks = [] if locks is None else locks
+        handle_ids: list[int] = []
+        is_sharing = shares_locks(record.info.methods)
+        resolve = partial(self._find_lock, locks) if is_sharing else partial(self._make_handle, handle_ids)
+        arguments = classes.arguments(call.args, resolve, call.values)
+        if handle_ids:
+            self._objects.effects.keep_handles(record.info.object_id, handle_ids)
+        if locks:
+            self._join_groups(record, locks)
+        if classes.received or classes.imported:
+            record.group.add_classes(classes.classes(), classes.imported, self._objects.library)
+        return arguments
+
+    def decode_result(self, object_id: int, data: bytes) -> Any:
+        """Return the result of an object's own call. Its classes join the object's code, as those of an argument do."""
+        record = self._objects[object_id]
+        classes = self._classes_of(record)
+        classes.receiver = object  # Even a container's code needs the value itself.
+        classes.is_for_result = True
+        result = classes.load(data, handle_for)
+        if classes.received or classes.imported:
+            record.group.add_classes(classes.classes(), classes.imported, self._objects.library)
+        return result
+
+    def _join_groups(self, record: Record, locks: list[Record]) -> None:
+        """Merge the groups of the locks into that of ``record``."""
+        # A key's object that is as new counts as one without a handle. Alone it would be dropped at once, but in a
+        # group only a search can drop it, so the next search comes sooner.
+        unused = (self._keyed_objects.unused_instance(each.info.object_id) for each in (record, *locks))
+        may_be_dropped = any(instance is not None for instance in unused)
+        for lock in locks:
+            if lock.group is not record.group:
+                self._objects.merge_groups(record.group, lock.group)
+                record.group.count_towards_search(int(may_be_dropped))
+
+    def open_opaque(self, object_id: int, opaque: OpaqueValue, *, for_good: bool) -> Any:
+        """Open an opaque value with the classes of an object's group; see ``Effects.open_opaque``.
+
+        A value that is opened for good brings its classes into the group, as an argument does. A copy uses the classes
+        that the same read has met already, so that equal values compare equal.
+        """
+        library = self._objects.library
+        group = self._objects.group(object_id) or Group()
+        record = self._objects.record(object_id)
+        if for_good or self._last_read is not executing():
+            self._last_read = executing()
+            self._classes_of_read = {}
+        met = self._classes_of_read
+        met_by_name = {version_of(cls).full_name: cls for cls in reversed(met.values())}
+        met_by_name.pop("", None)
+        codes = group.codes if record is None else (record.code, *group.codes)
+        # The first mapping is empty, since a stored value that does not fit into the object's classes is not refused.
+        names = [{}, *(code.names for code in codes), met_by_name]
+        classes = GroupTable(ChainMap(met, library.by_id), names, group.installed)
+        opened = opaque.load(classes.load, for_good=for_good)
+        if for_good and group.objects:
+            group.add_classes(classes.classes(), classes.imported, library)
+        else:
+            met.update(classes.received)
+        return opened
+
+    def _classes_of(self, record: Record) -> GroupTable:
+        """Return the table that resolves the classes in arguments: first by the object's code, then by its group's."""
+        names = [record.code.names, *(code.names for code in record.group.codes)]
+        classes = _ArgumentTable(self._objects.library.by_id, names, record.group.installed)
+        classes.record = record
+        classes.receiver = record.code.cls
+        return classes
+
+    def _make_handle(self, handle_ids: list[int], ensemble: str, sent: int | FamilyKey | ObjectInfo) -> StoredHandle:
+        """Return a handle among a call's arguments, and append its object's id to ``handle_ids``."""
+        if not are_related(ensemble, self._objects.ensemble):
+            raise ValueError(OF_ANOTHER_ENSEMBLE)
+        handle = handle_for(ensemble, sent)
+        object_id, _ = handle.concoord_key()
+        handle_ids.append(object_id)
+        return handle
+
+    def _find_lock(self, locks: list[Record], ensemble: str, sent: int | FamilyKey | ObjectInfo) -> Any:
+        """Return the lock that a handle stands for, and append it to ``locks``. Any other handle stays one.
+
+        The call is refused if that lock is frozen, suspended or not loaded. As an exception, a call that gives back a
+        grant may have a suspended lock as an argument.
+        """
+        handle = self._make_handle([], ensemble, sent)
+        _, id_or_key = handle.concoord_reference()
+        if isinstance(id_or_key, int):
+            record = self._objects.record(id_or_key)
+            if record is None:
+                raise NoSuchObject(f"The handle given as an argument is of object {id_or_key}, which was deleted.")
+        else:
+            record = self._keyed_objects.find(id_or_key)
+            if record is None:
+                raise NoSuchObject("The handle given as an argument is of a key whose object was deleted.")
+        if record.info.is_family:
+            raise not_one_object(record.info)
+        if not shares_locks(record.info.methods):
+            return handle
+        call = executing()
+        gives_back = call is not None and self._objects.gives_back(call)
+        is_allowed = record.group.is_running if gives_back else record.is_usable
+        if not is_allowed:
+            raise CommandRefused(refuse_unusable(record.info.object_id, record))
+        locks.append(record)
+        return record.instance

@@ -1,0 +1,132 @@
+"""Run the constructor of a new object, of a family, or of the object for a key.
+
+Invariant: an object is not created if its constructor raises, or if a snapshot could not hold it. If a method later
+adds something unpicklable, the next snapshot finds that, and the object is quarantined.
+"""
+
+from __future__ import annotations
+
+from concoord_ray.executor.state_machine.methods.argument_decoding import ArgumentDecoder
+from concoord_ray.executor.state_machine.methods.method_calls import loop_for
+from concoord_ray.executor.state_machine.tables.answers import Answer, run, value
+from concoord_ray.executor.state_machine.tables.family_records import Blueprint
+from concoord_ray.executor.state_machine.tables.groups import Group, Record, Unloaded
+from concoord_ray.executor.state_machine.tables.keyed_objects import KeyedObjects
+from concoord_ray.executor.state_machine.tables.object_table import ObjectTable, refuse_unusable
+from concoord_ray.executor.state_machine.user_code.user_code import Code, StoredCode
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import Call, Create, ObjectInfo, shares_locks
+from concoord_ray.runtime.context import UNPICKLING, CallContext
+from concoord_ray.runtime.pickling.state.trial_pickling import check_picklable
+from concoord_ray.runtime.pickling.values.arguments import plain_arguments
+
+
+class Constructors:
+    """Creates the objects of one table."""
+
+    def __init__(self, objects: ObjectTable, keyed_objects: KeyedObjects, arguments: ArgumentDecoder) -> None:
+        self._objects = objects
+        self._keyed_objects = keyed_objects
+        self._arguments = arguments
+
+    def create(self, context: CallContext, command: Create) -> Answer:
+        """Run a constructor, and return an answer with the new ``ObjectInfo``. If it raises, no object is created."""
+        object_id = context.object_id = self._objects.take_ids()
+        info_or_error = run(context, self._construct, (object_id, context, command))
+        if type(info_or_error) is Answer:
+            self._objects.remove(object_id)
+            return info_or_error
+        return value(info_or_error)
+
+    def _construct(self, object_id: int, context: CallContext, command: Create) -> ObjectInfo:
+        record = self._add(object_id, command, self._objects.library.code_for(command.class_id, command.cls), Group())
+        self._run_constructor(record, context, command.args)
+        if command.idle_ttl_s is not None:
+            record.instance.idle_ttl_s = command.idle_ttl_s
+        return record.info
+
+    def construct_again(self, context: CallContext, record: Record, arguments: bytes) -> Answer | None:
+        """Run the constructor of an object whose data are put aside. Return its error, if any."""
+        library = self._objects.library
+        old_codes = list(map(library.retain, record.group.codes))
+        if not shares_locks(record.info.methods):  # The classes that came in arguments go with the old data.
+            record.group.set_codes((record.code,), library)
+        error: Answer | None = run(context, self._run_constructor, (record, context, arguments))
+        if error is not None and not shares_locks(record.info.methods):
+            record.group.set_codes(old_codes, library)
+        for code in old_codes:
+            library.release(code)
+        return error
+
+    def _run_constructor(self, record: Record, context: CallContext, arguments: bytes) -> None:
+        info = record.info
+        record.note_caller(context.session)
+        locks: list[Record] = []
+        context.begin_user_code(UNPICKLING)  # Only some replicas may have had to unpickle the class.
+        args, kwargs = self._arguments.decode_for_write(record, Call(info.object_id, "__init__", "", arguments), locks)
+        context.begin_user_code()
+        cls = record.code.cls
+        shared = [lock.instance for lock in locks]
+        with loop_for(record):
+            record.set_instance(Blueprint(cls, args, kwargs, shared) if info.is_family else cls(*args, **kwargs))
+        if not record.code.is_shipped or plain_arguments(arguments) is None:  # Else it has no value of a user's.
+            check_picklable(record.instance)
+        if record.code.users == 1:  # This check is slow, so do it only for the class's first object.
+            record.code.check_variables(record.instance)
+        record.code.shared.check(context, "__init__", self._objects.effects.time_ns)
+
+    def reserve(self, command: Create) -> int:
+        """Add an object with an id and a name but no data, without running user code. Return its id.
+
+        The caller must then freeze the object's group.
+        """
+        object_id = self._objects.take_ids()
+        full_name = ":".join((command.origin or command.class_name).rsplit(".", 1))
+        group = Group(state=Unloaded(ChunkedBytes()))
+        self._add(object_id, command, Code(StoredCode(command.class_id, full_name)), group)
+        return object_id
+
+    def _add(self, object_id: int, command: Create, code: Code, group: Group) -> Record:
+        """Add an object to the table, without an instance. ``group`` is new, and has no other object."""
+        code = group.add_code(code, self._objects.library)
+        methods, about = code.interface_of(command.methods, command.about)
+        info = ObjectInfo(
+            object_id=object_id,
+            name=command.name,
+            class_name=command.class_name,
+            methods=methods,
+            given=command.given,
+            about=about,
+            family=object_id if command.is_family else 0,
+            ensembles=command.ensembles,
+        )
+        record = Record(info, code, group, creator=command.creator)
+        self._objects.add(record)
+        return record
+
+    # The objects for keys.
+
+    def create_keyed(self, context: CallContext, family: Record, key_text: str) -> Answer | None:
+        """Run the constructor for a key. If it raises, or the family is quarantined, return the error instead."""
+        if not family.is_usable:
+            return refuse_unusable(family.info.object_id, family)
+        blueprint: Blueprint = family.instance
+        # The conditions of a family may all have one lock, and are then in that lock's group.
+        group = family.group if blueprint.shared else None
+        record = self._keyed_objects.add(context.object_id, family, key_text, group)
+        error: Answer | None = run(context, _construct_keyed, (record, context, blueprint))
+        if error is not None:
+            self._keyed_objects.forget_blueprint(context.object_id)
+            self._objects.remove(context.object_id)
+        return error
+
+
+def _construct_keyed(record: Record, context: CallContext, blueprint: Blueprint) -> None:
+    if record.group.has_user_code:
+        context.begin_user_code()
+    with loop_for(record):
+        record.set_instance(blueprint.construct(record.code.cls))
+    if not blueprint.is_checked:
+        check_picklable(record.instance)
+        record.code.check_variables(record.instance)
+        blueprint.is_checked = True

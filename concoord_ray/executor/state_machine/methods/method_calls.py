@@ -1,0 +1,213 @@
+"""Call the method of a replicated object, and turn its result into an answer."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from operator import attrgetter
+from types import CoroutineType, FrameType
+from typing import Any
+
+from concoord_ray.executor.state_machine.methods.argument_decoding import ArgumentDecoder
+from concoord_ray.executor.state_machine.tables.answers import Answer, run, value
+from concoord_ray.executor.state_machine.tables.groups import RUNNING, Record
+from concoord_ray.executor.state_machine.tables.keyed_objects import KeyedObjects
+from concoord_ray.executor.state_machine.tables.object_table import ObjectTable, refuse_unusable
+from concoord_ray.protocol.commands import PLAIN_TYPES, Call, MethodFlag
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, text_of_key
+from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS
+from concoord_ray.runtime import coroutines
+from concoord_ray.runtime.accepted_calls import OPERATORS, no_method, only_for_callers
+from concoord_ray.runtime.context import CallContext
+from concoord_ray.runtime.methods import run_to_completion, with_command
+from concoord_ray.runtime.pickling.values import values
+from concoord_ray.runtime.pickling.values.arguments import plain_arguments
+from concoord_ray.runtime.safe_repr import identity
+
+#: The flags as plain ints, because each operation on an enum flag takes half a microsecond.
+_READONLY = int(MethodFlag.READONLY)
+_TAKES_COMMAND = int(MethodFlag.TAKES_COMMAND)
+_PARKS = int(MethodFlag.PARKS)
+_IN_CALLER = int(MethodFlag.IN_CALLER)
+_TAKES = int(MethodFlag.TAKES)
+_NEEDS_TIME = int(MethodFlag.NEEDS_TIME)
+_ON_LOOP = int(MethodFlag.ON_LOOP)
+_IN_CALLER_OR_PROPERTY = _IN_CALLER | int(MethodFlag.PROPERTY)
+_WAYS_TO_WAIT = _PARKS | int(MethodFlag.SUSPENDS)
+
+#: The most common answers.
+_NONE = value(result=None)
+_TRUE = value(result=True)
+
+
+class MethodCaller:
+    """Runs calls on the objects of one table."""
+
+    def __init__(self, objects: ObjectTable, keyed_objects: KeyedObjects, arguments: ArgumentDecoder) -> None:
+        self._objects = objects
+        self._keyed_objects = keyed_objects
+        self._arguments = arguments
+        #: The class id and name of each read of a user's that has had to run twice here. This is not replicated.
+        self._timed_reads: set[tuple[bytes, str]] = set()
+
+    def needs_time(self, read: Call) -> bool:
+        """Return whether a read must not start before the log has the present time."""
+        record = self._objects.by_id.get(read.object_id)
+        if record is None:
+            return False
+        is_declared = record.info.methods.get(read.method, 0) & _NEEDS_TIME != 0
+        return is_declared or (record.info.about.class_id, read.method) in self._timed_reads
+
+    def note_old_time(self, read: Call) -> None:
+        """Record that a read has to run again for the present time. If it is a user's, it may have written a file."""
+        info = self._objects.info(read.object_id)
+        if info is not None and read.method in info.about.help:
+            self._timed_reads.add((info.about.class_id, read.method))
+
+    def call(self, context: CallContext, command: Call) -> Any:
+        """Call a method and return its result, not yet encoded; or an ``Answer`` if it raised or was refused."""
+        record = self._objects.by_id.get(command.object_id)
+        if record is None or record.instance is None or record.group.state is not RUNNING:
+            return refuse_unusable(command.object_id, record)
+        context.method = command.method
+        session = context.session
+        record.note_caller(session if session < OBJECT_SESSIONS else self._objects.process_behind(session))
+        if record.suspension is not None:
+            may_run = record.suspension.runs_releases and self._objects.gives_back(command)
+            if not may_run:
+                return refuse_unusable(command.object_id, record)
+        mark(command.object_id, f"{record.info.class_name}.{command.method}")
+        if not record.info.methods.get(command.method, 0) & _ON_LOOP:
+            return run(context, self._invoke, (record, context, command))
+        with coroutines.running():
+            return run(context, self._invoke, (record, context, command))
+
+    def encode_result(self, object_id: int, result: Any) -> Answer:
+        """Return the result of an object's method as an answer; ``self`` in it becomes a handle."""
+        if result is None or result is True:
+            return _TRUE if result else _NONE
+        if type(result) in PLAIN_TYPES or object_id not in self._objects.by_id:
+            return value(result)
+        return value(result, partial(self.objects_for, self._objects[object_id]))
+
+    def objects_for(self, record: Record) -> values.DescribedObjects:
+        """Return what a pickler needs to send an object's ``self``, and the handles that it stores, as handles."""
+        instance = _find_unfinished(record.code.cls) if record.instance is None else record.instance
+        objects = values.DescribedObjects({identity(instance): (self._objects.ensemble, record.info)})
+        objects.describe = self._objects.describe
+        return objects
+
+    def _invoke(self, record: Record, context: CallContext, command: Call) -> Any:
+        """Decode the arguments, run the method, and return its result.
+
+        Every call passes through here, so the usual steps have no functions of their own.
+        """
+        method = command.method
+        flags = record.info.methods.get(method)
+        if flags is None or flags & _IN_CALLER_OR_PROPERTY:
+            return self._invoke_special(record, context, command, flags)
+
+        positional: tuple[Any, ...] = ()
+        keywords: dict[str, Any] = {}
+        if command.args:
+            context.argument_bytes = len(command.args) + (sum(map(len, command.values)) if command.values else 0)
+            decode = self._arguments.decode_for_read if flags & _READONLY else self._arguments.decode_for_write
+            positional, keywords = plain_arguments(command.args) or decode(record, command)
+        # This comes after the arguments, which may have brought user code into the group, or drawn random numbers.
+        if record.group.has_user_code:
+            context.begin_user_code()
+
+        context.may_wait = flags & _WAYS_TO_WAIT == _PARKS
+        bound = getattr(record.instance, method)
+        if flags & _TAKES_COMMAND:
+            positional = with_command(bound, positional, keywords, context)
+        result = bound(*positional, **keywords)
+        if type(result) is CoroutineType:
+            result = _start_coroutine(result, flags, context)
+
+        if record.code.shared.unchanged and not flags & _READONLY:
+            record.code.shared.check(context, method, self._objects.effects.time_ns)
+        if method in OPERATORS:
+            return _make_sendable(record.instance, method, result)
+        return result
+
+    def _invoke_special(self, record: Record, context: CallContext, command: Call, flags: int | None) -> Any:
+        """Run a call that names no ordinary method of the class. ``flags`` is None if the class lacks the name."""
+        method = command.method
+        if record.group.has_user_code and not command.args:
+            context.begin_user_code()
+        if flags is None:
+            # Proxies call these two to show an object. No handle has methods of these names.
+            if method == "__repr__":
+                return repr(record.instance)
+            if method == "__str__":
+                return str(record.instance)
+            if method == CONTAINS and record.info.is_family:
+                return self._has_key(record, command)
+            if method == CONFIGURE and record.info.is_family:
+                return self._configure(record, context, command)
+            if method in record.info.about.help:
+                raise only_for_callers(record.info, method)
+        if flags is None or flags & _IN_CALLER:
+            raise no_method(record.info, method)
+        # A property. ``getattr`` is avoided, because its use of the stack shrinks once Python 3.11 has specialized it.
+        return attrgetter(method)(record.instance)
+
+    def _has_key(self, family: Record, command: Call) -> bool:
+        """Run ``key in family``."""
+        args, kwargs = self._arguments.decode_for_read(family, command)
+        key = family.info.object_id, text_of_key(*args, **kwargs)
+        return self._keyed_objects.find(key) is not None
+
+    def _configure(self, family: Record, context: CallContext, command: Call) -> None:
+        """Run ``family.configure(...)``."""
+        context.effects.changing()
+        locks: list[Record] = []
+        args, kwargs = self._arguments.decode_for_write(family, command, locks)
+        context.begin_user_code()
+        self._keyed_objects.configure(family, args, kwargs, locks)
+        context.effects.audit(context, f"configure of {context.effects.named(command.object_id)}")
+
+
+def loop_for(record: Record | None) -> AbstractContextManager[None]:
+    """Return the context in which to run an object's code: with a running event loop, if its class has async code.
+
+    Other classes get none, since a library that they use may call ``asyncio.run``.
+    """
+    return nullcontext() if record is None else loop_for_methods(record.info.methods)
+
+
+def loop_for_methods(methods: dict[str, int]) -> AbstractContextManager[None]:
+    """Do ``loop_for``, given the flags of the class's methods."""
+    # All of them have this flag, or none has. A class without any can only work in the background.
+    flags = next(iter(methods.values()), _ON_LOOP)
+    return coroutines.running() if flags & _ON_LOOP else nullcontext()
+
+
+def _start_coroutine(coroutine: Any, flags: int, context: CallContext) -> Any:
+    """Run the coroutine of an async method: to its end if the method is a read, and otherwise as a task."""
+    if flags & _READONLY:
+        return run_to_completion(coroutine)
+    return context.effects.tasks_of(context.object_id).call(coroutine, takes=bool(flags & _TAKES))
+
+
+def _make_sendable(instance: Any, operator: str, result: Any) -> Any:
+    """Return an operator's result in a form that can be sent. An iterator is read to its end; ``self`` becomes None."""
+    if result is instance:
+        return None
+    return iter(list(result)) if operator in ("__iter__", "__reversed__") else result
+
+
+def _find_unfinished(cls: type) -> Any:
+    """Return the instance of ``cls`` whose constructor is running, or None. Only that one's frame has it so far."""
+    instance = None
+    frame: FrameType | None = sys._getframe(1)
+    # The outermost counts, since a constructor may make plain instances of its own class.
+    while frame is not None and frame.f_code is not CallContext.run.__code__:
+        code = frame.f_code
+        if code.co_argcount and type(first := frame.f_locals.get(code.co_varnames[0])) is cls:
+            instance = first
+        frame = frame.f_back
+    return instance

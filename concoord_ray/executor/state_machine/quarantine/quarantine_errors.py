@@ -1,0 +1,87 @@
+"""Word the errors that callers get for a quarantined object, or for a command that a fault record refuses."""
+
+from __future__ import annotations
+
+from concoord_ray.errors import OutcomeUnknown, Quarantined
+from concoord_ray.executor.state_machine.snapshots.snapshot import REFUSED_BY_PICKLE
+from concoord_ray.executor.state_machine.tables.answers import Answer, raised, refuse
+from concoord_ray.protocol.commands import Command, ObjectInfo, Quarantine, Resume
+from concoord_ray.protocol.family_keys import split_name
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
+
+CALL_IS_KEPT = OutcomeUnknown(
+    "The object was quarantined while the log was replayed. This call is kept, and takes effect when the object is "
+    "resumed or upgraded: do not repeat it."
+)
+ADVICE_ON_OTHER_REPLIES = (
+    "If a library has changed, put it back. To go on although callers were told something else, use "
+    "concoord.upgrade(..., force=True) (--force)."
+)
+_ONLY_IN_MEMORY = (
+    " If pickling crashes, or its own __getstate__ fails, no snapshot has its data, and they are lost when the "
+    "replicas stop. Then resume it, and call a method that removes the cause."
+)
+
+
+def describe_quarantine(info: ObjectInfo, fault: FaultRecord) -> Quarantine:
+    """Return the report on a quarantined object."""
+    return Quarantine(
+        object_id=info.object_id, name=info.name, class_name=info.class_name, method=fault.method, cause=fault.cause
+    )
+
+
+def refuse_quarantined(info: ObjectInfo, fault: FaultRecord, n_others: int) -> Answer:
+    """Return the answer to the calls of a quarantined object. ``n_others`` counts the locks that share its state."""
+    target = "handle" if info.name is None else repr(info.name)
+    sharing = f" So are the locks and conditions that share state with it ({n_others})." if n_others else ""
+    # Such a lock cannot be upgraded.
+    advice = "You can" if n_others else f"Give it fixed code with concoord.upgrade({_to_upgrade(info)}, NewClass),"
+    text = (
+        f"{describe_quarantine(info, fault)}{sharing} This call was not executed, or is no longer "
+        f"waiting.{_explain_losses(fault)} {advice} continue from its last good state with concoord.resume({target}), "
+        f"or lose its data with concoord.delete({target}). The shell has the same commands. Give each of them this "
+        f"object's ensemble as ensemble= (--name), unless that is the default one."
+    )
+    if fault.kind is FaultKind.PICKLING:
+        text += _ONLY_IN_MEMORY
+    return refuse(Quarantined(text))
+
+
+def _to_upgrade(info: ObjectInfo) -> str:
+    """Return the first argument of the ``concoord.upgrade`` for an object. Only a whole family can be upgraded."""
+    if info.name is None:
+        return "handle"
+    return repr(split_name(info.name)[0] if info.key_text else info.name)
+
+
+def _explain_losses(fault: FaultRecord) -> str:
+    """Return what a fault means for the object's data and its answered calls, after a space; or else nothing."""
+    if fault.kind is FaultKind.REPLY:
+        return f" All answered calls are kept. {ADVICE_ON_OTHER_REPLIES}"
+    if fault.keeps_calls:
+        return " Its data and all answered calls are kept; if a library has changed, put back what is missing."
+    if fault.method == REFUSED_BY_PICKLE:
+        return " After an upgrade it has None in place of a generator, a file or the like."
+    if fault.answered_below:
+        return (
+            f" The leader changed meanwhile: if the last one answered calls of this object in slots {fault.slot} to "
+            f"{fault.answered_below - 1}, their changes are undone."
+        )
+    return ""
+
+
+def refuse_command(fault: FaultRecord, command: Command | None) -> Answer:
+    """Return the answer to a command that a fault record refuses without quarantining anything."""
+    text = f"{fault.method} {fault.cause.rstrip('.')}."
+    if isinstance(command, Resume) or fault.kind is FaultKind.REPLAY:
+        return refuse(
+            Quarantined(
+                f"The object stays quarantined: {text} Install what is missing, restart the replicas and try again; "
+                f"or use concoord.upgrade; or lose its data with concoord.delete. If answered calls cannot be "
+                f"replayed, concoord.resume(..., discard_calls=True) (--discard-calls) drops them, and loses their "
+                f"changes."
+            )
+        )
+    if fault.is_missing_code:
+        return raised(ModuleNotFoundError(f"{text} The call was not executed."))
+    return refuse(Quarantined(f"{text} The call was undone, and nothing has changed. Fix the code, and try again."))

@@ -1,0 +1,230 @@
+"""Suspend one object, or freeze a whole group, and undo that. These are the two forms of quarantine.
+
+Suspending an object answers its parked calls, refuses new ones, and postpones each of its timers that comes due. The
+object's state stays in use: its locks and other grants are still released as usual.
+
+Freezing a group stops all of its code. The group's parked calls are answered, and its alarms and the grants that
+sessions have in it move into a ``Frozen`` record. So neither a timeout nor the end of a session runs code of the group.
+**Thawing** moves the alarms and grants back, executes the releases that have arrived meanwhile, and releases the grants
+of the scopes that have ended meanwhile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from concoord_ray.executor.state_machine.cancellation import Cancellation
+from concoord_ray.executor.state_machine.effects.effects import LogEffects
+from concoord_ray.executor.state_machine.effects.idempotent_answers import IdempotentAnswers
+from concoord_ray.executor.state_machine.effects.outbox import SlotOutbox
+from concoord_ray.executor.state_machine.effects.parked_calls import ParkedCalls
+from concoord_ray.executor.state_machine.snapshots import snapshot
+from concoord_ray.executor.state_machine.snapshots.group_data import Reader
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.tables.answers import Answer, value
+from concoord_ray.executor.state_machine.tables.groups import Group, KeptRelease, Record
+from concoord_ray.protocol.commands import Call
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.object_sessions import object_of
+from concoord_ray.runtime.context import CallContext, entered
+
+#: The maximum length of ``Frozen.releases``. Further releases are refused, like any other call of a frozen group.
+_MOST_RELEASES = 100_000
+
+
+class QuarantineModes:
+    """Suspends, freezes and thaws. ``quarantine`` records why."""
+
+    def __init__(
+        self,
+        state: ReplicatedState,
+        effects: LogEffects,
+        outbox: SlotOutbox,
+        parked_calls: ParkedCalls,
+        cancellation: Cancellation,
+        idempotent_answers: IdempotentAnswers,
+    ) -> None:
+        self._state = state
+        self._effects = effects
+        self._outbox = outbox
+        self._parked_calls = parked_calls
+        self._cancellation = cancellation
+        self._idempotent_answers = idempotent_answers
+
+    def suspend(self, record: Record, answer: Answer, *, runs_releases: bool) -> None:
+        """Suspend an object whose group is not frozen. Its parked calls, and all later calls, get ``answer``.
+
+        With ``runs_releases``, calls that give back a grant still run. The parked calls are withdrawn like cancelled
+        ones, since they may wait in a lock that others share.
+        """
+        state = self._state
+        record.suspend(answer, runs_releases=runs_releases)
+        self._effects.call_sender.note_change(record.info.object_id)
+        waiters = state.sessions.parked_in((record.info.object_id,))
+        self._cancellation.withdraw(waiters)
+        for waiter in waiters:
+            self._cancellation.give_back(state.grants.take(waiter.session, waiter.seq))
+            self._outbox.reply_and_keep(state.sessions[waiter.session], waiter.seq, answer)
+
+    def freeze(self, object_id: int, answer: Answer) -> None:
+        """Freeze an object's group, without running any of its code. Its parked calls and later ones get ``answer``.
+
+        A group that is frozen already only gets the new answer. Does nothing if there is no such group.
+        """
+        state = self._state
+        group = state.objects.group(object_id)
+        if group is None:
+            return
+        state.unreadable.forget(group)
+        for member_id in group.objects:
+            state.checks.forget(member_id)
+            self._effects.call_sender.note_change(member_id)
+        was_frozen = group.frozen is not None
+        frozen = group.freeze(answer)
+        if was_frozen:
+            return
+        for session in state.sessions.values():
+            for seq, waiter in list(session.parked.items()):
+                if group.has(waiter):
+                    # The waiter stays in its queue until the thaw, since the group's data may not be loaded.
+                    frozen.add_waiter(waiter, state.grants.take(session.id, seq))
+                    self._parked_calls.unpark(session, seq)
+                    self._outbox.reply_and_keep(session, seq, answer)
+                    if object_of(session.id) and state.quarantines.has_kept_calls(waiter.object_id):
+                        state.sent_calls.keep(waiter.object_id, object_of(session.id), seq)  # They may wake it.
+        state.inbound.set_aside(group.has, frozen)
+        state.frozen_holders.review([group])
+
+    def thaw(self, object_id: int) -> None:
+        """Load and thaw an object's group if the group is frozen. Otherwise end the object's suspension.
+
+        Raises, and changes nothing, if the group cannot be loaded.
+        """
+        state = self._state
+        objects = state.objects
+        group = objects.group(object_id)
+        state.touched.note(object_id)
+        for keyed in self._state.keyed_objects.with_members(object_id):
+            state.touched.note(keyed.info.object_id)
+        if group is not None and group.frozen is not None:
+            mark(object_id, "__setstate__")
+            Reader(objects.library, objects.effects).load_in_place(group)
+            for former_id, new_id in group.frozen.new_ids.items():
+                if new_id in group.objects:
+                    self._effects.outgoing.rename_self(group.objects[new_id], former_id)
+            self._thaw_loaded(group)
+            self._effects.outgoing.look_at(group.objects)
+            self._effects.call_sender.look_at(group.objects)
+        elif (record := objects.record(object_id)) is not None:
+            self._end_suspensions([record])
+            self._effects.outgoing.look_at((object_id,))
+            self._effects.call_sender.look_at((object_id,))
+
+    def _thaw_loaded(self, group: Group) -> None:
+        """Thaw a loaded group, and run its primitives' hooks for the calls and scopes that have ended meanwhile."""
+        state = self._state
+        frozen = group.thaw()
+        state.frozen_holders.review(())
+        for scope, _ in frozen.holdings:
+            if holder_id := object_of(scope.session):  # It may have got the grant by a kept call, and seem idle.
+                state.session_for_object(holder_id)
+                self._effects.call_sender.note_change(holder_id)
+        ended_holdings = state.inbound.put_back(frozen)
+        self._end_suspensions(group.objects.values())
+        # All waiters leave before any hook runs, or a hook could grant something to one of them.
+        for waiter in frozen.waiters:
+            waiter.deadline_ns = None
+            waiter.queue.remove(waiter)
+        with entered(self._effects.own_context()):
+            for waiter in frozen.waiters:
+                waiter.primitive._gone(waiter)
+            self._cancellation.give_back(frozen.void_grants)
+            for release in frozen.releases:
+                self._execute_release(group, release)
+            for scope, primitive in ended_holdings:
+                primitive._release_scope(scope)
+
+    def _end_suspensions(self, records: Iterable[Record]) -> None:
+        """End the suspension of these objects. Their timers that came due meanwhile fire in the next slot."""
+        state = self._state
+        suspended = {record.info.object_id: record for record in records if record.suspension is not None}
+        if not suspended:
+            return
+        for record in suspended.values():
+            record.end_suspension()
+        state.timers.end_hold(suspended, state.clock.time_ns + 1)
+
+    def _execute_release(self, group: Group, release: KeptRelease) -> None:
+        """Execute a release that ``keep_release`` has stored. The call is answered already, so its outcome is dropped.
+
+        A release with ``is_in_incident`` belongs to kept calls that were discarded, perhaps with the call that acquired
+        the grant. Such a release is executed only if the caller's scope holds a primitive of the group.
+        """
+        state = self._state
+        call = release.call
+        context = CallContext(self._effects, release.session, release.seq, call.owner, call.object_id, call)
+        session = state.sessions.get(release.session)
+        held = () if session is None else session.holdings.get(context.owner.scope, ())
+        if release.is_in_incident and not any(map(group.has, held)):
+            return
+        if call.key is not None and state.objects.record(call.object_id) is not None:
+            if state.keys.find(call.object_id, call.key.text) is not None:  # The release is a repeat.
+                return
+            told = value(None)
+            self._idempotent_answers.use_up(call.object_id, call.method, call.key, told.outcome, told.payload)
+        state.methods.call(context, call)
+        if session is not None and release.seq in session.parked:
+            self._cancellation.withdraw((session.parked[release.seq],))
+        state.grants.make_final(release.session, release.seq)
+
+    def adopt(self, source: LogEffects, object_id: int) -> None:
+        """Replace an object's frozen group, and the group's idempotency keys, by copies from another state machine.
+
+        The group in ``source`` must be frozen too. It may have more locks, and so replace several groups. The stored
+        releases of the replaced groups carry over if they are from slots that ``source`` has not executed.
+
+        Raises ValueError, and changes nothing, if a group to be replaced is not frozen, or has objects that the copy
+        lacks.
+        """
+        state = self._state
+        original = source.state.objects.group(object_id)
+        if original is None or original.frozen is None or state.objects.record(object_id) is None:
+            raise ValueError(f"object {object_id} is not frozen in both state machines")
+        own_records = filter(None, map(state.objects.record, original.objects))
+        releases = []
+        for replaced in dict.fromkeys(record.group for record in own_records):
+            if replaced.frozen is None or not replaced.objects.keys() <= original.objects.keys():
+                raise ValueError(f"the objects {list(original.objects)} cannot replace {list(replaced.objects)}")
+            releases += [release for release in replaced.frozen.releases if release.slot >= source.state.next_slot]
+            for session, slot in replaced.frozen.revoked.items():
+                if slot >= source.state.next_slot:
+                    original.frozen.revoke(session, slot)
+        original.frozen.add_releases(sorted(releases, key=lambda release: release.slot))
+        group = snapshot.copy_group(original, source.state.objects, source)
+        state.objects.replace_group(group)
+        state.keys.adopt(group.objects, source.state.keys)
+        for member_id in group.objects:
+            state.sent_calls.adopt(member_id, source.state.sent_calls)
+            self._effects.call_sender.answer_kept(member_id, source.state)
+        state.frozen_holders.review([group])
+
+
+def keep_release(
+    state: ReplicatedState, session: int, seq: int, command: Call, *, is_in_incident: bool = False
+) -> bool:
+    """Store a call that gives back a grant in a frozen group, to execute it when the group thaws.
+
+    Returns False, and stores nothing, if the group is not frozen, the method gives back no grant, or the group has
+    ``_MOST_RELEASES`` stored releases already.
+    """
+    group = state.objects.group(command.object_id)
+    if group is None or group.frozen is None or not state.objects.gives_back(command):
+        return False
+    if len(group.frozen.releases) >= _MOST_RELEASES:
+        return False
+    call = replace(command, args=bytes(command.args))  # Large ones are a memoryview.
+    release = KeptRelease(slot=state.next_slot, session=session, seq=seq, call=call, is_in_incident=is_in_incident)
+    group.frozen.add_releases([release])
+    return True

@@ -1,0 +1,176 @@
+"""Drop from the caches of ``functools`` the results that no snapshot can hold.
+
+**A cache never makes pickling fail.** A cache of ``functools`` refuses a result that cannot be pickled, but it tries
+only the beginning of a large one, and a method may change a result later. So a group that cannot be pickled is *swept*:
+its caches lose such results. Replicas take snapshots at different slots, and a result may be random or changed by
+calls. So a snapshot that has swept the cache of a function is not kept, and a fault record has all replicas sweep at
+one slot. That would never end for a ``cached_property``, or a cache that a method has made, since each new instance
+brings another. What a snapshot cannot hold of those is just left out, as by a ``__getstate__``.
+
+**Nor does the ``__context__`` of an exception,** which Python attaches unasked. A TypeError takes its place. The
+``obj`` of an AttributeError becomes None, as in Python's own pickles.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import cached_property, lru_cache
+from typing import Any
+
+from typing_extensions import override
+
+from concoord_ray.executor.state_machine.snapshots.group_picklers import CodeReferences, OutOfOrderPickler, saving
+from concoord_ray.executor.state_machine.tables.groups import Group, Record
+from concoord_ray.executor.state_machine.user_code.user_code import Code, Library
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.user_code_faults import FaultKind
+from concoord_ray.runtime import coroutines
+from concoord_ray.runtime.context import Effects, Primitive
+from concoord_ray.runtime.pickling.class_versions.code_versions import LruCache
+from concoord_ray.runtime.pickling.function_caches import CommandCache
+from concoord_ray.runtime.pickling.python_types.dropped_attributes import context_of
+from concoord_ray.runtime.pickling.state.trial_pickling import TrialSeries, fault_of, pickle_contains
+from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.runtime.stack_and_memory_limits import deep_stack, or_nothing
+
+#: Pickle recurses along a chain of contexts.
+_MOST_CONTEXTS = 100
+_LOST_CONTEXT = "A snapshot could not keep the {} that was being handled here, since that cannot be pickled."
+
+
+class CacheSweeper:
+    """Sweeps the caches of loaded groups, and of their codes. Each ``Code`` is swept once."""
+
+    def __init__(self, library: Library, effects: Effects, references: CodeReferences) -> None:
+        self._library = library
+        self._effects = effects
+        self._references = references
+        #: The functions whose caches have lost results, by the id of an object of the swept group.
+        self.swept: dict[int, str] = {}
+        #: The caches that sweeps have met, by their version, and the codes that they have gone through.
+        self._caches: dict[bytes | None, dict[CommandCache, None]] = {}
+        self._swept_codes: set[Code] = set()
+        #: The group that is being swept: the id of its first object, and its records by the identity of their
+        #: instances.
+        self._object_id = 0
+        self._records: dict[int, Record] = {}
+        self._trials: TrialSeries | None = None
+        self._has_dropped = False
+        self._is_in_code = False
+
+    def sweep(self, group: Group, targets: Sequence[Any] = ()) -> bool:
+        """Drop from the caches of a group and its code what cannot be pickled. Return whether there was any."""
+        if group.unloaded is not None:
+            return False
+        self._object_id = group.first_id
+        self._records = {identity(record.instance): record for record in group.objects.values()}
+        self._has_dropped = False
+        self._trials = None
+        codes = [code for code in group.codes if code not in self._swept_codes]
+        self._swept_codes.update(codes)
+
+        # Caches are found by pickling as a snapshot does: first the data, and then the code.
+        visitor = _Visitor(self._visit, self._effects, self._references)
+        roots = [(record.tasks, record.instance) for record in group.objects.values()]
+        self._is_in_code = False
+        or_nothing(visitor.write_apart_from_code, group, (roots, targets))
+        visitor.exports = {}
+        self._is_in_code = True
+        with deep_stack(), saving(self._effects):
+            or_nothing(visitor.write, group, [list(code.classes.values()) for code in codes])
+            # The results that an object's calls have put into these caches are in its record.
+            for record in group.objects.values():
+                for version, entries in (record.caches or {}).items():
+                    if version in self._caches:
+                        self._sweep_entries(version, entries)
+        return self._has_dropped
+
+    def _visit(self, obj: Any) -> None:
+        """Sweep a value if it is a cache, an exception or a suspended task, and also its ``cached_property`` values."""
+        kind: Any = type(obj)
+        if kind is CommandCache:
+            self._caches.setdefault(obj.version, {})[obj] = None
+            self._sweep_entries(obj.version, obj.entries, is_in_code=obj.version is not None)
+        elif kind is LruCache and self._must_drop(obj):  # Python's own cache can only be cleared as a whole.
+            obj.cache_clear()
+        elif issubclass(kind, BaseException):
+            self._sweep_context(obj)
+        elif place := coroutines.drop_unpicklable(obj, self._must_drop):
+            self.swept[self._object_id] = place
+        for name in _cached_properties(kind):
+            if self._must_drop(getattr(obj, "__dict__", {}).get(name)):
+                del vars(obj)[name]
+
+    def _sweep_context(self, error: BaseException) -> None:
+        context = last = error.__context__
+        for _ in range(_MOST_CONTEXTS):
+            last = None if last is None else last.__context__
+        if last is not None or (context is not None and self._must_drop(context, is_in_code=self._is_in_code)):
+            object.__setattr__(error, "__context__", TypeError(_LOST_CONTEXT.format(type(context).__name__)))
+            self._has_dropped = True
+        owner = context_of(error).get("obj")  # It may also be too deep, or fail to load, so it gets no trial.
+        if owner is not None and (self._is_in_code or identity(owner) not in self._records):
+            object.__setattr__(error, "obj", None)
+            self._has_dropped = True
+
+    def _sweep_entries(self, version: bytes | None, entries: dict[Any, Any], *, is_in_code: bool = False) -> None:
+        """Sweep results of the caches that have this version, which is None for a cache that a method has made."""
+        items = list(entries.items())
+        # It is mostly enough to try all results at once.
+        is_faulty = fault_of(items, self._records) or (is_in_code and pickle_contains(items, self._is_state))
+        if not is_faulty:
+            return
+        for key, result in items:
+            if self._must_drop((key, result), is_in_code=is_in_code):
+                del entries[key]
+                if version is not None:
+                    self._note_swept(version)
+
+    def _note_swept(self, version: bytes) -> None:
+        for cache in self._caches[version]:
+            cache.was_swept = True
+            self.swept[self._object_id] = getattr(cache, "__qualname__", "A function")
+
+    def _must_drop(self, value: Any, *, is_in_code: bool = False) -> bool:
+        """Return whether no snapshot can hold a value. If so, the caller drops it, and the sweep counts that."""
+        mark(self._object_id, "__getstate__", FaultKind.PICKLING)
+        self._trials = self._trials or TrialSeries(self._records)
+        fault = self._trials.fault_of(value)
+        is_unpicklable = fault is not None and not fault.is_depth  # A snapshot writes a deep value out of order.
+        must_drop = is_unpicklable or (is_in_code and self._has_idle_state(value))
+        self._has_dropped |= must_drop
+        return must_drop
+
+    def _has_idle_state(self, value: Any) -> bool:
+        """Return whether a value has state in it, and no task waits in it."""
+        # To drop a lock with a waiter would let a second holder in. It stays, and gets the object quarantined.
+        if pickle_contains(value, coroutines.is_task_or_pending_future):
+            return False
+        return pickle_contains(value, self._is_state)
+
+    def _is_state(self, obj: Any) -> bool:
+        """Return whether a value is a primitive or of a replicated class, so that code must not refer to it."""
+        return issubclass(type(obj), Primitive) or type(obj) in self._replicated_classes
+
+    @cached_property
+    def _replicated_classes(self) -> set[type]:
+        return {code.cls for code in self._library.codes.values() if code.interface is not None}
+
+
+class _Visitor(OutOfOrderPickler):
+    """Goes through values as a snapshot does, and calls ``visit`` with each before it is pickled."""
+
+    def __init__(self, visit: Callable[[Any], None], effects: Effects, references: CodeReferences) -> None:
+        super().__init__(effects, references)
+        self._visit = visit
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        self._visit(obj)
+        return super().reducer_override(obj)
+
+
+@lru_cache
+def _cached_properties(cls: type) -> list[str]:
+    members = (item for base in cls.__mro__ for item in vars(base).items())
+    return [name for name, member in members if issubclass(type(member), cached_property)]

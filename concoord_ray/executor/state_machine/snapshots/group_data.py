@@ -1,0 +1,467 @@
+"""Pickle and unpickle the data of one group, without its code.
+
+The data are a series of pickles that share one memo:
+
+1. (instances by object id, targets of inbound references, ``Record.caches`` and ``Record.tasks`` by object id);
+2. any number of (object, attributes), if ``OutOfOrderPickler`` wrote the data;
+3. the list of ``python_types.corrections``;
+4. the layouts of the sets in all of these (``python_types.set_layouts``).
+
+The last two are mostly empty. Then a single None takes their place, since each pickle costs microseconds.
+
+Where the data refer to code, they contain (id of the ``Code``, reference). The things that can be referred to in this
+way are the **exports** of the ``Code``. A reference is one of:
+
+- ``("class", version id, "module:Class", fields, fields of the constructor)``
+- ``("part", name)``: a function, the value of a variable, or a value inside one; see ``code_parts``
+- ``("cell", name)``: a variable of a closure itself, which a frame or a nested function shares with the code
+- ``("globals", name)``: the globals of a function that a method has created
+
+``group_picklers`` has the picklers. If they fail on the result of a cache, ``cache_sweep`` drops it.
+"""
+
+from __future__ import annotations
+
+import io
+import marshal
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cached_property, partial
+from types import CellType, CodeType
+from typing import Any, NamedTuple, TypeVar
+
+import msgspec
+from typing_extensions import override
+
+from concoord_ray.errors import StorageError
+from concoord_ray.executor.state_machine.snapshots.cache_sweep import CacheSweeper
+from concoord_ray.executor.state_machine.snapshots.group_picklers import (
+    CodeReferences,
+    CollectionPickler,
+    DataPickler,
+    DroppingCodePickler,
+    DroppingDataPickler,
+    DroppingVariablePickler,
+    OutOfOrderPickler,
+    Reference,
+    StoredCodePickler,
+    loading,
+    saving,
+    supplied,
+)
+from concoord_ray.executor.state_machine.tables.groups import Group, Record, object_id_of
+from concoord_ray.executor.state_machine.user_code.code_parts import NO_PART, Exports, is_code, is_of_cache
+from concoord_ray.executor.state_machine.user_code.user_code import Code, Library, StoredCode
+from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.user_code_faults import FaultKind
+from concoord_ray.runtime import coroutines
+from concoord_ray.runtime.context import Alarm, Effects, KeepsTimes, Primitive, Waiter
+from concoord_ray.runtime.hash_numbers import numbering
+from concoord_ray.runtime.pickling.class_versions.code_versions import PYTHON, OtherPython
+from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
+from concoord_ray.runtime.pickling.python_types.corrections import check_keys, correct
+from concoord_ray.runtime.pickling.python_types.dropped_attributes import fill
+from concoord_ray.runtime.pickling.python_types.set_layouts import load_layouts
+from concoord_ray.runtime.pickling.state.trial_pickling import is_too_deep, snapshot_failure
+from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
+from concoord_ray.runtime.pickling.values.unpickling import Makers, Unpickler
+from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.runtime.stack_and_memory_limits import deep_stack
+
+#: Smaller data are copied for the unpickler. They load too soon to need the marks of an ``_Input``.
+_SMALL_BYTES = 64 << 10
+
+_T = TypeVar("_T")
+
+
+class Loaded(NamedTuple):
+    """The unpickled data of a group."""
+
+    #: By object id.
+    instances: dict[int, Any]
+    targets: list[Any]
+    caches: dict[int, Any]
+    tasks: dict[int, coroutines.Tasks]
+
+
+class Reached(NamedTuple):
+    """The replicated objects and primitives that some objects of a group refer to, even indirectly."""
+
+    objects: set[int]
+    #: The ids of the objects whose primitives were reached.
+    through_primitives: set[int]
+
+
+class _Input(ChunkedReader):
+    """The input file of an unpickler.
+
+    Each large read updates the executor's marker in shared memory, which restarts the replica's timeout for hangs.
+    """
+
+    __slots__ = ("object_id",)
+    object_id: int
+
+    @override
+    def read(self, size: int, /) -> bytes:
+        if size > 8:  # Not the first bytes of a frame.
+            mark(self.object_id, "__setstate__")
+        return super().read(size)
+
+
+class Writer:
+    """Pickles the data of loaded groups, and then their code. No command may be executed while a writer is in use.
+
+    With ``drops=True``, a method writes None in place of values such as generators, instead of failing. It then skips
+    the check that the result can be unpickled.
+    """
+
+    def __init__(self, library: Library, effects: Effects, slot: int | None = None) -> None:
+        """``slot`` is that of the snapshot, if the data are for one. They are then loaded together with the code."""
+        self._library = library
+        self._effects = effects
+        #: The type of each value that was dropped.
+        self.dropped: list[type] = []
+        self._reader = Reader(library, effects, slot)
+        self._references = CodeReferences(self._reader.parts)
+        self.sweeper = CacheSweeper(library, effects, self._references)
+        self._plain = DataPickler(effects, self._references)
+        self._for_collections = CollectionPickler(effects, self._references)
+
+    def write(self, group: Group, targets: Sequence[Any], *, drops: bool = False) -> ChunkedBytes:
+        """Pickle a group's data. Raises SnapshotFailed.
+
+        If unpickling the data would run user code, this also unpickles the data once, to check that they load.
+        """
+        try:
+            value = _contents(group.objects, targets)
+            if not drops:
+                return self._retried(partial(self._write, group, value), group, targets)
+            self.sweeper.sweep(group, targets)
+            pickler = DroppingDataPickler(self.dropped, self._effects, self._references)
+            return pickler.write_apart_from_code(group, value)
+        except MemoryError:
+            raise
+        except BaseException as error:  # User code may raise anything.
+            raise snapshot_failure(error, _instances(group), _timers(group, targets)) from error
+
+    def reached_from(self, group: Group, roots: Iterable[int], targets: Sequence[Any]) -> Reached:
+        """Return all that can be reached from the objects ``roots`` and from ``targets``.
+
+        ``targets`` are the group's waiters, grants and so on that sessions and deadlines refer to. Raises whatever
+        pickling raises.
+        """
+        pickler = self._out_of_order()
+        value = _contents({object_id: group.objects[object_id] for object_id in roots}, targets)
+        self._retried(partial(pickler.write_apart_from_code, group, value), group, targets)
+        return Reached(pickler.reached, pickler.through_primitives)
+
+    def pickled(self, group: Group, targets: Sequence[Any]) -> bytes:
+        """Return a group's data, only to search them. Raises whatever pickling raises."""
+        write = partial(self._out_of_order().write_apart_from_code, group, _contents(group.objects, targets))
+        return bytes(self._retried(write, group, targets))
+
+    def _retried(self, attempt: Callable[[], _T], group: Group, targets: Sequence[Any] = ()) -> _T:
+        """Return ``attempt()``. If that raises and a sweep drops something, try once more."""
+        try:
+            return attempt()
+        except Exception as error:  # User code may raise anything.
+            if isinstance(error, MemoryError) or not self.sweeper.sweep(group, targets):
+                raise
+        return attempt()
+
+    def _write(self, group: Group, value: Any) -> ChunkedBytes:
+        """Pickle in order, which is faster; and out of order if the data are too deep for that, or do not load."""
+        has_collections = any(self._reader.parts(code).has_collections for code in group.codes)
+        pickler = self._for_collections if has_collections else self._plain
+        data = None
+        try:
+            data = pickler.write_apart_from_code(group, value)
+            if pickler.restores_itself:
+                self._reader.load(group, data, n_keys=pickler.n_keys)
+        except Exception as error:
+            order_may_help = data is not None or is_too_deep(error)
+            if isinstance(error, MemoryError) or not order_may_help:
+                raise
+            pickler = self._out_of_order()
+            data = pickler.write_apart_from_code(group, value)
+            if pickler.restores_itself:
+                self._reader.load(group, data)
+        return data
+
+    def _out_of_order(self) -> DataPickler:
+        return OutOfOrderPickler(self._effects, self._references)
+
+    def _for_variables(self, *, drops: bool) -> DataPickler:
+        if drops:
+            return DroppingVariablePickler(self.dropped, self._effects, self._references)
+        return self._out_of_order()
+
+    def with_copies(self, code: Code, user: Group, *, drops: bool = False) -> StoredCode:
+        """Return the stored form of a ``Code``, with pickled copies of some of its functions and variables.
+
+        The copies are of the variables that have changed, and of everything that the data written so far refer to. With
+        these copies, the data can be loaded without this code. ``user`` is a group that uses the code.
+        """
+        parts = self._reader.parts(code)
+        changed = code.stored.find_changed(parts)
+        referred = self._references.referred[code.id]
+        names = [*changed, *referred]
+        of_code = [name for name in names if is_of_cache(name) or is_code(parts.values[name])]
+        copies = self._copies(code, of_code, self._references.without_functions(code), user, drops=drops)
+        # By now ``referred`` also has the variables that those copies refer to.
+        variables = [name for name in (*changed, *referred) if name not in copies]
+        copies |= self._copies(code, variables, self._references.without_parts((code,)), user, drops=drops)
+        return msgspec.structs.replace(code.stored, changed=changed, copies=code.stored.copies | copies)
+
+    def _copies(
+        self, code: Code, names: Iterable[str], exports: dict[int, Any], user: Group, *, drops: bool
+    ) -> dict[str, bytes]:
+        """Pickle each of these parts of a code, with references in place of ``exports``."""
+        parts = self._reader.parts(code)
+        pickler = self._for_variables(drops=drops)
+        pickler.exports = exports
+        copies = {}
+        for name in names:
+            with deep_stack(), saving(self._effects):
+                copies[name] = bytes(self._retried(partial(pickler.write, user, parts.values[name]), user))
+        return copies
+
+    def write_code(
+        self, code: Code, user: Group, is_of_group: Callable[[Any], bool], *, drops: bool = False
+    ) -> StoredCode:
+        """Return a ``Code`` as a snapshot stores it. Call this after the data of all groups are written.
+
+        Raises SnapshotFailed, which blames ``user``, a group that uses the code.
+        """
+        if code.cls is None:
+            return code.stored
+        mark(user.first_id, "__getstate__", FaultKind.PICKLING)
+        try:
+            pickled = self._retried(partial(self._pickle_code, code, is_of_group, drops=drops), user)
+            return msgspec.structs.replace(self.with_copies(code, user, drops=drops), pickled=pickled)
+        except MemoryError:
+            raise
+        except BaseException as error:  # User code may raise anything.
+            raise snapshot_failure(error, _instances(user)) from error
+
+    def _pickle_code(self, code: Code, is_of_group: Callable[[Any], bool], *, drops: bool) -> bytes:
+        file = ChunkedBytes()
+        pickler = (
+            DroppingCodePickler(self.dropped, file, is_of_group) if drops else StoredCodePickler(file, is_of_group)
+        )
+        # After a sweep they may be parts of a dropped result. Such a snapshot is not kept.
+        unnamed = {} if self.sweeper.swept else self._reader.parts(code).unnamed
+        referred = {name: unnamed[name] for name in self._references.referred[code.id] if name in unnamed}
+        with deep_stack(), saving(self._effects):
+            pickler.write(code, referred)
+        if pickler.restores_itself and not drops:
+            ClassTable({}).load(bytes(file))  # Unpickling runs user code, so check now that it works.
+        return bytes(file)
+
+
+def _contents(records: Mapping[int, Record], targets: Sequence[Any]) -> tuple[Any, ...]:
+    """Return the value of a group's first pickle."""
+    instances = {object_id: record.instance for object_id, record in records.items()}
+    caches = {object_id: record.caches for object_id, record in records.items() if record.caches}
+    tasks = {object_id: record.tasks for object_id, record in records.items() if record.tasks is not None}
+    return instances, list(targets), caches, tasks
+
+
+def _instances(group: Group) -> list[tuple[Any, Any]]:
+    return [(record.info, record.instance) for record in group.objects.values()]
+
+
+def _timers(group: Group, targets: Sequence[Any]) -> list[tuple[Any, list[Alarm]]]:
+    """Return the ``ObjectInfo`` and the alarms of each object that has any, for the text of a failure."""
+    by_id: dict[int, list[Alarm]] = {}
+    for target in targets:
+        if isinstance(target, Alarm):
+            by_id.setdefault(object_id_of(target), []).append(target)
+    return [(record.info, by_id[object_id]) for object_id, record in group.objects.items() if object_id in by_id]
+
+
+def _made_by(unpickler: Any) -> Iterable[Any]:
+    """Return the objects that an unpickler has made, each once."""
+    return {identity(obj): obj for obj in unpickler.memo.copy().values()}.values()
+
+
+class Reader:
+    """Loads the data of groups with the code that they were written with."""
+
+    def __init__(self, library: Library, effects: Effects, slot: int | None = None) -> None:
+        """``slot`` is that of the ``Writer`` whose data this reader tries."""
+        self._library = library
+        self._effects = effects
+        self._slot = slot
+        self._parts: dict[Code, Exports] = {}
+        #: The variables that the data refer to and that their code no longer has, by the code's id and their name.
+        self._former: dict[tuple[bytes, str], Any] = {}
+        self._table = ClassTable(library.by_id)
+        self._object_id = 0
+        #: Every ``Code`` that the group has once it is loaded.
+        self._codes: list[Code] = []
+        #: ``Frozen.new_ids`` and ``Frozen.shift_ns`` of the data that are being loaded.
+        self._new_ids: dict[int, int] = {}
+        self._shift_ns: int | None = None
+
+    @cached_property
+    def _makers(self) -> Makers:
+        return {**self._table.makers(), pickled_name(supplied): self._supply}
+
+    def parts(self, code: Code) -> Exports:
+        """Return the functions and variables of a loaded ``Code``."""
+        if code not in self._parts:
+            self._parts[code] = code.find_exports(self._slot)
+        return self._parts[code]
+
+    def load_code(self, group: Group, code: Code) -> None:
+        """Load a ``Code`` before the groups that use it.
+
+        ``group`` is one of those groups, and gets the blame if loading crashes the executor.
+        """
+        object_id = group.first_id
+        mark(object_id, "__setstate__")
+        with loading(self._effects, object_id):
+            self._library.load(code)
+
+    def load(self, group: Group, data: ChunkedBytes, *, n_keys: int = 0) -> Loaded:
+        """Unpickle data of a group and return them, without changing the group. Raises whatever unpickling raises."""
+        if not len(data):
+            raise StorageError("its data are missing: they could not be written, or its constructor did not finish")
+        self._object_id = group.first_id
+        # Only the group's stored data can be from another state. Data that were just written have the present ids.
+        is_stored = group.unloaded is not None and data is group.unloaded.data
+        frozen = group.frozen if is_stored else None
+        self._new_ids = {} if frozen is None else frozen.new_ids
+        self._shift_ns = None if frozen is None else frozen.shift_ns
+        mark(self._object_id, "__setstate__")
+        with loading(self._effects, self._object_id), numbering(f"{self._object_id}/{self._effects.wall_ns}"):
+            self._prepare(group)
+            instances, targets, caches, tasks = self._unpickle(data, n_keys=n_keys)
+        return Loaded(
+            instances=self._by_new_id(instances),
+            targets=targets,
+            caches=self._by_new_id(caches),
+            tasks=self._by_new_id(tasks),
+        )
+
+    def load_in_place(self, group: Group) -> list[Any]:
+        """Unpickle a group's data into its records, unless they are loaded already. Raises whatever unpickling raises.
+
+        Return the unpickled waiters, alarms, grants and primitives that sessions and deadlines refer to.
+        """
+        unloaded = group.unloaded
+        if unloaded is None:
+            return []
+        if unloaded.gap:
+            raise StorageError(f"its snapshot is incomplete. {unloaded.gap}")
+        for record in group.objects.values():
+            if record.info.is_family:  # Its data do not refer to its class, but its keys need it.
+                self._library.load(record.code)
+        loaded = self.load(group, unloaded.data)
+        group.install(*loaded)
+        # The data did not need the code that was compiled for another version of Python, so drop that code.
+        if not all(code.is_runnable for code in group.codes):
+            group.set_codes([code for code in group.codes if code.is_runnable], self._library)
+        return loaded.targets
+
+    def _by_new_id(self, by_id: dict[int, Any]) -> dict[int, Any]:
+        if not self._new_ids:
+            return by_id
+        return {self._new_ids.get(object_id, object_id): value for object_id, value in by_id.items()}
+
+    def _prepare(self, group: Group) -> None:
+        """Load the code with which the group's data are to be unpickled."""
+        self._codes = list(group.codes)
+        for code in group.codes:
+            if code.is_runnable:  # Code for another Python is an error only if the data refer to it.
+                self._library.load(code)
+
+    def _unpickle(self, data: ChunkedBytes, *, n_keys: int = 0) -> Any:
+        """Read a series of pickles, and return its first value."""
+        unpickler = self._unpickler(self._input(data), self._makers)
+        value = unpickler.load()
+        while type(following := unpickler.load()) is tuple:
+            fill(*following)
+        has_more = following is not None
+        if has_more:
+            correct(following)
+        if n_keys:  # This is a trial, and that is ``DataPickler.n_keys``.
+            check_keys(unpickler.memo.copy().values(), n_keys)
+        if has_more:
+            load_layouts(unpickler)
+        if self._new_ids:
+            self._renumber(_made_by(unpickler))
+        return value
+
+    def _input(self, data: ChunkedBytes) -> _Input | io.BytesIO:
+        if len(data) < _SMALL_BYTES:
+            return io.BytesIO(bytes(data))
+        file = _Input(data, 0)
+        file.object_id = self._object_id
+        return file
+
+    def _unpickle_value(self, data: bytes) -> Any:
+        """Read the copy of a function, a variable or cached results."""
+        return self._unpickle(ChunkedBytes.of(data))
+
+    def _renumber(self, loaded: Iterable[Any]) -> None:
+        """Give the values of a group that was copied from another state the ids and the clocks of this one."""
+        for obj in loaded:
+            if issubclass(type(obj), (Primitive, Waiter)):
+                object.__setattr__(obj, "object_id", self._new_ids.get(obj.object_id, self._object_id))
+            if self._shift_ns is not None and issubclass(type(obj), KeepsTimes):
+                obj._shift_times(self._shift_ns)
+
+    def _unpickler(self, file: ChunkedReader | io.BytesIO, makers: Makers) -> Any:
+        return Unpickler(file, makers, self._resolve)
+
+    def _supply(self, kind: str, *args: Any) -> Any:
+        """Return the value for which a pickle has a call of ``group_picklers.supplied``."""
+        if kind == "effects":
+            return self._effects
+        if kind == "code":
+            return self._resolve(*args)
+        if kind == "bytecode":
+            name, python, marshalled = args
+            if python != PYTHON:
+                return self._recompiled(name, python)
+            return self._own_bytecode(name, marshal.loads(marshalled))
+        # A replicated object, which is made by its class's ``__new__`` or by a call of the class.
+        code_id, *arguments = args
+        cls = self._class_of(code_id)
+        return cls.__new__(cls, *arguments) if kind == "new" else cls(*arguments)
+
+    def _own_bytecode(self, name: str, bytecode: CodeType) -> CodeType:
+        """Return the class's own bytecode in place of an equal copy, so that the next snapshot knows its name too."""
+        for code in self._codes:
+            if code.cls is not None and self.parts(code).bytecode.get(name) == bytecode:
+                return self.parts(code).bytecode[name]
+        return bytecode
+
+    def _recompiled(self, name: str, python: tuple[int, int]) -> CodeType:
+        """Return a replacement for bytecode of another version of Python. Only an upgrade has one."""
+        raise OtherPython(f"the function {name}", python)
+
+    def _class_of(self, code_id: bytes) -> Any:
+        return self._library.load(self._library.codes[code_id]).cls
+
+    def _resolve(self, code_id: bytes, reference: Reference) -> Any:
+        """Return the class, dict of globals, function or variable that the data refer to."""
+        code = self._library.codes[code_id]
+        kind, name, *_ = reference
+        if code.cls is None:
+            self._library.load(code)
+        if kind == "class":
+            return code.classes[name]
+        if kind == "globals":
+            return self.parts(code).namespaces[name]
+        if kind == "cell":
+            return self.parts(code).cells.get(name) or CellType(self._resolve(code_id, ("part", name)))
+        if name in code.unnamed:
+            return code.unnamed[name]
+        if (value := self.parts(code).find(name)) is not NO_PART:
+            return value
+        if (code_id, name) not in self._former:  # Other objects have changed the variable while this group was frozen.
+            self._former[code_id, name] = self._unpickle_value(code.stored.copies[name])
+        return self._former[code_id, name]

@@ -1,0 +1,495 @@
+"""The picklers for the data of a group and for its code. ``group_data`` describes the format, and chooses among them.
+
+The fastest pickler that can write a group is used: ``DataPickler``; ``CollectionPickler`` if the code has lists, dicts
+or sets that the data may share; and ``OutOfOrderPickler`` if the data are too deep, or cannot be loaded in order.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import marshal
+import pickle
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from types import CodeType, FunctionType, MethodType
+from typing import Any, NamedTuple, NoReturn
+
+from typing_extensions import override
+
+from concoord_ray.executor.state_machine.tables.groups import Group, Record
+from concoord_ray.executor.state_machine.user_code.code_parts import (
+    Exports,
+    describe_variable,
+    is_code,
+    is_of_cache,
+    is_state,
+)
+from concoord_ray.executor.state_machine.user_code.user_code import Code, state_in_code
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.printed_text import TextKind
+from concoord_ray.protocol.tags import stored
+from concoord_ray.protocol.user_code_faults import FaultKind
+from concoord_ray.runtime.class_members import find_definition, written_hash
+from concoord_ray.runtime.context import CallContext, Effects, Primitive, entered
+from concoord_ray.runtime.pickling.class_versions.code_versions import PYTHON
+from concoord_ray.runtime.pickling.cloudpickle_private import copies_function, with_globals
+from concoord_ray.runtime.pickling.python_types.corrections import Corrections, correct, count_keys
+from concoord_ray.runtime.pickling.python_types.dropped_attributes import context_of, halves, reduce_container
+from concoord_ray.runtime.pickling.python_types.set_layouts import SetRecorder
+from concoord_ray.runtime.pickling.state.state import DroppingPickler, StatePickler, runs_to_restore
+from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
+from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.runtime.stack_and_memory_limits import deep_stack
+
+Reference = tuple[Any, ...]
+#: Maps the identity of each exported class, function or variable to (id of its ``Code``, reference).
+_Exports = dict[int, tuple[bytes, Reference]]
+_NEW: Any = vars(copyreg)["__newobj__"]
+#: The kinds of references whose values are among the ``StoredCode.copies``.
+_COPIED = "part", "cell"
+#: Stands for the corrections at the end of a code's pickle.
+_CORRECTIONS = object()
+_PICKLED_NONE = pickle.NONE + pickle.STOP
+
+
+class CodeReferences:
+    """Tells the picklers which values belong to the code, and records which of them the written data refer to."""
+
+    def __init__(self, exports_of: Callable[[Code], Exports]) -> None:
+        self._exports_of = exports_of
+        #: The names of the functions and variables that the data refer to, by the id of their ``Code``.
+        self.referred: defaultdict[bytes, dict[str, None]] = defaultdict(dict)
+        #: The name that ``Parts`` gives to each bytecode object, by identity.
+        self.bytecode_names: dict[int, str] = {}
+        self._by_codes: dict[tuple[Code, ...], _Exports] = {}
+
+    def of(self, codes: tuple[Code, ...]) -> _Exports:
+        """Return the references to all that these codes export. Of two codes that export a value, the first counts."""
+        if codes not in self._by_codes:
+            references: _Exports = {}
+            for code in reversed(codes):
+                exports = self._exports_of(code)
+                self.bytecode_names.update((identity(bytecode), name) for name, bytecode in exports.bytecode.items())
+                # Most groups have one code, whose dict may be large, and need not be copied.
+                references = references | exports.references if references else exports.references
+            self._by_codes[codes] = references | self._own_globals(codes) if len(codes) > 1 else references
+        return self._by_codes[codes]
+
+    def _own_globals(self, codes: tuple[Code, ...]) -> _Exports:
+        """Return a reference to each dict of globals by way of the code that has most of its functions.
+
+        Release 2 reaches the globals of release 1 through a dataclass that both have. An upgrade must still know that a
+        frame with those globals belongs to release 1.
+        """
+        references: _Exports = {}
+        most: Counter[int] = Counter()
+        for exports in map(self._exports_of, codes):
+            for address, count in Counter(identity(function.__globals__) for function in exports.functions).items():
+                if count > most[address]:
+                    most[address] = count
+                    references[address] = exports.references[address]
+        return references
+
+    def without_parts(self, codes: tuple[Code, ...]) -> _Exports:
+        """Return only the references to classes and globals, for a pickle that has to contain the parts themselves."""
+        references = {}
+        for address, (code_id, reference) in self.of(codes).items():
+            kind, *_ = reference
+            if kind not in _COPIED:
+                references[address] = code_id, reference
+        return references
+
+    def without_functions(self, code: Code) -> _Exports:
+        """Return ``without_parts``, and the references to variables, for the copy of a function or of cached results.
+
+        Such a copy must go on sharing a sentinel or a list with the data.
+        """
+        values = self._exports_of(code).values
+        references = self.without_parts((code,))
+        for address, (code_id, reference) in self.of((code,)).items():
+            kind, name, *_ = reference
+            if kind == "part" and not is_code(values[name]) and not is_of_cache(name):
+                references[address] = code_id, reference
+        return references
+
+
+@stored("supplied")
+def supplied(kind: str, *args: Any) -> Any:
+    """Stand in, inside a pickle, for a value that is stored elsewhere, such as a class.
+
+    This function never runs: a ``Reader`` replaces it by ``Reader._supply``.
+    """
+    raise pickle.UnpicklingError(f"only a ``Reader`` can supply the {kind}")
+
+
+@stored("bound")
+def _bound(instance: Any, name: str) -> MethodType:
+    """Restore a bound method by its name, so that it runs the new code after an upgrade."""
+    function = getattr(type(instance), name, None)
+    return MethodType(function if callable(function) else partial(_removed, name), instance)
+
+
+@stored("removed")
+def _removed(name: str, instance: Any, /, *_: Any, **__: Any) -> NoReturn:
+    raise AttributeError(f"an upgrade has removed the method {name!r} of {type(instance).__name__}")
+
+
+def removed_method(callback: Any) -> str:
+    """Return the name of the method that a callback calls if an upgrade has removed that method, else ""."""
+    while type(callback) in (MethodType, partial):
+        if type(callback) is partial and callback.func is _removed:
+            return str(callback.args[0])
+        callback = callback.__func__ if type(callback) is MethodType else callback.func
+    return ""
+
+
+class _Output:
+    """The output file of a pickler, reused for one group after another.
+
+    Each write updates the executor's marker in shared memory, so that the replica does not mistake slow pickling for a
+    hang.
+    """
+
+    def __init__(self) -> None:
+        self.data = ChunkedBytes()
+        self.object_id = 0
+
+    def write(self, chunk: bytes) -> int:
+        mark(self.object_id, "__getstate__", FaultKind.PICKLING)
+        return self.data.write(chunk)
+
+
+class DataPickler(StatePickler):
+    """Pickles the data of one group after another.
+
+    The classes, functions and variables in ``exports`` belong to the code, so only references to them are written.
+    """
+
+    _has_contexts = True
+
+    def __init__(self, effects: Effects, references: CodeReferences) -> None:
+        self._output = _Output()
+        self._sets = SetRecorder()
+        self.persistent_id = self._hook_for_every_value()
+        super().__init__(self._output)
+        self._corrections = Corrections()
+        self.dispatch_table.update(self._corrections.reducers())
+        self._effects = effects
+        self._references = references
+        self._runs_to_restore: dict[type, bool] = {}
+        #: The functions and classes that are pickled by name, by identity, each with its ``__reduce__`` tuple.
+        self.by_name: dict[int, tuple[Any, Any]] = {}
+        #: The records of the group's objects, by the identity of their instances.
+        self._records: dict[int, Record] = {}
+        #: The values for which only a reference is written.
+        self.exports: _Exports = {}
+        #: Whether unpickling the most recently written data runs user code.
+        self.restores_itself = False
+        #: The ids of the objects that the most recently written data contain.
+        self.reached: set[int] = set()
+        #: The ids of the objects whose primitives the most recently written data contain.
+        self.through_primitives: set[int] = set()
+        #: The ``count_keys`` of those data, if they have ``restores_itself``.
+        self.n_keys = 0
+
+    def _hook_for_every_value(self) -> Callable[[Any], Any]:
+        """Return the ``persistent_id``, which pickle calls even for lists, dicts and sets."""
+        return self._sets.note
+
+    def write_apart_from_code(self, group: Group, value: Any) -> ChunkedBytes:
+        """Do ``write``, with references in place of all that the group's codes export."""
+        mark(group.first_id, "__getstate__", FaultKind.PICKLING)
+        self.exports = self._references.of(group.codes)
+        with deep_stack(), saving(self._effects):
+            return self.write(group, value)
+
+    def write(self, group: Group, value: Any) -> ChunkedBytes:
+        """Pickle ``value``, which is a part of ``group``."""
+        self._output.data = ChunkedBytes()
+        self._output.object_id = group.first_id
+        self._records = {identity(record.instance): record for record in group.objects.values()}
+        self.restores_itself = False
+        self.reached = set()
+        self.through_primitives = set()
+        try:
+            self.dump(value)
+            corrections = self._corrections.of(self._sets.met, self.exports)
+            has_more = corrections or self._sets.has_met_sets
+            if has_more:
+                self.dump(corrections)
+            self.n_keys = count_keys(self._sets.met) if self.restores_itself else 0
+            if has_more:
+                self._sets.dump_layouts(self)
+            else:
+                self._output.data.write(_PICKLED_NONE)
+        finally:
+            self._sets.clear()
+            self._corrections.clear()
+            self.memo: Any = {}  # ``clear_memo`` would take as long as for the largest group so far.
+            self._memories.clear()
+        return self._output.data
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        """Write stand-ins for code and for the effects, and record which replicated objects the data reach."""
+        kind = type(obj)
+        address = identity(obj)
+        if address in self.by_name:
+            _, known = self.by_name[address]
+            return known
+        if address in self.exports and address not in self._records:
+            return supplied, ("code", *self._reference(address))
+        if obj is self._effects:
+            return supplied, ("effects",)
+        if kind is CodeType:
+            name = self._references.bytecode_names.get(address, obj.co_name)
+            return supplied, ("bytecode", name, PYTHON, marshal.dumps(obj))
+        if kind is MethodType and type(obj.__func__) is FunctionType:
+            _, definition = find_definition(type(obj.__self__).__mro__, obj.__name__)
+            if definition is obj.__func__:
+                return _bound, (obj.__self__, obj.__name__)
+        elif issubclass(kind, (type, FunctionType)):
+            return self._reduce_function_or_class(obj)
+        elif issubclass(kind, Primitive):
+            self.through_primitives.add(obj.object_id)
+
+        self._corrections.note(obj, kind)
+        if kind not in self._runs_to_restore:
+            self._runs_to_restore[kind] = runs_to_restore(obj)
+        self.restores_itself |= self._runs_to_restore[kind] or _has_context(obj)
+        reduced = NotImplemented if kind in self._ordinary else super().reducer_override(obj)
+        if address in self._records:
+            self.reached.add(self._records[address].info.object_id)
+            if reduced is NotImplemented and self.dispatch_table.get(kind) in (None, reduce_container):
+                return _reduce_object(self._records[address], self._reduce_as_pickle_does(obj))
+        return reduced
+
+    def _reference(self, address: int) -> tuple[bytes, Reference]:
+        """Return the reference to an export, and record that the data refer to it."""
+        code_id, (kind, name, *_) = self.exports[address]
+        if kind in _COPIED:
+            self._references.referred[code_id][name] = None
+        return self.exports[address]
+
+    def _reduce_function_or_class(self, obj: Any) -> Any:
+        """Reduce a function or class that the group's code does not export."""
+        reduced = super().reducer_override(obj)
+        if type(obj) is FunctionType and copies_function(reduced) and identity(obj.__globals__) in self.exports:
+            # A function that a method has created keeps sharing the method's globals.
+            reduced = with_globals(reduced, _Globals(*self.exports[identity(obj.__globals__)]))
+        if reduced is NotImplemented or len(reduced) == 2:  # It has no state, so it is pickled by its name or tag.
+            self.by_name[identity(obj)] = obj, reduced
+        else:
+            self.restores_itself |= runs_to_restore(obj)
+        return reduced
+
+
+def _has_context(obj: Any) -> bool:
+    """Return whether this is an exception with a context. No trial has shown that such a one can be loaded."""
+    return issubclass(type(obj), BaseException) and bool(context_of(obj))
+
+
+class _Globals(NamedTuple):
+    """Pickles as a reference to a dict of globals in a ``Code``."""
+
+    code_id: bytes
+    reference: Reference
+
+    def __reduce__(self) -> Any:
+        return supplied, ("code", *self)
+
+
+def _reduce_object(record: Record, reduced: Any) -> Any:
+    """Reduce a replicated object without naming its class.
+
+    An upgrade can then give it a class of any name.
+    """
+    make, args, *state = reduced
+    if make is _NEW and args[0] is record.code.cls:
+        return supplied, ("new", record.code.id, *args[1:]), *state
+    return (supplied, ("call", record.code.id, *args), *state) if make is record.code.cls else reduced
+
+
+class CollectionPickler(DataPickler):
+    """A ``DataPickler`` that also writes references to lists, dicts and sets that belong to the code.
+
+    ``reducer_override`` never sees these types, so this class uses ``persistent_id``, which is three times as slow.
+    """
+
+    @override
+    def _hook_for_every_value(self) -> Callable[[Any], Any]:
+        return self._refer_or_note
+
+    def _refer_or_note(self, obj: Any) -> Any:
+        address = identity(obj)
+        if address in self.exports and address not in self._records:
+            return self._reference(address)
+        return self._sets.note(obj)
+
+
+class OutOfOrderPickler(CollectionPickler):
+    """Pickles all instances first and their attributes later, except for instances that define how they are restored.
+
+    Pickle normally recurses, and sets an object's attributes only after it has restored everything that they refer to.
+    That fails in two cases. A linked list of a few hundred items exceeds Python's stack. And if two objects with their
+    own ``__hash__`` are each a key in a dict of the other, one is hashed before it has its attributes.
+
+    This pickler handles both, but is several times slower. It writes the attributes as further pickles of (object,
+    state). An instance with its own ``__hash__`` gets its hashable attributes at once, since the hash may need them.
+    """
+
+    def __init__(self, effects: Effects, references: CodeReferences) -> None:
+        super().__init__(effects, references)
+        self._later: deque[tuple[Any, Any]] = deque()
+
+    @override
+    def dump(self, obj: Any) -> None:
+        self._later.clear()  # The last attempt may have failed.
+        super().dump(obj)
+        while self._later:
+            super().dump(self._later.popleft())
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        reduced = super().reducer_override(obj)
+        kind: Any = type(obj)
+        is_member = identity(obj) in self._records
+        if (reduced is not NotImplemented and not is_member) or not self._can_wait(kind):
+            return reduced
+        make, args, state, *contents = reduced if is_member else obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+        if state is None:
+            return reduced
+        self._later.append((obj, state))
+        has_own_hash = written_hash(kind) not in (object.__hash__, None)
+        return make, args, _hashable_part(state) if has_own_hash else None, *contents
+
+    def _can_wait(self, kind: Any) -> bool:
+        """Return whether instances of a class are restored in pickle's own way, so that ``fill`` can do it later."""
+        if issubclass(kind, (type, FunctionType)) or kind in self.dispatch_table or hasattr(kind, "__setstate__"):
+            return False
+        return (kind.__reduce__, kind.__reduce_ex__) == (object.__reduce__, object.__reduce_ex__)
+
+
+def _hashable_part(state: Any) -> Any:
+    """Return a pickled state without the attributes that cannot be hashed."""
+    attributes, slots = (
+        {name: value for name, value in (half or {}).items() if type(value).__hash__ is not None}
+        for half in halves(state)
+    )
+    return attributes or None, slots
+
+
+class StoredCodePickler(StatePickler):
+    """Pickles a ``Code``.
+
+    Raises TypeError if the code refers to a group's state, because a restore would turn that reference into a separate
+    copy.
+    """
+
+    _has_contexts = True
+
+    def __init__(self, file: ChunkedBytes, is_of_group: Callable[[Any], bool]) -> None:
+        self._sets = SetRecorder()
+        self.persistent_id = self._sets.note
+        super().__init__(file)
+        self._corrections = Corrections()
+        self.dispatch_table.update(self._corrections.reducers())
+        self.restores_itself = False
+        self._is_of_group = is_of_group
+
+    def write(self, code: Code, unnamed: dict[str, Any]) -> None:
+        """Write what ``Library.load`` reads. ``unnamed`` becomes ``Code.unnamed``."""
+        try:
+            self.dump((code.cls, list(code.classes.values()), unnamed, _CORRECTIONS))
+        except TypeError as error:
+            found = code.find_in_variables(self._is_of_group)
+            if found is None:
+                raise
+            name, value = found
+            raise state_in_code(describe_variable(name), value) from error
+        self._sets.dump_layouts(self)
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        if self._is_of_group(obj):
+            raise state_in_code("a class attribute or global", obj)
+        if obj is _CORRECTIONS:
+            return correct, (self._corrections.of(self._sets.met, ()),)
+        self._corrections.note(obj, type(obj))
+        if type(obj) not in self._ordinary:
+            self.restores_itself = self.restores_itself or runs_to_restore(obj) or _has_context(obj)
+        return super().reducer_override(obj)
+
+
+class DroppingDataPickler(DroppingPickler, OutOfOrderPickler):
+    """Pickles as much of a group's data as can be pickled."""
+
+    @override
+    def _may_drop(self, obj: Any) -> bool:
+        return identity(obj) not in self._records
+
+
+class DroppingVariablePickler(DroppingDataPickler):
+    """Pickles as much of a variable as can be pickled, with None in place of the state that a method has put there."""
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        if identity(obj) in self._records or is_state(obj):
+            return self._drop(obj)
+        return super().reducer_override(obj)
+
+
+class DroppingCodePickler(DroppingPickler, StoredCodePickler):
+    """Pickles as much of a ``Code`` as can be pickled, with None in place of state."""
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        return self._drop(obj) if self._is_of_group(obj) else super().reducer_override(obj)
+
+
+class _Pickling(ReadOnlyEffects):
+    """The effects for user code that runs while data are pickled, unpickled or compared. It must not change anything.
+
+    Each replica does that at other moments, so its own clocks would change the state, as when a cache drops its expired
+    entries in ``__setstate__``. The wall clock is therefore the state's, and the monotonic clock is at its beginning.
+    """
+
+    def __init__(self, effects: Effects) -> None:
+        super().__init__(effects, is_in_log=False)
+        self.on_user_code = lambda _: None
+        self.lead_ns = lambda _: 0  # type: ignore[method-assign]
+
+    @property
+    @override
+    def time_ns(self) -> int:
+        return 0
+
+    @property
+    @override
+    def wall_ns(self) -> int:
+        return self._effects.wall_ns
+
+    @override
+    def take_output(self, call: CallContext, data: bytes, *, is_stderr: bool, kind: TextKind = TextKind.PLAIN) -> bool:
+        return False  # Each replica pickles at times of its own, and for no caller.
+
+    @override
+    def log_level(self, call: CallContext) -> int:
+        return 0
+
+    @override
+    def _refuse(self, what: str) -> NoReturn:
+        raise TypeError(f"__getstate__ and __setstate__ cannot {what}: they run outside the log")
+
+
+def loading(effects: Effects, object_id: int) -> entered:
+    """Return the context in which to unpickle a group. Primitives created in that context belong to ``object_id``."""
+    return entered(CallContext(_Pickling(effects), 0, 0, "", object_id))
+
+
+def saving(effects: Effects) -> AbstractContextManager[object]:
+    """Return the context in which to pickle or compare objects. It has the same clocks as ``loading``."""
+    return loading(effects, 0)

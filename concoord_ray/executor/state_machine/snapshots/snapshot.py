@@ -1,0 +1,659 @@
+"""Snapshots: the whole replicated state at one slot as bytes, and back.
+
+A snapshot has four parts: the magic and the format's number; a header (``protocol.snapshots``); the **core**; and the
+pickled data of each group (``snapshots.group_data``). Header and core are MessagePack, so reading them runs no user
+code. The core has the ``StoredState``, the objects' names, and the pickles of their classes (``user_code.user_code``).
+A group that cannot be loaded stays pickled, and later snapshots carry its bytes unchanged. Whoever stores or sends a
+snapshot checks that its bytes are intact.
+
+A group that cannot be pickled does not fail the snapshot. It is stored with a **gap**: with None in place of values
+such as generators, or else without data. A group with a gap is never loaded as it is, but an upgrade can start from it.
+
+A release reads its own format and that of the last release, of which ``tests/formats`` has files. Fields with defaults
+may be added to the end of a schema. Any other change needs a reader of the last format.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
+from itertools import islice
+from typing import Any, NamedTuple, TypeVar
+
+import msgspec
+
+from concoord_ray.executor.state_machine.inspection.holders_and_waiters import names_of
+from concoord_ray.executor.state_machine.snapshots.group_data import Reader, Writer
+from concoord_ray.executor.state_machine.state import ReplicatedState, StoredState
+from concoord_ray.executor.state_machine.tables.groups import (
+    Frozen,
+    Group,
+    Record,
+    SetAside,
+    Stub,
+    Suspension,
+    TargetKey,
+    Unloaded,
+    object_id_of,
+)
+from concoord_ray.executor.state_machine.tables.object_table import ObjectTable, TableEffects
+from concoord_ray.executor.state_machine.user_code.code_parts import is_state
+from concoord_ray.executor.state_machine.user_code.user_code import Code, Library, StoredCode
+from concoord_ray.protocol.callers import Creator
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import About, ObjectInfo, encode_message
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.executor_results import ObjectSize, Sizes
+from concoord_ray.protocol.family_keys import keyed_name
+from concoord_ray.protocol.reports import TimerFailure
+from concoord_ray.protocol.snapshots import (
+    SnapshotFailed,
+    SnapshotHeader,
+    SnapshotUnusable,
+    encode_header,
+    split_header,
+)
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
+from concoord_ray.runtime.pickling.garbage_collector import without_collections
+from concoord_ray.runtime.pickling.state.state import raised_in
+from concoord_ray.runtime.safe_repr import identity, summary_of
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
+
+_CORE_LENGTH = struct.Struct(">Q")
+#: The header names at most this many gaps, and the reason for one is at most this long.
+_GAPS_IN_HEADER = 16
+_GAP_CHARACTERS = 1000
+_SIZES_IN_HEADER = 50
+#: The ``ObjectSize.object_id`` of the core, which belongs to no object.
+_CORE_ID = 0
+#: ``FaultRecord.method`` of a group that pickle has refused with an exception, as opposed to a crash or a hang.
+REFUSED_BY_PICKLE = "pickling"
+#: One fault record has at most this many groups swept, since calls wait meanwhile.
+_SWEPT_GROUPS = 1000
+_SWEPT = (
+    "has cached a result, or has left a value to the event loop, that cannot be pickled. That is dropped, and the new "
+    "results of a cache are kept for one call only."
+)
+_T = TypeVar("_T")
+
+
+class _StoredObject(msgspec.Struct, array_like=True):
+    """An object's ``ObjectInfo`` and ``Record``, without its instance."""
+
+    id: int
+    name: str | None
+    #: Index in ``_Core.interfaces``.
+    interface: int
+    given: dict[str, str]
+    version: int
+    code: bytes
+    past_classes: tuple[tuple[bytes, str], ...] = ()
+    timer_failure: TimerFailure | None = None
+    suspension: Suspension | None = None
+    family: int = 0
+    key_text: str = ""
+    ensembles: tuple[str, ...] = ()
+    shards: tuple[tuple[str, int], ...] = ()
+    is_closed: bool = False
+    created_ns: int = 0
+    creator: Creator | None = None
+    migrations: tuple[bytes, ...] | None = None
+
+
+class _StoredGroup(msgspec.Struct, array_like=True):
+    """A ``Group`` without its data, which follow the core and have ``size_bytes``."""
+
+    objects: list[_StoredObject]
+    deleted: list[int]
+    codes: list[bytes]
+    installed: tuple[str, ...]
+    size_bytes: int
+    frozen: Frozen | None
+    until_search: int
+    unreached: tuple[int, ...]
+    gap: str = ""
+
+
+class _Interface(NamedTuple):
+    """The part of an ``ObjectInfo`` that is stored once for all objects of a class."""
+
+    class_name: str
+    methods: dict[str, int]
+    about: About
+
+
+class _Core(msgspec.Struct, kw_only=True):
+    """All of a snapshot between its header and the groups' data."""
+
+    state: StoredState
+    next_object: int
+    groups: list[_StoredGroup]
+    interfaces: list[_Interface]
+    codes: list[StoredCode]
+
+
+class _CoreOutline(msgspec.Struct, kw_only=True):
+    """A ``_Core`` whose objects stay encoded, which saves seconds if there are many."""
+
+    state: StoredState
+    next_object: int
+    groups: msgspec.Raw
+    interfaces: msgspec.Raw
+    codes: msgspec.Raw
+
+
+class _ExportedGroup(msgspec.Struct, array_like=True):
+    """The content of ``Reinstate.group``."""
+
+    group: _StoredGroup
+    interfaces: list[_Interface]
+    codes: list[StoredCode]
+    data: bytes
+    #: For a family: the other groups of its keys, each with its data.
+    others: list[tuple[_StoredGroup, bytes]] = []
+
+
+_decode_exported = msgspec.msgpack.Decoder(_ExportedGroup).decode
+_decode_core = msgspec.msgpack.Decoder(_Core).decode
+_decode_outline = msgspec.msgpack.Decoder(_CoreOutline).decode
+
+
+# Writing.
+
+
+class Written(NamedTuple):
+    """A snapshot's bytes, and a fault for each group that is not frozen and would not load from those bytes.
+
+    A fault of the kind ``CACHE`` comes last. Its groups do load, but lack results that other replicas still have.
+    """
+
+    data: ChunkedBytes
+    faults: list[FaultRecord]
+
+
+@without_collections()
+def write(
+    state: ReplicatedState, effects: TableEffects, extra: bytes = b"", omit: Sequence[FaultRecord] = ()
+) -> Written:
+    """Take a snapshot. Loaded groups that a fault record in ``omit`` blames get no data, and their code is not run."""
+    table = state.objects
+    draft = _Draft(table, effects, omit, state.next_slot)
+    try:
+        # The order matters. ``to_stored`` collects the targets that each group's data must include, ``add_group``
+        # collects the codes that the groups use, and ``store_group`` collects their interfaces.
+        stored_state = state.to_stored(draft.targets.key_of)
+        for group in table.groups():
+            draft.add_group(group)
+        codes = draft.pickle_codes(table.library.codes.values())
+    finally:
+        mark(0, "")
+    groups = list(map(draft.store_group, draft.data))
+    core = _Core(
+        state=stored_state,
+        next_object=table.next_id,
+        groups=groups,
+        interfaces=draft.interfaces,
+        codes=codes,
+    )
+    encoded_core = encode_message(core)
+    gaps = dict.fromkeys(group.gap for group in groups if group.gap)
+    only_in_memory = (
+        stored.gap
+        for group, stored in zip(draft.data, groups, strict=True)
+        if group.unloaded is None and not draft.data[group]
+    )
+    header = SnapshotHeader(
+        ensemble=state.ensemble,
+        next_slot=state.next_slot,
+        extra=extra,
+        gaps=tuple(islice(gaps, _GAPS_IN_HEADER)),
+        sizes=Sizes(state.clock.wall_ns / 1e9, _find_largest(table, draft.data, len(encoded_core))),
+        only_in_memory=next(only_in_memory, ""),
+    )
+    pieces = [encode_header(header) + _CORE_LENGTH.pack(len(encoded_core)), encoded_core]
+    for data in draft.data.values():
+        pieces += data.pieces
+    return Written(ChunkedBytes(pieces), draft.list_faults())
+
+
+def _find_largest(table: ObjectTable, data: dict[Group, ChunkedBytes], core_bytes: int) -> tuple[ObjectSize, ...]:
+    """Return the largest groups and families, for the status.
+
+    One object stands for each group: a family, else a named object, else any. A key's group also counts for its family.
+    """
+    sizes = Counter({_CORE_ID: core_bytes})
+    n_objects = Counter[int]()
+    for group, pickled in data.items():
+        infos = (record.info for record in group.objects.values())
+        head = max(infos, key=lambda info: (info.is_family, bool(info.name)))
+        counted_ids = (head.family, head.object_id) if head.key_text else (head.object_id,)
+        for object_id in counted_ids:
+            sizes[object_id] += len(pickled)
+            n_objects[object_id] += len(group.objects) - 1 if head.is_family else len(group.objects)
+    largest = []
+    for object_id, size_bytes in sizes.most_common(_SIZES_IN_HEADER):
+        name, class_name = names_of(table.info(object_id))
+        largest.append(
+            ObjectSize(
+                object_id=object_id,
+                name=name,
+                class_name=class_name,
+                size_bytes=size_bytes,
+                n_objects=n_objects[object_id],
+            )
+        )
+    return tuple(largest)
+
+
+def pickling_fault(error: SnapshotFailed, group: Group) -> FaultRecord:
+    """Return the fault of a group that pickle has refused."""
+    cause = str(error).removeprefix("Pickling ")[:_GAP_CHARACTERS]
+    cause = cause.encode(errors="backslashreplace").decode()  # MessagePack cannot hold a lone surrogate.
+    blamed_id = error.object_id if error.object_id in group.objects else next(iter(group.objects))
+    return FaultRecord((blamed_id,), REFUSED_BY_PICKLE, cause, kind=FaultKind.PICKLING)
+
+
+class TargetIndex:
+    """Numbers the targets in each group: the waiters, alarms, primitives and grants that are referred to."""
+
+    def __init__(self, table: ObjectTable) -> None:
+        self._table = table
+        self._by_group: dict[Group | None, list[Any]] = {}
+        #: The index of each target in the list of its group, by the target's identity.
+        self._indexes: dict[int, int] = {}
+
+    def key_of(self, target: Any) -> TargetKey:
+        """Return the key under which a target is stored, and add the target to its group's list if it is new."""
+        object_id = object_id_of(target)
+        group = self._table.group(object_id)
+        if type(target) is Stub and group is not None:  # The group is not loaded, so its data keep their numbering.
+            return object_id, target.index
+        index = self._indexes.get(identity(target))
+        if index is None:
+            targets = self._by_group.setdefault(group, [])  # Targets whose group is gone are restored as stubs.
+            index = self._indexes[identity(target)] = len(targets)
+            targets.append(target)
+        return object_id, index
+
+    def of(self, group: Group) -> list[Any]:
+        """Return the targets of a group, in the order of their indexes."""
+        return self._by_group.get(group, [])
+
+
+class _Draft:
+    """A snapshot that is being written."""
+
+    def __init__(
+        self, table: ObjectTable, effects: TableEffects, omit: Sequence[FaultRecord], slot: int | None = None
+    ) -> None:
+        self._writer = Writer(table.library, effects, slot)
+        self.targets = TargetIndex(table)
+        #: The pickled data of each group that was added.
+        self.data: dict[Group, ChunkedBytes] = {}
+        self.interfaces: list[_Interface] = []
+        #: The index in ``interfaces``, by class name and by the identities of the other two fields.
+        self._interface_indexes: dict[tuple[str, int, int], int] = {}
+        #: The ``Frozen`` record of each frozen group, with a key in place of each target.
+        self._frozen: dict[Group, Frozen] = {}
+        #: For each code, the groups that use it. They all get a gap if the code cannot be pickled.
+        self._users: dict[Code, list[Group]] = {}
+        #: The identities of the replicated objects.
+        self._instances: set[int] = set()
+        #: The fault of each group that could not be pickled, or whose pickle could not be loaded again.
+        self._faults: dict[Group, FaultRecord] = {}
+        for fault in omit:
+            group = table.group(fault.objects[0])
+            if group is not None and group.unloaded is None:
+                self._faults[group] = fault
+        self._with_gaps = set(self._faults)
+
+    def add_group(self, group: Group) -> None:
+        """Pickle a group's data. Those of a group that is not loaded are taken as they are."""
+        if group.frozen is not None:
+            self._frozen[group] = group.frozen.replaced(self.targets.key_of)
+        data = None
+        if group.unloaded is not None:
+            data = group.unloaded.data
+        elif group not in self._faults:
+            data = self._write_what_can_be(partial(self._writer.write, group, self.targets.of(group)), [group])
+        self.data[group] = data or ChunkedBytes()
+        if data:
+            for code in group.codes:
+                self._users.setdefault(code, []).append(group)
+        self._instances.update(identity(record.instance) for record in group.objects.values())
+
+    def pickle_codes(self, codes: Iterable[Code]) -> list[StoredCode]:
+        """Pickle the codes that the groups use, with their present variables. Call this after all groups were added."""
+        return [self._pickle_code(code, self._users[code]) if code in self._users else code.stored for code in codes]
+
+    def _pickle_code(self, code: Code, users: list[Group]) -> StoredCode:
+        def is_of_group(obj: Any) -> bool:
+            return identity(obj) in self._instances or is_state(obj)
+
+        loaded = [group for group in users if group.unloaded is None]
+        first_user = (loaded or users)[0]
+        stored = self._write_what_can_be(partial(self._writer.write_code, code, first_user, is_of_group), loaded)
+        if stored is not None:
+            return stored
+        for group in loaded:  # Their data may refer to variables that the code, as it was last stored, does not have.
+            self.data[group] = ChunkedBytes()
+        return code.stored
+
+    def _write_what_can_be(self, write: Callable[..., _T], groups: list[Group]) -> _T | None:
+        """Return ``write()``. If that fails, record a fault for ``groups``, and try ``write(drops=True)``.
+
+        The second attempt writes None in place of values that cannot be pickled. Returns None if it fails too.
+        """
+        try:
+            return write()
+        except SnapshotFailed as error:
+            for group in groups:
+                self._faults.setdefault(group, pickling_fault(error, group))
+        self._writer.dropped.clear()
+        try:
+            written = write(drops=True)
+        except SnapshotFailed:
+            written = None
+        if written is None or self._writer.dropped:  # Otherwise nothing is missing: only unpickling has failed.
+            self._with_gaps.update(groups)
+        return written
+
+    def store_group(self, group: Group) -> _StoredGroup:
+        """Return the core's entry for a group that was added. Call this after ``pickle_codes``, which may add gaps."""
+        gap = "" if group.unloaded is None else group.unloaded.gap
+        return _StoredGroup(
+            objects=list(map(self._store_object, group.objects.values())),
+            deleted=list(group.deleted),
+            codes=[code.id for code in group.codes],
+            installed=group.installed,
+            size_bytes=len(self.data[group]),
+            frozen=self._frozen.get(group),
+            until_search=group.until_search,
+            unreached=group.unreached,
+            gap=str(self._faults[group]) if group in self._with_gaps else gap,
+        )
+
+    def _store_object(self, record: Record) -> _StoredObject:
+        info = record.info
+        key = info.class_name, identity(info.methods), identity(info.about)
+        if key not in self._interface_indexes:
+            self._interface_indexes[key] = len(self.interfaces)
+            self.interfaces.append(_Interface(info.class_name, info.methods, info.about))
+        return _StoredObject(
+            id=info.object_id,
+            name=info.name,
+            interface=self._interface_indexes[key],
+            given=info.given,
+            version=info.version,
+            family=info.family,
+            key_text=info.key_text,
+            ensembles=info.ensembles,
+            shards=info.shards,
+            is_closed=info.is_closed,
+            code=record.code.id,
+            past_classes=record.past_classes,
+            timer_failure=record.timer_failure,
+            suspension=record.suspension,
+            created_ns=record.created_ns,
+            creator=record.creator,
+            migrations=record.migrations,
+        )
+
+    def list_faults(self) -> list[FaultRecord]:
+        """Return ``Written.faults``. A frozen group has had its fault record already."""
+        faults = [fault for group, fault in self._faults.items() if group.frozen is None]
+        swept = self._writer.sweeper.swept
+        if swept:
+            object_ids = tuple(islice(swept, _SWEPT_GROUPS))
+            faults.append(FaultRecord(object_ids, min(swept.values()), _SWEPT, kind=FaultKind.CACHE))
+        return faults
+
+
+# Reading.
+
+
+@without_collections()
+def read(data: bytes | ChunkedBytes, ensemble: str, effects: TableEffects) -> ReplicatedState:
+    """Return the state in a snapshot, with all groups still pickled. Raises SnapshotUnusable."""
+    chunks = ChunkedBytes.of(data)
+    header, _ = split_header(chunks)
+    if header.ensemble != ensemble:
+        raise SnapshotUnusable(f"This is a snapshot of the ensemble {header.ensemble}, not of {ensemble}.")
+    core, offset = _read_core(chunks, _decode_core)
+    table = ObjectTable(ensemble, effects, Library(core.codes))
+    records: list[Record] = []
+    for stored in core.groups:
+        group = _restore_group(stored, chunks.section(offset, stored.size_bytes), core.interfaces, table.library)
+        records += group.objects.values()
+        offset += stored.size_bytes
+        for code in group.codes:
+            table.library.retain(code)
+    if offset != len(chunks):
+        raise SnapshotUnusable(f"The snapshot of slot {header.next_slot} has {len(chunks)} bytes instead of {offset}.")
+    table.restore(records, core.next_object)
+    return ReplicatedState.from_stored(core.state, table)
+
+
+def _read_core(chunks: ChunkedBytes, decode: Callable[[bytes], _T]) -> tuple[_T, int]:
+    """Return the core of a snapshot, and where the groups' data begin. Raises SnapshotUnusable."""
+    header, offset = split_header(chunks)
+    try:
+        (core_bytes,) = _CORE_LENGTH.unpack(chunks.cut(offset, _CORE_LENGTH.size))
+        offset += _CORE_LENGTH.size
+        return decode(chunks.cut(offset, core_bytes)), offset + core_bytes
+    except (struct.error, ValueError) as error:  # ValueError: also msgspec's errors.
+        raise SnapshotUnusable(f"The snapshot of slot {header.next_slot} is damaged: {error}") from error
+
+
+def _restore_group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_Interface], library: Library) -> Group:
+    """Return a group with its records, and with its data still pickled."""
+    state: Unloaded | SetAside = Unloaded(data, stored.gap)
+    if stored.frozen is not None:
+        state = SetAside(stored.frozen.replaced(lambda key: Stub(*key)), Unloaded(data, stored.gap))
+    group = Group(
+        deleted=dict.fromkeys(stored.deleted),
+        codes=tuple(library.codes[code_id] for code_id in stored.codes),
+        installed=stored.installed,
+        state=state,
+        until_search=stored.until_search,
+        unreached=stored.unreached,
+    )
+    for member in stored.objects:
+        record = Record(
+            info=_restore_info(member, interfaces[member.interface]),
+            code=library.codes[member.code],
+            group=group,
+            past_classes=member.past_classes,
+            timer_failure=member.timer_failure,
+            suspension=member.suspension,
+            created_ns=member.created_ns,
+            creator=member.creator,
+            migrations=member.migrations,
+        )
+        group.add_stored(record)
+    return group
+
+
+def _restore_info(stored: _StoredObject, interface: _Interface) -> ObjectInfo:
+    return ObjectInfo(
+        object_id=stored.id,
+        name=stored.name,
+        class_name=interface.class_name,
+        methods=interface.methods,
+        given=stored.given,
+        about=interface.about,
+        version=stored.version,
+        family=stored.family,
+        key_text=stored.key_text,
+        ensembles=stored.ensembles,
+        shards=stored.shards,
+        is_closed=stored.is_closed,
+    )
+
+
+@without_collections()
+def load(state: ReplicatedState, effects: TableEffects, skip: Collection[int]) -> None:
+    """Unpickle the groups that are not frozen, and put their targets in place of the stubs in sessions and timers.
+
+    If a group fails to load, or has an object in ``skip``, its objects are listed in ``state.unreadable``.
+    """
+    table = state.objects
+    groups = [group for group in table.groups() if type(group.state) is Unloaded]
+    loader = _Loader(table.library, effects)
+    skipped_ids = frozenset(skip)
+    for group in groups:
+        if not skipped_ids.isdisjoint(group.objects):
+            loader.failures[group] = "the last attempt to load it crashed or did not end"
+    loader.load_codes(groups)
+    targets = loader.load_groups(groups)
+    for code in table.library.codes.values():
+        code.unnamed = {}  # Or a weak set in a global would never lose them.
+    mark(0, "")
+
+    def find_target(stub: Stub) -> Any:
+        group = table.group(object_id_of(stub))
+        return targets[group][stub.index] if group in targets else stub
+
+    state.inbound.replace(find_target)
+    state.unreadable.note_failures(loader.failures)
+
+
+class _Loader:
+    """Unpickles codes and groups. A group that fails does not stop the others."""
+
+    def __init__(self, library: Library, effects: TableEffects) -> None:
+        self._library = library
+        self._reader = Reader(library, effects)
+        #: The groups that cannot be loaded, each with the reason.
+        self.failures: dict[Group, str] = {}
+
+    def load_codes(self, groups: Sequence[Group]) -> None:
+        """Load the codes that these groups use. A failure is blamed on the first group that uses the code."""
+        first_users: dict[Code, Group] = {}
+        for group in groups:
+            if group not in self.failures:
+                for code in group.codes:
+                    first_users.setdefault(code, group)
+        # Load codes in their order of arrival. A class that is in several codes then gets its globals from the first of
+        # them, as it did when the codes arrived.
+        for code in self._library.codes.values():
+            unloaded = first_users[code].unloaded if code in first_users else None
+            if unloaded is not None and unloaded.data and code.is_runnable:
+                self._attempt(self._reader.load_code, first_users[code], code)
+
+    def load_groups(self, groups: Sequence[Group]) -> dict[Group | None, list[Any]]:
+        """Load groups, and return the targets of those that have any."""
+        targets: dict[Group | None, list[Any]] = {}
+        for group in groups:
+            of_group = self._attempt(self._reader.load_in_place, group)
+            if of_group:
+                targets[group] = of_group
+        return targets
+
+    def _attempt(self, step: Callable[..., _T], group: Group, *args: Any) -> _T | None:
+        """Return ``step(group, *args)``; or None if that raises, or if the group has failed before."""
+        if group in self.failures:
+            return None
+        try:
+            return step(group, *args)
+        except BaseException as error:  # User code may raise anything.
+            if is_out_of_memory(error):
+                mark(0, "")  # Blame no object: the state did fit into the memory of the replica that took the snapshot.
+                raise
+            self.failures[group] = summary_of(error) + raised_in(error)
+            return None
+
+
+# The state apart from its objects.
+
+
+@without_collections()
+def read_stored(data: bytes) -> StoredState:
+    """Return the state in a snapshot without a look at its objects. Raises SnapshotUnusable."""
+    core, _ = _read_core(ChunkedBytes.of(data), _decode_outline)
+    return core.state
+
+
+@without_collections()
+def for_next_run(data: bytes, site: str) -> bytes:
+    """Return what ``StateMachine.moved_to`` makes of a snapshot for its own ensemble, without a look at its objects."""
+    chunks = ChunkedBytes.of(data)
+    header, _ = split_header(chunks)
+    core, offset = _read_core(chunks, _decode_outline)
+    core.state.dispatchers.move_to(site, is_orderly=True)
+    core.state = msgspec.structs.replace(core.state, stop_sign=b"", size=None, resized_slot=-1)
+    encoded_core = encode_message(core)
+    header = SnapshotHeader(header.ensemble, header.next_slot, gaps=header.gaps, sizes=header.sizes)
+    return b"".join(
+        [encode_header(header), _CORE_LENGTH.pack(len(encoded_core)), encoded_core, memoryview(data)[offset:]]
+    )
+
+
+# Single groups, for another state machine.
+
+
+def copy_group(group: Group, table: ObjectTable, effects: TableEffects) -> Group:
+    """Return a copy of a frozen group for another state machine. The copy is still pickled, as after ``read``."""
+    draft = _Draft(table, effects, ())
+    draft.add_group(group)
+    library = Library(draft.pickle_codes(group.codes))
+    return _restore_group(draft.store_group(group), draft.data[group], draft.interfaces, library)
+
+
+def export_groups(groups: Sequence[Group], table: ObjectTable, effects: TableEffects) -> bytes:
+    """Return frozen groups with their code as bytes, for ``import_groups``."""
+    draft = _Draft(table, effects, ())
+    for group in groups:
+        draft.add_group(group)
+    codes = draft.pickle_codes(dict.fromkeys(code for group in groups for code in group.codes))
+    (first, first_data), *others = [(draft.store_group(group), bytes(draft.data[group])) for group in groups]
+    exported = _ExportedGroup(group=first, interfaces=draft.interfaces, codes=codes, data=first_data, others=others)
+    return encode_message(exported)
+
+
+def import_groups(data: bytes, first_id: int, former_id: int, name: str) -> list[Group]:
+    """Decode the result of ``export_groups`` to frozen groups that are not loaded. Raises ValueError or LookupError.
+
+    The objects get new ids, from ``first_id`` on. The one that had ``former_id`` is called ``name``. If it is a family,
+    the objects for its keys belong to it again. The locks and conditions that come with it get no name.
+    """
+    exported = _decode_exported(data)
+    parts = [(exported.group, exported.data), *exported.others]
+    library = Library(exported.codes)
+    members = [member for stored, _ in parts for member in stored.objects]
+    if not any(member.id == former_id for member in members):
+        raise ValueError("it lacks the object")
+    old_ids = [member.id for member in members] + [old_id for stored, _ in parts for old_id in stored.deleted]
+    all_new_ids = {old_id: new_id for new_id, old_id in enumerate(old_ids, first_id)}
+    groups = []
+    for stored, pickled in parts:
+        if stored.frozen is None:
+            raise ValueError("it is not frozen")
+        new_ids = {member.id: all_new_ids[member.id] for member in stored.objects}
+        new_ids |= {old_id: all_new_ids[old_id] for old_id in stored.deleted}
+        stored.deleted = [new_ids[old_id] for old_id in stored.deleted]
+        for member in stored.objects:
+            _rename(member, all_new_ids, former_id, name)
+        stored.frozen = stored.frozen.renumbered(new_ids)
+        stored.unreached = ()
+        groups.append(_restore_group(stored, ChunkedBytes.of(pickled), exported.interfaces, library))
+    return groups
+
+
+def _rename(member: _StoredObject, new_ids: dict[int, int], former_id: int, name: str) -> None:
+    """Give an imported object its new id, name and family. The object that had ``former_id`` is now called ``name``."""
+    if member.family == former_id:
+        member.family = new_ids[former_id]
+    else:
+        member.family = 0
+        member.key_text = ""
+    if member.key_text:
+        member.name = keyed_name(name, member.key_text)
+    elif member.id == former_id:
+        member.name = name
+    else:
+        member.name = None
+    member.id = new_ids[member.id]
+    member.shards = ()

@@ -1,0 +1,423 @@
+"""The replicated state: everything that the state machine carries from one slot to the next.
+
+The state consists of **owners**, such as the clock and the table of sessions. Any module may read an owner's fields,
+but only its own methods change them, and so keep its invariant. ``tests/package/test_owners.py`` checks that. An owner
+that is mainly a mapping is a ``dict``, so that reading it costs no call.
+
+A new field goes into its owner. If it outlasts a slot, it goes into ``StoredState`` too, with a default for older
+snapshots. A restore replaces all owners, so other parts keep the state, and never one of its owners.
+
+Sessions and timers refer to things inside objects, such as waiters and held locks. ``tables.groups`` calls these things
+*targets*. The stored state has a ``TargetKey`` in place of each.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import msgspec
+
+from concoord_ray.executor.state_machine.methods.argument_decoding import ArgumentDecoder
+from concoord_ray.executor.state_machine.methods.constructors import Constructors
+from concoord_ray.executor.state_machine.methods.method_calls import MethodCaller
+from concoord_ray.executor.state_machine.tables.answers import RevocableGrant
+from concoord_ray.executor.state_machine.tables.comparison_schedule import ComparisonSchedule
+from concoord_ray.executor.state_machine.tables.deadlines import Deadlines
+from concoord_ray.executor.state_machine.tables.differing_objects import Difference, DifferingObjects
+from concoord_ray.executor.state_machine.tables.dispatchers import DispatcherTable
+from concoord_ray.executor.state_machine.tables.divergence_checks import DivergenceChecks
+from concoord_ray.executor.state_machine.tables.family_records import FamilyRounds, Rounds, TouchedObjects
+from concoord_ray.executor.state_machine.tables.given_up_checks import GivenUpChecks
+from concoord_ray.executor.state_machine.tables.groups import Frozen, Stub, TargetKey
+from concoord_ray.executor.state_machine.tables.handle_references import IN_DATA, Keeper, Keepers, NonDetached
+from concoord_ray.executor.state_machine.tables.idempotency_keys import KeyTable, UsedKey, WaitingKey, WaitingKeys
+from concoord_ray.executor.state_machine.tables.inbound_references import InboundReferences
+from concoord_ray.executor.state_machine.tables.keyed_objects import KeyedObjects
+from concoord_ray.executor.state_machine.tables.log_clock import LogClock
+from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
+from concoord_ray.executor.state_machine.tables.pending_grants import PendingGrants
+from concoord_ray.executor.state_machine.tables.quarantine_cases import (
+    FrozenHolders,
+    QuarantineState,
+    UnreadableObjects,
+)
+from concoord_ray.executor.state_machine.tables.reply_digests import OwnDigests
+from concoord_ray.executor.state_machine.tables.sent_calls import SentCalls
+from concoord_ray.executor.state_machine.tables.sessions import EndedSessions, Session, SessionTable, StoredSession
+from concoord_ray.executor.state_machine.tables.token_counter import TokenCounter
+from concoord_ray.paxos.membership import Size
+from concoord_ray.protocol.batches import Batch
+from concoord_ray.protocol.commands import HandleRef
+from concoord_ray.protocol.fencing_tokens import LOST_TOKENS
+from concoord_ray.protocol.intervals import Ranges
+from concoord_ray.protocol.object_sessions import session_of
+from concoord_ray.protocol.user_code_faults import FaultRecord
+from concoord_ray.runtime.context import Alarm, Primitive
+
+#: How many recoveries the state remembers.
+_RECOVERIES_KEPT = 100
+
+
+class StoredState(msgspec.Struct, kw_only=True):
+    """The state without its objects, as a snapshot stores it. The defaults are the state of a new ensemble."""
+
+    ensemble: str
+    next_slot: int = 0
+    entropy: bytes = b""
+    stop_sign: bytes = b""
+    size: Size | None = None
+    resized_slot: int = -1
+    kept_until_ns: dict[str, int] = {}
+
+    time_ns: int = 0
+    wall_ns: int = 0
+    lead_ns: int = 0
+    own_leads_ns: dict[int, int] = {}
+    horizon_ns: int | None = None
+
+    uncompared: dict[int, None] = {}
+    uncompared_timers: dict[int, None] = {}
+    compare_at_ns: int | None = None
+    uncompared_slot: int = 0
+    paused_until_ns: int = 0
+    unchecked: dict[int, OwnDigests] = {}
+    other_replies: dict[int, FaultRecord] = {}
+    other_states: dict[int, FaultRecord] = {}
+    upgrade_slots: dict[int, int] = {}
+    given_up_checks: dict[int, FaultRecord] = {}
+    differing: dict[int, Difference] = {}
+
+    last_token: int = 0
+    quarantines: QuarantineState = msgspec.field(default_factory=QuarantineState)
+    dispatchers: DispatcherTable = msgspec.field(default_factory=DispatcherTable)
+    rounds: dict[int, Rounds] = {}
+    non_detached: dict[int, tuple[int, str]] = {}
+    next_session: int = 1
+    sessions: list[StoredSession] = []
+    sent_calls: SentCalls = msgspec.field(default_factory=SentCalls)
+    ended_sessions: tuple[dict[int, tuple[Ranges, Ranges]], bool] = msgspec.field(default_factory=lambda: ({}, False))
+    #: The ended sessions that held nothing and waited for nothing.
+    idle_sessions: list[int] = []
+    keepers: tuple[list[int], list[tuple[Keeper, HandleRef, bool]]] = msgspec.field(default_factory=lambda: ([], []))
+    keepers_jobs: dict[int, str] = {}
+    #: Each timer with its deadline, in the order in which they come due.
+    timers: list[tuple[int, TargetKey]] = []
+    #: The grants of parked calls, each list with the session and seq of its call.
+    grants: list[tuple[int, int, list[TargetKey]]] = []
+    #: The idempotency keys, the oldest first.
+    keys: list[UsedKey] = []
+    waiting_keys: list[WaitingKey] = []
+
+
+class ReplicatedState(msgspec.Struct, kw_only=True):
+    """The state of one ensemble at one slot. A state machine has one instance for its whole life."""
+
+    # The place in the log. The state owns these fields itself.
+    ensemble: str
+    #: Every slot below this one is executed.
+    next_slot: int
+    #: The last ``Batch.entropy``. A no-op has none of its own, and yet timers may fire in it.
+    entropy: bytes
+    #: The stop-sign that ended the epoch before this one. Empty in the first epoch.
+    stop_sign: bytes
+    #: The numbers of acceptors and replicas that the last ``Resize`` asked for, and its slot. None and -1 if there was
+    #: no ``Resize``.
+    size: Size | None
+    resized_slot: int
+    #: The ensembles from which this state was recovered, the oldest first, each with the wall time of its last slot.
+    kept_until_ns: dict[str, int]
+
+    clock: LogClock
+    timers: Deadlines
+    tokens: TokenCounter
+
+    # Calls.
+    sessions: SessionTable
+    ended_sessions: EndedSessions
+    sent_calls: SentCalls
+    grants: PendingGrants
+    keys: KeyTable
+    waiting_keys: WaitingKeys
+
+    # The objects, which ``snapshots.snapshot`` stores group by group, and the parts that work on them.
+    objects: ObjectTable
+    keyed_objects: KeyedObjects
+    arguments: ArgumentDecoder
+    constructors: Constructors
+    methods: MethodCaller
+
+    # How long objects live.
+    keepers: Keepers
+    non_detached: NonDetached
+    rounds: FamilyRounds
+    touched: TouchedObjects
+
+    # Faults of user code.
+    quarantines: QuarantineState
+    dispatchers: DispatcherTable
+    frozen_holders: FrozenHolders
+    unreadable: UnreadableObjects
+
+    # Code that cannot be repeated.
+    comparisons: ComparisonSchedule
+    checks: DivergenceChecks
+    given_up_checks: GivenUpChecks
+    differing: DifferingObjects
+
+    @property
+    def inbound(self) -> InboundReferences:
+        """The references from sessions and timers into groups."""
+        return InboundReferences(self.sessions, self.timers, self.grants)
+
+    def overwrite_with(self, other: ReplicatedState) -> None:
+        """Take over all fields of another state. The parts of the state machine go on referring to this instance."""
+        for name in self.__struct_fields__:
+            setattr(self, name, getattr(other, name))
+
+    # The place in the log.
+
+    def begin_slot(self, batch: Batch) -> bool:
+        """Take over the leader's fencing token, entropy and clocks. Return whether the batch has the time."""
+        if batch.last_token > self.tokens.last_token:
+            # A new generation, or a fault record has skipped calls that drew tokens.
+            self.tokens.skip_to(batch.last_token)
+        self.entropy = batch.entropy or self.entropy
+        if not batch.wall_ns:  # No-ops and stop-signs have no stamp.
+            return False
+        self.clock.advance(batch)
+        return True
+
+    def end_slot(self, batch: Batch) -> None:
+        """Record that a slot is executed."""
+        if batch.stop_sign:
+            self.stop_sign = batch.stop_sign
+        self.next_slot += 1
+
+    def resize(self, size: Size) -> None:
+        """Record that the present slot asks for so many members."""
+        self.size = size
+        self.resized_slot = self.next_slot
+
+    def move_to(self, ensemble: str, generation: int) -> None:
+        """Rewrite this state for a start of ``ensemble``, without stop-sign and size.
+
+        If ``ensemble`` is a different ensemble, no process can renew the sessions there, so their leases are set to 0.
+        Handles of objects that were created after this state may still exist. So new objects get ids that begin at the
+        new ``generation``, as fencing tokens do. A random gap sets them apart even if a wrong clock repeats it.
+        """
+        if ensemble != self.ensemble:
+            for session in self.sessions.values():
+                session.set_lease(0)
+            self.keepers.keep_all()
+            gap = zlib.crc32(ensemble.encode()) % (LOST_TOKENS // 2)
+            self.objects.skip_ids_below(generation)
+            self.objects.take_ids(gap)
+            self.tokens.skip(LOST_TOKENS)
+            recoveries = [*self.kept_until_ns.items(), (self.ensemble, self.clock.wall_ns)]
+            self.kept_until_ns = dict(recoveries[-_RECOVERIES_KEPT:])
+        self.keys.move(self.ensemble, ensemble)
+        self.ensemble = ensemble
+        self.stop_sign = b""
+        self.size = None
+        self.resized_slot = -1
+
+    # What concerns several owners.
+
+    def delete_object(self, object_id: int) -> bool:
+        """Delete an object. Return False if there is no such object."""
+        if (info := self.objects.info(object_id)) is not None:
+            self.rounds.forget(info)
+        self.non_detached.forget(object_id)
+        self.keyed_objects.forget_blueprint(object_id)
+        self.given_up_checks.forget((object_id,), self.next_slot)
+        self.differing.forget(object_id)
+        return self.objects.remove(object_id)
+
+    def touch_later(self, object_id: int, delay_ns: int) -> None:
+        """Set an alarm that does nothing but add an object to ``touched``."""
+        reminder = Primitive()
+        reminder.object_id = object_id
+        self.timers.set(Alarm(reminder, self.clock.time_ns + max(1, delay_ns)))
+
+    def has_grants(self, session: Session) -> bool:
+        """Return whether a session holds anything, also in a frozen group."""
+        return bool(session.holdings) or any(scope.session == session.id for scope in self.frozen_holders)
+
+    def session_for_object(self, object_id: int) -> Session:
+        """Return the session of an object, and open it if the object has been idle."""
+        session_id = session_of(object_id)
+        session = self.sessions.get(session_id)
+        return session or self.sessions.open_for_object(session_id, self.sent_calls.executed.get(object_id, 0))
+
+    def has_open_calls(self, object_id: int) -> bool:
+        """Return whether an object has called another, and has yet to get the answer."""
+        session = self.sessions.get(session_of(object_id))
+        return object_id in self.sent_calls.waiting or (session is not None and bool(session.answers or session.parked))
+
+    def keep_handles(self, object_id: int, handle_ids: Iterable[int], place: int = IN_DATA) -> None:
+        """Let an object keep the unnamed objects alive whose handles it has received."""
+        record = self.objects.record(object_id)
+        if record is None:
+            return
+        for handle_id in handle_ids:
+            reference = HandleRef(handle_id, place)
+            is_needless = handle_id == object_id or self.keepers.is_permanent(handle_id)
+            if not is_needless and not self.keepers.has(session_of(object_id), reference):
+                self.keepers.add(session_of(object_id), (reference,))
+                record.group.count_towards_search(1)
+                self.touched.note(object_id)
+
+    def share_handles(self, giver_id: int, object_id: int) -> None:
+        """Let an object keep all that another keeps, as a new key does with the handles in its family's arguments."""
+        for reference in self.keepers.kept_by(session_of(giver_id)):
+            self.keep_handles(object_id, (reference.object_id,), reference.number)
+
+    def frozen_records(self) -> list[Frozen]:
+        """Return the record of each frozen group."""
+        groups = dict.fromkeys(filter(None, map(self.objects.group, self.quarantines.cases)))
+        return [group.frozen for group in groups if group.frozen is not None]
+
+    def revocable_grants(self) -> Iterator[RevocableGrant]:
+        """Yield the grants that a cancellation could still undo."""
+        for session in self.sessions.values():
+            for answer in session.answers.values():
+                yield from answer.grants
+        for grants in self.grants.values():
+            yield from grants
+
+    def is_frozen(self, object_id: int) -> bool:
+        """Return whether an object's group is frozen."""
+        group = self.objects.group(object_id)
+        return group is not None and group.frozen is not None
+
+    def is_suspended(self, object_id: int) -> bool:
+        """Return whether an object exists and is suspended."""
+        record = self.objects.record(object_id)
+        return record is not None and record.suspension is not None
+
+    # Snapshots.
+
+    def to_stored(self, key_of: Callable[[Any], TargetKey]) -> StoredState:
+        """Return the state, without its objects, in the form that a snapshot stores.
+
+        Each reference to something inside an object, such as a waiter or a held lock, is replaced by its ``key_of``.
+        """
+        return StoredState(
+            ensemble=self.ensemble,
+            next_slot=self.next_slot,
+            entropy=self.entropy,
+            stop_sign=self.stop_sign,
+            size=self.size,
+            resized_slot=self.resized_slot,
+            kept_until_ns=self.kept_until_ns,
+            quarantines=self.quarantines,
+            dispatchers=self.dispatchers,
+            **_stored_fields(LogClock, self.clock),
+            **_stored_fields(ComparisonSchedule, self.comparisons),
+            **_stored_fields(DivergenceChecks, self.checks),
+            given_up_checks=dict(self.given_up_checks),
+            differing=dict(self.differing),
+            last_token=self.tokens.last_token,
+            rounds=dict(self.rounds),
+            non_detached=dict(self.non_detached),
+            sent_calls=self.sent_calls,
+            next_session=self.sessions.next_id,
+            sessions=[session.to_stored(key_of) for session in self.sessions.values()],
+            ended_sessions=self.ended_sessions.stored(),
+            idle_sessions=list(self.ended_sessions.idle),
+            keepers=self.keepers.stored(),
+            keepers_jobs=self.keepers.jobs,
+            timers=[(timer.deadline_ns or 0, key_of(timer)) for timer in self.timers.live()],
+            grants=[(*call, list(map(key_of, grants))) for call, grants in self.grants.items()],
+            keys=list(self.keys),
+            waiting_keys=list(self.waiting_keys),
+        )
+
+    @classmethod
+    def from_stored(cls, stored: StoredState, objects: ObjectTable) -> ReplicatedState:
+        """Rebuild the state from the result of ``to_stored``.
+
+        Each reference to something inside an object is a ``Stub`` until that object's group is loaded.
+        """
+        sessions, timers, grants = _restore_inbound(stored)
+        ended = EndedSessions(idle=stored.idle_sessions)
+        ended_calls, has_forgotten = stored.ended_sessions
+        ended.restore(ended_calls, has_forgotten=has_forgotten)
+        keepers = Keepers()
+        keepers.restore(*stored.keepers, stored.keepers_jobs)
+        clock = LogClock(**_stored_fields(LogClock, stored))
+        differing = DifferingObjects(objects, stored.differing)
+        given_up = GivenUpChecks(objects, stored.given_up_checks)
+        keyed_objects = KeyedObjects(objects)
+        arguments = ArgumentDecoder(objects, keyed_objects)
+        return cls(
+            ensemble=stored.ensemble,
+            next_slot=stored.next_slot,
+            entropy=stored.entropy,
+            stop_sign=stored.stop_sign,
+            size=stored.size,
+            resized_slot=stored.resized_slot,
+            kept_until_ns=stored.kept_until_ns,
+            quarantines=stored.quarantines,
+            dispatchers=stored.dispatchers,
+            clock=clock,
+            tokens=TokenCounter(stored.last_token),
+            objects=objects,
+            keyed_objects=keyed_objects,
+            arguments=arguments,
+            constructors=Constructors(objects, keyed_objects, arguments),
+            methods=MethodCaller(objects, keyed_objects, arguments),
+            sessions=sessions,
+            ended_sessions=ended,
+            sent_calls=stored.sent_calls,
+            keepers=keepers,
+            timers=timers,
+            grants=grants,
+            keys=KeyTable(stored.keys),
+            waiting_keys=WaitingKeys(stored.waiting_keys),
+            non_detached=NonDetached(stored.non_detached),
+            rounds=FamilyRounds(stored.rounds),
+            touched=TouchedObjects(),
+            frozen_holders=FrozenHolders(objects.groups()),
+            unreadable=UnreadableObjects(),
+            comparisons=ComparisonSchedule(clock=clock, **_stored_fields(ComparisonSchedule, stored)),
+            checks=DivergenceChecks(
+                objects=objects,
+                differing=differing,
+                given_up_checks=given_up,
+                **_stored_fields(DivergenceChecks, stored),
+            ),
+            given_up_checks=given_up,
+            differing=differing,
+        )
+
+
+def _stored_fields(owner: type[msgspec.Struct], source: msgspec.Struct) -> dict[str, Any]:
+    """Return the values in ``source`` of all fields of an owner, except private ones and references to other owners."""
+    others = ReplicatedState.__struct_fields__
+    names = (name for name in owner.__struct_fields__ if name not in others and not name.startswith("_"))
+    return {name: getattr(source, name) for name in names}
+
+
+def _restore_inbound(stored: StoredState) -> InboundReferences:
+    """Return the sessions, deadlines and grants of a stored state, with a ``Stub`` for each target."""
+    stubs: dict[TargetKey, Any] = {}
+
+    def stub_of(key: TargetKey) -> Any:
+        # A waiter is both in its session and among the timers, and must be one stub in both.
+        if key not in stubs:
+            stubs[key] = Stub(*key)
+        return stubs[key]
+
+    sessions = SessionTable(stored.next_session)
+    for session in stored.sessions:
+        sessions.restore(session, stub_of)
+    timers = Deadlines()
+    for deadline_ns, key in stored.timers:
+        timer = stub_of(key)
+        timer.deadline_ns = deadline_ns
+        timers.set(timer)
+    grants = PendingGrants({(session, seq): list(map(stub_of, keys)) for session, seq, keys in stored.grants})
+    return InboundReferences(sessions, timers, grants)

@@ -1,0 +1,743 @@
+"""The replicated state machine: execute decided batches in slot order, and produce the replies.
+
+It is deterministic: the same slots give the same state, replies and wake-ups on every replica. Nothing here may read a
+clock, the address of an object, or the order of a set.
+
+Ensemble time moves only with a batch's stamp. Every deadline that the stamp has passed is handled, in order, before the
+batch's own commands. So a timeout is an event in the log, with the same outcome everywhere; and a call that finds a
+free permit is granted it, however short its timeout was. Only if thousands of deadlines are due at once, the later ones
+are left to the next slots (``Batch.horizon_ns``). And a timer that another has set waits for its ``Batch.turn``.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from typing import Any, get_args
+
+from msgspec.structs import replace
+
+from concoord_ray.config import Config
+from concoord_ray.errors import (
+    ConfigurationError,
+    Diverged,
+    OutcomeUnknown,
+    Overloaded,
+    ProtocolViolation,
+)
+from concoord_ray.executor.state_machine.calls.idempotent_calls import IdempotentCalls
+from concoord_ray.executor.state_machine.calls.method_results import MethodResults
+from concoord_ray.executor.state_machine.calls.object_calls import ObjectCalls
+from concoord_ray.executor.state_machine.calls.session_lifecycle import SessionLifecycle
+from concoord_ray.executor.state_machine.cancellation import Cancellation
+from concoord_ray.executor.state_machine.comparisons.comparison_digests import digest_states
+from concoord_ray.executor.state_machine.effects.effects import LogEffects
+from concoord_ray.executor.state_machine.effects.outbox import as_reply
+from concoord_ray.executor.state_machine.families.families import Families
+from concoord_ray.executor.state_machine.families.idle_keys import IdleKeys
+from concoord_ray.executor.state_machine.inspection.lookups_and_listings import (
+    answer_read,
+    find_status_notes,
+    uses_of_session,
+)
+from concoord_ray.executor.state_machine.lifecycle.audit import AUDITED_COMMANDS, execute_audited
+from concoord_ray.executor.state_machine.lifecycle.object_creation import Creation
+from concoord_ray.executor.state_machine.lifecycle.object_deletion import Deletion
+from concoord_ray.executor.state_machine.lifecycle.object_restore import ObjectRestore
+from concoord_ray.executor.state_machine.lifecycle.upgrade_command import Upgrades
+from concoord_ray.executor.state_machine.quarantine.fault_records import FaultRecords
+from concoord_ray.executor.state_machine.quarantine.quarantine import (
+    CannotExecute,
+    Quarantines,
+    cannot_execute_unreadable,
+)
+from concoord_ray.executor.state_machine.quarantine.quarantine_modes import QuarantineModes, keep_release
+from concoord_ray.executor.state_machine.quarantine.quarantine_resume import Resumption
+from concoord_ray.executor.state_machine.snapshots import snapshot
+from concoord_ray.executor.state_machine.snapshots.group_picklers import saving
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.tables.answers import Answer, raised, refuse, run, value
+from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
+from concoord_ray.executor.state_machine.tables.sessions import Session
+from concoord_ray.executor.state_machine.timers.timers import Timers
+from concoord_ray.paxos.log import NEVER
+from concoord_ray.paxos.membership import Size
+from concoord_ray.protocol.applied import (
+    Applied,
+    Crowded,
+    FaultRecordsExecuted,
+    Flushed,
+    LeaseGranted,
+    OutputLeft,
+    Resized,
+    SessionEnded,
+    SnapshotLoaded,
+    StatesDiffer,
+)
+from concoord_ray.protocol.batches import RULES_VERSION, Batch
+from concoord_ray.protocol.callers import Owner
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.client_messages import Reply
+from concoord_ray.protocol.commands import (
+    DEFERRED,
+    LARGE_BYTES,
+    NO_SLOT_AFTER,
+    OUT_OF_ORDER,
+    REFUSED,
+    Acknowledge,
+    Attach,
+    AwaitOrders,
+    Call,
+    Cancel,
+    ClaimCalls,
+    CloseSession,
+    Command,
+    Construct,
+    Create,
+    Delete,
+    Deliver,
+    DiscardCalls,
+    Ended,
+    EndSession,
+    EndTask,
+    EndWait,
+    Enlist,
+    Entry,
+    Exchange,
+    ExpireSession,
+    Flush,
+    Keep,
+    LinkShards,
+    ObjectInfo,
+    OpenSession,
+    Quarantine,
+    Refusal,
+    Reinstate,
+    ReportError,
+    Resize,
+    Resume,
+    SetLease,
+    Upgrade,
+    WithdrawWaits,
+    decode_refusal,
+    encode_message,
+)
+from concoord_ray.protocol.decoding import decode_batch, decode_command, decode_large_command
+from concoord_ray.protocol.execution_marker import MARKER, Marker
+from concoord_ray.protocol.executor_results import Usage
+from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS, object_of
+from concoord_ray.protocol.printed_text import TextKind
+from concoord_ray.protocol.snapshots import SnapshotFailed, header
+from concoord_ray.protocol.user_code_faults import AFTER_ENTRIES, BEFORE_ENTRIES, FaultKind, FaultRecord
+from concoord_ray.runtime.context import CallContext
+from concoord_ray.runtime.pickling.values.values import MissingCode
+from concoord_ray.runtime.read_only_effects import ReadEffects, ReadOnlyEffects
+from concoord_ray.runtime.stack_and_memory_limits import even_stack
+
+#: More fencing tokens than the calls in a full log can have drawn.
+_TOKENS_IN_LOG = 1 << 24
+
+_OUT_OF_ORDER = Answer(REFUSED, encode_message(Refusal(OUT_OF_ORDER, "")))
+_DEFERRED = Answer(REFUSED, encode_message(Refusal(DEFERRED, "")))
+
+#: Executes a command, given its session and seq. Returns the answer, or None if the call is parked or answered already.
+_CommandHandler = Callable[[Session, int, Any], "Answer | None"]
+
+
+class StateMachine:
+    """Executes the slots and reads of one ensemble, and takes and restores snapshots of its state."""
+
+    def __init__(
+        self,
+        ensemble: str,
+        config: Config | None = None,
+        *,
+        on_user_code: Callable[[CallContext], None] = lambda _: None,
+        marker: Marker = MARKER,
+    ) -> None:
+        """Create a state machine with an empty state.
+
+        ``on_user_code`` is called before each method, constructor, timer and migration of a user's. ``marker``
+        is told which slot and entry are being executed.
+        """
+        self._config = config = config or Config()
+        self._marker = marker
+        #: The sessions whose calls are refused in this slot.
+        self._crowded: tuple[int, ...] = ()
+        #: The last slot that this process has executed whose batch had the leader's time.
+        self._stamped_slot = -1
+
+        self.effects = effects = LogEffects(ensemble, config, on_user_code, marker)
+        self.state: ReplicatedState = effects.state
+        state = self.state
+        self.outbox = outbox = effects.outbox
+        self._callbacks = effects.callbacks
+        self._sender = effects.call_sender
+        notes = effects.notes
+        parked = effects.parked_calls
+        answers = effects.idempotent_answers
+
+        self._timers = Timers(state, effects, notes)
+        self._cancellation = cancellation = Cancellation(state, effects, outbox, parked)
+        self._sessions = SessionLifecycle(state, effects, outbox, cancellation, config)
+        self._results = MethodResults(state, effects, notes, cancellation)
+        self._idempotent_calls = IdempotentCalls(state, effects, answers, self._results, cancellation, config)
+
+        self.quarantine_modes = QuarantineModes(state, effects, outbox, parked, cancellation, answers)
+        self._quarantines = quarantines = Quarantines(state, outbox, self.quarantine_modes)
+        self._faults = FaultRecords(state, effects, quarantines)
+        resumption = Resumption(state, effects, notes, quarantines, self.quarantine_modes, self._new_temporary)
+
+        self.deletion = deletion = Deletion(state, effects, cancellation, quarantines, config)
+        creation = Creation(state, effects, notes, cancellation, deletion, config)
+        upgrades = Upgrades(state, effects, notes, resumption, deletion)
+        self._object_restore = ObjectRestore(state, effects, creation, quarantines, self.quarantine_modes)
+        self._families = Families(state, effects, notes, creation, self._faults)
+        self._idle_keys = IdleKeys(state, effects, deletion, config)
+        self._object_calls = ObjectCalls(state, effects, cancellation, self._sessions, self._faults, deletion, config)
+
+        self._handlers = self._make_handlers(creation, upgrades, resumption)
+
+    def _make_handlers(
+        self, creation: Creation, upgrades: Upgrades, resumption: Resumption
+    ) -> dict[type, _CommandHandler]:
+        """Return the handler of each type of command that a session can send."""
+        outgoing = self.effects.outgoing
+        handlers: dict[type, _CommandHandler] = {
+            **dict.fromkeys(get_args(Command), _refuse_other),
+            Call: self._call,
+            Cancel: lambda session, _seq, command: value(int(self._cancellation.cancel(session, command))),
+            EndWait: lambda session, _seq, command: self._timers.time_out_early(session, command.seq),
+            Create: creation.create,
+            Construct: creation.construct_again,
+            LinkShards: lambda _session, _seq, command: creation.link_shards(command),
+            Upgrade: lambda _session, _seq, command: upgrades.upgrade(command),
+            Delete: lambda _session, _seq, command: self.deletion.delete(command),
+            Ended: lambda _session, _seq, command: self.deletion.end_jobs(command),
+            Reinstate: lambda _session, _seq, command: self._object_restore.reinstate(command),
+            Resume: lambda _session, _seq, command: resumption.resume(command),
+            DiscardCalls: lambda _session, _seq, command: resumption.discard_calls(command),
+            SetLease: lambda session, _seq, command: self._sessions.set_lease(session, command),
+            EndTask: self._end_task,
+            CloseSession: self._close_session,
+            EndSession: self._end_other_session,
+            Resize: self._resize,
+            Flush: self._flush,
+            Enlist: lambda _session, _seq, command: outgoing.enlist(command),
+            ClaimCalls: lambda _session, _seq, command: outgoing.claim(command),
+            Attach: outgoing.attach,
+            AwaitOrders: outgoing.await_orders,
+            Exchange: partial(outgoing.exchange, self._run_ready),
+        }
+        for kind in AUDITED_COMMANDS:
+            handlers[kind] = partial(execute_audited, self.effects, handlers[kind])
+        return handlers
+
+    @property
+    def next_slot(self) -> int:
+        """The slot to execute next."""
+        return self.state.next_slot
+
+    @property
+    def objects(self) -> ObjectTable:
+        """The replicated objects."""
+        return self.state.objects
+
+    @property
+    def quarantined(self) -> tuple[Quarantine, ...]:
+        """The quarantined objects."""
+        return self._quarantines.describe_all()
+
+    def usage(self) -> Usage:
+        """Return how near the state is to its limits, and the notes for the status. This looks at every process."""
+        state = self.state
+        config = self._config
+        # The answers of all sessions together have a limit of their own, and are scaled to that of one session.
+        kept_bytes = [state.sessions.kept_bytes * config.max_unacknowledged_bytes / config.max_kept_bytes]
+        kept_bytes += [session.kept_bytes for session in state.sessions.of_processes()]
+        used = {
+            "max_objects": len(state.objects),
+            "max_idempotency_keys": len(state.keys) + len(state.waiting_keys),
+            "max_parked_calls": state.sessions.n_parked,
+            "max_unacknowledged_bytes": max(kept_bytes),
+            "max_sessions": state.sessions.n_processes,
+        }
+        shares = {setting: count / getattr(config, setting) for setting, count in used.items()}
+        keys_until_ns = NEVER if state.waiting_keys else state.keys.last_used_ns + int(config.idempotency_ttl_s * 1e9)
+        return Usage(shares, min(keys_until_ns, NEVER), find_status_notes(state, self.effects))
+
+    # Slots.
+
+    def apply(self, slot: int, batch_value: bytes) -> None:
+        """Execute one slot. ``take_applied`` returns the results."""
+        self.apply_batch(slot, decode_batch(batch_value))
+
+    def apply_batch(self, slot: int, batch: Batch, fault_records: Sequence[FaultRecord] = ()) -> None:
+        """Execute one decoded slot.
+
+        ``fault_records`` must include every known record of a fault in this slot, whether that fault record is logged
+        in this slot or in a later one.
+
+        Raises CannotExecute. After any exception the state is undefined.
+        """
+        state = self.state
+        self._begin_slot(slot, batch)
+        recursion_limit = even_stack()
+        try:
+            if fault_records or batch.fault_records or state.quarantines.pending or state.unreadable:
+                self._apply_with_fault_records(batch, fault_records)
+            else:
+                if state.timers.may_be_due and self._timers.fire_due(batch):
+                    self._run_ready()
+                for self._marker.entry, entry in enumerate(batch.entries):
+                    self._apply_entry(entry)
+                    state.clock.tick_all()
+            if state.touched:
+                state.touched.drain(partial(self._drop_unused_keys, batch))
+            if self._sender.changed or state.sent_calls.kept:
+                self._end_slot_of_objects(batch)
+        except MissingCode as error:
+            raise CannotExecute(MARKER.position().fault(f"failed: {error}", is_missing_code=True)) from error
+        finally:
+            sys.setrecursionlimit(recursion_limit)
+        state.end_slot(batch)
+        if self._sender.due:
+            self._object_calls.note_slot(len(batch.entries))
+        for logged in batch.digests:
+            state.checks.check(logged, self.outbox.applied)
+        if batch.differences:
+            state.checks.apply_reports(batch.differences, self.outbox.applied)
+        samples_all = state.next_slot % self._config.digest_interval_slots == 0
+        if samples_all or batch.compares or batch.examines:
+            self._digest_states(batch, samples_all=samples_all)
+
+    def _begin_slot(self, slot: int, batch: Batch) -> None:
+        """Check that a slot may be executed, and take over the leader's fencing token, entropy and clocks."""
+        state = self.state
+        if slot != state.next_slot:
+            raise Diverged(f"asked to execute slot {slot} when slot {state.next_slot} is next; this replica stops.")
+        if batch.rules_version != RULES_VERSION:
+            raise Diverged(f"slot {slot} was written by another release of concoord_ray, which alone can execute it.")
+        marker = self._marker
+        marker.slot = slot
+        marker.entry = BEFORE_ENTRIES
+        marker.session = 0
+        self.effects.seeds.counts = {}
+        self._crowded = batch.crowded
+        if state.begin_slot(batch):
+            self._stamped_slot = slot
+
+    def _apply_with_fault_records(self, batch: Batch, known_records: Sequence[FaultRecord]) -> None:
+        """Execute the slot of a fault, the slot that carries its fault record, or a slot between the two."""
+        state = self.state
+        faults = self._faults
+        in_slot = [fault for fault in known_records if fault.slot == state.next_slot]
+        by_entry: dict[int, list[FaultRecord]] = {}
+        for fault in in_slot:
+            by_entry.setdefault(fault.entry, []).append(fault)
+
+        faults.begin_slot(batch, in_slot)
+        if any(fault.answered_below == state.next_slot > 0 for fault in state.quarantines.pending):
+            # The calls that were skipped up to here may have been answered with fencing tokens, which must not be
+            # issued again (Rule R19).
+            state.tokens.skip(_TOKENS_IN_LOG)
+        faults.enforce(by_entry.get(BEFORE_ENTRIES, ()), None)
+        if state.unreadable:
+            raise cannot_execute_unreadable(state)
+        if self._timers.fire_due(batch) or in_slot:  # A suspension withdraws calls, which may wake tasks.
+            self._run_ready()
+
+        for index, entry in enumerate(batch.entries):
+            self._marker.entry = index
+            if index in by_entry:
+                faults.enforce(by_entry[index], entry)
+                self._run_ready()
+            self._apply_entry(entry)
+            state.clock.tick_all()
+            faults.end_entry()
+
+        self._marker.entry = AFTER_ENTRIES
+        faults.enforce(by_entry.get(AFTER_ENTRIES, ()), None)
+        applied = self.outbox.applied
+        if batch.fault_records:
+            is_late = faults.end_slot(batch.fault_records)
+            applied.events.append(FaultRecordsExecuted(batch.fault_records, is_late=is_late))
+        if in_slot or batch.fault_records:
+            self._run_ready()
+            self._quarantines.report()
+
+    def _drop_unused_keys(self, batch: Batch, touched: list[int]) -> None:
+        """After a slot's entries, delete the objects of keys that are as new or idle."""
+        self._marker.entry = AFTER_ENTRIES
+        self.deletion.drop_as_new(touched)
+        self.deletion.drop_unused_handles(touched)
+        self._idle_keys.end_slot(touched, batch.applied_below)
+
+    def _end_slot_of_objects(self, batch: Batch) -> None:
+        """Drop what only objects' calls have kept. The deletions may touch keys, and those may have made calls."""
+        self._marker.entry = AFTER_ENTRIES
+        self._object_calls.end_slot()
+        self._run_ready()
+        if self.state.touched:
+            self.state.touched.drain(partial(self._drop_unused_keys, batch))
+        if self._sender.changed:
+            self._end_slot_of_objects(batch)
+
+    def _digest_states(self, batch: Batch, *, samples_all: bool) -> None:
+        """Digest states after a slot. Now and then, also forget what was noted of objects that are gone."""
+        state = self.state
+        self._marker.entry = AFTER_ENTRIES
+        state.keys.expire(state.clock.time_ns, self._config.idempotency_ttl_s)  # Even if no more calls with keys come.
+        with saving(self.effects):
+            digest_states(state, batch, self.outbox.applied, samples_all=samples_all)
+        if samples_all:
+            state.checks.forget_deleted()
+            state.differing.forget_ended(state.sessions)
+
+    def take_applied(self) -> Applied:
+        """Return the results of the slots applied since the last call, and what the replica must know of the state."""
+        state = self.state
+        outbox = self.outbox
+        applied = outbox.applied
+        outbox.applied = Applied()
+        applied.next_slot = state.next_slot
+        applied.time_ns = state.clock.time_ns
+        applied.waiters = state.sessions.n_parked
+        applied.last_token = state.tokens.last_token
+        applied.wall_ns = state.clock.wall_ns
+        applied.compare_at_ns = state.comparisons.compare_at_ns
+        applied.uncompared_slot = state.comparisons.uncompared_slot
+        applied.unchecked_slot = next(iter(state.checks.unchecked)) if state.checks.unchecked else state.next_slot
+        if outbox.output.is_used and (outputs := outbox.output.end_job()):
+            applied.events.append(OutputLeft(outputs))
+        if state.timers.may_be_due:
+            self._timers.report(applied)
+        if self._sender.due and not state.unreadable and (offer := self._object_calls.offer()):
+            applied.events.append(offer)
+        if state.checks.other_states and (faults := state.checks.list_differences()):
+            applied.events.append(StatesDiffer(faults))
+        if state.sessions.kept_bytes >= outbox.limits.uncrowded_bytes and (sessions := outbox.limits.find_crowded()):
+            applied.events.append(Crowded(sessions))
+        return applied
+
+    # Entries.
+
+    def _apply_entry(self, entry: Entry) -> None:
+        """Execute the command of an entry, unless its session shows that it was executed before.
+
+        A client sends a command again whenever it is in doubt, so the log may have it many times (Rule R2).
+        """
+        state = self.state
+        session = state.sessions.get(entry.session)
+        self._marker.session = entry.session
+        if entry.session > OBJECT_SESSIONS:
+            self._object_calls.apply(entry, self._execute)
+            self._run_ready()
+            return
+        if session is not None:
+            state.sessions.note_entry(session, state.next_slot, entry.acks)
+            if session.parked and entry.acks and self._cancellation.withdraw_given_up(session, entry.acks):
+                self._run_ready()
+            if entry.seq in session.answers or entry.seq in session.parked:
+                self.outbox.reply_again(session, entry.seq)
+                return
+            # An earlier call of the same caller was refused as ``Busy``, or lost with its slot at a change of leader.
+            # This one must not overtake it (Rule R8).
+            if entry.after and not session.has_executed(entry.after):
+                self.outbox.reply_once(entry, _OUT_OF_ORDER)
+                return
+        decode = decode_command if len(entry.command) <= LARGE_BYTES else decode_large_command
+        try:
+            command = decode(entry.command)
+        except (ValueError, RecursionError) as error:  # ValueError: also msgspec's errors and broken UTF-8.
+            self._refuse_undecodable(session, entry, error)
+            return
+        if session is None:
+            self._apply_without_session(entry, command)
+        elif entry.seq < 1 or type(command) is Acknowledge or entry.seq in session.acknowledged:
+            self.outbox.reply_once(entry, self._answer_without_executing(session, entry, command))
+        else:
+            self._execute(session, entry, command)
+
+    def _refuse_undecodable(self, session: Session | None, entry: Entry, error: Exception) -> None:
+        refusal = refuse(ProtocolViolation(f"The command cannot be decoded: {error}"))
+        if session is not None and entry.seq:
+            self.outbox.reply_and_keep(session, entry.seq, refusal)
+        else:
+            self.outbox.reply_once(entry, refusal)
+
+    def _answer_without_executing(self, session: Session, entry: Entry, command: Command) -> Answer:
+        """Return the answer to an entry with an invalid seq, to an ``Acknowledge``, or to a retry that is too late."""
+        if entry.seq < 1:
+            text = f"A session numbers its commands from 1; this one has the number {entry.seq}."
+            return refuse(ProtocolViolation(text))
+        if type(command) is Acknowledge:
+            # Nothing depends on the reply to an ``Acknowledge``, so that reply counts as acknowledged at once.
+            self.state.sessions.note_entry(session, self.next_slot, acks=((entry.seq, entry.seq),))
+            return value(None)
+        return refuse(OutcomeUnknown(f"Call {entry.seq} was sent again after its reply had been acknowledged."))
+
+    def _apply_without_session(self, entry: Entry, command: Command) -> None:
+        """Execute a command that needs no session, and refuse any other.
+
+        The session of any other has ended, and with it the record of whether the command was executed (Rule R1).
+        """
+        needs_no_session = entry.session == 0
+        if needs_no_session and type(command) is OpenSession:
+            self.outbox.reply_once(entry, self._sessions.open_session(entry, command))
+        elif needs_no_session and type(command) is ExpireSession:
+            self._sessions.expire_session(command)
+            if entry.seq:  # Else nobody waits for a reply.
+                self.outbox.reply_once(entry, value(None))
+            if command.seen_slot == NO_SLOT_AFTER:  # Otherwise the process may be alive, and use its objects again.
+                self.deletion.end_process(command.session)
+            self._run_ready()
+        elif needs_no_session and isinstance(command, (Deliver, ReportError, WithdrawWaits)):
+            self._object_calls.apply_news(command)
+            self._run_ready()
+        elif needs_no_session and type(command) is Keep:
+            self.deletion.update_handles(command)
+            if entry.seq:
+                self.outbox.reply_once(entry, value(None))
+            self._run_ready()
+        else:
+            ended = self.state.ended_sessions
+            refusal = refuse(ended.error(entry.session, entry.seq), was_idle=entry.session in ended.idle)
+            self.outbox.reply_once(entry, refusal)
+
+    def _execute(self, session: Session, entry: Entry, command: Command) -> None:
+        """Execute a command that is seen for the first time, and then the tasks that it has made ready."""
+        state = self.state
+        answer = None
+        if getattr(command, "family_keys", None):
+            command, answer = self._families.provide_objects(session, entry.seq, command)
+            self._run_ready()  # A constructor may have started a task.
+        if answer is None and state.quarantines.pending:
+            answer = self._faults.intercept(entry, command)
+        if answer is None:
+            answer = self._handlers[type(command)](session, entry.seq, command)
+        if answer is not None:
+            if entry.may_defer and type(command) is Call and _is_overloaded(answer):
+                # The client repeats the call under the same seq. Under a new one it would follow the caller's later
+                # calls.
+                self.outbox.reply_once(entry, _DEFERRED)
+            elif session.id in state.sessions:
+                self.outbox.reply_and_keep(session, entry.seq, answer)
+            else:  # The command has ended its own session.
+                self.outbox.reply_once(entry, answer)
+        if session.ended_tasks and type(command) is Call:
+            self._sessions.release_if_task_ended(session, entry.seq, Owner(session.id, command.owner).scope)
+        self._run_ready()
+
+    def _run_ready(self) -> None:
+        """Run the event loop's callbacks that are ready, before the next command (Rule R18)."""
+        if self._callbacks.ready:
+            self._callbacks.run_ready()
+
+    # The handlers that no other part has.
+
+    def _call(self, session: Session, seq: int, command: Call) -> Answer | None:
+        """Call a method. Return None if the call waits, or is answered already."""
+        state = self.state
+        # A release is never refused, or a crowded session would keep others from its locks.
+        if session.id in self._crowded and not state.objects.gives_back(command):
+            return self.outbox.limits.refuse_crowded()
+        if state.differing:
+            self._warn_if_differing(session, seq, command)
+        if command.key is not None:
+            return self._idempotent_calls.call(session, seq, command, command.key)
+        # A read comes through the log if it has to create or keep the object of a key, or to fill a cache.
+        if (command.family_keys or command.was_read) and state.objects.is_readonly(command.object_id, command.method):
+            return self._results.read_in_log(session, seq, command)
+        if state.quarantines.cases and keep_release(state, session.id, seq, command):
+            return value(None)
+        context = CallContext(self.effects, session.id, seq, command.owner, command.object_id, command)
+        result = state.methods.call(context, command)
+        return self._results.answer_for(session, seq, command.object_id, command.method, result)
+
+    def _warn_if_differing(self, session: Session, seq: int, command: Call) -> None:
+        """Print a warning for a session's first call of an object that differs between the replicas (Rule R26)."""
+        if text := self.state.differing.take_warning(command.object_id, session.id):
+            context = CallContext(self.effects, session.id, seq, command.owner, command.object_id)
+            self.effects.take_output(context, f"Warning: {text}\n".encode(), is_stderr=True, kind=TextKind.WARNING)
+
+    def _end_task(self, session: Session, _seq: int, command: EndTask) -> Answer:
+        self._sessions.end_task(session, command.task)
+        return value(None)
+
+    def _close_session(self, session: Session, _seq: int, _command: CloseSession) -> Answer:
+        self._sessions.end_session(session)
+        self.deletion.end_process(session.id)
+        return value(None)
+
+    def _end_other_session(self, _session: Session, _seq: int, command: EndSession) -> Answer:
+        """End a session for an operator, and answer with a report of what it held and waited for."""
+        report = run(self.effects.own_context(), uses_of_session, (self.state, command.session, command.limit))
+        if type(report) is Answer:  # There is no such session, or making the report has raised.
+            return report
+        end = self._object_calls.kill if object_of(command.session) else self._sessions.end_session
+        end(self.state.sessions[command.session])
+        return value(report)
+
+    def _flush(self, _session: Session, _seq: int, _command: Flush) -> Answer:
+        """Ask the replica to archive all slots up to this one, and answer with the number of the next."""
+        self.outbox.applied.events.append(Flushed(self.next_slot + 1))
+        return value(self.next_slot + 1)
+
+    def _resize(self, _session: Session, _seq: int, command: Resize) -> Answer:
+        """Record how many members are wanted. The replicas learn of it from ``Resized``."""
+        state = self.state
+        present = state.size or Size(self._config.acceptors, self._config.replicas)
+        size = Size(
+            acceptors=present.acceptors if command.acceptors is None else command.acceptors,
+            replicas=present.replicas if command.replicas is None else command.replicas,
+        )
+        if min(size) < 1:
+            text = f"{size.acceptors} acceptors and {size.replicas} replicas: an ensemble needs one of each."
+            return refuse(ConfigurationError(text))
+        state.resize(size)
+        self.outbox.applied.events.append(Resized(size, state.resized_slot))
+        return value((state.resized_slot, *size))
+
+    # Reads.
+
+    def read(self, entry: Entry, since_slot: int = -1) -> Reply | None:
+        """Answer a read from the applied state, without changing it. Returns None if the read has to run again later.
+
+        That happens if the read asks for the time, and no slot from ``since_slot`` on has set the time yet. It also
+        happens while objects are ``unreadable``: the next slot leads to a fault record about them.
+        """
+        state = self.state
+        if state.unreadable:
+            return None
+        if entry.after and not self._has_executed_writes_before(entry):
+            return as_reply(entry, _OUT_OF_ORDER)
+        decode = decode_command if len(entry.command) <= LARGE_BYTES else decode_large_command
+        try:
+            command = decode(entry.command)
+        except (ValueError, RecursionError) as error:  # ValueError: also msgspec's errors and broken UTF-8.
+            return as_reply(entry, refuse(ProtocolViolation(f"The read cannot be decoded: {error}")))
+        if type(command) is Call and command.family_keys:
+            if not all(map(self._idle_keys.may_read, command.family_keys)):  # The client then sends it through the log.
+                return as_reply(entry, refuse(ProtocolViolation("Only the log creates a key's object, or keeps it.")))
+            command = replace(command, object_id=state.keyed_objects.target_of(command))
+        effects: ReadOnlyEffects
+        if type(command) is Call and state.objects.is_readonly(command.object_id, command.method):
+            if state.differing and state.differing.owes_warning(command.object_id, entry.session):
+                # The client then sends it through the log, which alone can record that this caller was warned.
+                return as_reply(entry, refuse(ProtocolViolation("Only the log warns of an object that differs.")))
+            if self._stamped_slot < since_slot and state.methods.needs_time(command):
+                return None
+            effects = ReadEffects(self.effects, is_in_log=False)
+            context = CallContext(effects, entry.session, entry.seq, command.owner, command.object_id)
+            result = self._call_outside_log(effects, context, command)
+        else:
+            effects = ReadOnlyEffects(self.effects, is_in_log=False)
+            context = CallContext(effects, entry.session, entry.seq, caller="", object_id=0)
+            result = run(context, answer_read, (state, command))
+        reply = None
+        if not effects.saw_time or self._stamped_slot >= since_slot:
+            answer = result if type(result) is Answer else state.methods.encode_result(context.object_id, result)
+            reply = as_reply(entry, answer)
+        elif type(command) is Call:
+            state.methods.note_old_time(command)
+        return self.outbox.add_output_of_read(reply) if self.outbox.output.is_used else reply
+
+    def _call_outside_log(self, effects: ReadEffects, context: CallContext, command: Call) -> object:
+        record = self.state.objects.by_id.get(command.object_id)
+        if record is not None:
+            effects.note_attributes(record.instance)
+        try:
+            result = self.state.methods.call(context, command)
+        except MissingCode as error:  # Only this replica runs a read, so its caller may be told.
+            result = raised(ModuleNotFoundError(str(error)))
+        if effects.needs_log:  # The client then sends it through the log.
+            effects.undo_assignments()
+            result = refuse(ProtocolViolation(f"{command.method} fills a cache, which a read cannot do."))
+        if effects.by_address and record is not None:
+            roots = [record.instance]
+            roots += (code.find_variables().by_name for code in record.group.codes if code.classes)
+            context.run(effects.keep_stored_hashes, (roots,))
+        return result
+
+    def _has_executed_writes_before(self, read: Entry) -> bool:
+        """Return whether a read that was sent right behind writes would see them (Rule R8)."""
+        session = self.state.sessions.get(read.session)
+        return session is not None and session.has_executed(read.after)
+
+    # Snapshots.
+
+    def save(self, extra: bytes = b"", omit: Sequence[FaultRecord] = ()) -> snapshot.Written:
+        """Return a snapshot of the state, for ``restore``, with ``extra`` in its header. Call it between two slots.
+
+        A group that cannot be pickled, or that a fault in ``omit`` blames, has a gap in the snapshot.
+        """
+        return snapshot.write(self.state, self.effects, extra, omit)
+
+    def snapshot(self, extra: bytes = b"") -> ChunkedBytes:
+        """Return the bytes of a snapshot. Raises SnapshotFailed if a group that is not frozen cannot be pickled."""
+        data, faults = self.save(extra)
+        if faults and faults[0].kind is not FaultKind.CACHE:  # That kind comes last, and leaves no gap.
+            raise SnapshotFailed(str(faults[0]), faults[0].objects[0])
+        return data
+
+    def restore(self, data: bytes | ChunkedBytes, skip: Collection[int] = (), *, load: bool = True) -> None:
+        """Replace the state by a snapshot of the same ensemble, as if every slot below it had been executed here.
+
+        A group that cannot be loaded, or has an object in ``skip``, stays pickled and is listed in
+        ``state.unreadable``. Without ``load`` all groups stay pickled, and the state machine is good only for taking
+        another snapshot.
+
+        ``take_applied`` then reports the snapshot's sessions as opened, and those that existed only here as ended.
+        Raises SnapshotUnusable; the state is then unchanged.
+        """
+        state = self.state
+        former_sessions = state.sessions
+        state.overwrite_with(snapshot.read(data, state.ensemble, self.effects))
+        self._callbacks.ready = []
+        if load:  # Only now, so that a user's ``__setstate__`` sees the snapshot's time.
+            snapshot.load(state, self.effects, skip)
+        applied = self.outbox.applied
+        self._quarantines.report()
+        applied.digests = [own.digests for own in state.checks.unchecked.values()]
+        self.effects.report_differences()
+        applied.events.append(SnapshotLoaded())
+        self.effects.outgoing.restored()
+        self._sender.restored()
+        if state.size is not None:
+            applied.events.append(Resized(state.size, state.resized_slot))
+        applied.events += (LeaseGranted(session.id, session.ttl_ns) for session in state.sessions.of_processes())
+        applied.events += (SessionEnded(former) for former in former_sessions if former not in state.sessions)
+
+    def moved_to(self, ensemble: str, generation: int = 0, site: str = "", *, is_copy: bool = False) -> bytes:
+        """Rewrite this state for a start of ``ensemble``, and return a snapshot of it.
+
+        ``site`` is as in ``Attach``. With ``is_copy``, the objects' outgoing calls are held.
+        """
+        self.state.dispatchers.move_to(site, is_orderly=ensemble == self.state.ensemble)
+        if is_copy:
+            self.effects.outgoing.hold(self.state.objects.by_id)
+        self.state.move_to(ensemble, generation)
+        return bytes(self.snapshot())
+
+    def reinstatement(self, info: ObjectInfo, name: str, ensemble: str) -> Reinstate:
+        """Return the command that copies an object into ``ensemble``, as ``ObjectRestore.export`` describes."""
+        return self._object_restore.export(info, name, ensemble)
+
+    def _new_temporary(self, data: bytes, skip: Collection[int]) -> StateMachine:
+        """Return a second state machine, restored from a snapshot, in which ``Resumption`` replays an incident."""
+        # The temporary machine replays old slots. It gets a marker of its own, so that a fault in the replay is blamed
+        # on the entry that the real state machine is executing.
+        on_user_code = self.effects.on_user_code
+        temporary = StateMachine(header(data).ensemble, self._config, on_user_code=on_user_code, marker=Marker())
+        temporary.restore(data, skip)
+        return temporary
+
+
+def _is_overloaded(answer: Answer) -> bool:
+    return answer.outcome is REFUSED and decode_refusal(answer.payload).error == Overloaded.__name__
+
+
+def _refuse_other(_session: Session, _seq: int, command: Command) -> Answer:
+    return refuse(ProtocolViolation(f"{type(command).__name__} is not a command for the log."))

@@ -1,0 +1,144 @@
+"""The answer to a command, and how a result, an exception or a refusal becomes one.
+
+Invariants:
+
+- Every call has an answer that is the same on every replica, and the log moves on. That holds even if the method
+  raises, its result cannot be pickled, or its arguments cannot be decoded. Changes that a method made before it raised
+  remain, as with an ordinary Python object.
+- ``MemoryError`` is an answer only if ordinary amounts of memory are still available, so that the command must have
+  asked for more than any machine has. Otherwise the fault lies with this process, and the executor must stop. It also
+  stops if it lacks a library.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from types import CoroutineType, FunctionType, MethodType
+from typing import Any, NamedTuple
+
+from concoord_ray.errors import ConcoordError, NoSuchObject
+from concoord_ray.protocol.commands import PLAIN, PLAIN_TYPES, Outcome, Refusal, encode_message, encode_plain
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.accepted_calls import cannot_create
+from concoord_ray.runtime.context import CallContext, Primitive
+from concoord_ray.runtime.last_act import WHAT_TO_WRITE
+from concoord_ray.runtime.methods import may_wait
+from concoord_ray.runtime.pickling.values import values
+from concoord_ray.runtime.pickling.values.exceptions import encode_exception
+from concoord_ray.runtime.pickling.values.opaque_values import encode_result
+from concoord_ray.runtime.safe_repr import text_of
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
+
+_CALLABLES = FunctionType, MethodType, type
+_OF_HANDLES = "remote", "aio", "options", "keyed"
+
+
+@stored("RevocableGrant")
+class RevocableGrant(NamedTuple):
+    """The record of a grant. It is kept for as long as cancelling the call could still undo the grant."""
+
+    primitive: Primitive
+    detail: Any
+
+
+class Answer(NamedTuple):
+    """The outcome of a call."""
+
+    outcome: Outcome
+    payload: bytes
+    #: In the order in which they were granted.
+    grants: tuple[RevocableGrant, ...] = ()
+    #: The text that the call has printed. It is not in snapshots.
+    output: bytes = b""
+
+
+#: Builds an ``Answer`` from a tuple of all its fields, in half the time that the constructor takes.
+new_answer: Callable[[tuple[Outcome, bytes, tuple[RevocableGrant, ...], bytes]], Answer] = partial(
+    tuple.__new__, Answer
+)
+
+
+class CommandRefused(Exception):
+    """Raised while a command's arguments are decoded, to end the command with this answer."""
+
+    def __init__(self, answer: Answer) -> None:
+        self.answer = answer
+
+
+def run(context: CallContext, code: Callable[..., Any], arguments: tuple[Any, ...] = ()) -> Any:
+    """Run user code in a context and return its result. An exception is returned as an ``Answer``."""
+    try:
+        return context.run(code, arguments)
+    except BaseException as error:  # An exception is an answer too.
+        if is_out_of_memory(error):
+            raise
+        return raised(error)
+
+
+def value(result: Any, objects: Callable[[], values.Objects] = dict) -> Answer:
+    """Encode a result as an answer. If the result cannot be pickled, the answer is a TypeError.
+
+    ``objects`` is passed on to ``values.encode``.
+    """
+    if type(result) in PLAIN_TYPES:
+        try:
+            return new_answer((PLAIN, encode_plain(result), (), b""))
+        except (OverflowError, UnicodeEncodeError):  # Only pickle can express these.
+            pass
+    try:
+        return Answer(Outcome.VALUE, encode_result(result, objects))
+    except BaseException as error:  # Pickling runs user code, which may raise anything.
+        if is_out_of_memory(error):
+            raise
+        if type(result) is CoroutineType:
+            result.close()  # Else Python warns that it was never awaited.
+            return raised(TypeError("the result is a coroutine: await it in the method"))
+        text = "the call was executed, and its changes stay, but its result cannot be pickled"
+        return raised(TypeError(f"{text}: {type(error).__name__}: {text_of(error)}"))
+
+
+def raised(error: BaseException) -> Answer:
+    """Encode an exception as an answer.
+
+    MissingCode is raised again instead, because it depends on what this replica has installed, and not on the log.
+    """
+    if type(error) is values.MissingCode:
+        raise error
+    if type(error) is CommandRefused:
+        return error.answer
+    if not issubclass(type(error), Exception):  # SystemExit and the like must not end the caller.
+        error = RuntimeError(f"a replicated method raised {type(error).__name__}({text_of(error)})")
+    if type(error) is AttributeError and error.name in _OF_HANDLES and issubclass(type(error.obj), _CALLABLES):
+        error.args = (_explain_missing(error.name, error.obj),)
+    return Answer(Outcome.RAISED, encode_exception(error))
+
+
+def _explain_missing(attribute: str, called: Any) -> str:
+    """Return the error's text for code that has used a method as that of a handle, as in ``lock.acquire.remote()``."""
+    missing = f"{called.__name__} has no attribute {attribute!r} here."
+    if isinstance(called, type):
+        return f"{missing} {cannot_create(called)}"
+    advice = WHAT_TO_WRITE if may_wait(called) else f"Call it directly, as in {called.__name__}(...)."
+    return (
+        f"{missing} Only the methods of a handle have that, and not those of self or of its values. {advice} "
+        f"If another object has passed its method as a callback, let it pass self instead."
+    )
+
+
+def no_such_name(name: str) -> Answer:
+    """Return the refusal for a name that no object has."""
+    return refuse(
+        NoSuchObject(f"No object is called {name!r}. concoord.list_objects() (or: concoord ls) lists those that exist.")
+    )
+
+
+def refuse(error: ConcoordError, *, was_idle: bool = False) -> Answer:
+    """Return the answer for a command that the ensemble itself refuses, as opposed to an error of the user's method."""
+    return Answer(Outcome.REFUSED, encode_message(Refusal(type(error).__name__, str(error), was_idle)))
+
+
+def no_such_id(object_id: int) -> Answer:
+    """Return the refusal for an id that no object has."""
+    text = f"The object with id {object_id} does not exist: it was deleted, or is newer than a recovered state."
+    return refuse(NoSuchObject(text))

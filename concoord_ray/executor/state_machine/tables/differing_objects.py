@@ -1,0 +1,116 @@
+"""The objects that the log has reported to differ between the replicas, and what is said about them (Rule R26).
+
+A report lasts until its object is upgraded or deleted. Meanwhile the leader's state counts, and no further difference
+of that object is a fault. The keys of a family are reported together, since they run the same code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable
+from itertools import islice
+
+import msgspec
+
+from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
+from concoord_ray.protocol.executor_results import Divergence
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
+from concoord_ray.runtime.pickling.state.state import named
+
+#: The status names at most this many objects.
+_MOST_WARNINGS = 10
+_CONSEQUENCE = "The leader's state counts, so its values may change in a failover or a restart."
+_REMEDY = (
+    "The usual causes are id(), a set of a library's objects, a clock in native code, and a @readonly method that "
+    "changes the object. Remove the cause, and upgrade the object: that ends this warning."
+)
+
+
+class Difference(msgspec.Struct, array_like=True):
+    """How one object, or the keys of one family, have differed."""
+
+    #: The attribute that has differed, as in "self.model". Empty if no comparison has shown which.
+    attribute: str = ""
+    #: The method that has answered differently, as in "Ports.take". Empty if all answers have agreed.
+    method: str = ""
+    #: The sessions that were warned.
+    warned: set[int] = set()
+
+    def is_news(self, fault: FaultRecord) -> bool:
+        """Return whether a fault tells something that this record lacks."""
+        if fault.kind is not FaultKind.STATE:
+            return not self.method
+        return bool(fault.method) and not self.attribute
+
+    def describe(self, name: str) -> str:
+        """Return the warning about the object of this name."""
+        where = f" in {self.attribute}" if self.attribute else ""
+        answers = f", and so do the answers of {self.method}" if self.method else ""
+        return f"{name} differs between the replicas{where}{answers}. {_CONSEQUENCE} {_REMEDY}"
+
+
+class DifferingObjects(dict[int, Difference]):
+    """The difference of each reported object or family, by its id."""
+
+    __slots__ = ("_objects",)
+
+    def __init__(self, objects: ObjectTable, differences: dict[int, Difference]) -> None:
+        super().__init__(differences)
+        self._objects = objects
+
+    def find(self, object_id: int) -> Difference | None:
+        """Return the difference of an object or of its family. None if neither is reported."""
+        return self.get(self._objects.family_or_own(object_id)) if self else None
+
+    def explain(self, object_id: int) -> str:
+        """Return the warning about an object or its family. It is empty if neither is reported."""
+        difference = self.find(object_id)
+        if difference is None:
+            return ""
+        return difference.describe(self._objects.effects.named(self._objects.family_or_own(object_id)))
+
+    def report(self, faults: Iterable[FaultRecord]) -> None:
+        """Apply ``Batch.differences``. The first attribute and the first method that were named stay."""
+        for fault in faults:
+            (object_id,) = fault.objects
+            if self._objects.info(object_id) is None:  # It was deleted since.
+                continue
+            difference = self.setdefault(self._objects.family_or_own(object_id), Difference())
+            if fault.kind is FaultKind.STATE:
+                difference.attribute = difference.attribute or fault.method
+            else:
+                difference.method = difference.method or fault.method
+        self._objects.effects.report_differences()
+
+    def owes_warning(self, object_id: int, session: int) -> bool:
+        """Return whether an object is reported, and a session has not been warned of that."""
+        difference = self.find(object_id)
+        return difference is not None and session not in difference.warned
+
+    def take_warning(self, object_id: int, session: int) -> str:
+        """Return the warning for a caller of an object. It is empty if there is none, or the session has had it."""
+        if not self.owes_warning(object_id, session):
+            return ""
+        self[self._objects.family_or_own(object_id)].warned.add(session)
+        return self.explain(object_id)
+
+    def forget_ended(self, open_sessions: Container[int]) -> None:
+        """Forget that sessions were warned which have ended."""
+        for difference in self.values():
+            difference.warned = {session for session in difference.warned if session in open_sessions}
+
+    def forget(self, object_id: int) -> bool:
+        """End the report of an object or a family that is upgraded or deleted. Return whether it had one."""
+        was_reported = self.pop(object_id, None) is not None
+        if was_reported:
+            self._objects.effects.report_differences()
+        return was_reported
+
+    def describe(self, slot: int) -> tuple[Divergence, ...]:
+        """Return the warnings for the status. Objects whose answers differ come first, since an alert counts them."""
+        in_order = sorted(self, key=lambda object_id: not self[object_id].method)
+        warnings = []
+        for info in islice(filter(None, map(self._objects.info, in_order)), _MOST_WARNINGS):
+            difference = self[info.object_id]
+            name = named(info)
+            warnings.append(Divergence(slot, name, difference.describe(name), answers_differ=bool(difference.method)))
+        return tuple(warnings)

@@ -1,0 +1,182 @@
+"""The state of a family: what it needs to create the object for a key.
+
+A family is a named object with the code and methods of its class, but its instance is a ``Blueprint``. So it is
+created, found, stored and quarantined like any other object. ``families.families`` has the rules for its keys.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
+from concoord_ray.protocol.tags import PACKAGE, stored
+from concoord_ray.runtime.context import Primitive
+from concoord_ray.runtime.safe_repr import memo_keeping, read_signature
+
+#: Arguments of these types need no copy. A bare ``object`` is a sentinel, which a copy would not equal.
+_IMMUTABLE = PLAIN_TYPES | {object}
+
+
+class Rounds(msgspec.Struct, array_like=True):
+    """When the objects of a family with ``idle_ttl`` were last called. ``families.idle_keys`` has the rules."""
+
+    length_ns: int
+    #: The present round: its earliest end, its first slot, and its number.
+    end_ns: int
+    first_slot: int
+    number: int = 0
+    #: The round of each object's last call in the log, by object id.
+    called: dict[int, int] = {}
+    #: The idle objects that the next slots will delete.
+    overdue: list[int] = []
+    #: The objects that have an unfinished task, for the status.
+    with_tasks: dict[int, None] = {}
+
+    def note_call(self, object_id: int, *, has_tasks: bool) -> None:
+        """Record that an object was called in the present round, or that one of its timers or tasks has run."""
+        self.called[object_id] = self.number
+        if has_tasks:
+            self.with_tasks[object_id] = None
+        else:
+            self.with_tasks.pop(object_id, None)
+
+    def advance(self, now_ns: int, slot: int, applied_below: int) -> bool:
+        """Begin the next round if it is time, and return whether it was. ``applied_below`` is the batch's."""
+        if now_ns < self.end_ns:
+            return False
+        self.end_ns = now_ns + self.length_ns
+        # A leader that had not executed the beginning of this round may still have served reads of the last one.
+        if applied_below <= self.first_slot:
+            return False
+        self.number += 1
+        self.first_slot = slot
+        self.called = dict(self.called)  # Only a copy gives spare memory back.
+        return True
+
+    def add_overdue(self, object_id: int) -> None:
+        """Queue an idle object for its deletion."""
+        self.overdue.append(object_id)
+
+    def take_overdue(self, limit: int) -> list[int]:
+        """Remove and return the first objects of that queue."""
+        due_ids = self.overdue[:limit]
+        self.overdue = self.overdue[limit:]
+        return due_ids
+
+
+class FamilyRounds(dict[int, Rounds]):
+    """The rounds of each family with ``idle_ttl`` that has objects, by its id. No deleted object counts as called."""
+
+    def begin(self, family_id: int, length_ns: int, now_ns: int, slot: int) -> Rounds:
+        """Begin the first round of a family."""
+        self[family_id] = Rounds(length_ns=length_ns, end_ns=now_ns + length_ns, first_slot=slot)
+        return self[family_id]
+
+    def end(self, family_id: int) -> None:
+        """End the rounds of a family that has no objects any more."""
+        self.pop(family_id, None)
+
+    def forget(self, info: ObjectInfo) -> None:
+        """Forget a family, or the object of a key, that is being deleted."""
+        self.end(info.object_id)
+        if info.family in self:
+            self[info.family].called.pop(info.object_id, None)
+            self[info.family].with_tasks.pop(info.object_id, None)
+
+
+class TouchedObjects(dict[int, None]):
+    """The ids of the objects to look at after the slot, since they may have become as new or idle.
+
+    No snapshot has them, so there are none between two slots.
+    """
+
+    def note(self, object_id: int) -> None:
+        """Record that an object was called by its key, or that one of its hooks, timers or tasks has run."""
+        self[object_id] = None
+
+    def drain(self, look_at: Callable[[list[int]], None]) -> None:
+        """Pass the ids to ``look_at``, and forget them, with those that it has touched itself."""
+        look_at(list(self))
+        self.clear()
+
+
+@stored("Blueprint")
+class Blueprint:
+    """The arguments with which each object of a family is constructed."""
+
+    idle_ttl_s: float | None = None
+    #: By key text, the blueprints of the objects that were constructed before a ``configure``. Such an object is as
+    #: new if it is like an unused one of its own blueprint.
+    earlier: dict[str, Blueprint] = {}  # noqa: RUF012  # Nothing is added to this one.
+
+    def __init__(self, cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], shared: list[Any]) -> None:
+        """``shared`` has the lock of a family of conditions. Raises what ``prepare`` raises."""
+        self._args = args
+        self._kwargs = kwargs
+        self.shared = shared
+        #: An instance that is never called, for ``Primitive._is_as_new``. None if the objects stay until deleted.
+        self.new: Any = None
+        #: Whether an object of the present class was found to be picklable. The others are constructed alike.
+        self.is_checked = False
+        self.prepare(cls)
+
+    def __repr__(self) -> str:
+        return "<family>"
+
+    def prepare(self, cls: type) -> None:
+        """Prepare to construct objects of ``cls``. Raises TypeError if its constructor does not take the arguments."""
+        self.new = None
+        self.is_checked = False
+        for blueprint in dict.fromkeys(self.earlier.values()):
+            with contextlib.suppress(TypeError, ValueError):  # If the class refuses them, their objects stay.
+                blueprint.prepare(cls)
+        is_ours = cls.__module__.startswith(f"{PACKAGE}.")
+        says_when_new = _says_when_new(cls)
+        if not self.shared and (says_when_new or is_ours):
+            new = self.construct(cls)
+            # A map that begins with items cannot tell whether it still has them.
+            if says_when_new and (not is_ours or new._is_as_new(new)):
+                self.new = new
+            return
+        # Any other constructor may have effects, such as timers, so it runs only for a key.
+        try:
+            read_signature(cls).bind(*self._args, **self._kwargs)
+        except TypeError as error:
+            raise TypeError(f"{cls.__name__}() does not take the family's arguments: {error}") from None
+        except ValueError:  # A subclass of a builtin may have no signature.
+            pass
+
+    def replace(self, old: Blueprint, key_texts: list[str]) -> None:
+        """Take the place of ``old``, which has constructed the objects for ``key_texts``, or remembers what has."""
+        earlier = old.earlier
+        old.earlier = {}
+        self.idle_ttl_s = old.idle_ttl_s
+        self.earlier = {}
+        for key_text in key_texts:
+            blueprint = earlier.get(key_text, old)
+            if blueprint.new is not None:
+                self.earlier[key_text] = blueprint
+
+    def construct(self, cls: type) -> Any:
+        """Return a new instance. It gets its own copy of each argument, except for a shared lock."""
+        args = self._args
+        kwargs = self._kwargs
+        if not _IMMUTABLE.issuperset(map(type, (*args, *kwargs.values()))):
+            sentinels = [argument for argument in (*args, *kwargs.values()) if type(argument) is object]
+            args, kwargs = copy.deepcopy((args, kwargs), memo_keeping((*self.shared, *sentinels)))
+        return cls(*args, **kwargs)
+
+
+def _says_when_new(cls: type) -> bool:
+    """Return whether a class answers ``Primitive._is_as_new`` for all of its state.
+
+    A user's subclass may have state that its base does not know of, so an inherited answer does not count.
+    """
+    if getattr(cls, "_is_as_new", Primitive._is_as_new) is Primitive._is_as_new:
+        return False
+    return "_is_as_new" in vars(cls) or cls.__module__.startswith(f"{PACKAGE}.")

@@ -1,0 +1,181 @@
+"""Idempotency keys: the answers of executed calls, by object and by a key that the caller has chosen.
+
+A session makes a call count once within one process. A key does the same across processes, for example for a Ray task
+that is run again.
+
+Invariants:
+
+- A key is forgotten only when its time is over, or its object is deleted. When the table is full, new keys are refused.
+- Which keys exist depends only on the log. A key expires by ensemble time, so it does not matter when ``expire`` runs.
+- Results are pickles, whose sizes differ between replicas. So the limit on bytes only drops results, and never decides
+  whether a call is executed.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
+from operator import attrgetter
+
+import msgspec
+
+from concoord_ray.protocol.commands import CallKey, Outcome
+from concoord_ray.runtime.pickling.references import mentions_objects
+
+#: A result up to this size, such as a number or an id, stays as long as its key, and does not count towards the limit.
+SMALL_RESULT_BYTES = 64
+
+
+class UsedKey(msgspec.Struct, array_like=True, eq=False, gc=False):
+    """The key of a call that was executed, and that call's answer."""
+
+    object_id: int
+    key: str
+    method: str
+    #: ``CallKey.fingerprint`` of the call.
+    fingerprint: bytes
+    #: The ensemble time of the call.
+    used_at_ns: int
+    outcome: Outcome
+    #: None if the result was too large, or was dropped to make room for newer ones.
+    payload: bytes | None
+
+
+class KeyTable:
+    """The idempotency keys of all objects."""
+
+    def __init__(self, keys: Iterable[UsedKey] = ()) -> None:
+        self._by_object: dict[int, dict[str, UsedKey]] = {}
+        #: ``_all`` has all keys, and ``_large`` has the result's size for each key with a large result. Both have the
+        #: oldest key first.
+        self._all: OrderedDict[UsedKey, None] = OrderedDict()
+        self._large: OrderedDict[UsedKey, int] = OrderedDict()
+        self._large_bytes = 0
+        for used in keys:
+            self.add(used)
+
+    def __len__(self) -> int:
+        return len(self._all)
+
+    def __iter__(self) -> Iterator[UsedKey]:
+        return iter(self._all)
+
+    @property
+    def last_used_ns(self) -> int:
+        """The ensemble time of the newest key's call; 0 if there is none."""
+        return next((used.used_at_ns for used in reversed(self._all)), 0)
+
+    def find(self, object_id: int, key: str) -> UsedKey | None:
+        """Return the record of a key, None if no call of that object has used the key."""
+        keys = self._by_object.get(object_id)
+        return None if keys is None else keys.get(key)
+
+    def has_any(self, object_id: int) -> bool:
+        """Return whether an object has a key."""
+        return object_id in self._by_object
+
+    def add(self, used: UsedKey) -> None:
+        """Add a key. It must not be older than any key that the table has."""
+        self._by_object.setdefault(used.object_id, {})[used.key] = used
+        self._all[used] = None
+        if used.payload is not None and len(used.payload) > SMALL_RESULT_BYTES:
+            self._large[used] = len(used.payload)
+            self._large_bytes += len(used.payload)
+
+    def trim_results(self, limit_bytes: int) -> None:
+        """Drop the oldest large results until the rest fit into ``limit_bytes``. Their keys stay."""
+        while self._large_bytes > limit_bytes:
+            used, size_bytes = self._large.popitem(last=False)
+            used.payload = None
+            self._large_bytes -= size_bytes
+
+    def expire(self, now_ns: int, ttl_s: float) -> None:
+        """Forget the keys that are ``ttl_s`` old, or older."""
+        while self._all:
+            oldest = next(iter(self._all))
+            if now_ns - oldest.used_at_ns < ttl_s * 1e9:
+                return
+            self._remove(oldest)
+
+    def forget(self, object_ids: Iterable[int]) -> None:
+        """Forget all keys of these objects."""
+        for object_id in object_ids:
+            for used in list(self._by_object.get(object_id, {}).values()):
+                self._remove(used)
+
+    def adopt(self, object_ids: Iterable[int], source: KeyTable) -> None:
+        """Replace the keys of these objects by those that they have in ``source``."""
+        replaced = set(object_ids)
+        keys = [used for used in self if used.object_id not in replaced]
+        keys += (used for used in source if used.object_id in replaced)
+        self.forget(list(self._by_object))
+        for used in sorted(keys, key=attrgetter("used_at_ns")):
+            self.add(used)
+
+    def move(self, old_ensemble: str, new_ensemble: str) -> None:
+        """Rewrite the handles in all stored results, so that they name ``new_ensemble`` instead of ``old_ensemble``.
+
+        This replaces the id's bytes inside the pickles, which is safe because the ids of ensembles have the same
+        length. If the two ids differ in length, nothing is changed.
+        """
+        old = old_ensemble.encode()
+        new = new_ensemble.encode()
+        if len(old) != len(new):
+            return
+        for used in self:
+            if used.outcome is not Outcome.PLAIN and used.payload and mentions_objects(used.payload):
+                used.payload = used.payload.replace(old, new)
+
+    def _remove(self, used: UsedKey) -> None:
+        keys = self._by_object[used.object_id]
+        del keys[used.key]
+        del self._all[used]
+        if not keys:
+            del self._by_object[used.object_id]
+        self._large_bytes -= self._large.pop(used, 0)
+
+
+class WaitingKey(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The key of a parked call. The call has had no effect yet, so the key is not used up."""
+
+    session: int
+    seq: int
+    object_id: int
+    method: str
+    key: CallKey
+
+
+class WaitingKeys:
+    """The idempotency keys of all parked calls. Several calls may wait with the same key."""
+
+    def __init__(self, keys: Iterable[WaitingKey] = ()) -> None:
+        self._by_call: dict[tuple[int, int], WaitingKey] = {}
+        self._by_key: dict[tuple[int, str], dict[WaitingKey, None]] = {}
+        for waiting in keys:
+            self.add(waiting)
+
+    def __len__(self) -> int:
+        """Return the number of different keys."""
+        return len(self._by_key)
+
+    def __iter__(self) -> Iterator[WaitingKey]:
+        return iter(self._by_call.values())
+
+    def add(self, waiting: WaitingKey) -> None:
+        """Add the key of a call that has just been parked."""
+        self._by_call[waiting.session, waiting.seq] = waiting
+        self._by_key.setdefault((waiting.object_id, waiting.key.text), {})[waiting] = None
+
+    def find(self, object_id: int, key: str) -> list[WaitingKey]:
+        """Return the calls of an object that wait with this key, the oldest first."""
+        return list(self._by_key.get((object_id, key), ()))
+
+    def pop(self, session: int, seq: int) -> WaitingKey | None:
+        """Remove and return the key of a call, or None if the call has none."""
+        waiting = self._by_call.pop((session, seq), None)
+        if waiting is not None:
+            name = waiting.object_id, waiting.key.text
+            del self._by_key[name][waiting]
+            if not self._by_key[name]:
+                del self._by_key[name]
+        return waiting

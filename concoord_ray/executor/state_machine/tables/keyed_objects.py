@@ -1,0 +1,151 @@
+"""The objects for the keys of families: find them, add them, and tell which blueprint each was constructed from.
+
+The object for a key is an ordinary object of the table, with a name such as "users[17]". ``families.families``
+decides when one is created.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any
+
+import msgspec
+
+from concoord_ray.executor.state_machine.tables.family_records import Blueprint
+from concoord_ray.executor.state_machine.tables.groups import RUNNING, Group, Record, Running, Unloaded
+from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
+from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, IDLE_TTL, FamilyKey, keyed_name
+from concoord_ray.runtime.pickling.digests.constructor_arguments import argument_texts, with_default_texts
+from concoord_ray.runtime.pickling.references import Reference
+from concoord_ray.runtime.pickling.state.trial_pickling import check_picklable
+from concoord_ray.runtime.safe_repr import identity
+
+#: The methods of a family itself, with their flags. All other methods are for the objects of its keys.
+FAMILY_METHODS = {CONTAINS: int(MethodFlag.READONLY), CONFIGURE: 0}
+
+
+class KeyedObjects:
+    """The objects of an ``ObjectTable``, by their family and key."""
+
+    def __init__(self, objects: ObjectTable) -> None:
+        self._objects = objects
+        #: Objects for keys that stay even if they are as new. Only the replay of kept calls has any.
+        self._pinned: Collection[int] = ()
+
+    def pin(self, object_ids: Collection[int]) -> None:
+        """Keep these objects even if they are as new."""
+        self._pinned = object_ids
+
+    def find(self, key: FamilyKey) -> Record | None:
+        """Return the object for a key, None if it has none."""
+        family_id, key_text = key
+        family = self._objects.by_id.get(family_id)
+        if family is None:
+            return None
+        info = self._objects.find(keyed_name(family.info.name, key_text))
+        # An object that is not of this family may have taken the name.
+        if info is None or info.family != family_id:
+            return None
+        return self._objects.by_id[info.object_id]
+
+    def target_of(self, command: Call) -> int:
+        """Return the id of the object that a call is for. If that is a key without an object, return its family's."""
+        if not command.family_keys or command.method in FAMILY_METHODS:
+            return command.object_id
+        # A call of a key lists that key first. The other keys are those of locks among the arguments.
+        family_id, _ = key = command.family_keys[0]
+        record = self.find(key) if family_id == command.object_id else None
+        return command.object_id if record is None else record.info.object_id
+
+    def with_members(self, object_id: int) -> list[Record]:
+        """Return an object, if it exists. A family is followed by the objects for its keys."""
+        record = self._objects.record(object_id)
+        if record is None:
+            return []
+        if not record.info.is_family:
+            return [record]
+        return [member for member in self._objects.by_id.values() if member.info.family == object_id]
+
+    def add(self, object_id: int, family: Record, key_text: str, group: Group | None = None) -> Record:
+        """Add the object for a key, without an instance. It joins ``group``, or gets a group of its own."""
+        if group is None:
+            group = self._new_group(family, RUNNING)
+        name = keyed_name(family.info.name, key_text)
+        info = msgspec.structs.replace(
+            family.info, object_id=object_id, name=name, key_text=key_text, ensembles=(), shards=()
+        )
+        record = Record(info, family.code, group, past_classes=family.past_classes)
+        self._objects.add(record)
+        return record
+
+    def reserve(self, object_id: int, family: Record, key_text: str) -> None:
+        """Add the object for a key with its data missing. The caller must then freeze the object's group."""
+        self.add(object_id, family, key_text, self._new_group(family, Unloaded(ChunkedBytes())))
+
+    def _new_group(self, family: Record, state: Running | Unloaded) -> Group:
+        codes = tuple(map(self._objects.library.retain, family.group.codes))
+        return Group(codes=codes, installed=family.group.installed, state=state)
+
+    # Blueprints.
+
+    def blueprint(self, family_id: int) -> Blueprint | None:
+        """Return the blueprint of a family. Return None if the family is deleted, frozen or not loaded."""
+        family = self._objects.by_id.get(family_id)
+        return family.instance if family is not None and family.group.is_running else None
+
+    def configure(
+        self, family: Record, args: tuple[Any, ...], kwargs: dict[str, Any], shared: Sequence[Record]
+    ) -> None:
+        """Give a family other arguments for its next objects. If they are refused, it keeps the present ones.
+
+        ``shared`` are the locks among the arguments.
+        """
+        cls = family.code.cls
+        blueprint = Blueprint(cls, args, kwargs, [record.instance for record in shared])
+        check_picklable(blueprint)
+        infos = {identity(record.instance): record.info for record in shared}
+
+        def info_of(argument: Any) -> ObjectInfo | None:
+            if issubclass(type(argument), Reference):
+                return self._objects.describe(*argument.concoord_reference())[1]
+            return infos.get(identity(argument))
+
+        texts = argument_texts(cls, args, kwargs, info_of)
+        texts = with_default_texts(cls, texts)
+        if IDLE_TTL in family.info.given:
+            texts[IDLE_TTL] = family.info.given[IDLE_TTL]
+        members = self.with_members(family.info.object_id)
+        blueprint.replace(family.instance, [member.info.key_text for member in members if member is not family])
+        family.set_blueprint(blueprint, texts)
+
+    def forget_blueprint(self, object_id: int) -> None:
+        """Let the object for a key count as one of its family's present blueprint."""
+        info = self._objects.info(object_id)
+        if info is None or not info.key_text:
+            return
+        blueprint = self.blueprint(info.family)
+        if blueprint is not None:
+            blueprint.earlier.pop(info.key_text, None)
+
+    def unused_instance(self, object_id: int) -> Any:
+        """Return the instance with which to compare a key's object, to see whether it is as new (``Blueprint.new``).
+
+        Return None if the object must stay, whatever its state.
+        """
+        record = self._objects.by_id.get(object_id)
+        if record is None or not record.info.key_text or not record.is_usable or object_id in self._pinned:
+            return None
+        present = self.blueprint(record.info.family)
+        if present is None:
+            return None
+        unused = present.earlier.get(record.info.key_text, present).new
+        return unused if type(unused) is type(record.instance) else None
+
+
+def not_one_object(family: ObjectInfo) -> TypeError:
+    """Return the error for the use of a family where one object is needed."""
+    return TypeError(
+        f"{family.name!r} is a family, not one {family.class_name}: use the handle of one key, family[key]"
+    )

@@ -1,0 +1,288 @@
+"""The table of replicated objects: their records by id and by name, and the groups that they form.
+
+The table only keeps the records. ``constructors`` creates objects, and ``method_calls`` calls them.
+
+Invariants:
+
+- An object's id is never used twice, not even after a recovery. Its name is free again once the object is deleted.
+- A family is an object too, and so is the object for each of its keys (``keyed_objects``).
+- A group retains its codes in the ``library`` for as long as it has an object in the table.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Iterable
+from operator import attrgetter
+from typing import Any, Protocol
+
+from msgspec.structs import replace
+
+from concoord_ray.errors import StorageError
+from concoord_ray.executor.state_machine.tables.answers import Answer, no_such_id, refuse
+from concoord_ray.executor.state_machine.tables.groups import Group, Record
+from concoord_ray.executor.state_machine.tables.inbound_references import InboundReferences
+from concoord_ray.executor.state_machine.user_code.user_code import Library
+from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
+from concoord_ray.protocol.family_keys import CONFIGURE, FamilyKey, keyed_name
+from concoord_ray.protocol.lineage import are_related
+from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS, object_of
+from concoord_ray.runtime.context import CallContext, Effects
+from concoord_ray.runtime.pickling.sampled_walk import in_turn
+
+#: The flags as plain ints, because each operation on an enum flag takes half a microsecond.
+_READONLY = int(MethodFlag.READONLY)
+_GIVES_BACK = int(MethodFlag.GIVES_BACK)
+
+#: The table is compacted when it lists this many more ids of deleted objects than of existing ones.
+_SPARE_IDS = 2000
+
+
+class TableEffects(Effects, Protocol):
+    """The interface through which the tables use the state machine."""
+
+    @property
+    def inbound(self) -> InboundReferences:
+        """The references from sessions and deadlines into groups."""
+
+    def keep_handles(self, object_id: int, handle_ids: Iterable[int]) -> None:
+        """Record that an object has received the handles of these objects."""
+
+    def report_differences(self) -> None:
+        """Tell the status which objects differ between the replicas, and which are not checked."""
+
+    def named(self, object_id: int) -> str:
+        """Return the class, id and name of an object; empty if there is no such object."""
+
+
+class ObjectTable:
+    """Objects by id and by name, and their groups."""
+
+    def __init__(self, ensemble: str, effects: TableEffects, library: Library | None = None) -> None:
+        self.ensemble = ensemble
+        self.effects = effects
+        self.library = library or Library()
+        #: The id of the next object.
+        self.next_id = 1
+        #: Only the table changes this. It is public so that a call finds its object without a further function call.
+        self.by_id: dict[int, Record] = {}
+        self._id_by_name: dict[str, int] = {}
+        #: The ids of all objects, and of some deleted ones, in ascending order. A listing finds its next page here.
+        self._ids: list[int] = []
+        #: The group of each deleted object that a group still lists, by object id.
+        self._group_of_deleted: dict[int, Group] = {}
+
+    def restore(self, records: Iterable[Record], next_id: int) -> None:
+        """Fill an empty table."""
+        self.next_id = next_id
+        for record in sorted(records, key=attrgetter("info.object_id")):
+            self.by_id[record.info.object_id] = record
+            if record.info.name:
+                self._id_by_name[record.info.name] = record.info.object_id
+        self._ids = list(self.by_id)
+        self._group_of_deleted = {object_id: group for group in self.groups() for object_id in group.deleted}
+
+    # Finding objects.
+
+    def __len__(self) -> int:
+        return len(self.by_id)
+
+    def __getitem__(self, object_id: int) -> Record:
+        return self.by_id[object_id]
+
+    def record(self, object_id: int) -> Record | None:
+        """Return the record of an object, None if it does not exist."""
+        return self.by_id.get(object_id)
+
+    def info(self, object_id: int) -> ObjectInfo | None:
+        """Return the ``ObjectInfo`` of an object, None if the object does not exist."""
+        record = self.by_id.get(object_id)
+        return None if record is None else record.info
+
+    def find(self, name: str) -> ObjectInfo | None:
+        """Return the object called ``name``, None if there is none."""
+        object_id = self._id_by_name.get(name)
+        return None if object_id is None else self.by_id[object_id].info
+
+    def describe(self, ensemble: str, target: int | FamilyKey) -> tuple[str, ObjectInfo]:
+        """Return the ensemble and the ``ObjectInfo`` with which a stored handle goes to a process."""
+        if not are_related(ensemble, self.ensemble):
+            return ensemble, ObjectInfo.unknown(target)
+        object_id, key_text = (target, "") if isinstance(target, int) else target
+        info = self.info(object_id)
+        if info is not None and key_text:
+            info = replace(info, name=keyed_name(info.name, key_text), key_text=key_text, ensembles=(), shards=())
+        return self.ensemble, info or ObjectInfo.unknown(target)
+
+    def process_behind(self, session: int) -> int:
+        """Return the session of the process that sees what a session's calls print: for an object, its last caller."""
+        if session < OBJECT_SESSIONS:
+            return session
+        record = self.by_id.get(object_of(session))
+        return 0 if record is None else record.last_caller
+
+    def family_or_own(self, object_id: int) -> int:
+        """Return the id of an object's family, or the id itself if the object has none or does not exist."""
+        info = self.info(object_id)
+        return object_id if info is None else info.family or object_id
+
+    def find_usable(self, object_id: int) -> Record | None:
+        """Return the record of an object if it exists, is loaded, and is neither frozen nor suspended."""
+        record = self.by_id.get(object_id)
+        return record if record is not None and record.is_usable else None
+
+    def named(self) -> list[ObjectInfo]:
+        """Return every named object, in order of creation."""
+        return [self.by_id[object_id].info for object_id in self._id_by_name.values()]
+
+    def instances(self, seed: int = 0, limit: int | None = None) -> list[tuple[ObjectInfo, Any]]:
+        """Return the objects that are loaded, and neither frozen nor suspended.
+
+        With a ``limit``, return at most that many objects; ``seed`` chooses which.
+        """
+        records = in_turn(list(self.by_id.values()), seed, limit or len(self.by_id))
+        return [(record.info, record.instance) for record in records if record.is_usable]
+
+    def ids_between(self, after: int, below: int, limit: int) -> list[int]:
+        """Return the first ``limit`` ids above ``after`` and below ``below``. Some may be of deleted objects."""
+        start = bisect_right(self._ids, after)
+        end = bisect_left(self._ids, below)
+        return self._ids[start : min(start + limit, end)]
+
+    def class_name(self, object_id: int) -> str:
+        """Return the name of an object's class, empty if there is no such object."""
+        record = self.by_id.get(object_id)
+        return "" if record is None else record.info.class_name
+
+    def is_readonly(self, object_id: int, method: str) -> bool:
+        """Return whether a method may run as a read. True for a missing method, whose call only reports an error."""
+        record = self.by_id.get(object_id)
+        return record is None or (method != CONFIGURE and bool(record.info.methods.get(method, _READONLY) & _READONLY))
+
+    def gives_back(self, command: Call | CallContext) -> bool:
+        """Return whether the called method gives back a grant, as ``release`` does."""
+        record = self.by_id.get(command.object_id)
+        return record is not None and bool(record.info.methods.get(command.method, 0) & _GIVES_BACK)
+
+    # Adding and removing objects.
+
+    def take_ids(self, count: int = 1) -> int:
+        """Use up the next ids, and return the first of them."""
+        first_id = self.next_id
+        self.next_id += count
+        return first_id
+
+    def skip_ids_below(self, object_id: int) -> None:
+        """Use up all ids below this one."""
+        self.next_id = max(self.next_id, object_id)
+
+    def add(self, record: Record) -> None:
+        """Add a new object to the table, and to the group that its record names."""
+        info = record.info
+        record.group.add(record, self.effects.wall_ns)
+        self.by_id[info.object_id] = record
+        insort(self._ids, info.object_id)
+        if info.name is not None:
+            self._id_by_name[info.name] = info.object_id
+
+    def remove(self, object_id: int) -> bool:
+        """Remove an object, and drop its code if no group uses that any more. Return False if there is no such object.
+
+        Commands use ``ReplicatedState.delete_object``, which also tells the other tables.
+        """
+        record = self.by_id.pop(object_id, None)
+        if record is None:
+            return False
+        if record.info.name is not None:
+            del self._id_by_name[record.info.name]
+        if len(self._ids) > 2 * len(self.by_id) + _SPARE_IDS:
+            self._compact()
+        group = record.group
+        group.remove(object_id)
+        if group.objects:
+            self._group_of_deleted[object_id] = group
+        else:
+            self._dissolve(group)
+        return True
+
+    def _compact(self) -> None:
+        """Give back the memory that deleted objects have taken. A dict does not shrink, so it is copied."""
+        self.by_id = dict(self.by_id)
+        self._id_by_name = dict(self._id_by_name)
+        self._ids = sorted(self.by_id)
+
+    def forget_deleted(self, object_id: int) -> None:
+        """Drop a deleted object from its former group, in which nothing refers to it any more."""
+        self._group_of_deleted.pop(object_id).forget_deleted(object_id)
+
+    # Groups.
+
+    def groups(self) -> list[Group]:
+        """Return all groups."""
+        return list(dict.fromkeys(record.group for record in self.by_id.values()))
+
+    def group(self, object_id: int) -> Group | None:
+        """Return the group of an object, None if it has none.
+
+        For a deleted lock or condition, return its former group for as long as that may still refer to it.
+        """
+        record = self.by_id.get(object_id)
+        return self._group_of_deleted.get(object_id) if record is None else record.group
+
+    def ids_in_group(self, object_id: int) -> tuple[int, ...]:
+        """Return the ids of the existing objects in an object's group, oldest first; empty if it has no group."""
+        group = self.group(object_id)
+        return () if group is None else tuple(sorted(group.objects))
+
+    def merge_groups(self, group: Group, joining: Group) -> None:
+        """Merge two groups of locks. The smaller joins the larger, so that no object changes its group often."""
+        if len(group.objects) + len(group.deleted) < len(joining.objects) + len(joining.deleted):
+            group, joining = joining, group
+        group.absorb(joining, self.library)
+        self._dissolve(joining)
+        self._group_of_deleted.update(dict.fromkeys(joining.deleted, group))
+
+    def replace_group(self, new: Group) -> None:
+        """Install the group ``new`` in place of the groups that now contain its objects.
+
+        Objects that this table has already deleted stay deleted.
+        """
+        new.move_to(self.library)
+        for object_id in list(new.objects):
+            if object_id not in self.by_id:
+                new.remove(object_id)
+        for old in dict.fromkeys(self.by_id[object_id].group for object_id in new.objects):
+            self._dissolve(old)
+        self._insert(new)
+
+    def add_group(self, new: Group) -> None:
+        """Add a group from another state machine. Its ids must be the next ones, and its names must be unused."""
+        new.move_to(self.library)
+        for object_id, record in new.objects.items():
+            if record.info.name:
+                self._id_by_name[record.info.name] = object_id
+        self.next_id += len(new.objects) + len(new.deleted)
+        self._ids += sorted(new.objects)
+        self._insert(new)
+
+    def _insert(self, new: Group) -> None:
+        """Enter the records of a group from another table."""
+        self.by_id.update(new.objects)
+        self._group_of_deleted.update(dict.fromkeys(new.deleted, new))
+
+    def _dissolve(self, group: Group) -> None:
+        """Release the codes of a group that is no longer in use, and forget its deleted objects."""
+        group.set_codes((), self.library)
+        for object_id in group.deleted:
+            self._group_of_deleted.pop(object_id, None)
+
+
+def refuse_unusable(object_id: int, record: Record | None) -> Answer:
+    """Return the answer to the use of an object that is deleted, frozen, suspended or not loaded."""
+    if record is None:
+        return no_such_id(object_id)
+    if record.group.frozen is not None:
+        return record.group.frozen.answer
+    if record.suspension is not None:
+        return Answer(record.suspension.outcome, record.suspension.payload)
+    return refuse(StorageError(f"This replica could not load the object with id {object_id}. Try again."))

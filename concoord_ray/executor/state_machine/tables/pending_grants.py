@@ -1,0 +1,32 @@
+"""The grants of the calls that have no answer yet. A cancellation has to give them back (Rule R7)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from concoord_ray.executor.state_machine.tables.answers import RevocableGrant
+
+
+class PendingGrants(dict[tuple[int, int], list[RevocableGrant]]):
+    """The grants of each running or parked call, by session and seq, in the order in which they were granted.
+
+    A call's grants leave all together, and only once, so none is given back twice.
+    """
+
+    def add(self, session: int, seq: int, grant: RevocableGrant) -> None:
+        """Record a grant to a call."""
+        self.setdefault((session, seq), []).append(grant)
+
+    def take(self, session: int, seq: int) -> Sequence[RevocableGrant]:
+        """Remove and return a call's grants, to give them back, or to store them with its answer or its group."""
+        return self.pop((session, seq), ())
+
+    def make_final(self, session: int, seq: int) -> None:
+        """Leave a call's grants with their holder, so that no cancellation undoes them."""
+        self.pop((session, seq), None)
+
+    def replace_targets(self, replace: Callable[[Any], Any]) -> None:
+        """Put ``replace(grant)`` in place of each grant."""
+        for grants in self.values():
+            grants[:] = map(replace, grants)

@@ -1,0 +1,104 @@
+"""The digests of a replica's replies in a slot, which it keeps until the leader has logged its own.
+
+Every execution of a slot is checked against the leader's digests, which come in a later batch (Rule R25). The replica's
+own are part of the state, so that a snapshot from between the two slots does not escape the check.
+
+Only calls that may run code of a user's are digested. The shipped classes answer by the log alone, whatever is
+installed.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from concoord_ray.executor.state_machine.tables.answers import Answer
+from concoord_ray.executor.state_machine.tables.given_up_checks import GivenUpChecks
+from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
+from concoord_ray.protocol.batches import SlotDigests
+from concoord_ray.protocol.commands import PLAIN, Outcome
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
+from concoord_ray.runtime.pickling.digests.result_digests import ResultHasher
+from concoord_ray.runtime.pickling.values.exceptions import error_summary
+
+_CAUSE = "answers differently in a replay than it did when it was called, and leaves another state"
+
+
+class OwnDigests(msgspec.Struct, array_like=True, gc=False):
+    """This replica's digests of one slot, and what to name if the leader's differ."""
+
+    digests: SlotDigests
+    #: The index of the first entry in which a method has replied, by object id and method.
+    entries: dict[tuple[int, str], int]
+    #: By the key of a digest: the name of its variable, or the names of the attributes of its object.
+    names: dict[int, tuple[str, ...]] = {}
+
+    def add_method(self, object_id: int, method: str, entry: int) -> None:
+        """Record the entry of a method's first reply, which a fault would have to undo."""
+        self.entries[object_id, method] = entry
+
+    def add_reply(self, checks: GivenUpChecks, object_id: int, answer: Answer | None, result: Any) -> None:
+        """Add the answer that was made from ``result`` to its object's digest. None stands for a call that waits."""
+        if answer is not None and answer.outcome is PLAIN:
+            summary = answer.payload
+        else:
+            summary = self._summary(checks, object_id, answer, result)
+        digests = self.digests.by_object
+        digests[object_id] = zlib.crc32(summary, digests.get(object_id, 0))
+
+    def add_states(self, states: dict[int, tuple[int, bytes]], names: dict[int, tuple[str, ...]]) -> None:
+        """Add the digests of the states after the slot, and the ``names`` that go with them."""
+        self.digests.states.update(states)
+        self.names = names
+
+    def _summary(self, checks: GivenUpChecks, object_id: int, answer: Answer | None, result: Any) -> bytes:
+        """Return the bytes to digest for an answer that is not ``PLAIN``, or for None, which is a call that waits.
+
+        No digest depends on the bytes of a pickle, which differ between equal values. An exception counts by the name
+        of its class, because its text may have a memory address, or be worded otherwise by another Python.
+        """
+        if answer is None:
+            return b"waits"
+        if answer.outcome is Outcome.RAISED:
+            kind, _, _ = error_summary(answer.payload).partition(":")
+            *_, class_name = kind.replace(" ", ".").split(".")
+            return class_name.encode()
+        record = checks.objects.record(object_id)
+        hasher = ResultHasher(self.digests.slot, () if record is None else (record.instance,))
+        summary = checks.run(object_id, hasher.hashed, result) or b""
+        if hasher.versions:
+            self.digests.versions.setdefault(object_id, {}).update(hasher.versions)
+        return summary
+
+    def other_replies(self, logged: SlotDigests, objects: ObjectTable) -> Iterator[FaultRecord]:
+        """Yield a fault for each object that has replied otherwise than on the leader.
+
+        Another reply alone quarantines nothing. The fault counts only if the object's state differs too, and no replica
+        is left that agrees with the log (Rule R27). An object that is deleted or quarantined by now is left out: it is
+        not served, and may have skipped calls.
+        """
+        own = self.digests
+        for object_id, digest in own.by_object.items():
+            if logged.by_object.get(object_id, digest) == digest:
+                continue
+            record = objects.find_usable(object_id)
+            if record is None or not self._has_same_versions(logged, object_id):
+                continue
+            entries = {method: entry for (called_id, method), entry in self.entries.items() if called_id == object_id}
+            yield FaultRecord(
+                objects=(object_id,),
+                method=" or ".join(f"{record.info.class_name}.{method}" for method in entries),
+                cause=_CAUSE,
+                slot=own.slot,
+                entry=min(entries.values()),
+                kind=FaultKind.REPLY,
+            )
+
+    def _has_same_versions(self, logged: SlotDigests, object_id: int) -> bool:
+        """Return whether the leader has the same versions of the packages on which an object's digest depends."""
+        theirs = logged.versions.get(object_id, {})
+        ours = self.digests.versions.get(object_id, {})
+        return all(theirs.get(name, version) == version for name, version in ours.items())

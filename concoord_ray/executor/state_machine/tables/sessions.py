@@ -1,0 +1,414 @@
+"""Sessions: execute each numbered call of a client exactly once, and keep its reply until the client has it.
+
+A session is opened in the log, and gives each of its commands a sequence number (seq). For each seq the session
+remembers one of three states: parked; answered, with the reply; or acknowledged, of which only the number is stored, as
+part of a range. A command whose seq arrives again is answered from this record and is never executed again, whichever
+leader it was sent to.
+
+Each seq is acknowledged individually. A single low-water mark would not do, since one parked ``acquire`` could hold it
+back for hours.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable
+from typing import Any, NamedTuple
+
+import msgspec
+
+from concoord_ray.errors import ConcoordError, OutcomeUnknown, SessionExpired
+from concoord_ray.executor.state_machine.tables.answers import Answer
+from concoord_ray.executor.state_machine.tables.groups import Frozen, TargetKey
+from concoord_ray.protocol.callers import Scope
+from concoord_ray.protocol.client_messages import Reply
+from concoord_ray.protocol.commands import OpenSession, Outcome
+from concoord_ray.protocol.intervals import Intervals, Ranges
+from concoord_ray.protocol.object_sessions import object_of
+from concoord_ray.runtime.context import Primitive, Waiter
+
+
+def seqs_to_check(seqs: Collection[int], first: int, last: int) -> Iterable[int]:
+    """Return the numbers to check in order to find all ``seqs`` between ``first`` and ``last``, inclusive.
+
+    The result is either the whole range or a filtered copy of ``seqs``, whichever is quicker to go through.
+    """
+    if first == last:
+        return (first,)
+    span = range(first, last + 1)
+    return span if last - first < len(seqs) else list(filter(span.__contains__, seqs))
+
+
+#: The overhead that is counted for each kept answer, in addition to its payload. It is a constant, so that every
+#: replica counts the same.
+_ANSWER_BYTES = 200
+#: A session remembers this many of its Ray tasks that have ended.
+_ENDED_TASKS = 1000
+
+
+class _EndedCalls(NamedTuple):
+    """The seqs of the calls that had an effect in a session that has ended."""
+
+    executed: Intervals
+    #: Calls whose method had started to run and was parked when the session ended.
+    waited: Intervals
+
+
+class EndedSessions:
+    """Remembers the calls of recently ended sessions.
+
+    Without this record, a late retry of a call that was executed would be told that the call had no effect.
+    """
+
+    def __init__(self, limit: int = 10_000, idle: Iterable[int] = ()) -> None:
+        self._limit = limit
+        self._calls: dict[int, _EndedCalls] = {}
+        self._has_forgotten = False
+        #: The sessions that expired while they held nothing and waited for nothing.
+        self.idle: dict[int, None] = dict.fromkeys(idle)
+
+    def add(self, session: Session, *, was_idle: bool = False) -> None:
+        """Record the calls of a session that is ending. Call this before its parked calls are withdrawn.
+
+        If more than ``limit`` sessions are then recorded, forget the oldest.
+        """
+        executed = session.acknowledged
+        waited = Intervals()
+        for seq in session.answers:
+            executed.add(seq, seq)
+        for seq in session.parked:
+            waited.add(seq, seq)
+        self._calls[session.id] = _EndedCalls(executed, waited)
+        if was_idle:
+            self.idle[session.id] = None
+        if len(self._calls) > self._limit:
+            oldest = next(iter(self._calls))
+            del self._calls[oldest]
+            self.idle.pop(oldest, None)
+            self._has_forgotten = True
+
+    def stored(self) -> tuple[dict[int, tuple[Ranges, Ranges]], bool]:
+        """Return the contents for a snapshot.
+
+        These are the seqs of each session's executed calls and parked calls, and whether any session was forgotten.
+        """
+        ranges = {session: (calls.executed.ranges(), calls.waited.ranges()) for session, calls in self._calls.items()}
+        return ranges, self._has_forgotten
+
+    def restore(self, calls: dict[int, tuple[Ranges, Ranges]], *, has_forgotten: bool) -> None:
+        """Add what ``stored`` has returned."""
+        for session, (executed, waited) in calls.items():
+            self._calls[session] = _EndedCalls(Intervals(executed), Intervals(waited))
+        self._has_forgotten |= has_forgotten
+
+    def error(self, session: int, seq: int) -> ConcoordError:
+        """Return the error for call ``seq`` of a session that does not exist."""
+        ended = (
+            f"Session {session} has ended: its process was silent for longer than session_ttl_s, or it was closed, or "
+            f"an operator ended it. "
+        )
+        calls = self._calls.get(session)
+        # A session that is not recorded never existed, unless some were forgotten.
+        may_be_executed = self._has_forgotten if calls is None else seq in calls.executed
+        if may_be_executed:
+            return OutcomeUnknown(
+                f"{ended}Call {seq} was, or may have been, executed before that, and its result is gone. Check the "
+                f"object before a retry."
+            )
+        if calls is not None and seq in calls.waited:
+            return SessionExpired(
+                f"{ended}What it held was released, and this call is no longer waiting. What its method did before "
+                f"waiting remains in effect: a retry is safe if the method only waits, as acquire does. The next call "
+                f"opens a new session."
+            )
+        return SessionExpired(
+            f"{ended}What it held was released, and this call was not executed. The next call opens a new session."
+        )
+
+
+class StoredSession(msgspec.Struct, array_like=True):
+    """A ``Session`` as a snapshot stores it."""
+
+    id: int
+    nonce: int
+    ttl_ns: int
+    description: str
+    last_slot: int
+    #: Outcome, payload and grants of each answer, by seq.
+    answers: dict[int, tuple[Outcome, bytes, list[TargetKey]]]
+    acknowledged: Ranges
+    parked: dict[int, TargetKey]
+    ended_tasks: list[str]
+    #: The held primitives, by Ray task.
+    holdings: dict[str, list[TargetKey]]
+    shows_output: bool = False
+    log_level: int = 0
+
+
+class Session:
+    """The replicated state of a process or an object as a client. ``SessionTable`` changes its calls."""
+
+    __slots__ = (
+        "acknowledged",
+        "answers",
+        "description",
+        "ended_tasks",
+        "holdings",
+        "id",
+        "kept_bytes",
+        "last_slot",
+        "log_level",
+        "nonce",
+        "parked",
+        "shows_output",
+        "ttl_ns",
+    )
+
+    def __init__(self, session_id: int, nonce: int, ttl_ns: int, description: str) -> None:
+        self.id = session_id
+        self.nonce = nonce
+        #: The slot of the session's last entry.
+        self.last_slot = 0
+        self.ttl_ns = ttl_ns
+        self.description = description
+        self.log_level = 0
+        self.shows_output = False
+        self.answers: dict[int, Answer] = {}
+        #: The size of ``answers`` in bytes.
+        self.kept_bytes = 0
+        self.acknowledged = Intervals()
+        self.parked: dict[int, Waiter] = {}
+        #: The Ray tasks that ended most recently. A late call from such a task must not acquire anything.
+        self.ended_tasks: dict[str, None] = {}
+        #: Primitives held by each scope of this session, in the order of acquisition. Primitives of deleted objects
+        #: stay listed: a condition may still have its lock.
+        self.holdings: dict[Scope, dict[Primitive, None]] = {}
+
+    def has_executed(self, seqs: Iterable[int]) -> bool:
+        """Return whether all these commands have had their turn: each is answered, parked or acknowledged."""
+        return all(seq in self.answers or seq in self.parked or seq in self.acknowledged for seq in seqs)
+
+    def reply(self, seq: int) -> Reply | None:
+        """Return the kept reply to ``seq``, None if there is none."""
+        answer = self.answers.get(seq)
+        return None if answer is None else Reply(self.id, seq, answer.outcome, answer.payload, answer.output)
+
+    def set_lease(self, ttl_ns: int) -> None:
+        """Change for how long the session may be silent."""
+        self.ttl_ns = ttl_ns
+
+    def hold(self, scope: Scope, primitive: Primitive) -> None:
+        """Record that a scope holds a grant of a primitive."""
+        self.holdings.setdefault(scope, {})[primitive] = None
+
+    def let_go(self, scope: Scope, primitive: Primitive) -> None:
+        """Undo ``hold``. A scope that holds nothing is not listed."""
+        held = self.holdings.get(scope)
+        if held is not None:
+            held.pop(primitive, None)
+            if not held:
+                del self.holdings[scope]
+
+    def take_holdings(self, scope: Scope) -> Iterable[Primitive]:
+        """Remove and return all that a scope holds, to release it."""
+        return self.holdings.pop(scope, ())
+
+    def note_ended_task(self, task: str, frozen_holders: Iterable[Scope]) -> None:
+        """Remember that a Ray task has ended. If those are too many, forget the oldest that is not needed any more."""
+        self.ended_tasks[task] = None
+        if len(self.ended_tasks) <= _ENDED_TASKS:
+            return
+        # A thaw releases what ended tasks held in the group, so those tasks must be remembered until then.
+        needed = set(frozen_holders)
+        for oldest in self.ended_tasks:
+            if Scope(self.id, oldest) not in needed:
+                del self.ended_tasks[oldest]
+                return
+
+    def to_stored(self, key_of: Callable[[Any], TargetKey]) -> StoredSession:
+        """Return the session with ``key_of(target)`` in place of each target."""
+        return StoredSession(
+            id=self.id,
+            nonce=self.nonce,
+            ttl_ns=self.ttl_ns,
+            description=self.description,
+            last_slot=self.last_slot,
+            answers={
+                seq: (answer.outcome, answer.payload, list(map(key_of, answer.grants)))
+                for seq, answer in self.answers.items()
+            },
+            acknowledged=self.acknowledged.ranges(),
+            parked={seq: key_of(waiter) for seq, waiter in self.parked.items()},
+            ended_tasks=list(self.ended_tasks),
+            holdings={scope.task: list(map(key_of, held)) for scope, held in self.holdings.items()},
+            shows_output=self.shows_output,
+            log_level=self.log_level,
+        )
+
+
+class SessionTable(dict[int, Session]):
+    """The live sessions, by id. The totals and the index by nonce always agree with them, and no id is used twice."""
+
+    __slots__ = ("id_of_nonce", "kept_bytes", "n_parked", "n_parked_in", "next_id")
+
+    def __init__(self, next_id: int = 1) -> None:
+        self.next_id = next_id
+        #: The id of each session, by the nonce with which its client opened it.
+        self.id_of_nonce: dict[int, int] = {}
+        #: The number of parked calls: in all, and by object, so that a deletion seldom has to search all sessions.
+        self.n_parked = 0
+        self.n_parked_in = Counter[int]()
+        #: The size of the unacknowledged answers of all sessions.
+        self.kept_bytes = 0
+
+    def open(self, nonce: int, command: OpenSession, slot: int) -> Session:
+        """Add a new session, and return it."""
+        session = Session(self.next_id, nonce, command.ttl_ns, command.description)
+        session.last_slot = slot
+        session.shows_output = command.shows_output
+        session.log_level = command.log_level
+        self.next_id += 1
+        self._add(session)
+        return session
+
+    def open_for_object(self, session_id: int, executed_seq: int) -> Session:
+        """Add the session of an object, all of whose earlier calls have ended. It has no nonce and no lease."""
+        session = self[session_id] = Session(session_id, nonce=0, ttl_ns=0, description="")
+        session.acknowledged.add(0, executed_seq)
+        return session
+
+    @property
+    def n_processes(self) -> int:
+        """The number of sessions that are not those of objects."""
+        return len(self.id_of_nonce)
+
+    def of_processes(self) -> list[Session]:
+        """Return the sessions that are not those of objects."""
+        return [self[session_id] for session_id in self.id_of_nonce.values()]
+
+    def restore(self, stored: StoredSession, stub_of: Callable[[TargetKey], Any]) -> None:
+        """Add a session from a snapshot, with ``stub_of(key)`` in place of each target."""
+        session = Session(stored.id, stored.nonce, stored.ttl_ns, stored.description)
+        session.last_slot = stored.last_slot
+        session.acknowledged = Intervals(stored.acknowledged)
+        for seq, (outcome, payload, grants) in stored.answers.items():
+            self.keep(session, seq, Answer(outcome, payload, tuple(map(stub_of, grants))))
+        for seq, key in stored.parked.items():
+            self.add_parked(session, seq, stub_of(key))
+        session.shows_output = stored.shows_output
+        session.log_level = stored.log_level
+        session.ended_tasks = dict.fromkeys(stored.ended_tasks)
+        for task, held in stored.holdings.items():
+            session.holdings[Scope(stored.id, task)] = dict.fromkeys(map(stub_of, held))
+        self._add(session)
+
+    def _add(self, session: Session) -> None:
+        self[session.id] = session
+        if not object_of(session.id):
+            self.id_of_nonce[session.nonce] = session.id
+
+    def remove(self, session: Session) -> None:
+        """Remove a session with its answers. Its parked calls must have been withdrawn."""
+        self.kept_bytes -= session.kept_bytes
+        del self[session.id]
+        if not object_of(session.id):
+            del self.id_of_nonce[session.nonce]
+
+    # Answers.
+
+    def keep(self, session: Session, seq: int, answer: Answer) -> None:
+        """Keep the answer to a call until it is acknowledged. It replaces any earlier answer."""
+        added_bytes = _ANSWER_BYTES + len(answer.payload) + len(answer.output)
+        if seq in session.answers:
+            before = session.answers[seq]
+            added_bytes -= _ANSWER_BYTES + len(before.payload) + len(before.output)
+        session.answers[seq] = answer
+        session.kept_bytes += added_bytes
+        self.kept_bytes += added_bytes
+
+    def drop_answer(self, session: Session, seq: int) -> None:
+        """Drop the answer to a call, if it has one."""
+        answer = session.answers.pop(seq, None)
+        if answer is not None:
+            dropped_bytes = _ANSWER_BYTES + len(answer.payload) + len(answer.output)
+            session.kept_bytes -= dropped_bytes
+            self.kept_bytes -= dropped_bytes
+
+    def note_entry(self, session: Session, slot: int, acks: tuple[tuple[int, int], ...]) -> None:
+        """Record that a session has an entry in a slot, and drop the answers that the entry acknowledges."""
+        session.last_slot = slot
+        for first, last in acks:
+            if first == last:  # As for a caller that waits for each reply.
+                self.drop_answer(session, first)
+            else:
+                for seq in seqs_to_check(session.answers, first, last):
+                    self.drop_answer(session, seq)
+            session.acknowledged.add(first, last)
+
+    # Parked calls.
+
+    def add_parked(self, session: Session, seq: int, waiter: Waiter) -> None:
+        """List a waiter among the parked calls."""
+        session.parked[seq] = waiter
+        self.n_parked += 1
+        self.n_parked_in[waiter.object_id] += 1
+
+    def remove_parked(self, session: Session, seq: int) -> Waiter:
+        """Undo ``add_parked``, and return the waiter."""
+        waiter = session.parked.pop(seq)
+        self.n_parked -= 1
+        self.n_parked_in[waiter.object_id] -= 1
+        if not self.n_parked_in[waiter.object_id]:
+            self.n_parked_in.pop(waiter.object_id)
+        return waiter
+
+    def parked_in(self, object_ids: Collection[int]) -> list[Waiter]:
+        """Return the waiters of the parked calls of these objects, session by session."""
+        if not any(object_id in self.n_parked_in for object_id in object_ids):
+            return []
+        parked = (waiter for session in self.values() for waiter in session.parked.values())
+        return [waiter for waiter in parked if waiter.object_id in object_ids]
+
+    # The sessions' part of ``InboundReferences``.
+
+    def replace_targets(self, replace: Callable[[Any], Any]) -> None:
+        """Put ``replace(target)`` in place of each waiter, held primitive and grant."""
+        for session in self.values():
+            session.parked = {seq: replace(waiter) for seq, waiter in session.parked.items()}
+            session.holdings = {scope: dict.fromkeys(map(replace, held)) for scope, held in session.holdings.items()}
+            for seq, answer in session.answers.items():
+                if answer.grants:
+                    session.answers[seq] = answer._replace(grants=tuple(map(replace, answer.grants)))
+
+    def set_aside(self, belongs: Callable[[Any], bool]) -> tuple[list[tuple[Scope, Any]], list[tuple[int, int, Any]]]:
+        """Remove the held primitives and the answers' grants that ``belongs`` selects. Return them for a ``Frozen``."""
+        holdings = []
+        grants: list[tuple[int, int, Any]] = []
+        for session in self.values():
+            for scope, held in list(session.holdings.items()):
+                for primitive in list(filter(belongs, held)):
+                    holdings.append((scope, primitive))
+                    del held[primitive]
+                if not held:
+                    del session.holdings[scope]
+            for seq, answer in session.answers.items():
+                if answer.grants and belongs(answer.grants[0]):  # A call reaches only one group.
+                    grants += ((session.id, seq, grant) for grant in answer.grants)
+                    session.answers[seq] = answer._replace(grants=())
+        return holdings, grants
+
+    def put_back(self, frozen: Frozen) -> list[tuple[Scope, Primitive]]:
+        """Undo ``set_aside``, except for the holders that have ended. Return those."""
+        for session_id, seq, grant in frozen.grants:
+            answers = self[session_id].answers if session_id in self else {}
+            if seq in answers:
+                answers[seq] = answers[seq]._replace(grants=(*answers[seq].grants, grant))
+        ended = []
+        for scope, primitive in frozen.holdings:
+            session = self.get(scope.session)
+            # With ``new_ids`` the group is a copy from another state, whose holders are not this one's sessions.
+            if session is None or scope.task in session.ended_tasks or frozen.new_ids or session.id in frozen.revoked:
+                ended.append((scope, primitive))
+            else:
+                session.hold(scope, primitive)
+        return ended

@@ -1,0 +1,138 @@
+"""Fire what ensemble time has made due: the timeouts of waiting calls, users' timers, and the alarms of primitives.
+
+``tables.deadlines`` keeps them in order.
+"""
+
+from __future__ import annotations
+
+from concoord_ray.errors import Overloaded
+from concoord_ray.executor.state_machine.effects.effects import LogEffects, begin_hook
+from concoord_ray.executor.state_machine.effects.execution_notes import ExecutionNotes
+from concoord_ray.executor.state_machine.methods.method_calls import loop_for
+from concoord_ray.executor.state_machine.state import ReplicatedState
+from concoord_ray.executor.state_machine.tables.answers import Answer, run, value
+from concoord_ray.executor.state_machine.tables.deadlines import ON_HOLD_NS
+from concoord_ray.executor.state_machine.tables.groups import object_id_of
+from concoord_ray.executor.state_machine.tables.sessions import Session
+from concoord_ray.executor.state_machine.timers.polling import PollingWatch
+from concoord_ray.protocol.applied import Applied, DeadlineBurst, TurnWanted
+from concoord_ray.protocol.batches import Batch
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.runtime.context import Alarm, RepeatedAlarm, Waiter, entered
+from concoord_ray.runtime.timer import Timer
+from concoord_ray.runtime.waiting import PARKED
+
+#: The maximum increase in the number of one object's timers within one slot. Timers that each set two more would
+#: otherwise stop the ensemble, although no single callback exceeds ``method_timeout_s``.
+_MAX_TIMER_GROWTH = 50_000
+#: In turns they grow slowly, and would take all memory. So they may not grow while this many of them are overdue.
+_MAX_OVERDUE = 100_000
+
+
+class Timers:
+    """Fires the deadlines that are due."""
+
+    def __init__(self, state: ReplicatedState, effects: LogEffects, notes: ExecutionNotes) -> None:
+        self._state = state
+        self._effects = effects
+        self._notes = notes
+        self._polling = PollingWatch(effects.named)
+
+    def fire_due(self, batch: Batch) -> bool:
+        """Handle the deadlines that are due up to the horizon, and the batch's turn. Returns whether there was one.
+
+        Raises Overloaded if the timers of one object multiply.
+        """
+        state = self._state
+        turn = batch.turn if batch.wall_ns else ()
+        if turn == () and not state.timers.has_prompt_due(state.clock.time_ns):
+            return False
+        has_fired = False
+        growth_by_object: dict[int, int] = {}
+        clock = state.clock
+        until_ns = clock.time_ns if clock.horizon_ns is None else min(clock.time_ns, clock.horizon_ns)
+        for due in state.timers.pop_due(clock.time_ns, until_ns, turn):
+            object_id = object_id_of(due)
+            if turn and type(due) is RepeatedAlarm:
+                self._polling.note_ring(object_id, due, state.clock.time_ns)
+            due.deadline_ns = None
+            # Skip the timer of a deleted object whose group is gone. After a restore such a timer is only a ``Stub``.
+            if state.objects.group(object_id) is None:
+                continue
+            has_fired = True
+            with entered(self._effects.own_context()):
+                if not isinstance(due, Alarm):
+                    self._time_out(due)
+                    continue
+                n_set_before = state.timers.n_set
+                self._ring(due)
+            n_set_by_alarm = state.timers.n_set - n_set_before
+            growth_by_object[object_id] = growth_by_object.get(object_id, 0) + n_set_by_alarm - 1
+            self._check_growth(object_id, growth_by_object[object_id])
+        if turn and (polling := self._polling.end_period_if_due(state.clock.time_ns)):
+            self._effects.outbox.applied.events.append(polling)
+        return has_fired
+
+    def _check_growth(self, object_id: int, growth: int) -> None:
+        if growth > _MAX_TIMER_GROWTH:
+            raise Overloaded(f"its timers have grown in number by over {_MAX_TIMER_GROWTH} at once")
+        if growth > 0 and self._state.timers.has_overdue(object_id, more_than=_MAX_OVERDUE):
+            raise Overloaded(f"its timers have grown in number until over {_MAX_OVERDUE} were overdue")
+
+    def report(self, applied: Applied) -> None:
+        """Tell the replica when the next slots are needed."""
+        deadlines = self._state.timers
+        applied.next_deadline_ns = deadlines.next_deadline_ns()
+        applied.is_alarm_next = deadlines.is_alarm_next()
+        if (horizon_ns := deadlines.horizon_ns()) is not None:
+            applied.events.append(DeadlineBurst(horizon_ns))
+        if offers := deadlines.offer_turn():
+            applied.events.append(TurnWanted(offers, deadlines.next_prompt_ns()))
+
+    def time_out_early(self, session: Session, seq: int) -> Answer:
+        """Make the parked call ``seq`` time out now, before its deadline. A call without a timeout goes on waiting."""
+        waiter = session.parked.get(seq)
+        if waiter is not None and waiter.deadline_ns is not None and self._state.objects.group(object_id_of(waiter)):
+            waiter.deadline_ns = None
+            with entered(self._effects.own_context()):
+                self._time_out(waiter)
+        return value(None)
+
+    def _time_out(self, waiter: Waiter) -> None:
+        """Take a waiter out of its queue, and answer it with what its primitive gives for a timeout."""
+        mark(waiter.object_id, f"the timeout of {waiter.method}")
+        self._state.touched.note(waiter.object_id)
+        waiter.queue.remove(waiter)
+        self._state.waiting_keys.pop(waiter.session, waiter.seq)  # The hook may wake another call with the same key.
+        result = waiter.primitive._timed_out(waiter)
+        if result is not PARKED:  # A ``Condition.wait`` goes on waiting, for its lock.
+            self._effects.answer(waiter, result)
+
+    def _ring(self, alarm: Alarm) -> None:
+        """Run the callback of a user's timer, or the hook of the primitive that has set the alarm."""
+        if type(alarm.primitive) is Timer:
+            self._run_timer(alarm.primitive, alarm)
+        elif begin_hook(self._state, alarm.primitive, "rings"):
+            alarm.primitive._rings(alarm)
+
+    def _run_timer(self, timer: Timer, alarm: Alarm) -> None:
+        """Run the callback of a ``call_later``. That of a suspended object is put on hold until it is resumed."""
+        state = self._state
+        object_id = timer.object_id
+        record = state.objects.record(object_id)
+        if record is None:
+            return
+        if record.suspension is not None:
+            alarm.deadline_ns = ON_HOLD_NS
+            state.timers.set(alarm)
+            return
+        state.touched.note(object_id)
+        self._notes.note_run(object_id, timer._name.rpartition(".")[2])
+        # The callback must not seem early to the call that has set the timer.
+        state.clock.tick_until(object_id, timer._lead_ns)
+        context = self._effects.own_context()
+        with loop_for(record):
+            error = run(context, timer._rings, (alarm,))
+        if error is not None:
+            self._notes.report_background_error(object_id, timer._name, error)
+        state.clock.tick(object_id)

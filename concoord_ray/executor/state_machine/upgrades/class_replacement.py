@@ -1,0 +1,545 @@
+"""Give objects and their values other classes, for an ``upgrade``: pickle them, load a copy, and swap that in.
+
+Data may refer to the old code. A class becomes the new class of its name, and so does a function that the data hold. A
+variable becomes the new one if that is equal, and else a copy. The function of a suspended frame, or a stored lambda,
+keeps its old code, and gets globals of its own, with the old helpers and constants.
+"""
+
+from __future__ import annotations
+
+import io
+from collections import defaultdict
+from collections.abc import Callable, Collection, Sequence
+from functools import cached_property, partial
+from types import CellType, CodeType, NoneType
+from typing import Any
+
+from typing_extensions import override
+
+from concoord_ray.errors import UpgradeRefused
+from concoord_ray.executor.state_machine.snapshots.group_data import Loaded, Reader, Writer
+from concoord_ray.executor.state_machine.snapshots.group_picklers import Reference, loading
+from concoord_ray.executor.state_machine.tables.family_records import Blueprint
+from concoord_ray.executor.state_machine.tables.groups import Group, Record, Stub
+from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
+from concoord_ray.executor.state_machine.user_code.code_parts import (
+    NO_PART,
+    is_code,
+    is_of_cache,
+    last_name,
+    whole_digest,
+)
+from concoord_ray.executor.state_machine.user_code.inner_values import values_in
+from concoord_ray.executor.state_machine.user_code.user_code import LOCAL, Code
+from concoord_ray.protocol.chunks import ChunkedBytes, ChunkedReader
+from concoord_ray.runtime import coroutines
+from concoord_ray.runtime.class_members import written_hash
+from concoord_ray.runtime.coroutines.source import OLDER
+from concoord_ray.runtime.hash_numbers import numbering
+from concoord_ray.runtime.pickling.class_versions.bytecode import assigns_to_global, changed_by
+from concoord_ray.runtime.pickling.class_versions.code_versions import (
+    OtherPython,
+    behaviour_of,
+    behaviour_of_globals,
+    fields_of,
+    sent_version,
+)
+from concoord_ray.runtime.pickling.class_versions.schema_evolution import (
+    declares_fields,
+    defaults_of,
+    has_fixed_layout,
+    private_defaults_of,
+    with_defaults,
+)
+from concoord_ray.runtime.pickling.cloudpickle_private import ConvertingUnpickler, make_function, pickled_name
+from concoord_ray.runtime.pickling.digests.state_digests import digest_graph
+from concoord_ray.runtime.pickling.state.state import StatePickler
+from concoord_ray.runtime.pickling.values.class_resolution import ClassTable, Resolve
+from concoord_ray.runtime.pickling.values.opaque_values import GroupTable, OpaqueValue
+from concoord_ray.runtime.pickling.values.unpickling import IMPORTED, Finder, Makers
+from concoord_ray.runtime.pickling.values.values import MissingCode
+from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
+
+
+class _NeedsDefaults(Exception):
+    """Raised to load the data again with the slower unpickler, which sets the defaults of a class's new fields.
+
+    That is needed if instances cannot get those defaults from class attributes.
+    """
+
+
+class WouldShare(Exception):
+    """Raised to copy keys one by one, because each needs its own copy of a variable of the old code."""
+
+
+class Rebuild(Reader):
+    """Loads a copy of objects with other classes, and then replaces their data by the copy."""
+
+    def __init__(
+        self,
+        records: Sequence[Record],
+        objects: ObjectTable,
+        codes: Sequence[Code],
+        names: dict[str, Any],
+        by_id: dict[Any, Any],
+    ) -> None:
+        """Each of ``records`` is alone in its group. Several must be running, and have the same codes.
+
+        The first of ``codes`` has their new class, and ``names`` are all new classes, by "module:Class". ``by_id`` is a
+        copy of ``Library.by_id``, to which the classes that arrive are added.
+        """
+        super().__init__(objects.library, objects.effects)
+        self._records = records
+        group = records[0].group
+        if len(records) > 1:
+            group = Group({record.info.object_id: record for record in records}, codes=group.codes)
+        #: The one group, or a stand-in with the objects of all.
+        self.group = group
+        self._inbound = objects.effects.inbound
+        self._codes = list(codes)
+        self._names = dict(names)
+        self._by_id = by_id
+        self._table = ClassTable(self._by_id, [self._names], replaces=True)
+        #: The id of the code that is replaced.
+        self._replaced = records[0].code.id
+        #: The full names of the classes that the upgrade has sent.
+        self._upgraded = frozenset(names)
+        #: Whether a ``migrate`` function will run on the copy.
+        self._migrates = False
+        #: Whether the group was loaded, and has a suspended task.
+        self._is_suspended = False
+        #: The globals of the old functions that the copy has, also from before earlier upgrades, by their identities.
+        #: Each comes with the id of the code whose helpers it has.
+        self._old_globals: dict[int, tuple[dict[str, Any], bytes]] = {}
+        #: For the identity of a new function or module: the names of the old ones in whose place it was loaded, by the
+        #: ids of their codes.
+        self._superseded: defaultdict[int, dict[bytes, str]] = defaultdict(dict)
+        #: The old helpers that do something else than the new ones, by the identities of their globals and of the new.
+        self._old_helpers: dict[tuple[int, int], Any] = {}
+        #: For each new class that the data refer to: the fields of the versions that it has replaced.
+        self.old_fields: defaultdict[type, set[tuple[str, ...]]] = defaultdict(set)
+        #: By their old names: the classes that seem to have moved to another module, but have other fields there.
+        self._edited_namesakes: dict[str, type] = {}
+        #: For each old class that stays in the data for that reason: the new one.
+        self.left_behind: dict[type, type] = {}
+        #: Whether the slower unpickler is needed; see ``_NeedsDefaults``.
+        self._fills_defaults = False
+        self._resolved: dict[tuple[bytes, Reference], Any] = {}
+        self._stored = {code.id: code.stored for code in group.codes}
+        #: The group's targets before the swap, in the order in which the copy has theirs.
+        self._old_targets: list[Any] = []
+        self._object_id = group.first_id
+
+    def load_upgraded(self, *, migrates: bool) -> Loaded:
+        """Pickle the group if it is loaded, and return a copy that is unpickled with the new classes.
+
+        If the group is frozen, the copy has None in place of values that cannot be pickled, as in a snapshot.
+        """
+        group = self.group
+        self._migrates = migrates
+        data = self._write() if group.unloaded is None else group.unloaded.data
+        try:
+            loaded = self._load_with_old_helpers(data)
+        except _NeedsDefaults:
+            self._fills_defaults = True
+            loaded = self._load_with_old_helpers(data)
+        code = self._codes[0]
+        for instance in loaded.instances.values():
+            if code.id != self._replaced and type(instance) not in (code.cls, Blueprint, NoneType):
+                object.__setattr__(instance, "__class__", code.cls)  # Its own ``__reduce__`` has named the old class.
+        self._move_frames(loaded)
+        return loaded
+
+    def _load_with_old_helpers(self, data: ChunkedBytes) -> Loaded:
+        """Load the copy, and let its old functions call the helpers that they were written for."""
+        loaded = self.load(self.group, data)
+        places = [
+            (namespace, code_id, name, value)
+            for namespace, code_id in self._old_globals.values()
+            for name, value in namespace.items()
+            if identity(value) in self._superseded
+        ]
+        with loading(self._effects, self._object_id), numbering(f"{self._object_id}/helpers"):
+            # A helper is compared together with those that it calls, so all must be the old ones first.
+            for namespace, code_id, name, new in places:
+                old_names = self._superseded[identity(new)]
+                origin = code_id if code_id in old_names else next(iter(old_names))
+                namespace[name] = self._copy(origin, old_names[origin])
+            for namespace, _, name, new in places:
+                if behaviour_of(namespace[name]) != behaviour_of(new):
+                    self._old_helpers[identity(namespace), identity(new)] = namespace[name]
+        # An unchanged helper is the new one, so that old and new code share its cache.
+        for namespace, _, name, new in places:
+            namespace[name] = self._old_helper(namespace, new)
+        for namespace, _ in self._old_globals.values():
+            if OLDER in namespace:
+                namespace[OLDER] = self._codes[0].id
+        # The keys would share what old functions store only until their next snapshot.
+        if len(self._records) > 1 and self._old_globals and self._may_old_code_store():
+            raise WouldShare
+        return loaded
+
+    def _old_helper(self, namespace: dict[str, Any], value: Any) -> Any:
+        return self._old_helpers.get((identity(namespace), identity(value)), value)
+
+    def _may_old_code_store(self) -> bool:
+        """Return whether old functions may assign to a global, or fill a cache that the new code does not have."""
+        new_caches = self.parts(self._codes[0]).caches.keys()
+        for parts in map(self.parts, self.group.codes):
+            if self._old_helpers and parts.caches.keys() - new_caches:
+                return True
+            if any(assigns_to_global(function.__code__) for function in parts.functions):
+                return True
+        return False
+
+    def _move_frames(self, loaded: Loaded) -> None:
+        """Let the suspended frames whose code is unchanged run the functions that the copy has."""
+        if not loaded.tasks:
+            return
+        own = self._codes[0]
+        # A stored value may keep another version of the object's class.
+        full_names = own.stored.full_name, self._stored[self._replaced].full_name
+        codes = [own, *(code for code in self._codes if code.stored.full_name not in full_names)]
+        functions = [function for code in codes for function in self.parts(code).functions]
+        new_code = coroutines.NewCode(functions, behaviour_of_globals, self._old_helper)
+        for object_id, tasks in loaded.tasks.items():
+            with loading(self._effects, object_id):
+                new_code.adopt(tasks)
+
+    def _write(self) -> ChunkedBytes:
+        """Pickle the loaded group, and the functions and variables that its copy needs."""
+        group = self.group
+        records = group.objects.values()
+        self._is_suspended = any(record.tasks is not None and record.tasks.pending for record in records)
+        writer = Writer(self._library, self._effects)
+        drops = group.frozen is not None
+        self._old_targets = self._inbound.of(group)
+        data = writer.write(group, self._old_targets, drops=drops)
+        self._stored = {code.id: writer.with_copies(code, group, drops=drops) for code in group.codes}
+        return data
+
+    def changed_variables(self) -> list[str]:
+        """Return the names of the variables that methods have changed in the replaced code, except for caches."""
+        return [name for name in self._stored[self._replaced].changed if not is_of_cache(name)]
+
+    def old_value(self, name: str) -> Any:
+        """Return a copy of one of those variables, or ``NO_PART`` if that cannot be loaded with the new code."""
+        with loading(self._effects, self._object_id), numbering(f"{self._object_id}/{name}"):
+            try:
+                return self._copy(self._replaced, name)
+            except Exception as error:  # Whatever unpickling raises. The upgrade does not need the value.
+                if is_out_of_memory(error):
+                    raise
+                return NO_PART
+
+    def receive(self, pickled: bytes) -> Callable[[Any], Any]:
+        """Unpickle the ``migrate`` function.
+
+        The classes that arrive with it are added to the group's code, because ``migrate`` may store instances of them.
+        """
+        table = ClassTable(self._by_id, [self._names, *(code.names for code in self._codes)], replaces=True)
+        function: Callable[[Any], Any] = table.load(pickled)
+        self._by_id.update(table.received)
+        for cls in table.classes():
+            self._use(cls)
+        return function
+
+    def open_opaque(self, opaque: OpaqueValue) -> Any:
+        """Open an opaque value of the copy for good, with the new classes."""
+        for version in opaque.versions():
+            if version.full_name in self._names:
+                _check_fields(version.full_name, version.fields, self._names[version.full_name])
+                self.old_fields[self._names[version.full_name]].add(version.fields)
+        table = GroupTable(self._by_id, [self._names, *(code.names for code in self._codes)], replaces=True)
+
+        def load(data: bytes, resolve: Resolve) -> Any:
+            return ConvertingUnpickler(io.BytesIO(data), Finder(table.makers, resolve), with_defaults).load()
+
+        value = opaque.load(load, for_good=True)
+        for cls in (*table.classes(), *table.replacements):
+            self._use(cls)
+        return value
+
+    def _opaque(self, data: bytes | None, parts: tuple[Any, ...]) -> Any:
+        """Restore an ``OpaqueValue``, or the value in it if that has one of the upgraded classes."""
+        opaque = OpaqueValue(data, parts)
+        is_upgraded = any(version.full_name in self._upgraded for version in opaque.versions())
+        return self.open_opaque(opaque) if is_upgraded else opaque
+
+    def swap(self, loaded: Loaded) -> None:
+        """Replace the group's data and code by those of the copy."""
+        for cls in self._table.replacements:
+            self._use(cls)
+        self._redirect_references(loaded.targets)
+        for record in self._records:
+            group = record.group
+            group.set_codes(self._codes, self._library)
+            group.add_installed(package for code in group.codes for package in code.stored.installed)
+            record.set_code(group.codes[0])
+            group.install(*loaded)
+
+    def _redirect_references(self, new_targets: list[Any]) -> None:
+        """Let sessions and deadlines refer to the waiters, alarms, primitives and grants of the copy."""
+        group = self.group
+
+        def in_place_of_stub(target: Any) -> Any:
+            return new_targets[target.index] if type(target) is Stub and group.has(target) else target
+
+        if group.unloaded is not None:  # If it is frozen, ``Group.install`` replaces its stubs.
+            if group.frozen is None:
+                self._inbound.replace(in_place_of_stub)
+            return
+        by_old = {identity(old): new for old, new in zip(self._old_targets, new_targets, strict=True)}
+        if group.frozen is not None:
+            group.replace_frozen_targets(lambda target: by_old[identity(target)])
+        elif by_old:
+            self._inbound.replace(lambda target: by_old.get(identity(target), target))
+
+    @override
+    def _prepare(self, group: Group) -> None:
+        """Give the new code the results in caches."""
+        # If other objects use the new code already, copies would overwrite what they rely on.
+        if self._codes[0].users == 1:
+            self._keep_cached_results(self._codes[0])
+
+    def _keep_cached_results(self, new: Code) -> None:
+        """Copy the results of each function with a cache to the new code, unless that function is edited."""
+        caches = self.parts(new).caches
+        names = [name for name in self._stored[self._replaced].changed if name in caches]
+        for name in names:
+            cache, attribute = caches[name]
+            setattr(cache, attribute, self._copy(self._replaced, name))
+        if names:
+            del self._parts[new]  # The data may refer to the results, so these must be found again.
+
+    def _is_as_before(self, code_id: bytes, name: str, value: Any) -> bool:
+        """Return whether a variable of the old code is equal to ``value``."""
+        before = self._copy(code_id, name)
+        of_all_parts = digest_graph(before)
+        if of_all_parts is None or of_all_parts != digest_graph(value):
+            return False
+        return whole_digest(before) == whole_digest(value)  # Only this one sees where iterators are.
+
+    @override
+    def _unpickler(self, file: ChunkedReader | io.BytesIO, makers: Makers) -> Any:
+        makers = {**makers, pickled_name(OpaqueValue): self._opaque, IMPORTED: partial(_imported, makers[IMPORTED])}
+        makers[pickled_name(make_function)] = partial(self._noting_globals, makers[pickled_name(make_function)])
+        if self._fills_defaults:
+            return ConvertingUnpickler(file, Finder(makers, self._resolve), with_defaults)
+        return super()._unpickler(file, makers)
+
+    def _noting_globals(self, make: Callable[..., Any], code: CodeType, namespace: dict[str, Any], *more: Any) -> Any:
+        """Make a function, and note its globals if an earlier upgrade has replaced it. It may share present helpers."""
+        if OLDER in namespace:
+            self._old_globals.setdefault(identity(namespace), (namespace, namespace[OLDER]))
+        return make(code, namespace, *more)
+
+    def _rebound(self, cls: Any) -> Any:
+        """Return the old class ``cls``. If it uses a class that is replaced, return a copy that uses the new class."""
+        pickled = ChunkedBytes()
+        version = sent_version(cls)
+        StatePickler(pickled).dump(cls)
+        others = {name: new for name, new in self._names.items() if version is None or name != version.full_name}
+        table = ClassTable(self._by_id, [others], replaces=True)
+        rebound = table.load(bytes(pickled))
+        self._by_id.update(table.received)
+        return rebound
+
+    def _use(self, cls: Any) -> Any:
+        """Make sure that the group will have a class among its codes, if it was sent by value. Return the class."""
+        version = sent_version(cls)
+        if version is not None and all(version.id not in code.classes for code in self._codes):
+            code = self._library.code_of(cls)
+            if all(known.id != code.id for known in self._codes):
+                self._codes.append(code)
+        return cls
+
+    @override
+    def _class_of(self, code_id: bytes) -> Any:
+        return self._codes[0].cls
+
+    @override
+    def _resolve(self, code_id: bytes, reference: Reference) -> Any:
+        key = code_id, reference
+        if key not in self._resolved:
+            kind, *rest = reference
+            find: Any = {
+                "class": self._resolve_class,
+                "part": self._resolve_part,
+                "cell": self._resolve_cell,
+                "globals": self._new_globals,
+            }[kind]
+            self._resolved[key] = find(code_id, *rest)
+        return self._resolved[key]
+
+    def _resolve_class(
+        self, code_id: bytes, class_id: bytes, name: str, fields: tuple[str, ...], in_constructor: tuple[str, ...]
+    ) -> Any:
+        """Return the new class in place of one that the data refer to; or else the old one, using the new classes."""
+        code = self._library.codes[code_id]
+        # The name of a class that was defined in a function is unique only within one code.
+        may_be_namesake = name.startswith(LOCAL) and code_id != self._replaced and code.is_runnable
+        if name not in self._names and code_id == self._replaced:
+            self._follow_move(code, name, fields)
+        if name in self._names and not may_be_namesake:
+            cls = self._names[name]
+            _check_fields(name, fields, cls)
+            self.old_fields[cls].add(in_constructor)
+            if not self._fills_defaults and _needs_defaults(cls, fields):
+                raise _NeedsDefaults
+            return self._use(cls)
+        if not code.is_runnable:
+            raise OtherPython(name or code.origin, code.stored.python or (), name)
+        old = self._use(self._rebound(self._library.load(code).classes[class_id]))
+        if name in self._edited_namesakes:
+            self.left_behind[old] = self._edited_namesakes[name]
+        return old
+
+    def _follow_move(self, old: Code, name: str, fields: tuple[str, ...]) -> None:
+        """Give the name of an old class to the new one, if the new code has that in another module.
+
+        The ``__main__.State`` of a script is ``shop.State`` once that file is imported, as ``concoord upgrade`` does. A
+        stored member of the old enum would equal none of the new one.
+        """
+        if not old.is_runnable or name.startswith(LOCAL):
+            return
+        old_names = self._library.load(old).names
+        namesakes = [
+            cls
+            for other, cls in self._codes[0].names.items()
+            if other not in old_names and other.partition(":")[2] == name.partition(":")[2]
+        ]
+        if len(namesakes) != 1:
+            return
+        if fields_of(namesakes[0])[: len(fields)] == fields:
+            self._names[name] = namesakes[0]
+        else:
+            self._edited_namesakes[name] = namesakes[0]
+
+    def _resolve_part(self, code_id: bytes, name: str) -> Any:
+        """Return the replacement for a function or variable of the old code that the data refer to.
+
+        A function is replaced by the new code's function of the same name, and a variable by the new code's variable if
+        that has an equal value. Otherwise the result is a copy of the old function or variable.
+        """
+        for code in self._codes:
+            value = self.parts(code).find(name)
+            if value is NO_PART or (isinstance(value, Collection) and self._is_open_to_migrate(code_id, name)):
+                continue
+            if is_code(value) and not name.endswith("]"):  # Not an item of a variable.
+                if self._library.codes[code_id].is_runnable:
+                    self._superseded[identity(value)][code_id] = name
+                return value
+            if self._is_as_before(code_id, name, value):
+                return value
+        copy = self._copy(code_id, name)
+        if len(self._records) > 1 and not is_code(copy) and not self._is_constant(code_id, name):
+            raise WouldShare
+        return copy
+
+    def _is_open_to_migrate(self, code_id: bytes, name: str) -> bool:
+        """Return whether ``migrate`` can reach a part of the old code through an attribute.
+
+        It then gets a copy of a collection, so that it cannot change one that other objects share. But one that only a
+        frame holds stays shared, or a suspended ``LOG.append(await f())`` would lose its write.
+        """
+        return self._migrates and (not self._is_suspended or self._is_in_attributes(code_id, name))
+
+    def _is_constant(self, code_id: bytes, name: str) -> bool:
+        """Return whether only old functions have a variable, and none of them writes to it.
+
+        Several keys may then share its copy. To copy a family's keys one by one takes ten times as long.
+        """
+        variable = name.partition("[")[0]
+        if variable in self._stored[code_id].changed or last_name(variable) in self._written_names:
+            return False
+        return not self._is_in_attributes(code_id, name)
+
+    def _is_in_attributes(self, code_id: bytes, name: str) -> bool:
+        return identity(self.parts(self._library.codes[code_id]).find(name)) in self._in_attributes
+
+    @cached_property
+    def _in_attributes(self) -> set[int]:
+        """The identities of all that the objects of the loaded group have in their attributes."""
+        return set(map(identity, values_in([record.instance for record in self.group.objects.values()])))
+
+    @cached_property
+    def _written_names(self) -> set[str]:
+        """The names of the shared variables that the functions of the old code seem to change."""
+        functions = (function for code in self.group.codes for function in self.parts(code).functions)
+        return {name for function in functions for name in changed_by(function.__code__)}
+
+    def _resolve_cell(self, code_id: bytes, name: str) -> CellType:
+        """Return the new code's variable of a closure if it has the value that the data need; or else a new one."""
+        value = self._resolve(code_id, ("part", name))
+        for code in self._codes:
+            cell = self.parts(code).cells.get(name)
+            if cell is None:
+                continue
+            if cell.cell_contents is value or self._is_as_before(code_id, name, cell.cell_contents):
+                return cell
+        if len(self._records) > 1:
+            raise WouldShare
+        return CellType(value)
+
+    def _copy(self, code_id: bytes, name: str) -> Any:
+        """Return a copy of a function or variable of the old code; the same copy each time."""
+        key = code_id, ("copy", name)
+        if key not in self._resolved:
+            self._resolved[key] = self._unpickle_value(self._stored[code_id].copies[name])
+        return self._resolved[key]
+
+    def _new_globals(self, code_id: bytes, name: str) -> dict[str, Any]:
+        """Return a new dict of globals for functions of the old code.
+
+        Unpickling writes to this dict, so the globals of the new code cannot be used.
+        """
+        namespace: dict[str, Any] = {"__name__": name.partition(":")[0]}
+        if code_id == self._replaced:
+            namespace[OLDER] = code_id
+        self._old_globals[identity(namespace)] = namespace, code_id
+        return namespace
+
+    @override
+    def _recompiled(self, name: str, python: tuple[int, int]) -> CodeType:
+        for code in self._codes:
+            if name in self.parts(code).bytecode:
+                return self.parts(code).bytecode[name]
+        return super()._recompiled(name, python)
+
+
+def _needs_defaults(cls: Any, old_fields: tuple[str, ...]) -> bool:
+    """Return whether a class has new fields whose defaults an old instance cannot get from class attributes."""
+    if not declares_fields(cls):
+        return False
+    if private_defaults_of(cls):  # The data do not say which of these the old class had.
+        return True
+    added = defaults_of(cls).keys() - old_fields
+    return any(has_fixed_layout(cls) or not hasattr(cls, field) for field in added)
+
+
+def _imported(find: Callable[[str, str], Any], module: str, name: str) -> Any:
+    """Find a class or function. A suspended task may name one that only another version of asyncio has."""
+    try:
+        return find(module, name)
+    except MissingCode:
+        if not module.startswith("asyncio."):
+            raise
+        return coroutines.Vanished
+
+
+def _check_fields(name: str, old: tuple[str, ...], cls: Any) -> None:
+    """Refuse a new class if values would land in the wrong fields, or distinct keys would be equal."""
+    new = fields_of(cls)
+    if not old or new == old:
+        return
+    is_positional = issubclass(cls, tuple) or (has_fixed_layout(cls) and hasattr(cls, "__setstate__"))
+    is_key = written_hash(cls) not in (None, object.__hash__)
+    has_moved_field = new[: len(old)] != old
+    has_lost_field = not set(old) <= set(new)
+    if (is_positional and has_moved_field) or (is_key and has_lost_field):
+        raise UpgradeRefused(
+            f"{name} had the fields ({', '.join(old)}) and now has ({', '.join(new)}), so stored values would be mixed "
+            f"up. Only add fields, at the end; or give the new class another name, and convert the values in migrate."
+        )

@@ -1,0 +1,410 @@
+"""Upgrade an object: pickle its data, load a copy with the new classes, migrate the copy, and swap it in.
+
+The object does not change before the swap, and the swap runs no user code. So an upgrade has no effect if it fails, if
+``upgrade_checks`` refuse it, or if it is a trial. The objects of a family are upgraded together: none is swapped
+before all are migrated and checked.
+
+The upgraded object gets the new class, whatever that class is called. Every instance in it gets the new class with the
+same full name, if there is one, or the one that has moved to another module. Old code that remains in use is changed to
+refer to the new classes. An opaque value is opened only if it has one of the new classes, or if ``migrate`` reads it.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NoReturn
+
+import msgspec
+from typing_extensions import override
+
+from concoord_ray.errors import UpgradeRefused
+from concoord_ray.executor.state_machine.inspection.older_tasks import OlderCounts
+from concoord_ray.executor.state_machine.methods.method_calls import loop_for_methods
+from concoord_ray.executor.state_machine.snapshots.group_data import Loaded
+from concoord_ray.executor.state_machine.snapshots.group_picklers import saving
+from concoord_ray.executor.state_machine.tables.answers import Answer, run
+from concoord_ray.executor.state_machine.tables.family_records import Blueprint
+from concoord_ray.executor.state_machine.tables.groups import Record
+from concoord_ray.executor.state_machine.tables.object_table import ObjectTable
+from concoord_ray.executor.state_machine.upgrades.class_replacement import Rebuild, WouldShare
+from concoord_ray.executor.state_machine.upgrades.upgrade_checks import (
+    Before,
+    Checks,
+    own_attributes,
+    refuse_if_field_is_missed,
+)
+from concoord_ray.executor.state_machine.user_code.user_code import Code, Library
+from concoord_ray.protocol.commands import Upgrade
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.user_code_faults import FaultKind
+from concoord_ray.runtime import coroutines
+from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, entered
+from concoord_ray.runtime.pickling.class_versions.schema_evolution import has_fixed_layout
+from concoord_ray.runtime.pickling.state.state import named
+from concoord_ray.runtime.pickling.state.trial_pickling import check_picklable
+from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
+from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
+
+
+@dataclass
+class Findings:
+    """The effects of an upgrade on its objects, or of a trial on their copies."""
+
+    n_migrated: int = 0
+    #: The number of tasks that were cancelled for another version of Python, by their await.
+    cancelled: Counter[str] = field(default_factory=Counter)
+    older: OlderCounts = field(default_factory=OlderCounts)
+
+
+def is_known(record: Record, command: Upgrade) -> bool:
+    """Return whether an object has, or once had, every class version that an upgrade sends.
+
+    For a forced upgrade the result is False, unless the object has had one with this ``upgrade_id`` and this class.
+    """
+    known = {record.info.about.class_id, *(class_id for class_id, _ in record.past_classes)}
+    if command.force:
+        has_had_it = bool(command.upgrade_id) and command.upgrade_id in known
+        if not has_had_it or command.about.class_id != record.info.about.class_id:
+            return False
+    return known.issuperset((command.about.class_id, *command.classes))
+
+
+def is_needed(record: Record, command: Upgrade) -> bool:
+    """Return whether an upgrade changes an object.
+
+    An upgrade to a version that the object has, or has had, does nothing. But if the object's group has code for
+    another version of Python, an upgrade to the present version brings new copies of the classes.
+    """
+    if not is_known(record, command):
+        return True
+    is_present = command.about.class_id == record.info.about.class_id
+    return is_present and not all(code.is_runnable for code in record.group.codes)
+
+
+def has_later_classes(record: Record, command: Upgrade) -> bool:
+    """Return whether an object that ``is_known`` has since been upgraded to another version of any of those classes."""
+    past = {class_id for class_id, _ in record.past_classes}
+    # Of several versions of a class, the first is the one that values get.
+    present = {code.stored.full_name: code.id for code in reversed(record.group.codes) if code.id in past}
+    has_other_stored = any(present[name] not in command.classes for name in command.class_names if name in present)
+    return has_other_stored or command.about.class_id != record.info.about.class_id
+
+
+def skips_migration(record: Record, command: Upgrade) -> bool:
+    """Return whether an object was upgraded to this class without the command's ``migrate``, which will not run."""
+    if not command.migration_id or record.migrations is None or _migration_of(command) in record.migrations:
+        return False
+    return command.about.class_id == record.info.about.class_id and not _migrates(record, command)
+
+
+def _migration_of(command: Upgrade) -> bytes:
+    """Return the item of ``Record.migrations`` that says that the command's ``migrate`` has run for its class."""
+    return command.about.class_id + command.migration_id
+
+
+def next_version(record: Record, command: Upgrade) -> int:
+    """Return the version that an object has after an upgrade."""
+    is_same = command.about.class_id == record.info.about.class_id or _is_recompiled(record, command)
+    return record.info.version + (_migrates(record, command) or not is_same)
+
+
+def upgrade_objects(
+    objects: ObjectTable, context: CallContext, records: Sequence[Record], command: Upgrade, findings: Findings
+) -> Answer | None:
+    """Give objects another class. If that fails for one of them, nothing changes and the error is returned."""
+    error: Answer | None = run(context, _upgrade, (objects, records, command, findings))
+    return error
+
+
+def _upgrade(objects: ObjectTable, records: Sequence[Record], command: Upgrade, findings: Findings) -> None:
+    """Give objects a new class. If user code raises, or a check refuses, nothing has changed."""
+    for record in records:
+        _refuse_if_shared(record)
+    library = objects.library
+    codes: list[Code] = []
+    copies: list[_Migrating] = []
+    checks = Checks(command.constructed)
+    mark(command.object_id, "__setstate__")
+    try:
+        # The objects' new class comes first.
+        pickled_classes = {command.about.class_id: command.cls, **command.classes, **command.spares}
+        for code_id, pickled in pickled_classes.items():
+            # Retain each code at once, because a later code may use its classes.
+            codes.append(library.retain(library.code_for(code_id, pickled)))
+        for copy in _load_copies(objects, records, command, codes):
+            copies.append(copy)
+            _migrate(copy, command, library, checks, findings)
+        # Only now, since ``migrate`` may have given a variable its old value.
+        replaced = {copy.records[0].code: copy.rebuild for copy in copies if copy.records[0].code is not codes[0]}
+        with saving(objects.effects):
+            preserved = [name for old in replaced.values() for name in checks.check_variables(old, codes[0])]
+        if not command.skips_checks:
+            _refuse_for(checks.reasons(), records[0], command)
+        if not command.is_trial:
+            codes[0].count_as_changed(preserved)
+            for record in records:
+                _describe_anew(record, command, codes[0])
+            for copy in copies:
+                copy.commit()
+            copies.clear()
+    finally:
+        for copy in copies:
+            copy.discard()
+        for code in codes:
+            library.release(code)
+
+
+def _refuse_if_shared(record: Record) -> None:
+    """Raise UpgradeRefused for a lock or condition whose new code could reach another object."""
+    if len(record.group.objects) > 1 or record.group.deleted:
+        raise UpgradeRefused(
+            f"{named(record.info)} cannot be upgraded, since a Condition or a MultiLock has made it share state with "
+            f"another lock or condition. Nothing has changed. Delete it, and create it anew with the new class."
+        )
+
+
+def _refuse_for(reasons: Sequence[str], record: Record, command: Upgrade) -> None:
+    """Raise the error that lists these reasons, if there are any."""
+    if not reasons:
+        return
+    paragraphs = [
+        f"This upgrade would break {named(record.info)}. Nothing has changed.",
+        *reasons,
+        "To upgrade all the same, and lose or break what is named above, pass check=False (--no-check).",
+    ]
+    raise UpgradeRefused("\n\n".join(paragraphs))
+
+
+def _load_copies(
+    objects: ObjectTable, records: Sequence[Record], command: Upgrade, codes: Sequence[Code]
+) -> Iterator[_Migrating]:
+    """Yield copies of the objects of ``records``, which have the first of ``codes`` as their class."""
+    names = {name: cls for code in reversed(codes) for name, cls in code.all_names().items()}
+    by_id = dict(objects.library.by_id)
+    batches = _batches(records)
+    for batch in batches:  # The loop may append to the list.
+        rebuild = Rebuild(batch, objects, codes, names, by_id)
+        migrates = bool(command.migrate) and any(_migrates(record, command) for record in batch)
+        try:
+            loaded = rebuild.load_upgraded(migrates=migrates)
+        except WouldShare:
+            batches += ([record] for record in batch)
+        except (AttributeError, TypeError) as error:
+            refuse_if_field_is_missed(rebuild, error)
+            if isinstance(error, TypeError) or not any(map(has_fixed_layout, codes[0].names.values())):
+                raise
+            raise AttributeError(
+                f"{error}. The stored values of a class with slots must fit into these before migrate runs. So keep an "
+                f"old slot until migrate has moved its value to the new one, and deleted the old. To add slots to a "
+                f"class, give it another name, and convert its values in migrate."
+            ) from error
+        else:
+            yield _Migrating(objects.effects, rebuild, loaded, batch, codes[0])
+
+
+def _batches(records: Iterable[Record]) -> list[list[Record]]:
+    """Return lists of objects that one pickle can copy. That is much faster than one for each."""
+    batches: dict[object, list[Record]] = {}
+    for record in records:
+        batches.setdefault(record.group.codes if record.group.is_running else record, []).append(record)
+    return list(batches.values())
+
+
+def _is_recompiled(record: Record, command: Upgrade) -> bool:
+    """Return whether an upgrade brings the same source code, compiled by another version of Python."""
+    about = record.info.about
+    return bool(about.source) and about.source == command.about.source and about.python != command.about.python
+
+
+def _migrates(record: Record, command: Upgrade) -> bool:
+    """Return whether ``migrate`` is to run on an object: not for code that it has had, also under another Python."""
+    return not is_known(record, command) and (command.force or not _is_recompiled(record, command))
+
+
+def _migrate(copy: _Migrating, command: Upgrade, library: Library, checks: Checks, findings: Findings) -> None:
+    """Migrate the objects in a copy, and check that they, their timers and their tasks can go on."""
+    loaded = copy.loaded
+    group = copy.rebuild.group
+    # A task may have ignored an earlier cancellation, so only a new one counts.
+    n_cancels = {task: task.cancelling() for tasks in loaded.tasks.values() for task in tasks.pending.values()}
+    if not all(code.is_runnable for code in group.codes):
+        for object_id, tasks in loaded.tasks.items():
+            with entered(CallContext(copy, 0, 0, "", object_id)):
+                findings.cancelled.update(coroutines.cancel_for_other_python(tasks))
+
+    upgraded = {}
+    for record in copy.records:
+        instance = loaded.instances[record.info.object_id]
+        old_class = _class_of(record.code, library) if n_cancels else None
+        upgraded[identity(instance)] = Before(old_class, own_attributes(instance))
+        findings.n_migrated += _migrate_object(copy, record, command)
+
+    going_on = _not_cancelled(n_cancels)
+    if group.frozen is not None:  # The callers have had an error, so the thaw cancels their calls.
+        going_on = [task for task in going_on if not (isinstance(task, coroutines.CallTask) and task.waiters)]
+    for task in going_on:
+        findings.older.note(group.objects[task.owner.object_id].info, task)
+    _check_values(copy, command, checks, going_on)
+    if command.skips_checks:
+        return
+    for record in copy.records:
+        if not record.info.is_family:
+            instance = loaded.instances[record.info.object_id]
+            checks.check_attributes(instance, upgraded[identity(instance)], partial(_class_of, record.code, library))
+    for task in going_on:
+        mark(task.owner.object_id, "migrate")
+        checks.check_task(task, upgraded)
+    checks.check_timers((*loaded.targets, *copy.alarms), upgraded)
+
+
+def _check_values(copy: _Migrating, command: Upgrade, checks: Checks, tasks: Sequence[Any]) -> None:
+    """Check that the values in a migrated copy have their new fields, and that a snapshot can hold them."""
+    loaded = copy.loaded
+    instances = [loaded.instances[record.info.object_id] for record in copy.records]
+    if not command.skips_checks:
+        targets = [
+            target for target in loaded.targets if not isinstance(target, Alarm) or target.deadline_ns is not None
+        ]
+        mark(command.object_id, "__getstate__", FaultKind.PICKLING)
+        with saving(copy):
+            if checks.check_fields(copy.rebuild, instances, [*tasks, *targets, *copy.alarms]):
+                return  # Pickling may fail for the lack of that field, with an error that says less.
+    for record, instance in zip(copy.records, instances, strict=True):
+        mark(record.info.object_id, "__getstate__", FaultKind.PICKLING)
+        check_picklable(instance, even_if_shipped=True)
+
+
+def _class_of(code: Code, library: Library) -> type | None:
+    """Return the class of an old code, or None if it cannot be loaded. The upgrade may be the remedy for that."""
+    try:
+        cls: type = library.load(code).cls
+    except Exception as error:  # Whatever unpickling raises.
+        if is_out_of_memory(error):
+            raise
+        return None
+    return cls
+
+
+def _not_cancelled(n_cancels: dict[Any, int]) -> list[Any]:
+    """Return the tasks that the upgrade has not cancelled. ``n_cancels`` has the earlier ``cancelling()`` of each."""
+    if not n_cancels:  # This executor may not even have imported asyncio.
+        return []
+    ending = coroutines.with_dependants(task for task, before in n_cancels.items() if task.cancelling() > before)
+    return [task for task in n_cancels if task not in ending]
+
+
+def _migrate_object(copy: _Migrating, record: Record, command: Upgrade) -> bool:
+    """Run ``migrate`` on the copy of one object, if that is due. Return whether it has run."""
+    object_id = record.info.object_id
+    instance = copy.loaded.instances[object_id]
+    context = CallContext(copy, 0, 0, "", object_id)
+    mark(object_id, "migrate")
+    if type(instance) is Blueprint:
+        context.begin_user_code()
+        context.run(instance.prepare, (copy.code.cls,))
+        return False
+    if not command.migrate or not _migrates(record, command):
+        return False
+    # Each object gets its own copy of the function, or keys might come to share one of its variables.
+    migrate = copy.rebuild.receive(command.migrate)
+    context.begin_user_code()  # Only now, since unpickling may have seeded the generators or drawn from them.
+    with loop_for_methods(command.methods):
+        context.run(migrate, (instance,))
+    return True
+
+
+def _describe_anew(record: Record, command: Upgrade, code: Code) -> None:
+    """Give an object the ``info``, ``past_classes`` and ``migrations`` that it has after an upgrade to ``code``."""
+    version = next_version(record, command)
+    methods, about = code.interface_of(command.methods, command.about)
+    info = msgspec.structs.replace(
+        record.info, class_name=command.class_name, methods=methods, about=about, version=version
+    )
+    sent_ids = filter(None, (*command.classes, command.upgrade_id))
+    record.note_upgrade(info, _migrations_after(record, command), sent_ids)
+
+
+def _migrations_after(record: Record, command: Upgrade) -> tuple[bytes, ...] | None:
+    """Return the ``Record.migrations`` of an object after an upgrade."""
+    # Another Python gives a function another version.
+    if not _migrates(record, command):
+        return None
+    # Other versions of stored classes are an upgrade too. A forced repeat says nothing of earlier functions.
+    if record.migrations is None and command.force and command.about.class_id == record.info.about.class_id:
+        return None
+    # Those of earlier classes stay, since the workers of such a release pass theirs again after a rollback.
+    ran = (_migration_of(command),) if command.migrate else ()
+    return tuple(dict.fromkeys((*(record.migrations or ()), *ran)))
+
+
+class _Migrating(ReadOnlyEffects):
+    """The ``Effects`` for ``migrate``, which may change a copy of the object, and start or cancel timers and tasks."""
+
+    def __init__(
+        self, effects: Effects, rebuild: Rebuild, loaded: Loaded, records: Sequence[Record], code: Code
+    ) -> None:
+        """``rebuild`` has ``loaded`` the copy, in which the objects of ``records`` have the new ``code``."""
+        super().__init__(effects)
+        self.rebuild = rebuild
+        self.loaded = loaded
+        self.records = records
+        self.code = code
+        #: The event loop's callbacks, which run once the copy is swapped in.
+        self._ready: list[coroutines.Callback] = []
+        #: The alarms that ``migrate`` has set. They are turned off if the upgrade fails.
+        self.alarms: list[Alarm] = []
+
+    def commit(self) -> None:
+        """Swap the copy in."""
+        self.rebuild.swap(self.loaded)
+        for callback in self._ready:
+            self._effects.schedule(callback)
+
+    def discard(self) -> None:
+        """Undo all that has reached beyond the copy."""
+        for alarm in self.alarms:
+            self._effects.turn_off(alarm)
+
+    @override
+    def changing_tasks(self) -> None:  # type: ignore[override]
+        pass
+
+    @override
+    def schedule(self, callback: coroutines.Callback) -> None:  # type: ignore[override]
+        self._ready.append(callback)
+
+    @override
+    def tasks_of(self, object_id: int) -> Any:
+        if object_id not in self.loaded.tasks:
+            self.loaded.tasks[object_id] = coroutines.Tasks(object_id)
+        return self.loaded.tasks[object_id]
+
+    @override
+    def open_opaque(self, object_id: int, opaque: Any, *, for_good: bool = True) -> Any:
+        return self.rebuild.open_opaque(opaque)
+
+    @override
+    def alarm(self, primitive: Primitive, seconds: float) -> Alarm:  # type: ignore[override]
+        self.alarms.append(self._effects.alarm(primitive, seconds))
+        return self.alarms[-1]
+
+    @override
+    def turn_off(self, alarm: Alarm) -> None:  # type: ignore[override]
+        self._effects.turn_off(alarm)
+
+    @override
+    def caches(self, object_id: int) -> dict[Any, Any]:
+        return {}  # Those of the object belong to its old data.
+
+    @override
+    def random(self) -> random.Random:
+        return self._effects.random()
+
+    @override
+    def _refuse(self, what: str) -> NoReturn:
+        raise TypeError(f"migrate cannot {what}, since that could not be undone: call a method after the upgrade")

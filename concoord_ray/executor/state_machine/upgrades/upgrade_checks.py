@@ -1,0 +1,408 @@
+"""Find out whether an upgrade would break its objects. The checks look at the migrated copy, before it is swapped in.
+
+Each check gives *reasons*: a text that says what would break, and what to do about it. The keys of a family mostly have
+the same reasons, so each text is listed once.
+"""
+
+from __future__ import annotations
+
+import decimal
+import dis
+import inspect
+from abc import ABCMeta
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cache, partial
+from itertools import pairwise
+from types import FunctionType, MemberDescriptorType
+from typing import Any, NamedTuple
+
+from concoord_ray.errors import UpgradeRefused
+from concoord_ray.executor.state_machine.snapshots.group_picklers import removed_method
+from concoord_ray.executor.state_machine.upgrades.class_replacement import Rebuild
+from concoord_ray.executor.state_machine.user_code.code_parts import (
+    NO_PART,
+    DeepParts,
+    describe_variable,
+    last_name,
+    whole_digest,
+)
+from concoord_ray.executor.state_machine.user_code.user_code import Code
+from concoord_ray.runtime import coroutines
+from concoord_ray.runtime.brief_repr import StateRepr
+from concoord_ray.runtime.class_members import find_definition, functions_in
+from concoord_ray.runtime.constructor_attributes import constructed_attributes
+from concoord_ray.runtime.context import Alarm
+from concoord_ray.runtime.coroutines.source import OLDER
+from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
+from concoord_ray.runtime.pickling.class_versions.code_versions import sent_version
+from concoord_ray.runtime.pickling.class_versions.schema_evolution import (
+    constructor_fields,
+    defaults_of,
+    is_same,
+    known_fields,
+)
+from concoord_ray.runtime.pickling.state.trial_pickling import instances_in
+from concoord_ray.runtime.safe_repr import identity, read_signature
+from concoord_ray.runtime.timer import Timer
+
+_ABSENT: Any = object()
+_METHODS = FunctionType, staticmethod, classmethod
+_ONLY_IF_MISSING = "Let it check first what is there, or it overwrites your data when the next release passes it again."
+_MOVE_VALUES = (
+    f"In a migrate function (--migrate), move the value of whatever you have renamed to its new name, or that value is "
+    f"lost. Then set what is really new, and delete the old names. {_ONLY_IF_MISSING}"
+)
+
+
+class Before(NamedTuple):
+    """The class and the attributes that an object had before its upgrade."""
+
+    #: None if the old class cannot be loaded.
+    cls: type | None
+    attributes: frozenset[str]
+
+
+class _EditedFields:
+    """The attributes that a new version of a class adds to its constructor, and those that it removes."""
+
+    def __init__(self, cls: type, old: Sequence[str], new: Sequence[str]) -> None:
+        self.cls = cls
+        self.added = [name for name in new if name not in old]
+        self.removed = [name for name in old if name not in new and name not in known_fields(cls)]
+        self._defaults = defaults_of(cls, self.added)
+
+    def missing_in(self, instance: Any) -> list[str]:
+        """Return the added attributes that an instance lacks."""
+        return [name for name in self.added if not _has(instance, name) or self._may_hide_value(instance, name)]
+
+    def _may_hide_value(self, instance: Any, name: str) -> bool:
+        """Return whether an attribute is at its default while a removed one has another value, as after a rename."""
+        if not self.removed or name not in self._defaults:
+            return False
+        default = self._defaults[name]
+        left = [vars(instance)[old] for old in self.removed if old in own_attributes(instance)]
+        return any(not is_same(value, default) for value in left) and is_same(getattr(instance, name), default)
+
+
+def _with_added_fields(rebuild: Rebuild) -> list[_EditedFields]:
+    """Return the edits that add fields to the classes of the values that were loaded."""
+    changes = (
+        _EditedFields(cls, old, constructor_fields(cls))
+        for cls, versions in rebuild.old_fields.items()
+        for old in sorted(versions)
+    )
+    return [change for change in changes if change.added]
+
+
+def refuse_if_field_is_missed(rebuild: Rebuild, error: Exception) -> None:
+    """Raise UpgradeRefused if the error of loading a copy names a new field that has no default."""
+    for change in _with_added_fields(rebuild):
+        required = [name for name in change.added if name not in defaults_of(change.cls)]
+        if change.cls.__name__ in str(error) and any(repr(name) in str(error) for name in required):
+            raise UpgradeRefused(
+                f"A stored {change.cls.__qualname__} lacks {', '.join(required)}, which this upgrade adds to its "
+                f"fields. Nothing has changed. Named tuples, and the keys of dicts and sets, are built before migrate "
+                f"runs, so give each new field a constant default."
+            ) from error
+
+
+class Checks:
+    """Collects the reasons to refuse one upgrade."""
+
+    def __init__(self, constructed: Sequence[str]) -> None:
+        """``constructed`` is ``Upgrade.constructed``."""
+        self._constructed = constructed
+        #: The attributes among those that some object lacks.
+        self._missing: set[str] = set()
+        #: The attributes that the old constructor of such an object has assigned, and the new one does not.
+        self._removed: set[str] = set()
+        #: All keys of a family have the same old class, whose bytecode is read once.
+        self._constructed_by = cache(constructed_attributes)
+        #: The attributes that ``migrate`` has added to some object.
+        self._added: set[str] = set()
+        self._reasons: dict[str, None] = {}
+
+    def reasons(self) -> list[str]:
+        """Return all reasons that were found."""
+        missing = [name for name in self._constructed if name in self._missing]
+        first = [_explain_attributes(missing, sorted(self._removed))] if missing else []
+        return [*first, *self._reasons]
+
+    def check_attributes(self, instance: Any, before: Before, load_old_class: Callable[[], type | None]) -> None:
+        """Note the attributes that the new constructor would have given to an object, and that it lacks."""
+        attributes = own_attributes(instance)
+        self._added |= attributes - before.attributes
+        if attributes.issuperset(self._constructed):
+            return
+        self._missing.update(name for name in self._constructed if not _has(instance, name))
+        change = _EditedFields(type(instance), self._constructed_by(load_old_class() or object), self._constructed)
+        self._missing.update(name for name in change.missing_in(instance) if name not in attributes)
+        self._removed.update(change.removed)
+
+    def check_fields(self, rebuild: Rebuild, instances: Sequence[Any], pending: Sequence[Any]) -> bool:
+        """Note the stored values that lack a new field of their class. Return whether there are any.
+
+        The values are in the objects' ``instances``, or in the ``pending`` tasks, timers and waiting calls.
+        """
+        changes = _with_added_fields(rebuild)
+        if not changes and not rebuild.left_behind:
+            return False
+        values = instances_in((*instances, *pending), {change.cls for change in changes}.union(rebuild.left_behind))
+        reasons = []
+        for old, new in rebuild.left_behind.items():
+            fields = constructor_fields(new)
+            missing = {name for value in values if type(value) is old for name in fields if not _has(value, name)}
+            if missing:
+                reasons.append(_explain_move(old, new, sorted(missing)))
+        for change in changes:
+            missing = {name for value in values if type(value) is change.cls for name in change.missing_in(value)}
+            if missing:
+                reasons.append(_explain_fields(change, sorted(missing), has_pending=bool(pending)))
+        for reason in sorted(reasons):
+            self._add(reason)
+        return bool(reasons)
+
+    def check_task(self, task: Any, upgraded: Mapping[int, Before]) -> None:
+        """Note what a suspended task will miss. ``upgraded`` has the upgraded objects by their identities."""
+        for frame in coroutines.all_frames(task):
+            for obstacle in _obstacles_of_frame(frame, upgraded):
+                kind = "call" if isinstance(task, coroutines.CallTask) else "task"
+                # ``migrate`` finds a task in an attribute, but has no way to find the calls.
+                who = "its caller" if kind == "call" else "migrate"
+                self._add(
+                    f"A {kind} of {task.method} is suspended in {task.place}, and will finish with the code that it "
+                    f"began with. But {obstacle}. Keep what it needs until it has ended, or let {who} cancel it, which "
+                    f"loses the rest of its work."
+                )
+
+    def check_timers(self, targets: Iterable[Any], upgraded: Mapping[int, Before]) -> None:
+        """Note the pending timers among ``targets`` whose callbacks could not be called."""
+        timers = (
+            target.primitive for target in targets if isinstance(target, Alarm) and target.deadline_ns is not None
+        )
+        callback: Any
+        for timer in timers:
+            if type(timer) is Timer:
+                callback, args = timer._callback, timer._args
+                is_due = True
+            else:  # Most others are of ``loop.call_later``, and asyncio's own.
+                callback, args = getattr(timer, "function", None), getattr(timer, "args", ())
+                is_due = identity(getattr(callback, "__self__", None)) in upgraded
+            if is_due and (obstacle := _obstacle_of_timer(callback, args)):
+                self._add(
+                    f"A pending timer could not be called after this upgrade: {obstacle}. Keep the method until its "
+                    f"timers have run, or let migrate cancel the timer and start another."
+                )
+
+    def check_variables(self, old: Rebuild, new: Code) -> list[str]:
+        """Note the variables that methods have changed in the old code, and that would start anew in the new code.
+
+        Return the variables of the new code that have such a changed value too. That happens if both versions have the
+        same helper class, or if ``migrate`` has assigned the value.
+        """
+        # A replica may have only the stored form of the old code, and must decide as the others do.
+        changed = old.changed_variables()
+        if not changed:
+            return []
+        new_parts = DeepParts(new.classes.values())
+        own_names = new_parts.own_variables()
+        preserved = []
+        for name in changed:
+            namesakes = _namesakes(name, own_names)
+            if not namesakes:  # The variable was removed on purpose.
+                continue
+            if last_name(name) in self._added and all(_is_default(new.cls, other) for other in namesakes):
+                continue
+            value = old.old_value(name)
+            if type(value) is decimal.Context:  # Each rounding sets one of its flags.
+                continue
+            now = ""
+            if value is not NO_PART:
+                if all(whole_digest(new_parts.values[other]) == whole_digest(value) for other in namesakes):
+                    preserved += namesakes
+                    continue
+                now = f" It is now {StateRepr().line(value)}."
+            self._add(
+                f"A method has changed {describe_variable(name)}, which would start anew as the new source has "
+                f"it.{now} Keep that value in an attribute of self instead, let migrate set it, and remove or rename "
+                f"the variable. migrate cannot read the old variable, so stop the calls that change it, and read it "
+                f"through a method: the text here may be shortened, or out of date."
+            )
+        return preserved
+
+    def _add(self, reason: str) -> None:
+        self._reasons[reason] = None
+
+
+def _namesakes(variable: str, names: list[str]) -> list[str]:
+    """Return the names that a variable has in the new code, where its class or its module may have another."""
+    exact = [name for name in names if name.rstrip("'") == variable.rstrip("'")]
+    return exact or [name for name in names if last_name(name) == last_name(variable)]
+
+
+def _is_default(cls: type, variable: str) -> bool:
+    """Return whether a variable is an attribute of a class or of its bases, which an instance's own one hides."""
+    return any(variable == f"{base.__module__}:{base.__qualname__}.{last_name(variable)}" for base in cls.__mro__)
+
+
+def _explain_attributes(missing: Sequence[str], removed: Sequence[str]) -> str:
+    names = ", ".join(f"self.{name}" for name in missing)
+    text = f"The new __init__ assigns {names}, which the object lacks, since an upgrade does not run __init__."
+    if not removed:
+        return f"{text} Set what is missing in a migrate function (--migrate). {_ONLY_IF_MISSING}"
+    return f"{text} It no longer assigns {', '.join(f'self.{name}' for name in removed)}. {_MOVE_VALUES}"
+
+
+def _explain_fields(change: _EditedFields, missing: Sequence[str], *, has_pending: bool) -> str:
+    text = f"A stored {change.cls.__qualname__} lacks {', '.join(missing)}, which this upgrade adds to its fields."
+    if change.removed:
+        text += f" The class no longer has {', '.join(change.removed)}. {_MOVE_VALUES}"
+    else:
+        text += f" Give each new field a constant default, or set it in a migrate function. {_ONLY_IF_MISSING}"
+    if has_pending:
+        text += " If only a call, a task or a timer has the value, let that end first."
+    return text
+
+
+def _explain_move(old: type, new: type, missing: Sequence[str]) -> str:
+    return (
+        f"A stored {old.__qualname__} lacks {', '.join(missing)}. It keeps its class of the module {old.__module__}, "
+        f"since the one in {new.__module__} has other fields. In a migrate function, replace each such value by an "
+        f"instance of the new class. Or move the class in one upgrade, and change its fields in the next."
+    )
+
+
+def own_attributes(instance: Any) -> frozenset[str]:
+    """Return the names in an instance's ``__dict__``."""
+    return frozenset(object.__getattribute__(instance, "__dict__") if type(instance).__dictoffset__ else ())
+
+
+def _has(instance: Any, name: str) -> bool:
+    """Return whether an instance has an attribute, or its class supplies it. No property runs."""
+    found = inspect.getattr_static(instance, name, _ABSENT)
+    if type(found) is MemberDescriptorType or (found is _ABSENT and hasattr(type(instance), "__getattr__")):
+        return hasattr(instance, name)
+    return found is not _ABSENT
+
+
+# Suspended frames.
+
+
+def _obstacles_of_frame(frame: coroutines.Frame, upgraded: Mapping[int, Before]) -> Iterator[str]:
+    """Yield why a frame could not use its object, or a class, in the rest of its function."""
+    definition = frame.definition
+    variables = frame.variables()
+    # The frame may have a bound method already, as in ``self._ship(await self._pack())`` or ``wait_for(self._ready)``.
+    needed = [value for name, value in variables.items() if name in frame.site.read_later]
+    for name in filter(None, map(removed_method, (*frame.saved.values(), *needed))):
+        yield f"self.{name} is gone"
+    if definition.is_installed or definition.source is None:
+        return
+    is_older = OLDER in definition.namespace
+    for use in coroutines.uses_after(definition.source, frame.site.line if frame.position else None):
+        if use.variable == "super" and "self" in variables and "__class__" in variables:
+            yield from _obstacles_of_super(variables["__class__"], variables["self"], use.attribute)
+        value = variables.get(use.variable) if use.variable in frame.cells else definition.namespace.get(use.variable)
+        if identity(value) in upgraded and use.attribute:
+            obstacle = _obstacle_in_object(value, upgraded[identity(value)], use)
+        elif is_older and issubclass(type(value), type) and sent_version(value) is not None:
+            obstacle = _obstacle_in_class(value, use)
+        else:
+            continue
+        if obstacle:
+            yield f"{'.'.join(filter(None, (use.variable, use.attribute)))} {obstacle}"
+
+
+def _obstacles_of_super(cls: type, instance: Any, attribute: str) -> Iterator[str]:
+    bases = type(instance).__mro__
+    if cls not in bases:
+        yield "super() needs the class under its old name"
+    elif attribute and find_definition(bases[bases.index(cls) + 1 :], attribute)[0] is None:
+        yield f"super().{attribute} is gone"
+
+
+def _obstacle_in_object(instance: Any, before: Before, use: coroutines.LaterUse) -> str:
+    old_class, old = find_definition(getattr(before.cls, "__mro__", ()), use.attribute)
+    if not _has(instance, use.attribute):
+        # One that the object has never had is none of the upgrade's doing. Another call may yet assign it.
+        has_had_it = use.attribute in before.attributes or (old_class and type(old) is not MemberDescriptorType)
+        return "is gone" if has_had_it else ""
+    new = inspect.getattr_static(instance, use.attribute, None)
+    if type(old) is property and type(new) is FunctionType:  # ``if self.is_ready`` would always hold.
+        return "has become a method"
+    if type(old) is FunctionType and type(new) is property:
+        return "has become a property"
+    if use.arguments is None or type(new) not in _METHODS or type(old) not in _METHODS:
+        return ""
+    if _is_async(new) and not _is_async(old) and not use.is_awaited:
+        return "has become async"
+    if _is_async(old) and not _is_async(new) and not _seems_to_return_awaitable(new, instance):
+        return "is no longer async"
+    if _obstacle_in_call(old.__get__(instance, type(instance)), use.arguments):  # That is no fault of the upgrade.
+        return ""
+    return _obstacle_in_call(getattr(instance, use.attribute), use.arguments)
+
+
+def _is_async(method: Any) -> bool:
+    return any(map(inspect.iscoroutinefunction, functions_in(method)))
+
+
+def _seems_to_return_awaitable(method: Any, instance: Any) -> bool:
+    """Return whether a plain method returns the result of a call, and uses an async function, asyncio or Ray."""
+    for function in functions_in(method):
+        steps = pairwise(step.opname for step in dis.get_instructions(function))
+        if not any(first.startswith("CALL") and second == "RETURN_VALUE" for first, second in steps):
+            continue
+        names = function.__code__.co_names
+        variables = variables_of(function)
+        used = [inspect.getattr_static(instance, name, None) for name in names]
+        used += *variables.globals.values(), *variables.bound.values()
+        if "asyncio" in names or "remote" in names or any(map(_gives_awaitables, used)):
+            return True
+    return False
+
+
+def _gives_awaitables(value: Any) -> bool:
+    """Return whether a value is an async function, or an object of asyncio such as a queue."""
+    return _is_async(value) if type(value) in _METHODS else type(value).__module__.startswith("asyncio.")
+
+
+def _obstacle_in_class(cls: Any, use: coroutines.LaterUse) -> str:
+    if use.attribute:
+        return "" if hasattr(cls, use.attribute) else "is gone"
+    # A metaclass may take other arguments than the signature says, as pydantic's does.
+    is_plain = type(cls) in (type, ABCMeta) and not hasattr(cls, "__signature__")
+    return _obstacle_in_call(cls, use.arguments) if is_plain and use.arguments is not None else ""
+
+
+def _obstacle_in_call(function: Any, arguments: coroutines.Arguments) -> str:
+    error = _binding_error(function, (None,) * arguments.n_positional, dict.fromkeys(arguments.keywords))
+    return f"does not take its arguments any more ({error})" if error else ""
+
+
+# Timers.
+
+
+def _obstacle_of_timer(callback: Any, args: tuple[Any, ...]) -> str:
+    """Return why a timer's callback cannot be called with its arguments, or "" if it can."""
+    if name := removed_method(callback):
+        return f"the method {name!r} is gone"
+    keywords = {}
+    if type(callback) is partial:
+        args = (*callback.args, *args)
+        keywords = callback.keywords
+        callback = callback.func
+    if error := _binding_error(callback, args, keywords):
+        return f"{getattr(callback, '__qualname__', 'its callback')} does not take the timer's arguments ({error})"
+    return ""
+
+
+def _binding_error(function: Any, args: tuple[Any, ...], keywords: Mapping[str, Any]) -> str:
+    """Return Python's words for why a function does not take these arguments, or "" if it does."""
+    try:
+        read_signature(function, follow_wrapped=False).bind(*args, **keywords)
+    except TypeError as error:
+        return str(error)
+    except ValueError:  # Some builtins have no signature.
+        pass
+    return ""

@@ -1,0 +1,464 @@
+"""Find and name the functions, class attributes and globals that belong to a user's classes.
+
+The functions and variables of a ``Code`` are its **parts**. Each part has a name, such as "shop:Shop.sell", and the
+pickled data of objects refer to parts by these names. So an upgrade can load the data with new code, even if the old
+code cannot be loaded any more, as under another version of Python.
+"""
+
+from __future__ import annotations
+
+import enum
+import gc
+import operator
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import cached_property
+from itertools import chain, islice
+from types import CellType, CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
+from typing import Any, NamedTuple, TypeVar
+
+from concoord_ray.executor.state_machine.user_code.inner_values import (
+    UNORDERED,
+    Place,
+    is_plain_table,
+    places_in,
+    shared_attributes,
+    values_in,
+)
+from concoord_ray.runtime import coroutines
+from concoord_ray.runtime.class_members import functions_in, nested_code
+from concoord_ray.runtime.context import Primitive
+from concoord_ray.runtime.coroutines.source import is_imported
+from concoord_ray.runtime.pickling.class_versions.bytecode import variables_of
+from concoord_ray.runtime.pickling.class_versions.code_digests import digest
+from concoord_ray.runtime.pickling.class_versions.code_versions import fields_of, is_dispatcher
+from concoord_ray.runtime.pickling.class_versions.schema_evolution import constructor_fields
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
+from concoord_ray.runtime.pickling.function_caches import CommandCache, StateProperty
+from concoord_ray.runtime.pickling.python_types.corrections import dict_getter
+from concoord_ray.runtime.pickling.value_parts import PLAIN, is_iterator
+from concoord_ray.runtime.pickling.values.class_resolution import package_of
+from concoord_ray.runtime.pickling.values.values import is_generator_manager
+from concoord_ray.runtime.safe_repr import identity
+
+#: A variable is compared with its initial value by a digest. The digest looks at no more than this many values.
+_BUDGET = 20_000
+_WHOLE_BUDGET = 200_000
+#: Items inside a variable's lists, tuples and dicts get names of their own, down to this many levels of nesting.
+_LEVELS = 3
+#: The items of a shared container get a name for each path to them, until this many have been read again.
+_MOST_REPEATED_ITEMS = 100_000
+#: Beyond those items, about this many values inside each variable get names.
+_INNER_VALUES = 2000
+#: After the name of a value, this names its ``__dict__``.
+_ATTRIBUTES = "[vars]"
+NO_PART: Any = object()
+_WRAPPERS = (classmethod, staticmethod, property, CommandCache, StateProperty)
+_NO_VARIABLES = (type, TypeVar, FunctionType, ModuleType, MemberDescriptorType, GetSetDescriptorType, *_WRAPPERS)
+
+
+class Parts:
+    """Finds the functions and variables of classes, and names them, as in "shop:Shop.sell" or "shop:PRICES"."""
+
+    def __init__(self, classes: Iterable[Any], *, has_items: bool = True) -> None:
+        """Without ``has_items``, the items of containers and the results of caches get no names of their own."""
+        self.values: dict[str, Any] = {}
+        #: The names of the class attributes and globals.
+        self.variables: list[str] = []
+        #: The names of those, and of all else in which code can keep values: the variables of closures, the defaults
+        #: and attributes of functions, and caches.
+        self.changeable: dict[str, None] = {}
+        #: Those of them in which a library's decorator keeps its own records, as tenacity does its statistics.
+        self.of_libraries: set[str] = set()
+        #: For the variables of caches: the cache, and the name of its attribute.
+        self.caches: dict[str, tuple[CommandCache, str]] = {}
+        #: The dicts of globals.
+        self.namespaces: dict[str, dict[str, Any]] = {}
+        #: The variables of closures, by the names of their values.
+        self.cells: dict[str, CellType] = {}
+        #: The bytecode of functions, also of nested ones.
+        self.bytecode: dict[str, CodeType] = {}
+        self._has_items = has_items
+        #: Views of the classes, modules and functions that were searched.
+        self._containers: list[Collection[Any]] = []
+        self._n_repeated_items = 0
+        self._seen: set[Any] = set()
+        self._functions: list[tuple[str, FunctionType]] = []
+        for cls in classes:
+            if issubclass(type(cls), type):  # A ``TypeVar`` is sent by value too.
+                self._add_class(cls)
+        for name, function in self._functions:  # The loop appends to it.
+            self._add_function(name, function)
+
+    @property
+    def functions(self) -> list[FunctionType]:
+        """The functions that were sent by value, also those inside of wrappers."""
+        return [function for _, function in self._functions]
+
+    def digest(self, name: str) -> bytes:
+        """Return the digest of a variable's value."""
+        return digest(self.values[name], budget=_BUDGET, seed=0)
+
+    def own_variables(self) -> list[str]:
+        """Return the names of all that is changeable, except for caches and for the records of libraries."""
+        return [name for name in self.changeable if not is_of_cache(name) and name not in self.of_libraries]
+
+    def shareable(self) -> Iterator[tuple[str, Any]]:
+        """Yield (name, value) for each function or variable that pickled data must refer to by name.
+
+        For example, an object that refers to a global list must still share that list after a restore.
+
+        If a value has several names, the shortest comes last.
+        """
+        for name in sorted(self.values, key=len, reverse=True):
+            value = self.values[name]
+            kind = type(value)
+            if issubclass(kind, (FunctionType, ModuleType)):
+                if goes_by_value(value):
+                    yield name, value
+            elif identity(kind) not in PLAIN and not issubclass(kind, (type, TypeVar, tuple, frozenset, enum.Enum)):
+                yield name, value
+
+    def _searched(self) -> list[Collection[Any]]:
+        """Return views of all that was searched, and of all that the functions refer to."""
+        functions = self.functions
+        cells = (cell for function in functions for cell in function.__closure__ or ())
+        return [*self._containers, gc.get_referents(*functions, *cells, *self.cells.values())]
+
+    def _see_first_time(self, key: Any) -> bool:
+        """Record that the search has met something, and return whether it had not before."""
+        is_new = key not in self._seen
+        self._seen.add(key)
+        return is_new
+
+    def _add_class(self, cls: type) -> None:
+        self._containers += vars(cls).keys(), vars(cls).values()
+        for key, value in sorted(vars(cls).items()):
+            is_internal = key == "_abc_impl" or (key.startswith("_") and key.endswith("_"))
+            if not is_internal or issubclass(type(value), (FunctionType, *_WRAPPERS)):
+                self._add_variable(f"{cls.__module__}:{cls.__qualname__}.", cls, key, value)
+
+    def _add_variable(self, prefix: str, container: Any, key: str, value: Any) -> None:
+        """Add an attribute of a class, or an item of a dict of globals."""
+        if self._see_first_time((identity(container), key)):
+            name = self._add(prefix + key, value)
+            if self._note_if_changeable(name):
+                self.variables.append(name)
+
+    def _note_if_changeable(self, name: str) -> bool:
+        """List a part as changeable, unless it is code. Return whether it is a variable."""
+        is_variable = not issubclass(type(self.values[name]), _NO_VARIABLES)
+        if is_variable:
+            self.changeable[name] = None
+        return is_variable
+
+    def _add(self, name: str, value: Any, levels: int = _LEVELS) -> str:
+        """Add a value and all that is inside it. Return the name that it has got, which is unique."""
+        name = _unused_name(name, self.values)
+        kind = type(value)
+        self.values[name] = value
+        if kind in _WRAPPERS:
+            self._add_cache(name, value.fget if kind is property else getattr(value, "__func__", value))
+        if issubclass(kind, (FunctionType, *_WRAPPERS)):
+            self._note_functions(name, value)
+        elif is_generator_manager(kind) and "func" in vars(value):  # It is a method's decorator.
+            self._note_functions(f"{name}.func", value.func)
+        elif kind is ModuleType and goes_by_value(value):
+            self._add_module(value)
+        elif levels and self._has_items and (kind is dict or kind is list or kind is tuple):
+            self._add_items(name, value, levels - 1)
+        return name
+
+    def _note_functions(self, name: str, function_or_wrapper: Any) -> None:
+        """List the functions in a value, for ``_add_function``."""
+        for function in functions_in(function_or_wrapper):
+            if goes_by_value(function) and not is_dispatcher(function) and self._see_first_time(identity(function)):
+                self._functions.append((name, function))
+
+    def _add_module(self, module: ModuleType) -> None:
+        self._containers += vars(module).keys(), vars(module).values()
+        for key, value in sorted(vars(module).items()):
+            if not key.startswith("__"):
+                self._add_variable(f"{module.__name__}:", vars(module), key, value)
+
+    def _add_items(self, name: str, container: Any, levels: int) -> None:
+        """Add the items of a dict, list or tuple that are not plain, by names such as "shop:PRICES['tea']"."""
+        if not self._see_first_time((identity(container), levels)):
+            self._n_repeated_items += len(container)
+            if self._n_repeated_items > _MOST_REPEATED_ITEMS:
+                return
+        is_dict = type(container) is dict
+        for index, (key, item) in enumerate(container.items() if is_dict else enumerate(container)):
+            if identity(type(item)) not in PLAIN:
+                subscript = key if identity(type(key)) in PLAIN else index
+                self._add(f"{name}[{subscript!r}]", item, levels)
+
+    def _add_cache(self, name: str, cache: Any) -> None:
+        """Add the results of a cache. Their names have its version, so that an edited function starts without them."""
+        if type(cache) is not CommandCache or not cache.version or not self._see_first_time(identity(cache)):
+            return
+        name = self._add(f"{name}/{cache.version.hex()}", cache.entries)
+        clears_name = self._add(f"{name}.clears", cache.clears)
+        self.changeable |= dict.fromkeys((name, clears_name))
+        self.caches |= {name: (cache, "entries"), clears_name: (cache, "clears")}
+        self._containers.append(vars(cache).values())
+        if not self._has_items:
+            return
+        for key, result in cache.entries.items():
+            if identity(type(result)) not in PLAIN:
+                self._add(f"{name}[{key!r}]", result)
+
+    def _add_namespace(self, namespace: dict[str, Any]) -> str:
+        """Add a dict of globals, and return the prefix for their names."""
+        prefix = f"{namespace.get('__name__')}:"
+        if self._see_first_time(identity(namespace)):
+            self.namespaces[_unused_name(prefix, self.namespaces)] = namespace
+            self._containers += namespace.keys(), namespace.values()
+        return prefix
+
+    def _add_function(self, name: str, function: FunctionType) -> None:
+        """Add the globals, outer variables, defaults and attributes of a function, and its nested bytecode."""
+        namespace = function.__globals__
+        variables = variables_of(function)
+        prefix = self._add_namespace(namespace)
+        n_changeable = len(self.changeable)
+        self._containers.append(vars(function).values())
+        if function.__kwdefaults__:
+            self._containers.append(function.__kwdefaults__.values())
+        for key, value in variables.globals.items():
+            self._add_variable(prefix, namespace, key, value)
+        cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+        for key, value in variables.bound.items():
+            bound_name = self._add(f"{name}({key})", value)
+            self._note_if_changeable(bound_name)
+            if key in cells:
+                self.cells[bound_name] = cells[key]
+        for key, value in sorted(vars(function).items()):
+            if key == "__wrapped__":
+                self._add_cache(name, value)
+            elif not key.startswith("__") and not issubclass(type(value), _NO_VARIABLES):
+                self._note_if_changeable(self._add(f"{name}.{key}", value))
+        # ``functools.wraps`` gives a wrapper the module of the user's function, but not its globals.
+        if package_of(prefix) != package_of(str(function.__module__)):
+            self.of_libraries.update(islice(self.changeable, n_changeable, None))
+        nested = list(nested_code(function.__code__))
+        totals = Counter(bytecode.co_name for bytecode in nested)
+        # The name includes how many nested functions have the same ``co_name``. So if an edit adds a lambda, the names
+        # of all lambdas in the function change, and none is mistaken for a different one.
+        for bytecode in nested:
+            nested_name = f"{name}/{bytecode.co_name}/{totals[bytecode.co_name]}"
+            self.bytecode[_unused_name(nested_name, self.bytecode)] = bytecode
+
+
+class CodeVariables(Parts):
+    """The variables of a loaded ``Code``, which replicas compare."""
+
+    def __init__(self, classes: Iterable[Any]) -> None:
+        super().__init__(classes, has_items=False)
+        names = [name for name in self.values if "'" not in name]  # A name that occurs again has a prime.
+        self.n_names = len(names)
+        self.by_name = {name: self.values[name] for name in names if name in self.changeable}
+        self._items = _SeenItems.of(self._searched())
+
+    def is_current(self) -> bool:
+        """Return whether a new search would find the same, because nothing was assigned to."""
+        return self._items.are_still_in(self._searched())
+
+
+class DeepParts(Parts):
+    """Also finds the functions anywhere else in a variable, such as a router's handlers, and all that they use."""
+
+    def __init__(self, classes: Iterable[Any]) -> None:
+        super().__init__(classes)
+        n_searched = 0
+        while new_names := list(islice(self.values, n_searched, None)):
+            n_searched += len(new_names)
+            n_known_functions = len(self._functions)
+            for name in new_names:
+                self._note_deep_functions(name)
+            for name, function in islice(self._functions, n_known_functions, None):  # The loop appends to it.
+                self._add_function(name, function)
+
+    def _note_deep_functions(self, name: str) -> None:
+        root = self.values[name]
+        is_variable = name in self.changeable and not is_of_cache(name)
+        if is_variable and not is_plain_table(root, _INNER_VALUES):
+            places: Iterable[Place] = places_in(root, _INNER_VALUES)
+        else:
+            places = (Place(root),)
+        for value, _, steps in places:
+            if type(value) is FunctionType and UNORDERED not in steps:
+                path = f"{name}[{''.join(steps)}]"
+                self._note_functions(path, value)
+                for kind, registered in vars(value)["registry"].items() if is_dispatcher(value) else ():
+                    self._note_functions(f"{path}[{kind.__qualname__}]", registered)
+
+
+class Exports(DeepParts):
+    """The classes and parts of a loaded ``Code``, to which pickled data refer. ``group_data`` describes references."""
+
+    def __init__(self, code_id: bytes, classes: dict[Any, Any], names: dict[str, Any], slot: int | None) -> None:
+        """``classes`` has the code's classes by the id of their version, and ``names`` those with a name by that.
+
+        ``slot`` is that of the snapshot for which the exports are; None if the data are written without the code.
+        """
+        super().__init__(classes.values())
+        self._code_id = code_id
+        self._classes = classes
+        self._names = names
+        self._inner = self._find_inner_values()
+        self._add_inner_values()
+        #: The values in the variables that have no path by which to find them again, such as the members of a set of
+        #: functions, and all beyond the limits above. Their names hold for one snapshot, whose code has their table.
+        self.unnamed = {} if slot is None else self._find_unnamed(slot)
+        self.values |= self.unnamed
+
+    def _find_inner_values(self) -> dict[str, Any]:
+        """Return all in the variables whose identity matters, such as the list ``METRICS.times``, by new names.
+
+        They count as items, so their names end in a bracket.
+        """
+        found = {}
+        for variable in self.changeable:
+            if identity(type(self.values[variable])) in PLAIN or is_of_cache(variable):
+                continue
+            for value, _, steps in places_in(self.values[variable], _INNER_VALUES):
+                if UNORDERED in steps or _is_constant(value):
+                    continue
+                name = f"{variable}[{''.join(steps)}]" if steps else variable
+                if steps:
+                    found[name] = value
+                if (attributes := shared_attributes(value)) is not None:
+                    found[name + _ATTRIBUTES] = attributes
+        return found
+
+    def find(self, name: str) -> Any:
+        """Return the part with a name, or ``NO_PART``. A ``__dict__`` is in ``values`` only while it is shared."""
+        if name in self.values or not name.endswith(_ATTRIBUTES):
+            return self.values.get(name, NO_PART)
+        of_holder = name.removesuffix(_ATTRIBUTES)
+        holder = self._inner.get(of_holder, self.values.get(of_holder))
+        dict_of = dict_getter(type(holder))
+        return NO_PART if dict_of is None else dict_of(holder)
+
+    def _find_unnamed(self, slot: int) -> dict[str, Any]:
+        named = set(map(identity, chain(self.values.values(), self.cells.values(), self.namespaces.values())))
+        roots = [self.values[variable] for variable in self.changeable]
+        for namespace in self.namespaces.values():
+            if not is_imported(namespace):
+                roots += (value for key, value in namespace.items() if not key.startswith("__"))
+        for cls in self._classes.values():
+            if issubclass(type(cls), enum.EnumMeta):
+                roots += (value for member in cls.__members__.values() for value in vars(member).values())
+        others = (value for value in values_in(roots) if identity(value) not in named and not _is_constant(value))
+        return {f"@{slot}.{index}": value for index, value in enumerate(others)}
+
+    def _add_inner_values(self) -> None:
+        """Add those of ``_inner`` that have no name yet."""
+        named = set(map(identity, self.values.values())) if self._inner else set()
+        for name, value in self._inner.items():
+            if type(value) is CellType:
+                for contents in gc.get_referents(value):  # An empty cell has none.
+                    self.values[name] = contents
+                    self.cells[name] = value
+            elif identity(value) not in named:
+                self.values[name] = value
+                if type(value) is FunctionType and goes_by_value(value):  # Its frames must find its globals again.
+                    self._add_namespace(value.__globals__)
+
+    @cached_property
+    def references(self) -> dict[int, tuple[bytes, tuple[Any, ...]]]:
+        """The id of the code and the reference, by the identity of each class, function and variable."""
+        references: dict[int, tuple[Any, ...]] = {}
+        for name, namespace in self.namespaces.items():
+            references[identity(namespace)] = "globals", name
+        for name, value in self.shareable():
+            # State in a variable gets its object quarantined. The data must still have it, for the upgrade.
+            if not is_state(value):
+                references[identity(value)] = "part", name
+        for name, cell in reversed(self.cells.items()):
+            references[identity(cell)] = "cell", name
+        name_of_class = {identity(cls): name for name, cls in self._names.items()}
+        for class_id, cls in self._classes.items():
+            name = name_of_class.get(identity(cls), "")
+            references[identity(cls)] = "class", class_id, name, fields_of(cls), constructor_fields(cls)
+        return {address: (self._code_id, reference) for address, reference in references.items()}
+
+    @cached_property
+    def has_collections(self) -> bool:
+        """Whether any part is a builtin collection, for which pickle calls no ``reducer_override``."""
+        return any(type(value) in (list, dict, set, bytearray) for value in self.values.values())
+
+
+def _is_constant(value: Any) -> bool:
+    """Return whether a copy of a value is as good as the value, as with a date."""
+    kind: Any = type(value)
+    return kind.__hash__ is not None and kind.__eq__ is not object.__eq__
+
+
+class _SeenItems(NamedTuple):
+    """The items that some containers had at one moment."""
+
+    lengths: list[int]
+    items: list[Any]
+
+    @classmethod
+    def of(cls, containers: list[Collection[Any]]) -> _SeenItems:
+        """Return the present contents."""
+        return cls(list(map(len, containers)), list(chain.from_iterable(containers)))
+
+    def are_still_in(self, containers: list[Collection[Any]]) -> bool:
+        """Return whether the containers have these very items. No user code runs, as it would for ``==``."""
+        if list(map(len, containers)) != self.lengths:
+            return False
+        return all(map(operator.is_, chain.from_iterable(containers), self.items))
+
+
+def whole_digest(value: Any, budget: int = _WHOLE_BUDGET) -> bytes:
+    """Return a digest that also covers where iterators are, such as ``itertools.count``."""
+    return digest(value, budget=budget, seed=0, instead=_position)
+
+
+def _position(value: Any) -> list[Any] | None:
+    """Return the values to digest in place of an iterator; None for any other value."""
+    return list(value.__reduce__()[1:]) if is_iterator(type(value)) else None
+
+
+def is_state(value: Any) -> bool:
+    """Return whether a value belongs to one replicated object, so that no variable of the code may hold it."""
+    return issubclass(type(value), Primitive) or coroutines.is_task_or_pending_future(value)
+
+
+def is_of_cache(name: str) -> bool:
+    """Return whether a part is the results of a cache of ``functools``, or one of them."""
+    return "/" in name
+
+
+def is_code(value: Any) -> bool:
+    """Return whether a part is a function, perhaps with a cache, or a module."""
+    return type(value) in (FunctionType, CommandCache, ModuleType)
+
+
+def last_name(name: str) -> str:
+    """Return a variable's name without its module and class, such as "last" for "shop:Tickets.last"."""
+    return name.rstrip("'").partition(":")[2].rpartition(".")[2]
+
+
+def describe_variable(name: str) -> str:
+    """Return the words for a variable with a name such as "shop:Shop.__init__(items)" or "shop:PRICES"."""
+    variable_name, _, _ = name.partition("[")  # The name of an item goes on with its key.
+    module, _, path = variable_name.rstrip("'").partition(":")
+    if "/" in path:
+        return f"the cache of {path.partition('/')[0]}"
+    if path.endswith(")"):
+        function, _, variable = path.removesuffix(")").partition("(")
+        return f"the default or outer variable {variable!r} of {function}"
+    if "." in path:
+        return f"the attribute {path}"
+    return f"the global {path!r} of the module {module}"
+
+
+def _unused_name(name: str, names: Mapping[str, Any]) -> str:
+    while name in names:
+        name += "'"
+    return name

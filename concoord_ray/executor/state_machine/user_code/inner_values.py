@@ -1,0 +1,181 @@
+"""Search the inside of a class attribute or a global: its containers, closures, and ordinary instances.
+
+``places_in`` has a limit, and begins with the newest item of each container. ``values_in`` has none.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections import Counter, OrderedDict, deque
+from collections.abc import Iterable, Iterator
+from contextvars import ContextVar
+from enum import Enum
+from functools import partial
+from itertools import count, islice
+from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import Any, NamedTuple
+from weakref import ReferenceType, WeakSet
+
+from concoord_ray.protocol.tags import PACKAGE
+from concoord_ray.runtime.coroutines.contexts import default_of
+from concoord_ray.runtime.pickling.class_versions.code_versions import sent_version
+from concoord_ray.runtime.pickling.paths import attributes_of
+from concoord_ray.runtime.pickling.python_types.aliasing import memory_owner
+from concoord_ray.runtime.pickling.python_types.corrections import dict_getter, shared_dict
+from concoord_ray.runtime.pickling.python_types.weak_references import object_of
+from concoord_ray.runtime.pickling.value_parts import PLAIN, are_plain
+from concoord_ray.runtime.safe_repr import identity
+
+_DEEPEST = 16
+#: The members of a larger set count as unordered, since to find out would take too long.
+_LARGEST_SET = 2000
+#: To skip this many numbers or strings takes about as long as to look into one value.
+_PLAIN_PER_VALUE = 8
+#: A step that may lead elsewhere after a snapshot: to a member of a set whose order is not kept, or to a weak one.
+UNORDERED = "{?}"
+_BUILTIN = frozenset({dict, list, tuple, set, frozenset})
+_PICKLING = "__reduce__", "__reduce_ex__", "__getstate__"
+
+
+class Place(NamedTuple):
+    """A value inside a variable."""
+
+    value: Any
+    #: The place of the value that holds it. None for the variable's own value.
+    parent: Place | None = None
+    #: The steps from the variable, such as (".jobs", "[3]").
+    steps: tuple[str, ...] = ()
+
+
+def places_in(root: Any, limit: int) -> Iterator[Place]:
+    """Yield the place of a value, and then of about ``limit`` values in it that are not plain, each once."""
+    todo = [Place(root)]
+    seen = {identity(root)}
+    while todo and limit > 0:
+        place = todo.pop()
+        yield place
+        held = list(islice(_held_by(place.value), limit)) if len(place.steps) < _DEEPEST else []
+        limit -= 1 + len(held) // _PLAIN_PER_VALUE
+        for form, key, value in reversed(held):
+            if identity(type(value)) not in PLAIN and identity(value) not in seen:
+                seen.add(identity(value))
+                todo.append(Place(value, place, (*place.steps, form.format(key))))
+
+
+def values_in(roots: list[Any]) -> list[Any]:
+    """Return these values and all in them that are not plain, each once. A ``__dict__`` counts if it is shared."""
+    found = {identity(root): root for root in roots}
+    todo = list(found.values())
+    dict_getters: dict[type, Any] = {}
+    for holder in todo:  # The loop appends to it.
+        kind = type(holder)
+        if kind in _BUILTIN:  # This runs no Python code for a table of numbers.
+            held = gc.get_referents(holder)
+        elif kind is ContextVar:
+            held = default_of(holder)
+        else:
+            if kind not in dict_getters:
+                dict_getters[kind] = dict_getter(kind) if _has_stored_attributes(kind) else None
+            held = [value for _, _, value in _held_by(holder)]
+            held += memory_owner(holder), shared_dict(holder, dict_getters[kind])
+        for value in () if are_plain(held) else held:
+            if identity(type(value)) not in PLAIN and identity(value) not in found:
+                found[identity(value)] = value
+                todo.append(value)
+    return todo
+
+
+def shared_attributes(holder: Any) -> Any:
+    """Return the ``__dict__`` of an instance if a snapshot has it and anything else refers to it, and else None."""
+    kind = type(holder)
+    return shared_dict(holder, dict_getter(kind)) if kind.__dictoffset__ and _has_stored_attributes(kind) else None
+
+
+def is_plain_table(root: Any, most_items: int) -> bool:
+    """Return whether a value has only builtin containers and values that hold nothing, among so many items at most.
+
+    Most variables are such tables, and this runs no Python code for each item, as ``places_in`` does. It skips what the
+    collector does not track, which differs between replicas. So the answer may only be used to save a search.
+    """
+    containers = [root]
+    while _BUILTIN.issuperset(map(type, containers)):
+        most_items -= sum(map(len, containers))
+        if not containers or most_items < 0:
+            return not containers
+        containers = list(filter(gc.is_tracked, gc.get_referents(*containers)))
+    return False
+
+
+def _held_by(holder: Any) -> Iterator[tuple[str, Any, Any]]:
+    """Yield each value in a holder, after the format of its step and the argument for that format."""
+    kind = type(holder)
+    if issubclass(kind, (type, Enum)):
+        return
+    if kind not in _BUILTIN and _has_stored_attributes(kind):
+        for step, value in attributes_of(holder):
+            yield "{}", step, value
+    if issubclass(kind, dict):
+        yield from _entries_of(holder)
+    elif issubclass(kind, (list, deque)):
+        base: Any = list if issubclass(kind, list) else deque
+        for index, item in zip(count(base.__len__(holder) - 1, -1), base.__reversed__(holder)):
+            yield "[{}]", index, item
+    elif kind in (set, frozenset, WeakSet):
+        yield from _members_of(holder)
+    elif issubclass(kind, ReferenceType):
+        yield "{}", UNORDERED, object_of(holder)
+    else:
+        for index, item in enumerate(_fixed_parts_of(holder)):
+            yield "[{}]", index, item
+
+
+def _has_stored_attributes(kind: type) -> bool:
+    """Return whether a snapshot has an instance's attributes. Those of a logger lead all over the process."""
+    if kind is SimpleNamespace:
+        return True
+    if str(kind.__module__).partition(".")[0] in ("builtins", PACKAGE) or issubclass(kind, ModuleType):
+        return False
+    is_ordinary = all(getattr(kind, name, None) is getattr(object, name, None) for name in _PICKLING)
+    return is_ordinary or sent_version(kind) is not None
+
+
+def _entries_of(table: Any) -> Iterator[tuple[str, Any, Any]]:
+    # A snapshot keeps the order that an OrderedDict shows, which may not be that of the dict under it.
+    base: Any = OrderedDict if issubclass(type(table), OrderedDict) else dict
+    for index, (key, value) in zip(count(dict.__len__(table) - 1, -1), reversed(base.items(table))):
+        if identity(type(key)) in PLAIN:
+            yield "[{!r}]", key, value
+        else:
+            yield ".keys()[{}]", index, key
+            yield ".values()[{}]", index, value
+
+
+def _members_of(members: Any) -> Iterator[tuple[str, Any, Any]]:
+    kinds: set[Any] = (
+        set(map(type, members)) if type(members) is not WeakSet and len(members) <= _LARGEST_SET else set()
+    )
+    hash_by_number = all(kind.__eq__ is object.__eq__ and kind.__hash__ is not object.__hash__ for kind in kinds)
+    # Mere ``object()``s change their order, but nothing tells one from another.
+    is_ordered = bool(kinds) and (hash_by_number or kinds == {object})
+    functions = [member for member in members if type(member) is FunctionType] if FunctionType in kinds else []
+    n_namesakes = Counter(function.__qualname__ for function in functions)
+    for index, member in enumerate(members):
+        if is_ordered:
+            yield "{{{}}}", index, member
+        elif type(member) is FunctionType and n_namesakes[member.__qualname__] == 1:
+            yield "{{{}}}", member.__qualname__, member
+        else:
+            yield "{}", UNORDERED, member
+
+
+def _fixed_parts_of(holder: Any) -> Iterable[Any]:
+    kind = type(holder)
+    if issubclass(kind, tuple):
+        return tuple.__iter__(holder)
+    if kind is FunctionType:
+        return holder.__closure__ or ()
+    if kind is CellType:
+        return gc.get_referents(holder)  # An empty cell has none.
+    if kind is partial:
+        return holder.func, holder.args, holder.keywords
+    return (holder.__self__,) if kind in (MethodType, BuiltinMethodType) else ()

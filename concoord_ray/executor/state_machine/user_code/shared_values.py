@@ -1,0 +1,75 @@
+"""Warn once when a method changes a value that all objects of its class share.
+
+With ``def __init__(self, items=[])``, ``items = []`` in the class body or ``self.config = DEFAULTS``, each Ray actor
+has its own list or dict, since it has its own process. Replicated objects share one, as plain Python objects do.
+
+Nothing here is part of the replicated state. Every replica looks, and the warning is output like any other, so it shows
+once (``protocol.printed_text``).
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Mapping
+from enum import Enum
+from itertools import islice
+from typing import Any
+
+from concoord_ray.executor.state_machine.user_code.code_parts import describe_variable
+from concoord_ray.protocol.printed_text import TextKind
+from concoord_ray.runtime.context import CallContext, entered
+from concoord_ray.runtime.pickling.class_versions.code_digests import digest
+from concoord_ray.runtime.pickling.class_versions.code_versions import sent_version
+from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
+
+#: The values are compared after this many calls of each method, and from then on at most once in the interval.
+_FIRST_CALLS = 3
+_INTERVAL_NS = 1_000_000_000
+#: The work of a comparison is bounded: it covers so many variables, and so many values in each.
+_MOST_VARIABLES = 64
+_BUDGET = 200
+_CONTAINERS = (list, dict, set, deque, bytearray)
+
+
+class SharedValues:
+    """The mutable variables of one class and its helpers that no method has been seen to change."""
+
+    def __init__(self, variables: Mapping[str, Any]) -> None:
+        """``variables`` has the values by the names that ``code_parts.Parts`` gives them."""
+        mutable = ((name, value) for name, value in variables.items() if _is_watched(value))
+        #: Each value with its first digest. While this is empty, calls need not call ``check``.
+        self.unchanged = {name: (value, _digest(value)) for name, value in islice(mutable, _MOST_VARIABLES)}
+        self._calls: Counter[str] = Counter()
+        self._next_check_ns = 0
+
+    def check(self, call: CallContext, method: str, time_ns: int) -> None:
+        """After a call, warn its caller of the values that have changed, unless they were compared a moment ago."""
+        if self._calls[method] < _FIRST_CALLS:
+            self._calls[method] += 1
+        elif time_ns < self._next_check_ns:
+            return
+        self._next_check_ns = time_ns + _INTERVAL_NS
+        # Each replica looks after other calls, so a ``__getstate__`` must not draw anything from the log.
+        with entered(CallContext(ReadOnlyEffects(call.effects, is_in_log=False), 0, 0, "", call.object_id)):
+            changed = [name for name, (value, first) in self.unchanged.items() if _digest(value) != first]
+        for name in changed:
+            del self.unchanged[name]
+            call.effects.take_output(call, _warning(name).encode(), is_stderr=True, kind=TextKind.WARNING)
+
+
+def _is_watched(value: Any) -> bool:
+    """Return whether a value is a container or of a user's class. A library's, as a logger, may change by itself."""
+    kind = type(value)
+    return issubclass(kind, _CONTAINERS) or (sent_version(kind) is not None and not issubclass(kind, Enum))
+
+
+def _digest(value: Any) -> bytes:
+    return digest(value, budget=_BUDGET, seed=0)
+
+
+def _warning(name: str) -> str:
+    return (
+        f"Warning: a method has changed {describe_variable(name)}. All objects of this class share that value, while "
+        f"each Ray actor would have its own. Unless they should share it, create or copy it in __init__. An "
+        f"upgrade to that class drops the shared value, so read it first, and assign it in migrate.\n"
+    )

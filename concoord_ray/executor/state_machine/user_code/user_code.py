@@ -1,0 +1,347 @@
+"""The users' code in a state machine. A snapshot stores it once, apart from the data of the objects that use it.
+
+A ``Code`` is one class together with all classes, functions and globals that it uses and that were sent by value. A
+snapshot pickles a ``Code`` as it is in memory, including the changes that methods have made to class attributes and
+globals.
+
+``code_parts`` gives names to the functions and variables of a ``Code``.
+
+Invariant: a ``Code`` is in the ``Library`` exactly while some group lists it. That depends only on the log.
+"""
+
+from __future__ import annotations
+
+import io
+import sys
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable
+from typing import Any
+
+import msgspec
+from typing_extensions import override
+
+from concoord_ray.executor.state_machine.user_code.code_parts import (
+    CodeVariables,
+    DeepParts,
+    Exports,
+    Parts,
+    describe_variable,
+    whole_digest,
+)
+from concoord_ray.executor.state_machine.user_code.inner_values import places_in
+from concoord_ray.executor.state_machine.user_code.shared_values import SharedValues
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import About
+from concoord_ray.protocol.tags import PACKAGE
+from concoord_ray.runtime.class_members import is_added_method
+from concoord_ray.runtime.context import Primitive
+from concoord_ray.runtime.hash_numbers import give_number, numbering, series
+from concoord_ray.runtime.pickling.class_versions.class_names import name_of
+from concoord_ray.runtime.pickling.class_versions.code_versions import PYTHON, OtherPython, sent_version, version_of
+from concoord_ray.runtime.pickling.python_types.set_layouts import load_layouts
+from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteTask
+from concoord_ray.runtime.pickling.state.state import StatePickler
+from concoord_ray.runtime.pickling.values.class_resolution import ClassTable, is_of_library, package_of
+from concoord_ray.runtime.pickling.values.unpickling import Unpickler
+from concoord_ray.runtime.signatures import with_shipped_methods
+
+#: The prefix of the name of a class that was defined in a function.
+LOCAL = "<locals>"
+#: The flags of a class's methods by name, and its description.
+_Interface = tuple[dict[str, int], About]
+
+
+class StoredCode(msgspec.Struct, frozen=True):
+    """A ``Code`` in a snapshot."""
+
+    id: bytes
+    #: "module:Class".
+    full_name: str
+    #: The pickle of (the class, the list of all classes in ``Code.classes``, ``Code.unnamed``, corrections), and that
+    #: of the layouts of their sets. Empty until a snapshot is taken.
+    pickled: bytes = b""
+    #: The only version of Python that can load the pickle; None if the class was sent by name, not by value.
+    python: tuple[int, int] | None = None
+    #: The digest of each variable when the code arrived.
+    initial: dict[str, bytes] = {}
+    #: The variables that methods have changed since the code arrived.
+    changed: tuple[str, ...] = ()
+    #: Pickles, by name, of the changed variables and of the functions and variables that objects' data refer to. These
+    #: copies are needed when the data are loaded with other code, or when the original no longer exists.
+    copies: dict[str, bytes] = {}
+    #: The installed packages whose classes the code uses.
+    installed: tuple[str, ...] = ()
+    #: The ``whole_digest`` of all ``Parts.changeable`` when the code arrived.
+    initial_whole: dict[str, bytes] = {}
+
+    def find_changed(self, parts: DeepParts) -> tuple[str, ...]:
+        """Return the names of the variables that have changed since the code arrived. ``parts`` are those of now."""
+        initial = self.initial_whole
+        return tuple(name for name in parts.changeable if whole_digest(parts.values[name]) != initial.get(name))
+
+
+class Code:
+    """A class with all the code that it uses. ``cls`` is None until the class is unpickled."""
+
+    __slots__ = (
+        "_variables",
+        "classes",
+        "cls",
+        "exports",
+        "id",
+        "interface",
+        "is_shipped",
+        "names",
+        "shared",
+        "stored",
+        "tasks",
+        "unnamed",
+        "users",
+    )
+
+    def __init__(self, stored: StoredCode) -> None:
+        self.id = stored.id
+        self.stored = stored
+        self.is_shipped = package_of(stored.full_name) == PACKAGE
+        self.cls: Any = None
+        #: The classes that were sent by value, by the id of their version.
+        self.classes: dict[Any, Any] = {}
+        #: Those of ``classes`` that have a full name, by that name.
+        self.names: dict[str, Any] = {}
+        #: The last argument of ``interface_of``, and its result.
+        self.interface: tuple[_Interface, _Interface] | None = None
+        #: While a snapshot is loaded: those of its ``Exports.unnamed`` to which data refer.
+        self.unnamed: dict[str, Any] = {}
+        self._variables: CodeVariables | None = None
+        #: The result of ``find_tasks``, once that was asked for.
+        self.tasks: dict[str, RemoteTask] | None = None
+        self.shared = SharedValues({})
+        #: The reference count, which ``Library.retain`` and ``Library.release`` maintain.
+        self.users = 0
+
+    @classmethod
+    def of(cls, code_id: bytes, received: type) -> Code:
+        """Return a new ``Code`` for a class that has just arrived."""
+        collector = ClassCollector()
+        collector.dump(received)
+        # Groups share these objects. A number must not depend on which of them is the first to hash one.
+        for obj, number in zip(collector.plain_objects, series(f"{code_id.hex()}/unhashed"), strict=False):
+            give_number(obj, number)
+        parts = DeepParts(collector.classes)
+        stored = StoredCode(
+            id=code_id,
+            full_name=f"{received.__module__}:{received.__qualname__}",
+            python=PYTHON if collector.classes else None,
+            initial={name: parts.digest(name) for name in parts.variables},
+            installed=tuple(collector.installed),
+            initial_whole={name: whole_digest(parts.values[name]) for name in parts.changeable},
+        )
+        code = cls(stored)
+        code.set(received, collector.classes)
+        return code
+
+    @property
+    def origin(self) -> str:
+        """The class as "module.Class"."""
+        return self.stored.full_name.replace(":", ".")
+
+    @property
+    def is_runnable(self) -> bool:
+        """Whether this version of Python can run the code."""
+        return self.stored.python in (None, PYTHON)
+
+    def interface_of(self, methods: dict[str, int], about: About) -> _Interface:
+        """Return ``(methods, about)``, with this release's shipped methods if the class is loaded.
+
+        To save memory, objects of the class share an equal pair.
+        """
+        if self.cls is None:
+            return methods, about
+        if self.interface is None or (methods, about) not in self.interface:
+            self.interface = (methods, about), with_shipped_methods(self.cls, methods, about)
+        return self.interface[1]
+
+    def check_variables(self, instance: Any) -> None:
+        """Raise TypeError if a class attribute or global refers to the new object ``instance``, or to a primitive."""
+        for name, value in Parts(self.classes.values()).values.items():
+            if value is instance or issubclass(type(value), Primitive):
+                raise state_in_code(describe_variable(name), value)
+
+    def count_as_changed(self, names: Collection[str]) -> None:
+        """Record that these variables had been changed by methods already when the code arrived."""
+        initial = self.stored.initial_whole | dict.fromkeys(names, b"")  # No value has an empty digest.
+        self.stored = msgspec.structs.replace(self.stored, initial_whole=initial)
+
+    def all_names(self) -> dict[str, Any]:
+        """Return ``names``, plus the classes that were defined inside functions and whose names are unique."""
+        local = [(LOCAL + name_of(cls), cls) for cls in self.classes.values() if not version_of(cls).full_name]
+        counts = Counter(name for name, _ in local)
+        return {**self.names, **{name: cls for name, cls in local if counts[name] == 1}}
+
+    def find_exports(self, slot: int | None = None) -> Exports:
+        """Search the loaded code for all that pickled data may refer to. ``slot`` is that of their snapshot, if any."""
+        return Exports(self.id, self.classes, self.all_names(), slot)
+
+    def find_variables(self) -> CodeVariables:
+        """Return the variables of the loaded code. It is searched again only if one of them was assigned to."""
+        if self._variables is None or not self._variables.is_current():
+            self._variables = CodeVariables(self.classes.values())
+        return self._variables
+
+    def find_tasks(self) -> dict[str, RemoteTask]:
+        """Return the Ray tasks and actor classes of the loaded code, by the variables that have them."""
+        if self.tasks is None:
+            values = Parts(self.classes.values()).values
+            self.tasks = {name: values[name] for name in sorted(values) if issubclass(type(values[name]), RemoteTask)}
+        return self.tasks
+
+    def find_in_variables(self, is_wanted: Callable[[Any], bool], limit: int = sys.maxsize) -> tuple[str, Any] | None:
+        """Return the name of a variable with a wanted value in it, and that value. None if there is no such variable.
+
+        The search covers about ``limit`` values of each variable, the newest first.
+        """
+        for name, variable in self.find_variables().by_name.items():
+            for place in places_in(variable, limit):
+                if is_wanted(place.value):
+                    return name, place.value
+        return None
+
+    def set(self, cls: type, classes: Iterable[Any]) -> None:
+        """Store the unpickled main class ``cls``, and all ``classes`` that were sent by value with it."""
+        self.cls = cls
+        self._variables = self.tasks = None
+        self.classes = {version_of(sent).id: sent for sent in classes}
+        self.names = {version_of(sent).full_name: sent for sent in reversed(self.classes.values())}
+        self.names.pop("", None)
+        parts = Parts(self.classes.values(), has_items=False)
+        # A variable that had changed before a snapshot has had its warning.
+        watched = (name for name in parts.own_variables() if name not in self.stored.changed)
+        self.shared = SharedValues({name: parts.values[name] for name in watched})
+
+
+def state_in_code(where: str, value: Any) -> TypeError:
+    """Return the error for a class attribute or global that refers to a replicated object or a primitive.
+
+    Code is stored apart from data, so restoring a snapshot would turn the reference into a separate copy.
+    """
+    return TypeError(
+        f"{where} holds a {type(value).__name__}, which is the state of a replicated object, and cannot be a part of "
+        f"its code: keep it in an attribute of self"
+    )
+
+
+class ClassCollector(StatePickler):
+    """Finds the classes in a value that were sent by value, and the packages of its installed classes."""
+
+    def __init__(self) -> None:
+        super().__init__(ChunkedBytes())
+        self.classes: list[Any] = []
+        self.installed: dict[str, None] = {}
+        #: The objects in the value that hash by a number.
+        self.plain_objects: list[Any] = []
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        if is_added_method(type(obj).__hash__):
+            self.plain_objects.append(obj)
+        return super().reducer_override(obj)
+
+    @override
+    def _reduce_code(self, obj: Any) -> Any:
+        reduced = super()._reduce_code(obj)
+        if reduced is NotImplemented and issubclass(type(obj), type) and is_of_library(obj.__module__):
+            self.installed[package_of(obj.__module__)] = None
+        return reduced
+
+    @override
+    def _class_id(self, obj: Any, drawn: str) -> Any:
+        version = sent_version(obj)
+        if version is not None and type(version.id) is bytes:  # Otherwise a method has created the class.
+            self.classes.append(obj)
+        return super()._class_id(obj, drawn)
+
+
+class Library:
+    """Every ``Code`` that some group uses, in order of arrival."""
+
+    def __init__(self, stored_codes: Iterable[StoredCode] = ()) -> None:
+        self.codes = {stored.id: Code(stored) for stored in stored_codes}
+        #: The classes of every loaded ``Code``, by the id of their version.
+        self.by_id: dict[Any, Any] = {}
+        #: How many loaded codes have each of these classes.
+        self._counts: Counter[Any] = Counter()
+
+    def code_for(self, code_id: bytes, pickled: bytes) -> Code:
+        """Return the ``Code`` for a pickled class in a command.
+
+        The library's own ``Code`` is returned if it is already loaded, or if methods have changed its variables.
+        Otherwise a new ``Code`` is made from ``pickled``.
+        """
+        known = self.codes.get(code_id)
+        if known is not None:
+            has_own_state = bool(known.stored.changed) and known.is_runnable
+            if known.cls is not None or has_own_state:
+                return self.load(known)
+        with numbering(code_id.hex()):
+            cls = ClassTable(self.by_id).load(pickled)
+        return Code.of(code_id, cls)
+
+    def code_of(self, cls: type) -> Code:
+        """Return the ``Code`` for an unpickled class: the library's own if it is loaded, or else a new ``Code``."""
+        known = self.codes.get(version_of(cls).id)
+        return known if known is not None and known.cls is not None else Code.of(version_of(cls).id, cls)
+
+    def retain(self, code: Code) -> Code:
+        """Count one more user of a ``Code``, and add it if it is new. Return the library's ``Code`` of that id."""
+        known = self.codes.get(code.id)
+        if known is None:
+            known = self.codes[code.id] = code
+            self._add_classes(code)
+        elif known.cls is None and code.cls is not None:
+            known.stored = msgspec.structs.replace(code.stored, copies=known.stored.copies)
+            known.set(code.cls, code.classes.values())
+            self._add_classes(known)
+        known.users += 1
+        return known
+
+    def adopt(self, code: Code) -> Code:
+        """Retain an unloaded ``Code`` that comes from another ``Library``.
+
+        The ``StoredCode.copies`` of ``code`` are added to this library's ``Code`` of the same id, because a
+        group's data may need them.
+        """
+        known = self.retain(code)
+        stored = code.stored if known.cls is None else known.stored
+        known.stored = msgspec.structs.replace(stored, copies={**known.stored.copies, **code.stored.copies})
+        return known
+
+    def release(self, code: Code) -> None:
+        """Undo ``retain``."""
+        code.users -= 1
+        if code.users:
+            return
+        del self.codes[code.id]
+        for class_id in code.classes:
+            self._counts[class_id] -= 1
+            if not self._counts[class_id]:
+                del self._counts[class_id]
+                del self.by_id[class_id]
+
+    def load(self, code: Code) -> Code:
+        """Unpickle a ``Code`` unless it is loaded. Raises OtherPython, or whatever unpickling raises."""
+        if code.cls is None:
+            stored = code.stored
+            if not code.is_runnable:
+                raise OtherPython(code.origin, stored.python or (), stored.full_name)
+            unpickler = Unpickler(io.BytesIO(stored.pickled), ClassTable(self.by_id).makers)
+            with numbering(code.id.hex()):
+                cls, classes, unnamed, _ = unpickler.load()
+                load_layouts(unpickler)
+            code.set(cls, classes)
+            code.unnamed = unnamed
+            self._add_classes(code)
+        return code
+
+    def _add_classes(self, code: Code) -> None:
+        self._counts.update(code.classes.keys())
+        self.by_id.update(code.classes)

@@ -1,0 +1,612 @@
+"""Connect this process to ensembles. An ``EnsembleConnection`` has one ensemble's client and this node's gateway.
+
+A connection is valid only for the ``connection_id`` under which it was made. That id is new after every ``ray.init``,
+so it does not survive ``ray.shutdown``.
+
+After a sudden loss or a recovery the process attaches to the new ensemble, which its old handles reach too
+(``protocol.lineage``). Its first call of a method there fails with SessionExpired. A process that has stopped the old
+ensemble itself knows of the loss, so it gets that error only if it goes on to use an old handle.
+
+A forked child has neither its parent's threads nor a working Ray, and any request to the GCS would hang there. So the
+child makes new connections, with new sessions, from the addresses that its parent knew. For that the parent attaches,
+just before the fork, to the ensembles of its handles. Direct calls work in the child, and ``.remote()`` is refused.
+For other children, see ``spawned_children``.
+
+A process that is connected by Ray Client has the same connections, which pass through its ``relay``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import contextlib
+import functools
+import logging
+import os
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from itertools import product
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+
+import ray
+from typing_extensions import override
+
+from concoord_ray.advice import advise
+from concoord_ray.client import calls
+from concoord_ray.client.caller_names import name_callers_by
+from concoord_ray.client.client_thread import Client
+from concoord_ray.client.pending_call import PendingCall
+from concoord_ray.client.sleep_and_wake import Sleeper
+from concoord_ray.errors import (
+    CallTimeout,
+    ConcoordError,
+    ConfigurationError,
+    NoEnsemble,
+    NoSuchObject,
+    OutcomeUnknown,
+    QuorumLost,
+    UnknownName,
+)
+from concoord_ray.on_ray.caller.job_logs import job_logs
+from concoord_ray.on_ray.caller.spawned_children import join_parents_cluster, pass_address_to_children
+from concoord_ray.on_ray.cluster.discovery import RayDiscovery
+from concoord_ray.on_ray.cluster.member_requests import describe
+from concoord_ray.on_ray.cluster.named_actors import find_actor
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.on_ray.ray_private.local_processes import is_client_server
+from concoord_ray.on_ray.ray_private.refs_without_tasks import OwnRefs, own_refs
+from concoord_ray.on_ray.ray_private.running_task import TASKS
+from concoord_ray.on_ray.ray_private.worker import (
+    actor_class,
+    connection_check,
+    is_forked,
+    is_ray_client,
+    is_worker,
+    own_job,
+)
+from concoord_ray.on_ray.ray_private.worker import connection_id as ray_connection_id
+from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.callers import job_id_of
+from concoord_ray.protocol.commands import OWN, Command, ObjectInfo
+from concoord_ray.protocol.lineage import are_related
+from concoord_ray.protocol.net.handshake import Address
+from concoord_ray.roles.messaging.member_directory import Boot, Directory, MemberReport, gateway_index
+
+if TYPE_CHECKING:
+    from concoord_ray.on_ray.caller.relay import Relay
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+#: How long to wait for a gateway to start, how often to check for it, and how often to ask Ray again to start it.
+_GATEWAY_TIMEOUT_S = 60.0
+_POLL_S = 0.002
+_ASK_AGAIN_S = 0.5
+#: How long ``ask_any`` waits for one ensemble before it asks the next: at first, and if none has answered by then.
+_ASK_NEXT_S = (2.0, 10.0)
+_IN_CHILD = (
+    "This process was forked, so it cannot ask Ray where the ensemble is now. If that was recovered, or has moved to "
+    "another cluster meanwhile, fork a new process from one that has called it since, or start processes by 'spawn'."
+)
+
+
+class EnsembleConnection:
+    """This process's connection to one ensemble."""
+
+    #: Set only for ``testing.local()``. It makes a call's ObjectRef without Ray. Its arguments are the call, and a
+    #: function to run when the call has ended.
+    make_ref: Callable[[PendingCall, Callable[[], None]], ray.ObjectRef[Any]] | None = None
+    #: The ids of other ensembles of this lineage whose handles this process has used with this connection.
+    relatives: frozenset[str] = frozenset()
+    #: The id of the ensemble that this process has stopped before it attached to this one, until it uses an old handle.
+    stopped_here = ""
+    #: Set only in a process that is connected by Ray Client.
+    relay: Relay | None = None
+
+    def __init__(self, plan: Plan, connection_id: bytes, known: Directory, inherited_node_id: str = "") -> None:
+        """Connect to the ensemble, first at the ``known`` addresses. Only a forked child inherits its node's id."""
+        self.plan = plan
+        #: Returns whether this process is still the Ray worker that has made this connection.
+        self._is_connected = connection_check()
+        if (relay := find_relay()) is not None:
+            self.relay = relay
+            self._is_connected = lambda: relay.is_connected
+        boot = plan.boot(Role.CLIENT, 0)
+        self._is_inherited = bool(inherited_node_id)
+        name_callers()
+        discovery = None if self._is_inherited else _OwnDiscovery(boot, connection_id, known)
+        description = _describe_process(plan)
+        node_id = inherited_node_id or _node_id()
+        self.node_id = node_id
+        self._known = known
+        # After ray.shutdown nobody can release what this process holds, so the session ends with the connection to Ray.
+        self.client = Client(
+            boot,
+            discovery,
+            description,
+            is_wanted=self._is_connected if relay else lambda: ray_connection_id() == connection_id,
+            gateway=gateway_index(node_id),
+            start_gateway=None if self._is_inherited else self._start_gateway,
+            is_current=(lambda: True) if self._is_inherited else lambda: self._is_current(connection_id),
+        )
+        if self._is_inherited:
+            self.client.tracker.advice = _IN_CHILD
+        self.client.tracker.messenger.peers.tunnel = None if relay is None else relay.connect
+        logs = job_logs(connection_id)
+        self.client.send_output_to(logs.write, logs.level)
+        self.client.learn(known)
+        self.client.start()
+        if known.members and not self._is_inherited:  # The client connects meanwhile.
+            self.client.learn(gcs.find_gateway(plan, gateway_index(node_id)))
+        #: The names of the methods whose result, in a driver's ``.remote()`` call, was large or contained handles.
+        #: Later refs of these methods come from the gateway.
+        self.needs_gateway: set[str] = set()
+        #: The gateway that this process last used, and its actor handle. One assignment sets both, for other threads.
+        self._gateway: tuple[Member | None, Any] = None, None
+        if not self._is_inherited and not is_worker():  # A worker may be idle again before a gateway has started.
+            self._start_gateway()
+
+    @property
+    def directory(self) -> Directory:
+        """The members' addresses, also before the client's thread has begun to use them."""
+        return self.client.directory if self.client.directory.members else self._known
+
+    def is_usable(self) -> bool:
+        """Return whether this connection can still carry calls."""
+        return not self.client.is_closed and self._is_connected()
+
+    def is_for(self, ensemble: str | None) -> bool:
+        """Return whether this connection is known to serve the handles of an ensemble. None stands for any."""
+        return ensemble is None or ensemble == self.plan.ensemble or ensemble in self.relatives
+
+    def adopt(self, ensemble: str | None) -> None:
+        """Serve the handles of another ensemble from now on, if that is of this lineage."""
+        if ensemble is not None and not self.is_for(ensemble) and are_related(ensemble, self.plan.ensemble):
+            # The user goes on with a handle from before this process stopped its ensemble, and so has to hear of the
+            # loss.
+            stopped = self.stopped_here
+            self.stopped_here = ""
+            self.client.tracker.inherit_loss(stopped)
+            self.relatives |= {ensemble}
+
+    def check_has_ray(self) -> None:
+        """Raise ConfigurationError if this process cannot have ObjectRefs."""
+        if self._is_inherited:
+            raise ConfigurationError(
+                "This process was forked from one that uses Ray, which does not work in forked children. Call "
+                "handle.method(...) or await handle.method.aio(...) here, or start the process by 'spawn'."
+            )
+
+    def are_ready(self, refs: list[ray.ObjectRef[Any]]) -> bool:
+        """Return whether all these different refs have a value or an error, on whichever node."""
+        _, unready = ray.wait(refs, num_returns=len(refs), timeout=0, fetch_local=False)
+        return not unready
+
+    @functools.cached_property
+    def own_refs(self) -> OwnRefs | None:
+        """The factory of ObjectRefs that this process resolves itself; None if Ray does not allow that."""
+        return own_refs() if self.relay is None else None
+
+    def gateway(self) -> Any:
+        """Return the actor of this node's gateway, which is to supply the ObjectRef of a call that has already started.
+
+        Blocks until a gateway has accepted this process's connection. An unused gateway may exit, which would fail its
+        refs, but a gateway with a connected client stays.
+        """
+        client = self.client
+        gateway = self.client.tracker.gateway
+        began_s = ask_at_s = time.monotonic()
+        sleeper = Sleeper()
+        while (member := gateway.member) is None and not (client.is_on_loop or client.is_closed):
+            now_s = time.monotonic()
+            if now_s > began_s + _GATEWAY_TIMEOUT_S:
+                raise OutcomeUnknown(
+                    f"This node's gateway, which supplies ObjectRefs, did not start within {_GATEWAY_TIMEOUT_S:.0f} s: "
+                    f"see concoord.status(). The call may have been executed; any grant is released. Check the object "
+                    f"before a retry. Direct calls need no gateway."
+                )
+            if now_s >= ask_at_s:
+                ask_at_s = now_s + _ASK_AGAIN_S
+                client.on_loop(gateway.use)
+                self._start_gateway()
+            sleeper.sleep(_POLL_S)
+        if client.is_closed:  # The client may have left the gateway before this call got its ref.
+            raise client.tracker.closed_error(may_have_run=True)
+        last_member, actor = self._gateway
+        if member is None or member != last_member:
+            actor = self._find_or_start_gateway()
+            self._gateway = member, actor
+        return actor
+
+    def _is_current(self, connection_id: bytes) -> bool:
+        """Return whether the ensemble still runs. If not, tell the client which one has taken its name."""
+        if _has_run(self.plan, connection_id):
+            return True
+        following = gcs.find_plan(self.plan.name)
+        self.client.tracker.replaced_by("" if following is None else following.ensemble)
+        return False
+
+    def _start_gateway(self) -> None:
+        if self.is_usable():
+            self._find_or_start_gateway()
+
+    def _find_or_start_gateway(self) -> Any:
+        tracker = self.client.tracker
+        # A gateway from before a restart still has this process's refs, and its name follows from the former run.
+        plan = Plan.of(tracker.messenger.boot if tracker.gateway.member is None else tracker.gateway.boot)
+        if actor := find_actor(plan.actor_name(Role.GATEWAY, self.node_id)):
+            return actor
+        from concoord_ray.on_ray.cluster.environment import start_gateway  # noqa: PLC0415  # It would slow every first call.
+
+        return in_cluster(start_gateway, plan, self.node_id)
+
+
+class _OwnDiscovery(RayDiscovery):
+    """Discovery that stops asking Ray after ``ray.shutdown``, when any request would start a new Ray instance."""
+
+    def __init__(self, boot: Boot, connection_id: bytes, known: Directory) -> None:
+        """The first answer is from ``known``, without a request. If those registries are silent, Ray is asked next."""
+        super().__init__(boot)
+        self._connection_id = connection_id
+        self._known = known.registries()
+
+    @override
+    async def registries(self) -> dict[int, tuple[Address, int]]:
+        if self._known:
+            known = self._known
+            self._known = {}
+            self._run_id = self._plan.run_id
+            return known
+        return await super().registries() if ray_connection_id() == self._connection_id else {}
+
+    @override
+    async def _describe(self, index: int) -> MemberReport | None:
+        if not is_ray_client():
+            return await super()._describe(index)
+        described = await asyncio.to_thread(in_cluster, describe, self._plan, [(Role.REGISTRY, index)])
+        return described.reports.get((Role.REGISTRY, index))
+
+
+class _Whereabouts(NamedTuple):
+    """All that a process needs to connect to an ensemble."""
+
+    plan: Plan
+    directory: Directory
+    #: Only in a forked child, which cannot ask Ray for it: the id of this node.
+    inherited_node_id: str = ""
+
+
+#: By name, the connections of this process.
+_connections: dict[str, EnsembleConnection] = {}
+#: By name, the id of the last ensemble that this process has used and then stopped itself.
+_stopped_here: dict[str, str] = {}
+#: The names of the ensembles of which this process has had a handle.
+handled: set[str] = set()
+#: In a forked child: the ensembles to which the parent was connected, by name.
+_inherited: dict[str, _Whereabouts] = {}
+#: In a forked child: the parent's connections, referenced here so that they are never finalized.
+_parents: list[EnsembleConnection] = []
+#: Reentrant, since a finalizer may make a call while its thread attaches.
+_lock = threading.RLock()
+#: The relay of this process's last connection by Ray Client.
+_relay: Relay | None = None
+
+
+def find_relay() -> Relay | None:
+    """Return this process's relay, which is started if needed; None unless the process is connected by Ray Client.
+
+    Raises ConfigurationError from the loss of that connection until there is a new one. The next call would otherwise
+    start a Ray on this machine, with an ensemble of its own, in which every lock is free.
+    """
+    global _relay  # noqa: PLW0603
+    if _relay is not None and _relay.is_lost and ray_connection_id() in (b"", _relay.connection_id):
+        raise ConfigurationError(
+            "Ray Client has lost its connection to the cluster, so all that this process held is released. Call "
+            "ray.shutdown() and ray.init('ray://...'); then handles work again."
+        )
+    if not is_ray_client() or is_forked():
+        return None
+    from concoord_ray.on_ray.caller.relay import Relay  # noqa: PLC0415  # It would slow every first call.
+
+    with _lock:
+        if _relay is None or not _relay.is_connected:
+            _relay = Relay(_detach_all)
+        return _relay
+
+
+def in_cluster(function: Callable[..., T], *arguments: Any) -> T:
+    """Call a function of this package here, or by the relay if this process has one. It must be safe to repeat."""
+    return function(*arguments) if (relay := find_relay()) is None else relay.run(function, *arguments)
+
+
+class StandIn(Protocol):
+    """The ensembles of a ``testing.local()`` block, which are used instead of those on Ray."""
+
+    #: The connections to the ensembles that are running, by name.
+    running: dict[str, EnsembleConnection]
+
+    def start(self, name: str, settings: Mapping[str, Any]) -> EnsembleConnection:
+        """Return the connection to an ensemble. If it is not running, start it with the ``settings`` of ``init``."""
+
+    def stop(self, name: str) -> None:
+        """Stop an ensemble, if it is running."""
+
+
+#: One for each open ``testing.local()`` block. Only the last one counts.
+_stand_ins: list[StandIn] = []
+
+
+@contextlib.contextmanager
+def standing_in(ensembles: StandIn) -> Iterator[None]:
+    """Make ``find_connection`` look for every ensemble among ``ensembles``, within the ``with`` block."""
+    _stand_ins.append(ensembles)
+    try:
+        yield
+    finally:
+        _stand_ins.remove(ensembles)
+
+
+def stand_in() -> StandIn | None:
+    """Return the ensembles of ``testing.local()``, or None outside of its block."""
+    return _stand_ins[-1] if _stand_ins else None
+
+
+def check_has_members(operation: str) -> None:
+    """Raise ConfigurationError inside ``testing.local()``. The ``operation`` needs a real ensemble."""
+    if _stand_ins:
+        raise ConfigurationError(
+            f"{operation} needs the members of a real ensemble, and this test has a local one. Use the fixture "
+            f"concoord_ensemble for it."
+        )
+
+
+def connections() -> list[EnsembleConnection]:
+    """Return all connections of this process."""
+    local = [connection for block in _stand_ins for connection in block.running.copy().values()]
+    return [*_connections.values(), *local]
+
+
+def find_connection(name: str, ensemble: str | None = None, clients_id: str | None = None) -> EnsembleConnection | None:
+    """Return the connection to the ensemble called ``name``, made if needed; None if there is no such ensemble.
+
+    A known connection to this ``ensemble`` and ``clients_id`` is returned without asking GCS. Otherwise the result is
+    for the ensemble that has the name now.
+    """
+    if _stand_ins:
+        return _stand_ins[-1].start(name, {})
+    known = _connections.get(name)
+    if known is not None and known.is_usable() and _serves(known, ensemble, clients_id):
+        return known
+    find_relay()  # It raises if Ray Client has lost its connection.
+    connection_id = ray_connection_id() or _join_parent()
+    if not connection_id:
+        return None
+    with _lock:
+        return _attach(name, ensemble, clients_id, connection_id)
+
+
+def _join_parent() -> bytes:
+    """In a spawned child, connect to the Ray cluster of its parent. Return the ``connection_id``, if there is one."""
+    with _lock:
+        join_parents_cluster()
+    return ray_connection_id()
+
+
+def _attach(name: str, ensemble: str | None, clients_id: str | None, connection_id: bytes) -> EnsembleConnection | None:
+    """Look an ensemble up, and keep or replace this process's connection for its name. The caller holds ``_lock``."""
+    known = _connections.get(name)
+    is_usable = known is not None and known.is_usable()
+    if known is not None and is_usable and _serves(known, ensemble, clients_id):
+        return known  # Another thread has attached while this one waited for the lock.
+    whereabouts = _inherited.get(name) or _look_up(name)
+    if whereabouts is None:
+        return None
+    plan = whereabouts.plan
+    if known is not None and is_usable and plan.shares_clients(known.plan):
+        known.plan = plan
+        known.adopt(ensemble)  # The caller's ids are out of date.
+        return known
+    if known is not None and is_usable:
+        known.client.on_loop(known.client.tracker.gone, plan.ensemble)
+    elif known is not None:
+        known.client.close()
+    connection = EnsembleConnection(plan, connection_id, whereabouts.directory, whereabouts.inherited_node_id)
+    if known is not None:
+        old = known.client.tracker
+        # If this process has closed the old client itself, it has given up its session, and has lost nothing unawares.
+        left_session = old.left_session if is_usable or old.is_gone else OWN
+        connection.client.tracker.inherit_loss(old.last_used, left_session)
+    connection.stopped_here = _stopped_here.pop(name, "")
+    connection.adopt(ensemble)
+    _connections[name] = connection
+    return connection
+
+
+def _look_up(name: str) -> _Whereabouts | None:
+    """Ask the GCS for the ensemble that has a name. Return None if there is none, or if it is being stopped."""
+    record = gcs.find_record(name)
+    if record.run is None or record.is_ending:
+        return None
+    return _Whereabouts(record.run.plan, record.run.directory)
+
+
+def _serves(connection: EnsembleConnection, ensemble: str | None, clients_id: str | None) -> bool:
+    """Return whether a connection is known to be for an ensemble with these ids. None stands for any id."""
+    return connection.is_for(ensemble) and clients_id in (None, connection.plan.clients_id)
+
+
+def _has_run(plan: Plan, connection_id: bytes) -> bool:
+    """Return whether the plan's clients still have a run. Also return True if the GCS cannot be asked."""
+    if ray_connection_id() != connection_id:
+        return True
+    run = gcs.find_for_clients(plan)
+    return run is not None and run.phase is not gcs.Phase.ENDING
+
+
+def cluster_label(plan: Plan) -> str:
+    """Return the end of a session's description, which tells the clusters of one archive apart."""
+    return f" in cluster {plan.first_run_id[:8]}"
+
+
+def _describe_process(plan: Plan) -> str:
+    """Return the description of this process's sessions, which ``concoord ps`` shows."""
+    job = f"job {job_id_of(own_job())}, " if own_job() else ""
+    cluster = cluster_label(plan) if plan.config.archive else ""
+    return f"{_program()}{job}pid {os.getpid()} on {socket.gethostname()}{cluster}"
+
+
+def _program() -> str:
+    """Return the text that ``concoord ps`` shows before the pid: the actor's class, or else the script's name."""
+    name = actor_class() if is_worker() else Path(sys.argv[0] if sys.argv else "").name
+    return "" if name.startswith("-") or not name else f"{name}, "
+
+
+def _node_id() -> str:
+    return str(ray.get_runtime_context().get_node_id())
+
+
+def connection_to(name: str, ensemble: str | None = None, clients_id: str | None = None) -> EnsembleConnection:
+    """Return the connection to an ensemble. Raises ConfigurationError if there is none."""
+    known = _connections.get(name)
+    if (
+        known is not None
+        and (known.plan.ensemble == ensemble or ensemble in known.relatives)
+        and clients_id is None
+        and not _stand_ins
+        and known.is_usable()
+    ):
+        return known  # Every call takes this path.
+    connection = find_connection(name, ensemble, clients_id)
+    if connection is None:
+        raise _explain_missing(name)
+    return connection
+
+
+def _explain_missing(name: str) -> ConcoordError:
+    """Return the error that says why this process finds no ensemble with this name."""
+    if not ray.is_initialized():
+        return ConfigurationError(
+            "Ray is not initialized here: call ray.init() or concoord.init() first. To join a cluster that another "
+            "program has started, call ray.init('auto')."
+        )
+    if gcs.find_record(name).is_ending:
+        known = _connections.get(name)
+        if known is not None and known.client.tracker.is_recovered:
+            return known.client.tracker.closed_error(may_have_run=False)
+        return ConfigurationError(
+            f"The ensemble {name!r} is being stopped. Call {advise('init', name)} to start it again after that. "
+            f"It starts empty unless it gets the storage or the archive that it had."
+        )
+    return NoEnsemble(
+        f"There is no ensemble called {name!r} on this Ray cluster. Start it with {advise('init', name)}; those that "
+        f"exist: {', '.join(gcs.plan_names()) or 'none'}."
+    )
+
+
+def ask(
+    name: str,
+    question: Command,
+    *,
+    readonly: bool = True,
+    timeout_s: float | None = None,
+    about: ObjectInfo | None = None,
+) -> tuple[EnsembleConnection, Any]:
+    """Send a command to the ensemble called ``name``. Return the ``EnsembleConnection`` that was used, and the result.
+
+    If the ensemble that this process was attached to is gone, the command goes to the ensemble that has the name now.
+    """
+    while True:
+        connection = connection_to(name)
+        try:
+            return connection, connection.client.call(question, readonly=readonly, timeout_s=timeout_s, about=about)
+        except (NoSuchObject, QuorumLost) as error:
+            if connection.client.is_gone and not _stand_ins:
+                continue
+            if isinstance(error, NoSuchObject):
+                raise UnknownName(str(error)) from None
+            raise
+
+
+def ask_any(names: tuple[str, ...], question: Command) -> tuple[EnsembleConnection, Any]:
+    """Like ``ask``, for a read that any of several ensembles can answer. Those that are connected are asked first."""
+    if len(names) > 1:
+        connected = {connection.plan.name for connection in connections()}
+        connected_first = sorted(names, key=lambda name: name not in connected)
+        for timeout_s, name in product(_ASK_NEXT_S, connected_first):
+            with contextlib.suppress(CallTimeout, ConfigurationError, OutcomeUnknown, QuorumLost):
+                return ask(name, question, timeout_s=timeout_s)
+    return ask(names[0], question)
+
+
+def detach(name: str, following: str = "") -> None:
+    """Close this process's connection to an ensemble that is about to be stopped.
+
+    Unfinished calls fail with an error that says that the ensemble was shut down, or that the ensemble with the id
+    ``following`` replaces it.
+    """
+    with _lock:
+        known = _connections.pop(name, None)
+        if known is not None and known.client.tracker.last_used:
+            _stopped_here[name] = known.client.tracker.last_used
+    if known is not None:
+        known.client.tracker.replaced_by(following)
+        known.client.tracker.is_gone = True
+        known.client.close()
+
+
+def _detach_all() -> None:
+    while _connections:
+        _, connection = _connections.popitem()
+        connection.client.close()
+
+
+def _attach_for_child() -> None:
+    """Before a fork, find the members of the ensembles that the child may call. It cannot ask Ray for them."""
+    runs_program = sys._getframe(1).f_globals.get("__name__") == "subprocess"  # A ``preexec_fn`` triggers this hook.
+    if runs_program or _stand_ins or is_forked() or not ray_connection_id():
+        return
+    for name in handled.copy():
+        try:
+            connection = find_connection(name)
+            if connection is not None and not connection.directory.members:
+                connection.client.wait_until_open(connection.plan.config.quorum_timeout_s)
+        except ConcoordError as error:
+            logger.warning("a forked child will not reach %r: %s", name, error)
+
+
+def _forget_in_child() -> None:
+    """Drop the parent's connections in a forked child: their threads do not run here."""
+    global _lock  # noqa: PLW0603  # Another thread may have held it at the fork.
+    _lock = threading.RLock()
+    for name, connection in _connections.items():
+        if connection.relay is None:
+            plan = Plan.of(connection.client.tracker.messenger.boot)
+            _inherited[name] = _Whereabouts(plan, connection.directory, connection.node_id)
+        _parents.append(connection)
+        for descriptor in connection.client.descriptors():
+            with contextlib.suppress(OSError):
+                os.close(descriptor)
+    _connections.clear()
+
+
+def name_callers() -> None:
+    """In a Ray worker, identify each caller by its Ray task. A driver runs no tasks, so nothing changes there."""
+    if is_worker():
+        name_callers_by(TASKS)
+
+
+name_callers()  # At import, so that even a task's first call is identified by that task.
+if is_client_server():
+    from concoord_ray.on_ray.caller.relay import still_encoded
+
+    calls.instead_of_decoding = still_encoded
+atexit.register(_detach_all)
+pass_address_to_children()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_attach_for_child, after_in_child=_forget_in_child)

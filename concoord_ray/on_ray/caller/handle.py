@@ -1,0 +1,1053 @@
+"""Provide handles, which represent a replicated object in every process but the replicas.
+
+A method can be called in three ways, with the same meaning: ``h.m.remote(...)`` returns a Ray ``ObjectRef``;
+``h.m(...)`` blocks, over this process's own connection; ``await h.m.aio(...)`` does the same for asyncio. A handle is
+pickled as names and ids, and uses the connection of the process that it is unpickled in.
+
+``Method`` makes the calls, and ``Handle`` gives a ``Method`` for each attribute. ``_FamilyHandle`` is the handle of a
+family, and ``SpreadHandle`` that of a family in several ensembles. ``received`` makes a handle that has arrived from
+elsewhere. Pickles name these by this module.
+
+A Ray worker imports this module in its first call, when it unpickles a handle. So what a call with plain arguments does
+not need is imported by the method that does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import importlib
+import operator
+import threading
+from collections.abc import Callable, Coroutine, Generator, Mapping
+from inspect import Signature
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, NoReturn, ParamSpec, TypeVar, cast, overload
+
+import ray
+from msgspec.structs import replace
+from typing_extensions import override
+
+from concoord_ray.client import calls
+from concoord_ray.client.call_sites import SourceLine, calling_line, own_site, warn_if_awaited
+from concoord_ray.client.caller_names import current_owner
+from concoord_ray.client.client_thread import Client
+from concoord_ray.client.context_managers import MakeCall
+from concoord_ray.client.current_grant import job_of, origin_of
+from concoord_ray.client.handle_base import HandleBase
+from concoord_ray.client.pending_call import (
+    GIVES_BACK,
+    HAS_SITE,
+    NO_RESULT,
+    PARKS,
+    REGAINS_LOCK,
+    TAKES,
+    PendingCall,
+    own_reply,
+)
+from concoord_ray.client.request_retries import Ending
+from concoord_ray.client.sharded_families import in_each
+from concoord_ray.errors import ConfigurationError, NoSuchObject
+from concoord_ray.executor.outgoing.call_arguments import call_key, check_key, sent_arguments
+from concoord_ray.on_ray.caller.actor_compatibility import (
+    HANDLE_ATTRIBUTES,
+    LIKE_RAYS,
+    ObjectDeleted,
+    check_options,
+    with_num_returns,
+)
+from concoord_ray.on_ray.caller.ensemble_connection import (
+    EnsembleConnection,
+    connection_to,
+    connections,
+    find_connection,
+    handled,
+    stand_in,
+)
+from concoord_ray.on_ray.caller.object_refs import start_for_ref
+from concoord_ray.on_ray.caller.reference_counting import CountedReference
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.ray_private import remote_functions
+from concoord_ray.on_ray.ray_private.actor_handles import failed_call, fields_of, handle_of
+from concoord_ray.on_ray.ray_private.worker import own_job
+from concoord_ray.protocol.callers import IN_TASK
+from concoord_ray.protocol.client_messages import Reply
+from concoord_ray.protocol.commands import (
+    FURTHER_REF,
+    Call,
+    CallKey,
+    Delete,
+    Help,
+    Lookup,
+    MethodFlag,
+    ObjectInfo,
+    Outcome,
+    WaitLoop,
+)
+from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, home_of, key_of, keyed_name, text_of_key
+from concoord_ray.protocol.lineage import are_related, lineage_of
+from concoord_ray.protocol.version_compatibility import addition_in
+from concoord_ray.runtime.accepted_calls import OPERATORS, no_method
+from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
+from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray_tasks
+from concoord_ray.runtime.pickling.references import Placeholder, Reference, check_ensemble, family_keys
+from concoord_ray.runtime.wait_limits import checked_timeout, longest_wait_s
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+    from concoord_ray.client.pagination import KeyIterator
+    from concoord_ray.on_ray.caller.ref_arguments import RefArguments
+
+T = TypeVar("T")
+P = ParamSpec("P")
+R = TypeVar("R")
+
+#: A plain int, because ``&`` on an IntFlag takes half a microsecond.
+_READONLY = int(MethodFlag.READONLY)
+#: A further flag, which only this process has: the method's object can be acquired, so the call may mean a grant.
+_MAY_MEAN_GRANT = 1 << 29
+
+#: Takes the place of the token of a handle that has arrived without one. None would tell ``CountedReference`` that the
+#: object is kept for this process already.
+_NO_TOKEN: object = True
+
+#: The names of a handle's own attributes. ``Handle.__setattr__`` refuses all others.
+_OWN_ATTRIBUTES = frozenset({"_blocks", "_ensemble", "_ensemble_name", "_info", "_counted_ref"})
+
+
+class _Coroutines(threading.local):
+    """Numbers the coroutines that ``Method.aio`` returns on one thread."""
+
+    last_made = 0
+    last_started = 0
+
+
+_coroutines = _Coroutines()
+
+
+class _Doc:
+    """A ``__doc__`` descriptor for ``Method``. On an instance it returns the docstring of the replicated method."""
+
+    def __init__(self, of_class: str | None) -> None:
+        self._of_class = of_class
+
+    def __get__(self, instance: Method[..., Any] | None, _: type) -> str | None:
+        return self._of_class if instance is None else instance.help().doc or None
+
+
+class Method(Generic[P, R]):
+    """One method of one object. Calling it blocks until the reply has arrived.
+
+    ```python
+    visits = concoord.Counter.remote()
+    print(visits.increment())  # 1
+    print(ray.get(visits.increment.remote()))  # 2
+    print(asyncio.run(visits.increment.aio()))  # 3
+    print(visits.increment.options(timeout=5)(10))  # 13
+    ```
+
+    ``P`` and ``R`` are the types of its parameters and result. Type checkers know them for this package's objects, and
+    for methods decorated with ``@method``. ``help`` and ``inspect.signature`` describe the method of the object's
+    class, also in processes without that class.
+    """
+
+    __slots__ = (
+        "_family_keys",
+        "_flags",
+        "_handle",
+        "_is_readonly",
+        "_key",
+        "_name",
+        "_object_id",
+        "_stored",
+        "_timeout_s",
+    )
+    __doc__ = _Doc(__doc__)
+
+    def __init__(
+        self, handle: Handle[Any], name: str, flags: int, timeout_s: float | None = None, key: str | None = None
+    ) -> None:
+        self._handle = handle
+        info = handle.concoord_info()
+        self._object_id = info.family or info.object_id
+        self._family_keys: tuple[FamilyKey, ...] = ((info.family, info.key_text),) if info.key_text else ()
+        self._name = name
+        self._flags = flags
+        self._stored = info.about.stores.get(name, ())
+        self._is_readonly = flags & _READONLY != 0 and key is None  # Only the log can record a key.
+        self._key = key
+        self._timeout_s = timeout_s
+
+    def __repr__(self) -> str:
+        return f"<method {self._name} of {self._handle!r}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Get the method from its handle again, which is of another class on a replica."""
+        name = self._name.rpartition(".")[2]
+        if self._timeout_s is None and self._key is None and self._flags < FURTHER_REF:
+            return getattr, (self._handle, name)
+        options: dict[str, Any] = {"timeout": self._timeout_s, "idempotency_key": self._key}
+        if self._flags >= FURTHER_REF:
+            options["num_returns"] = 1 + self._flags // FURTHER_REF
+        return operator.methodcaller("options", **options), (Method(self._handle, self._name, 0),)
+
+    def __get__(self, instance: object, owner: type | None = None) -> Self:
+        """Return ``self``. ``__get__`` is defined only so that ``help`` recognizes this object as a method."""
+        return self
+
+    @property
+    def __name__(self) -> str:
+        return self._name
+
+    @property
+    def __signature__(self) -> Signature:
+        """The method's parameters without ``self``, for ``inspect.signature``."""
+        from concoord_ray.runtime.signatures import signature_of  # noqa: PLC0415
+
+        return signature_of(self.help())
+
+    def help(self) -> Help:
+        """Return the method's docstring and signature."""
+        return self._handle.concoord_help(self._name)
+
+    def __bool__(self) -> bool:
+        """Raise TypeError, because ``if handle.closed:`` would test the method, not its result, and always be true."""
+        raise TypeError(f"{self!r} is a method: call it to get its value")
+
+    def options(
+        self, *, timeout: float | None = None, idempotency_key: str | None = None, **ray_options: Any
+    ) -> Method[P, R]:
+        """Return this method with a timeout or an idempotency key. An option that is None keeps its present value.
+
+        **With an** ``idempotency_key``, such as "order-17", a call counts once. The first call with that key on this
+        object is executed. Later ones, from any process, get its result or its exception, so a retry is always safe. A
+        key is a string of at most 255 bytes, and is kept for ``idempotency_ttl_s``, by default a day. A call raises
+        IdempotencyError if its key was used for another method or other arguments. For a method that can wait or that
+        acquires something, such as ``acquire``, ``options`` itself raises IdempotencyError. A queue's ``put`` does take
+        a key, and uses it up only if it adds its item.
+
+        **With a** ``timeout``, a call that has no reply after so many seconds is cancelled.
+
+        When the cancellation is confirmed, or the call was never sent, CallTimeout is raised. Then a retry is safe,
+        unless the method did something before it began to wait. For example, ``Condition.wait`` has released its lock
+        by then; use its own argument, ``wait(timeout=...)``, which takes the lock again.
+
+        If the cancellation is not confirmed within ``cancel_timeout_s``, because there is no leader or a slow method is
+        executing, OutcomeUnknown is raised: the call may have been executed, or may still be. The error names the slow
+        method.
+
+        With ``.remote()``, reading the ref raises the error. ``ray.cancel(ref)`` cancels a parked call, and has no
+        effect on a call that is merely slow.
+
+        Raises TypeError or ValueError if ``timeout`` is not a positive number, or the key is not a valid string.
+        ``num_returns`` works as in Ray. Each of Ray's other options is either ignored, or raises a ConfigurationError
+        that says what to write instead.
+        """
+        if ray_options:
+            check_options(f"{self._name}.options()", ray_options, ("idempotency_key", "name", "timeout"))
+        if idempotency_key is not None:
+            check_key(idempotency_key, self._name, self._flags)
+        timeout_s = checked_timeout(timeout) or self._timeout_s
+        key = idempotency_key or self._key
+        flags = with_num_returns(self._flags, ray_options.get("num_returns"))
+        return _class_of_method(self._name, flags)(self._handle, self._name, flags, timeout_s, key)
+
+    def bind(self, *_: Any, **__: Any) -> NoReturn:
+        """Raise TypeError: only tasks and actors can be nodes of a Ray DAG."""
+        raise TypeError(f"{self!r} cannot be a node of a Ray graph. Call it in a task, and write task.bind(handle).")
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Make the call, and wait for the result."""
+        if args or kwargs:
+            args, kwargs = resolve_refs(args, kwargs)  # type: ignore[assignment]
+        client = self._handle.concoord_connection().client
+        command = self._command(client, args, kwargs)
+        wait_s = self._wait_s(args, kwargs) if self._flags & PARKS else None
+        result: R = client.call(
+            command,
+            readonly=self._is_readonly,
+            timeout_s=self._timeout_s,
+            flags=self._flags,
+            wait_s=wait_s,
+            about=self._handle._info,
+        )
+        if asyncio._get_running_loop() is not None:
+            warn_if_awaited(self._name, result)
+        return result
+
+    def aio(self, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
+        """Make the call, and await the result, on any event loop.
+
+        The caller is the task that makes the call, even if another task awaits it, as in ``asyncio.wait_for``. As with
+        any coroutine, nothing happens until it is awaited or given to a task.
+        """
+        owner = current_owner()
+        if self._flags & TAKES:  # Here, and not in the task that awaits the call.
+            job_of(owner, is_acquire=True)
+        line = calling_line() if self._flags & HAS_SITE else None
+        loop = asyncio._get_running_loop()
+        _coroutines.last_made = number = _coroutines.last_made + 1
+        making_task = loop and asyncio.current_task(loop)
+        return self._aio(args, kwargs, owner, line, making_task, number)
+
+    async def _aio(
+        self,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        owner: str,
+        line: SourceLine | None,
+        making_task: object,
+        number: int,
+    ) -> R:
+        """Make a call for ``aio``. ``making_task`` has called that, and ``number`` is the coroutine's."""
+        is_blocked = making_task is asyncio.current_task()  # Otherwise it runs in a new task, and its maker goes on.
+        # The call before this one may be in a task that has not started yet. A release does not wait for that, or a
+        # cancellation could come before it is sent.
+        if is_blocked and _coroutines.last_started != number - 1 and not self._flags & GIVES_BACK:
+            await asyncio.sleep(0)
+        _coroutines.last_started = number
+        connection = self._handle.concoord_connection()
+        window = connection.client.windows[self._flags & PARKS]
+        # A release never waits for room: the calls that fill the window may be waiting for it.
+        if (window.is_full or window.line.callers) and not self._flags & GIVES_BACK:
+            # The arguments are pickled only when there is room, so their size is not known yet.
+            is_small = bool(self._flags & TAKES) or not (args or kwargs)
+            await window.turn(owner, is_small=is_small, timeout_s=self._timeout_s)
+        call, refs = self._pending_call(connection, args, kwargs, [], owner, line, is_blocked=is_blocked)
+        result: R = await (connection.client.run_async(call) if refs is None else refs.run_async(call))
+        return result
+
+    @overload
+    def remote(self, *args: P.args, **kwargs: P.kwargs) -> ray.ObjectRef[R]: ...
+
+    @overload
+    def remote(self, ref: ray.ObjectRef[Any], /, *args: Any, **kwargs: Any) -> ray.ObjectRef[R]: ...
+
+    @overload
+    def remote(self, first: Any, ref: ray.ObjectRef[Any], /, *args: Any, **kwargs: Any) -> ray.ObjectRef[R]: ...
+
+    def remote(self, *args: Any, **kwargs: Any) -> ray.ObjectRef[R]:
+        """Make the call; return an ObjectRef that resolves when the reply has arrived, whichever members die meanwhile.
+
+        Outside of an event loop, this method first waits briefly for the reply, because a ref that already has its
+        value is cheaper. It waits up to 3 ms, or 20 ms if the call acquires something; in a process's first call,
+        40 ms more. It also fetches the values of ObjectRef arguments that are ready. One that is not ready holds back
+        this call, and the process's later calls to this object. A loop that gets far ahead of the ensemble is slowed
+        down.
+
+        A call that acquires something, such as ``acquire`` or ``get``, is cancelled if an ``await`` of its ref is, as
+        by ``asyncio.wait_for``. Its grant is then given back, and all readers of the ref get TaskCancelledError. To
+        poll such a ref, put it in ``asyncio.shield``. The grant stays if another reader may have seen it already. This
+        works in the process that has made the call, unless that is connected by Ray Client: use ``aio`` there.
+
+        Such a call is also cancelled if every reference to its ObjectRef is gone while it waits, for example after
+        ``ray.get(ref, timeout=...)`` has timed out. But if the grant comes before Ray has reported the loss of the
+        references, the caller keeps the grant, since it may have seen that the ref was ready. To limit a blocking wait
+        without that gap, use ``options(timeout=...)``.
+        """
+        connection = self._handle.concoord_connection()
+        used: list[Any] = []
+        call, refs = self._pending_call(connection, args, kwargs, used, is_blocked=False)
+        used.append(self._handle)  # These handles keep unnamed objects alive until the call has ended.
+        return start_for_ref(connection, call, used, refs)
+
+    def _pending_call(
+        self,
+        connection: EnsembleConnection,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        used: list[Any],
+        owner: str | None = None,
+        line: SourceLine | None = None,
+        *,
+        is_blocked: bool,
+    ) -> tuple[PendingCall, RefArguments | None]:
+        """Return a call that has not started, and the ObjectRefs among its arguments, if there are any."""
+        arguments = None
+        if (args or kwargs) and (refs := _refs_among(args, kwargs)):
+            from concoord_ray.on_ray.caller.ref_arguments import RefArguments  # noqa: PLC0415
+
+            refs = list(dict.fromkeys(refs))
+            args, kwargs = _with_refs_replaced(
+                {ref: Placeholder(place) for place, ref in enumerate(refs)}, args, kwargs
+            )
+            arguments = RefArguments(connection, refs, used, functools.partial(self._with_values, args, kwargs))
+        call = PendingCall(
+            self._command(connection.client, args, kwargs, used, owner),
+            readonly=self._is_readonly,
+            flags=self._flags,
+            timeout_s=self._timeout_s,
+            wait_s=self._wait_s(args, kwargs) if self._flags & PARKS else None,
+            is_blocked=is_blocked,
+            line=line,
+            about=self._handle._info,
+        )
+        return call, arguments
+
+    def _with_values(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], values: list[Any]
+    ) -> tuple[list[Any], CallKey | None]:
+        """Return what to send for the ``values`` of a call's ``Placeholder`` arguments, and the call's key."""
+        from concoord_ray.runtime.pickling.values.opaque_values import make_values_opaque  # noqa: PLC0415
+
+        key = None if self._key is None else self._key_of_values(args, kwargs, values)
+        return make_values_opaque(self._stored, args, kwargs, values), key
+
+    def _key_of_values(self, args: tuple[Any, ...], kwargs: dict[str, Any], values: list[Any]) -> CallKey:
+        """Return the ``CallKey`` of a call, with each ``Placeholder`` argument replaced by its item of ``values``.
+
+        The fingerprint covers the values and not their ObjectRefs, because a retried Ray task passes different refs.
+        """
+
+        def fill(argument: Any) -> Any:
+            return values[argument.position] if isinstance(argument, Placeholder) else argument
+
+        named = {name: fill(argument) for name, argument in kwargs.items()}
+        return call_key(self._key or "", self._handle.concoord_info(), self._name, tuple(map(fill, args)), named)
+
+    def _wait_s(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> float | None:
+        return longest_wait_s(self._handle.concoord_info(), self._name, args, kwargs)
+
+    def _command(
+        self,
+        client: Client,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        used: list[Any] | None = None,
+        owner: str | None = None,
+    ) -> Call:
+        """Build the ``Call`` command, and append any handles among the arguments to ``used``.
+
+        ``owner`` names the caller; by default that is the current thread or task.
+        """
+        owner = owner or current_owner()
+        block = None
+        if self._flags & _MAY_MEAN_GRANT:
+            block = origin_of(client, self._handle.concoord_info(), owner, self._flags)
+        if IN_TASK in owner and not self._is_readonly:  # The call may acquire something for the task.
+            client.tracker.tasks.note_caller(owner)
+        used = [] if used is None else used
+        encoded = sent_arguments(self._flags, self._stored, args, kwargs, used)
+        key = None if self._key is None else call_key(self._key, self._handle.concoord_info(), self._name, args, kwargs)
+        needed_keys = self._family_keys
+        if used:
+            check_ensemble(used, client.boot.name)
+            ray_refs.deposit_refs(used, client.boot.name)
+            needed_keys = family_keys(used, self._handle.concoord_info().methods, needed_keys)
+        addition = addition_in(self._handle.concoord_info(), self._name, kwargs) if kwargs else ""
+        return Call(
+            self._object_id,
+            self._name,
+            owner,
+            encoded,
+            key=key,
+            family_keys=needed_keys,
+            block=block,
+            addition=addition,
+        )
+
+
+class _GivingBack(Method[P, R]):
+    """A method that gives something back, such as ``release``. The call is sent even if its caller is interrupted."""
+
+    __slots__ = ()
+    __doc__ = _Doc(__doc__)
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        call: PendingCall | None = None
+        try:
+            positional, keywords = resolve_refs(args, kwargs) if args or kwargs else (args, kwargs)
+            client = self._handle.concoord_connection().client
+            command = self._command(client, positional, keywords)
+            call = PendingCall(command, flags=self._flags, timeout_s=self._timeout_s, about=self._handle._info)
+            client.run(call)
+            result: R = call.result()
+        except BaseException:
+            if call is None or call.ending is None:
+                self._finish_in_background(call, args, kwargs)
+            raise
+        if asyncio._get_running_loop() is not None:
+            warn_if_awaited(self._name, result)
+        return result
+
+    def _finish_in_background(self, call: PendingCall | None, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Complete a releasing call in the background, after its caller was interrupted, for example by Ctrl-C."""
+        with contextlib.suppress(Exception):  # If the caller failed with a real error, it may recur here.
+            client = self._handle.concoord_connection().client
+            if call is None and not _refs_among(args, kwargs):
+                call = PendingCall(self._command(client, args, kwargs), readonly=False, flags=self._flags)
+            if call is not None:
+                client.cancel(call)  # A release is never cancelled: the client sends it, and drops the result.
+
+
+class _Iter(Method[..., Any]):
+    """The method ``__iter__``. If the object returns itself, the reply is None, and the caller gets the handle."""
+
+    __slots__ = ()
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        result = super().__call__(*args, **kwargs)
+        return self._handle if result is None else result
+
+
+class _WithSeveralRefs(Method[..., Any]):
+    """A method with a ``num_returns`` above 1. Its direct calls return the whole result."""
+
+    __slots__ = ()
+    __doc__ = _Doc(__doc__)
+
+    @override
+    def remote(self, *args: Any, **kwargs: Any) -> Any:
+        from concoord_ray.on_ray.caller.several_refs import start_for_refs  # noqa: PLC0415
+
+        connection = self._handle.concoord_connection()
+        used: list[Any] = []
+        call, refs = self._pending_call(connection, args, kwargs, used, is_blocked=False)
+        used.append(self._handle)
+        return start_for_refs(connection, call, used, refs, count=1 + self._flags // FURTHER_REF)
+
+
+def _class_of_method(name: str, flags: int) -> type[Method[Any, Any]]:
+    if flags >= FURTHER_REF:
+        return _WithSeveralRefs
+    if flags & GIVES_BACK:
+        return _GivingBack
+    return _Iter if name == "__iter__" else Method
+
+
+def _make_method(handle: Handle[Any], name: str, flags: int) -> Method[..., Any]:
+    """Return the ``Method``, of the right subclass, for one of an object's methods."""
+    kind = _class_of_method(name, flags)
+    info = handle.concoord_info()
+    marks = GIVES_BACK | TAKES if info.about.help else GIVES_BACK  # A user's class may lack one of the marks.
+    has_grants = any(method_flags & marks for method_flags in info.methods.values())
+    if name == "wait" and isinstance(info.about.in_caller.get("wait_for"), WaitLoop):  # It is a condition's.
+        flags |= REGAINS_LOCK
+    return kind(handle, name, flags | _MAY_MEAN_GRANT if has_grants else flags)
+
+
+class _ReadyCall(PendingCall):
+    """A ``Lookup`` whose result is True."""
+
+    @override
+    def end(self, ending: Ending) -> None:
+        is_found = isinstance(ending, Reply) and ending.outcome is Outcome.VALUE
+        super().end(own_reply(result=True) if is_found else ending)
+
+
+class _TerminateCall(PendingCall):
+    """A ``Delete`` for which it is no error that the object is gone."""
+
+    @override
+    def end(self, ending: Ending) -> None:
+        super().end(NO_RESULT if calls.is_refused_as(ending, NoSuchObject) else ending)
+
+
+class _RaysMethod(NamedTuple):
+    """A method that Ray gives to every actor. It takes effect after its caller's earlier calls."""
+
+    handle: Handle[Any]
+    make_call: Callable[..., PendingCall]
+
+    def options(self, **ray_options: Any) -> Self:
+        check_options("options()", ray_options, ("name",))
+        return self
+
+    def remote(self) -> ray.ObjectRef[Any]:
+        call = self.make_call(is_blocked=False, about=self.handle.concoord_info())
+        return start_for_ref(self.handle.concoord_connection(), call, [self.handle])
+
+
+class Handle(HandleBase, Reference, Generic[T]):
+    """A reference to a replicated object. Its attributes are the object's public methods.
+
+    ```python
+    prices = concoord.Map.options(name="prices").remote({"tea": 3})  # prices is a Handle.
+    print(prices.get("tea"), len(prices), "tea" in prices)  # 3 1 True
+    ```
+
+    ``len(handle)``, ``handle[key]``, ``x in handle`` and the like are calls too, if the object's class supports them. A
+    handle itself is always true.
+    """
+
+    if not TYPE_CHECKING:  # For type checkers, ``Lock`` and the like are handles with their own constructors.
+
+        def __new__(cls, _: str, __: str, info: ObjectInfo, counted_ref: CountedReference | None = None) -> Handle[T]:
+            """Create a handle whose class has the object's operators."""
+            if info.is_family:
+                return super().__new__(SpreadHandle if info.ensembles else _FamilyHandle)
+            operators = _OPERATORS.intersection(info.methods)
+            return super().__new__(_with_operators(operators) if operators else cls)
+
+    def __init__(
+        self, ensemble_name: str, ensemble: str, info: ObjectInfo, counted_ref: CountedReference | None = None
+    ) -> None:
+        self._ensemble_name = ensemble_name
+        self._ensemble = ensemble
+        self._info = info
+        #: The counted reference keeps an unnamed object alive. It is None if the object exists until it is deleted.
+        self._counted_ref = counted_ref
+        pin(info.about.module)
+        handled.update(info.ensembles, (ensemble_name,))
+        super().__init__()
+
+    @property
+    def name(self) -> str | None:
+        """The object's name for ``concoord.get``, None if it has none."""
+        return self._info.name
+
+    @property
+    def __ray_ready__(self) -> _RaysMethod:
+        """As with an actor, ``.remote()`` returns a ref that is True if the object exists."""
+        lookup = Lookup("", self._info.family or self._info.object_id)
+        return _RaysMethod(self, functools.partial(_ReadyCall, lookup, readonly=True))
+
+    @property
+    def __ray_terminate__(self) -> _RaysMethod:
+        """As with an actor, ``.remote()`` deletes the object. For families and keys, use ``concoord.delete``."""
+        if self._info.family:
+            raise AttributeError  # ``__getattr__`` words it.
+        return _RaysMethod(self, functools.partial(_TerminateCall, Delete(self._info.object_id, site=own_site())))
+
+    def __repr__(self) -> str:
+        name = f"{self._info.name!r}" if self._info.name is not None else f"#{self._info.object_id}"
+        return f"<concoord handle {self._info.class_name} {name} in {self._ensemble_name!r}>"
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Handle):
+            return False
+        own_ensemble, own_object = self.concoord_reference()
+        other_ensemble, other_object = other.concoord_reference()
+        if own_object != other_object:
+            return False
+        if own_ensemble == other_ensemble:
+            return True
+        # A handle from before a recovery reaches the same object as one from after it.
+        return self._ensemble_name == other._ensemble_name and are_related(other_ensemble, own_ensemble)
+
+    def __hash__(self) -> int:
+        return hash((lineage_of(self._ensemble), self.concoord_reference()[1]))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        sent = None if self._counted_ref is None else self._counted_ref.passed_on(self.concoord_connection)
+        if sent is None:
+            return Handle, (self._ensemble_name, self._ensemble, self._info, None)
+        return received, (self._ensemble, self._info, (self._ensemble_name, *sent))
+
+    def __copy__(self) -> Handle[T]:
+        return Handle(self._ensemble_name, self._ensemble, self._info, self._counted_ref)
+
+    def __deepcopy__(self, _: object) -> Handle[T]:
+        return self.__copy__()
+
+    def __getattr__(self, name: str) -> Method[..., Any]:
+        """Make the ``Method`` for a name. It is kept in ``__dict__``, so that later calls do not come here."""
+        if "_info" not in self.__dict__:  # Before ``__init__``, reading ``self._info`` would come here again.
+            raise AttributeError(f"'handle' object has no public method {name!r}")
+        if name not in self._info.methods and not name.startswith("_"):  # An upgrade may have added it.
+            try:
+                latest = self.concoord_look_up()
+                self.concoord_update(_info_for_key(latest, self._info.key_text) if self._info.key_text else latest)
+            except (ConfigurationError, NoSuchObject) as error:
+                if not self._info.version:  # Its methods were never known, and the call will say why.
+                    return Method(self, name, 0)
+                raise no_method(self._info, name) from error
+        flags = self._info.methods.get(name)
+        if flags is None and name.startswith("_"):
+            instead = HANDLE_ATTRIBUTES.get(name, "To call a method through a handle, name it without the leading _")
+            raise AttributeError(f"{no_method(self._info, name)}. {instead}.")
+        if flags is None and name in self._info.about.help:  # The replicas refuse its calls, and say why.
+            return Method(self, name, 0)
+        if flags is None:
+            raise no_method(self._info, name)
+        handle = self.__copy__()  # A method that referred to self would form a cycle, and delay its collection.
+        if flags & MethodFlag.TAKES:
+            # Look up ``release`` and the like now. Ctrl-C during a later lookup would keep the caller from releasing.
+            for other_name, other_flags in self._info.methods.items():
+                if other_flags & MethodFlag.GIVES_BACK:
+                    self.__dict__.setdefault(other_name, _make_method(handle, other_name, other_flags))
+        method: Any = (
+            handle.concoord_in_caller(name) if flags & MethodFlag.IN_CALLER else _make_method(handle, name, flags)
+        )
+        self.__dict__[name] = method
+        return cast("Method[..., Any]", method)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        """Raise AttributeError: an assignment would change only this handle, not the replicated object."""
+        if name not in _OWN_ATTRIBUTES:
+            raise AttributeError(
+                f"cannot set {name!r} of {self!r}: the state of a replicated object changes only through its methods"
+            )
+        super().__setattr__(name, value)
+
+    def __dir__(self) -> list[str]:
+        return sorted({*super().__dir__(), *self._info.methods})
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        raise TypeError(f"{self!r} is a handle; await one of its calls: await handle.method.aio(...)")
+
+    # Used only by the package.
+
+    @override
+    def concoord_reference(self) -> tuple[str, int | FamilyKey]:
+        return self._ensemble, self._info.target
+
+    @override
+    def concoord_ensemble_name(self) -> str:
+        return self._ensemble_name
+
+    @override
+    def concoord_info(self) -> ObjectInfo:
+        """Return this handle's cached ``ObjectInfo``: its object's id, name, class and methods."""
+        return self._info
+
+    def concoord_look_up(self) -> ObjectInfo:
+        """Return the present ``ObjectInfo`` of this handle's object, or of its family. Raises NoSuchObject."""
+        lookup = Lookup("", self._info.family or self._info.object_id)
+        return cast("ObjectInfo", self.concoord_connection().client.call(lookup, readonly=True))
+
+    def concoord_update(self, info: ObjectInfo) -> None:
+        """Update this handle's methods from ``info``, unless ``info`` describes an older version of the object.
+
+        After a recovery any version counts, since the recovery may have undone an upgrade.
+        """
+        ensemble = self.concoord_connection().plan.ensemble
+        is_recovered = ensemble != self._ensemble
+        if info != self._info and (info.version >= self._info.version or is_recovered):
+            self.concoord_become(Handle(self._ensemble_name, ensemble, info, self._counted_ref))
+
+    def concoord_become(self, other: Handle[Any]) -> None:
+        """Point this handle at the object of ``other``, and give it the methods and operators of ``other``."""
+        before = self._info
+        self._info = other._info
+        self._counted_ref = other._counted_ref
+        self._ensemble_name = other._ensemble_name
+        self._ensemble = other._ensemble
+        for name in before.methods:  # ``__getattr__`` has cached them, bound to the old object.
+            self.__dict__.pop(name, None)
+        object.__setattr__(self, "__class__", type(other))
+
+    @override
+    def concoord_caller(self) -> tuple[Client, MakeCall]:
+        client = self.concoord_connection().client
+        owner = current_owner()
+
+        def make(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
+            return Method(self, method, 0)._command(client, args, kwargs, owner=owner)
+
+        return client, make
+
+    def concoord_help(self, method: str) -> Help:
+        """Return the docstring and signature of a method."""
+        from concoord_ray import objects  # noqa: PLC0415
+        from concoord_ray.runtime.signatures import method_help  # noqa: PLC0415
+
+        sent = self._info.about.help.get(method)  # Shipped classes send no help: every process can import them.
+        return sent or method_help(getattr(objects, self._info.class_name, object), (method,))[method]
+
+    def concoord_connection(self) -> EnsembleConnection:
+        """Return this process's connection to the object's ensemble.
+
+        That may be an ensemble that was recovered from it. Raises NoSuchObject if an unrelated one has the name.
+        """
+        connection = connection_to(self._ensemble_name, self._ensemble)
+        if connection.plan.ensemble != self._ensemble and not are_related(connection.plan.ensemble, self._ensemble):
+            if stand_in() is not None:
+                raise ObjectDeleted(
+                    f"{self!r} was not created in this test, which has its own local ensemble, or was created before a "
+                    f"shutdown. Create the object in the test, or in a fixture that uses concoord_local; then "
+                    f"concoord.get(...) finds it too."
+                )
+            raise ObjectDeleted(
+                f"{self!r} belongs to an ensemble that was shut down; the one called {self._ensemble_name!r} now is "
+                f"another. Get the object again with concoord.get(...)."
+            )
+        if self._counted_ref is not None:
+            self._counted_ref.hold(connection.client)
+        return connection
+
+
+class _FamilyHandle(Handle[Any]):
+    """The handle of a family. To type checkers it is a ``Family``."""
+
+    __iter__ = None  # Otherwise ``for`` would try the keys 0, 1, 2 and so on for ever.
+
+    def __repr__(self) -> str:
+        where = list(self._info.ensembles) or self._ensemble_name
+        return f"<concoord family of {self._info.class_name} {self._info.name!r} in {where!r}>"
+
+    def __getitem__(self, key: str | int) -> Handle[Any]:
+        """Return the handle for a key, without a call."""
+        return Handle(self._ensemble_name, self._ensemble, _info_for_key(self._info, text_of_key(key)))
+
+    def __contains__(self, key: str | int) -> bool:
+        return self.contains(key_of(text_of_key(key)))
+
+    @property
+    def contains(self) -> Method[[str | int], bool]:
+        """The method that returns whether a key has an object now."""
+        return Method(self, CONTAINS, _READONLY)
+
+    @property
+    def configure(self) -> Method[..., None]:
+        """The method that replaces the constructor's arguments, for the objects that are created from now on."""
+        return Method(self, CONFIGURE, int(MethodFlag.AUDITED))
+
+    def keys(self) -> KeyIterator:
+        """Return an iterator over the keys that have an object, for ``for`` and ``async for``."""
+        from concoord_ray.client.pagination import KeyIterator  # noqa: PLC0415
+
+        shards = self.concoord_shards()
+        ids = {name: shard._info.object_id for name, shard in shards.items()}
+        return KeyIterator(f"keys() of {self.name!r}", ids, lambda name: shards[name].concoord_connection().client)
+
+    def concoord_shards(self) -> dict[str, _FamilyHandle]:
+        """Return the family in each ensemble, by the ensemble's name."""
+        return {self._ensemble_name: self}
+
+    @override
+    def concoord_help(self, method: str) -> Help:
+        from concoord_ray.runtime.typed import Family  # noqa: PLC0415
+
+        return Help(getattr(Family, method.rpartition(".")[2]).__doc__, None)
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(f"a family has no attribute {name!r}: call the object for one key, family[key].{name}")
+
+    def __dir__(self) -> list[str]:
+        return list(object.__dir__(self))
+
+    @override
+    def concoord_taking(self) -> NoReturn:
+        raise TypeError(f"{self!r} is not a context manager: enter the object for one key, with family[key]")
+
+
+class SpreadHandle(_FamilyHandle):
+    """The handle of a family in several ensembles. It is that of one shard, which knows the others."""
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, SpreadHandle) and (other.name, other._info.shards) == (self.name, self._info.shards)
+
+    def __hash__(self) -> int:
+        return hash(self.name)
+
+    def __getitem__(self, key: str | int) -> Handle[Any]:
+        return self._shard_with(key)[key]
+
+    @property
+    @override
+    def contains(self) -> Any:
+        return _SpreadContains(self, {})
+
+    @property
+    @override
+    def configure(self) -> Any:
+        return _SpreadConfigure(self, {})
+
+    def _shard_with(self, key: str | int) -> _FamilyHandle:
+        return self._shard(home_of(text_of_key(key), self._info.ensembles))
+
+    def _shard(self, name: str) -> _FamilyHandle:
+        """Return the handle of one shard, as if that were a whole family."""
+        if not self._info.shards or self._ensemble_name not in self._info.ensembles:
+            raise ConfigurationError(
+                f"{self!r} is not complete, or is a copy. Create it with keyed(), restore it in each of these "
+                f"ensembles, or erase it and its keys with concoord.delete({self.name!r}, "
+                f"ensemble={self._ensemble_name!r})."
+            )
+        ensemble, family_id = self._info.shards[self._info.ensembles.index(name)]
+        info = replace(self._info, object_id=family_id, family=family_id, ensembles=(), shards=())
+        return _FamilyHandle(name, ensemble, info)
+
+    @override
+    def concoord_shards(self) -> dict[str, _FamilyHandle]:
+        return {name: self._shard(name) for name in self._info.ensembles}
+
+    def concoord_in_each(self, action: str, do: Callable[[_FamilyHandle], object], last: str = "") -> None:
+        """Call ``do`` for each shard, as ``client.sharded_families.in_each`` does."""
+        shards = self.concoord_shards()
+        in_each(f"{action}() of {self.name!r}", shards, lambda name: do(shards[name]), last)
+
+
+class _SpreadMethod(NamedTuple):
+    """A method of a family in several ensembles, with the options that were chosen for it."""
+
+    family: SpreadHandle
+    chosen: dict[str, Any]
+
+    def options(self, **options: Any) -> Self:
+        return type(self)(self.family, self.chosen | options)
+
+
+class _SpreadContains(_SpreadMethod):
+    """``contains`` of a family in several ensembles. It asks only the key's own shard."""
+
+    def __call__(self, key: Any) -> bool:
+        return self._method(key)(key)
+
+    async def aio(self, key: Any) -> bool:
+        (value,), _ = await resolve_refs_async((key,), {})
+        return await self._method(value).aio(key)
+
+    def remote(self, key: Any) -> ray.ObjectRef[bool]:
+        return self._method(key).remote(key)
+
+    def _method(self, key: Any) -> Method[[Any], bool]:
+        """Return ``contains`` of the key's shard. A key that is an ObjectRef is fetched, to find that shard."""
+        (value,), _ = resolve_refs((key,), {})
+        return self.family._shard_with(value).contains.options(**self.chosen)
+
+
+class _SpreadConfigure(_SpreadMethod):
+    """``configure`` of a family in several ensembles. It calls every shard."""
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> None:
+        self._in_each(lambda method: method(*args, **kwargs), args, kwargs)
+
+    async def aio(self, /, *args: Any, **kwargs: Any) -> None:
+        await asyncio.to_thread(self.__call__, *args, **kwargs)
+
+    def remote(self, /, *args: Any, **kwargs: Any) -> ray.ObjectRef[None]:
+        """Block until all ensembles have answered, since no ref stands for several calls. Return the last call's."""
+        refs: list[ray.ObjectRef[None]] = []
+
+        def call(method: Method[..., None]) -> None:
+            refs.append(method.remote(*args, **kwargs))
+            ray.get(refs[-1])
+
+        self._in_each(call, args, kwargs)
+        return refs[-1]
+
+    def _in_each(self, call: Callable[[Method[..., None]], None], args: Any, kwargs: Any) -> None:
+        # A handle among the arguments fits only one ensemble. Refuse it before any shard has changed.
+        used: list[Any] = []
+        sent_arguments(0, (), *resolve_refs(args, kwargs), used)
+        for name in self.family.concoord_info().ensembles:
+            check_ensemble(used, name)
+        self.family.concoord_in_each("configure", lambda shard: call(shard.configure.options(**self.chosen)))
+
+
+def _info_for_key(family: ObjectInfo, key_text: str) -> ObjectInfo:
+    """Describe the object for a key. Its handle never uses an id: the key may get another object at any time."""
+    return replace(family, name=keyed_name(family.name, key_text), key_text=key_text)
+
+
+#: The names of known ensembles by id.
+_ensemble_names: dict[str, str] = {}
+
+
+def received(ensemble: str, info: ObjectInfo | int | FamilyKey, token: object = _NO_TOKEN) -> Handle[Any]:
+    """Return a handle from a call's result or from another process. If its object has no name, it keeps that alive.
+
+    A result that was read from an ObjectRef comes with a ``token`` (see ``CountedReference``). The token keeps the
+    object alive until the log has recorded that this process has a handle of the object.
+
+    From another process, ``token`` is (the ensemble's name, the sender's job, the token or None). A process of another
+    job records the handle at once.
+    """
+    if not isinstance(info, ObjectInfo):
+        info = ObjectInfo.unknown(info)
+    if type(token) is tuple:
+        name, senders_job, token = token
+    else:
+        name = _name_of_ensemble(ensemble)
+        senders_job = None
+    if info.name is not None:
+        return Handle(name, ensemble, info)
+    if senders_job is not None and senders_job == own_job():
+        keeping_job = senders_job if token is None else ""
+        return Handle(name, ensemble, info, CountedReference(info.object_id, token, keeping_job))
+    counted_ref = CountedReference(info.object_id, _NO_TOKEN if token is None else token)
+    _hold_at_once(counted_ref, name, ensemble)
+    return Handle(name, ensemble, info, counted_ref)
+
+
+def _hold_at_once(counted_ref: CountedReference, name: str, ensemble: str) -> None:
+    """Tell the ensemble now, and not at the first call, that this process has a handle of an unnamed object."""
+    for connection in connections():
+        if connection.plan.ensemble == ensemble and not connection.client.is_closed:
+            counted_ref.hold(connection.client, at_once=True)
+            return
+    if name:  # Use a thread: connecting calls Ray, which may be unpickling this handle on its event loop.
+        threading.Thread(target=_attach_and_hold, args=(counted_ref, name, ensemble), daemon=True).start()
+
+
+def _of_stored_refs(name: str) -> Callable[..., Any]:
+    """Return a function of ``caller.stored_refs``. That module would slow every first call."""
+
+    def call(*args: Any) -> Any:
+        return getattr(importlib.import_module("concoord_ray.on_ray.caller.stored_refs"), name)(*args)
+
+    return call
+
+
+# Lower layers work without Ray and cannot import this module, so it hands them what they need of it.
+calls.make_handle = received
+calls.like_rays.update(LIKE_RAYS)
+actor_handles.of_ray = actor_handles.RayFunctions(fields_of, handle_of, failed_call)
+ray_tasks.of_ray = ray_tasks.TaskFunctions(remote_functions.parts_of, remote_functions.dumps, remote_functions.loads)
+ray_refs.of_ray = ray_refs.RefFunctions(*map(_of_stored_refs, ray_refs.RefFunctions._fields))
+
+
+def _name_of_ensemble(ensemble: str) -> str:
+    """Return the name of an ensemble, or that under which it goes on after a recovery; empty unless there is one."""
+    if ensemble not in _ensemble_names:
+        _ensemble_names.update((connection.plan.ensemble, connection.plan.name) for connection in connections())
+    if ensemble not in _ensemble_names and ray.is_initialized():
+        _ensemble_names.update((plan.ensemble, plan.name) for plan in gcs.find_plans())
+    if ensemble in _ensemble_names:
+        return _ensemble_names[ensemble]
+    names = {name for other, name in _ensemble_names.copy().items() if are_related(other, ensemble)}
+    return names.pop() if len(names) == 1 else ""
+
+
+def _attach_and_hold(counted_ref: CountedReference, name: str, ensemble: str) -> None:
+    """Connect to the ensemble, unless it was shut down, and report that this process uses the object."""
+    connection = find_connection(name, ensemble)
+    if connection is not None and connection.plan.ensemble == ensemble:
+        counted_ref.hold(connection.client, at_once=True)
+
+
+#: Operators that a handle forwards as calls. ``HandleBase`` provides ``with``, and a handle is always true.
+_OPERATORS = OPERATORS - {"__bool__", "__enter__", "__exit__"}
+
+
+@functools.cache
+def _with_operators(operators: frozenset[str]) -> type[Handle[Any]]:
+    """Return a subclass of ``Handle`` with these operators. Python looks operators up only on the class."""
+
+    def make(name: str) -> property:
+        return property(lambda handle: vars(handle)[name] if name in vars(handle) else handle.__getattr__(name))
+
+    return type(Handle.__name__, (Handle,), {"__bool__": lambda _: True, **{name: make(name) for name in operators}})
+
+
+def resolve_refs(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Wait for any ObjectRefs among the arguments, and return the arguments with each ref replaced by its value."""
+    refs = _refs_among(args, kwargs)
+    return _with_refs_replaced(dict(zip(refs, ray.get(refs), strict=True)), args, kwargs) if refs else (args, kwargs)
+
+
+async def resolve_refs_async(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Await any ObjectRefs among the arguments, and return the arguments with each ref replaced by its value."""
+    refs = _refs_among(args, kwargs)
+    return _with_refs_replaced({ref: await ref for ref in refs}, args, kwargs) if refs else (args, kwargs)
+
+
+def _refs_among(args: tuple[Any, ...], kwargs: dict[str, Any]) -> list[ray.ObjectRef[Any]]:
+    """Return the top-level arguments that are ObjectRefs."""
+    if not args and not kwargs:
+        return []
+    return [argument for argument in (*args, *kwargs.values()) if isinstance(argument, ray.ObjectRef)]
+
+
+def _with_refs_replaced(
+    values: Mapping[ray.ObjectRef[Any], Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return the arguments with each top-level ObjectRef replaced by its item of ``values``."""
+
+    def fill(argument: Any) -> Any:
+        return values[argument] if isinstance(argument, ray.ObjectRef) else argument
+
+    return tuple(map(fill, args)), {name: fill(argument) for name, argument in kwargs.items()}

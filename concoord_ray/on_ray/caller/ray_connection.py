@@ -1,0 +1,106 @@
+"""Connect the ``concoord`` command or a spawned child to a Ray cluster: quietly, and without waiting for a dead one."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import socket
+from collections.abc import Iterator
+
+import ray
+
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.on_ray.cluster.records import run_plan
+from concoord_ray.on_ray.ray_private.cluster import cluster_address
+from concoord_ray.on_ray.ray_private.local_processes import own_clusters
+from concoord_ray.protocol.net.handshake import Address
+from concoord_ray.protocol.net.probe import check_tls
+
+_CONNECT_TIMEOUT_S = 5.0
+_RAY_CLIENT = "ray://"
+
+
+def connect(address: str) -> None:
+    """Connect to the cluster at ``address`` ("host:port" or "auto") as a driver, or by Ray Client ("ray://...").
+
+    Raises ConfigurationError if there is no such cluster, or if it refuses this process or has other TLS settings.
+    """
+    logging.getLogger("ray").setLevel(logging.ERROR)  # Ray's hints would only confuse the user of this command.
+    gcs_address = find_cluster(address)
+    if ":" in gcs_address and not gcs_address.startswith(_RAY_CLIENT):
+        check_tls(Address.parse(gcs_address, 0), is_name_checked=True)
+    os.environ.setdefault("RAY_BACKEND_LOG_LEVEL", "fatal")  # The same for Ray's C++ code.
+    try:
+        with _muted_stderr():  # Ray's C++ code reports there that its log is off.
+            ray.init(
+                address=gcs_address, namespace=run_plan.NAMESPACE, log_to_driver=False, logging_level=logging.ERROR
+            )
+    except (ConnectionError, ImportError, ValueError, RuntimeError, ray.exceptions.RayError) as error:
+        advice = ""
+        if "auth_token" not in str(error):  # Up to 2.60, Ray's error does not mention the token.
+            advice = ". If it wants a token, copy ~/.ray/auth_token from one of its nodes and set RAY_AUTH_MODE=token."
+        if "ray start" in str(error):  # Ray has looked for a node on this machine.
+            advice = f". To make this machine a node of it: ray start --address={gcs_address}"
+        reason = " ".join(str(error).split())
+        raise ConfigurationError(f"Cannot join the Ray cluster at {gcs_address}: {reason}{advice}") from error
+
+
+@contextlib.contextmanager
+def _muted_stderr() -> Iterator[None]:
+    """Discard everything that this process writes to stderr within the block, including the output of C++ code."""
+    stderr = os.dup(2)
+    nowhere = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(nowhere, 2)
+    try:
+        yield
+    finally:
+        os.dup2(stderr, 2)
+        os.close(stderr)
+        os.close(nowhere)
+
+
+def find_cluster(address: str) -> str:
+    """Return the address of the cluster's GCS, or Ray Client's. Raises ConfigurationError if nothing listens there.
+
+    ``ray.init`` would retry a dead address for many minutes. "auto" finds only a cluster in which this user has
+    a node on this machine, because whoever runs a cluster can run code in its drivers.
+    """
+    named = os.environ.get("RAY_ADDRESS", "") if address == "auto" else address
+    if named.startswith(_RAY_CLIENT):
+        _check_that_somebody_listens(named.removeprefix(_RAY_CLIENT))
+        return named
+    if "://" in named:
+        raise ConfigurationError(
+            f"The address {named} is for jobs, and does not reach ensembles. Give Ray Client's address, ray://..., "
+            f"or run this on a node of the cluster, with --address host:port or without RAY_ADDRESS."
+        )
+    if address != "auto" and not address.rpartition(":")[2].isdigit():
+        raise ConfigurationError(f"--address {address}: give host:port, or auto.")
+    # Ray's own record of the current cluster is a file that every user may replace, so this user's nodes come first.
+    own = [] if named else list(own_clusters())
+    try:
+        gcs_address = own[0] if len(own) == 1 else cluster_address(address)
+    except (ConnectionError, ValueError, OSError) as error:
+        raise ConfigurationError(
+            f"No Ray cluster was found with --address {address} ({error}). Start one with: ray start --head"
+        ) from error
+    if own and gcs_address not in own:
+        gcs_address = own[-1]
+    _check_that_somebody_listens(gcs_address)
+    if not named and not own:
+        raise ConfigurationError(
+            f"The Ray cluster at {gcs_address} has no node of yours on this machine, and whoever runs it could run "
+            f"code as you. If you trust it, name it: --address {gcs_address}"
+        )
+    return gcs_address
+
+
+def _check_that_somebody_listens(address: str) -> None:
+    host, _, port = address.rpartition(":")
+    if not host:
+        return  # ``ray.init`` itself finds the cluster.
+    try:
+        socket.create_connection((host.strip("[]"), int(port)), _CONNECT_TIMEOUT_S).close()
+    except (OSError, ValueError) as error:
+        raise ConfigurationError(f"No Ray cluster answers at {address}: {error}.") from error

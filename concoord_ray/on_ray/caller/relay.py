@@ -1,0 +1,295 @@
+"""Reach ensembles from a process that is outside the cluster, and connected to it by Ray Client ("ray://...").
+
+Such a process can only call Ray's tasks and actors. So it starts one actor on the node of Ray Client's server, its
+**relay**, which ends with the connection. The relay does three things:
+
+- It carries the bytes of the client's TCP connections, and never looks into them. So handshake, session, lease and
+  retries are the client's own, as in any process. When the client falls silent its lease ends, though the relay lives.
+  When the relay dies, the connections close, and the client dials again.
+- It runs the functions that deal with nodes and members, such as ``init``.
+- It owns the ObjectRefs of acquires, because Ray tells only an owner that a ref was dropped.
+
+Ray Client's calls block, and their callbacks run on the one thread that reads its connection. So each direction of a
+connection has a thread of its own here, and callbacks never call Ray.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, NamedTuple, TypeVar
+
+import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from concoord_ray.client.calls import Encoded
+from concoord_ray.client.fast_path import in_background
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.on_ray.caller.gateway_refs import Resolved, new_ref
+from concoord_ray.on_ray.ray_private.worker import before_client_closes, connection_id
+from concoord_ray.protocol.commands import Outcome
+from concoord_ray.protocol.net.connection import HANDSHAKE_TIMEOUT_S
+from concoord_ray.protocol.net.handshake import Address
+from concoord_ray.protocol.net.sockets import tune
+from concoord_ray.protocol.version_compatibility import RELEASE
+from concoord_ray.roles.messaging.wire import Result
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+#: The most bytes in one Ray call. A connection has one such call under way in each direction, so a keepalive waits
+#: behind no more than that.
+_PIECE_BYTES = 1 << 20
+_START_TIMEOUT_S = 600.0  # Ray may have to install the job's runtime_env.
+_CLOSE_TIMEOUT_S = 5.0
+#: Above the number of acquires that can wait, each of which has a call of ``next_event``.
+_MAX_CONCURRENCY = 1_000_000
+
+
+class _Streams(NamedTuple):
+    """The two directions of a connection from the relay to a member."""
+
+    reader: asyncio.StreamReader
+    writer: asyncio.StreamWriter
+
+
+class RelayActor:
+    """The relay's actor. A connection that it does not know, as after a restart, counts as closed."""
+
+    def __init__(self) -> None:
+        self._streams: dict[str, _Streams] = {}
+        #: By the id of a ref from ``collect``, the results for ``next_event``.
+        self._events: dict[str, asyncio.Queue[bool | None]] = {}
+
+    async def open(self, key: str, address: Address) -> bool:
+        """Open a connection under this key, and return whether that has succeeded."""
+        try:
+            connecting = asyncio.open_connection(*address, limit=_PIECE_BYTES)
+            self._streams[key] = _Streams(*await asyncio.wait_for(connecting, HANDSHAKE_TIMEOUT_S))
+        except (OSError, asyncio.TimeoutError):
+            return False
+        tune(self._streams[key].writer.transport)
+        return True
+
+    async def read(self, key: str) -> bytes:
+        """Wait for bytes from a connection. Return none if it is closed."""
+        try:
+            return await self._streams[key].reader.read(_PIECE_BYTES)
+        except (KeyError, OSError):
+            return b""
+
+    async def write(self, key: str, data: bytes) -> bool:
+        """Send bytes over a connection, or close it if there are none. Return whether it is still open."""
+        try:
+            if data:
+                self._streams[key].writer.write(data)
+                await self._streams[key].writer.drain()
+                return True
+        except (KeyError, OSError) as error:
+            logger.info("a connection of Ray Client has ended: %r", error)
+        if key in self._streams:
+            self._streams.pop(key).writer.close()
+        return False
+
+    async def run(self, function: Callable[..., Any], *arguments: Any) -> tuple[Any, Exception | None]:
+        """Call a function that is safe to repeat. Return its result and its error, which Ray would wrap."""
+        try:
+            return await asyncio.to_thread(function, *arguments), None
+        except Exception as error:
+            return None, error
+
+    async def collect(self, gateway: Any, is_unseen: Callable[[BaseException | None], bool]) -> list[Any]:
+        """Start a gateway's ``collect``, and return its ref, in a list. ``next_event`` says what becomes of it."""
+        loop = asyncio.get_running_loop()
+        events: asyncio.Queue[bool | None] = asyncio.Queue()
+
+        def dropped() -> None:
+            loop.call_soon_threadsafe(events.put_nowait, None)
+
+        def ended(error: BaseException | None) -> None:
+            loop.call_soon_threadsafe(events.put_nowait, is_unseen(error))
+
+        ref, on_end = new_ref(gateway, dropped)
+        self._events[ref.hex()] = events
+        on_end(ended)
+        return [ref]
+
+    async def next_event(self, key: str) -> bool | None:
+        """Return None when the ref with this id is dropped. When it has resolved, return ``is_unseen`` of its error."""
+        if (event := await self._events[key].get()) is not None:
+            del self._events[key]
+        return event
+
+
+class Relay:
+    """This process's side of its relay. It is valid for one connection of Ray Client. Thread-safe."""
+
+    def __init__(self, leave: Callable[[], None]) -> None:
+        """Start the actor, and wait for it. ``ray.shutdown`` will call ``leave`` first. Raises ConfigurationError."""
+
+        def close() -> None:
+            """Wait for the threads that call the actor. A later call would end Ray Client's next connection."""
+            leave()
+            deadline_s = time.monotonic() + _CLOSE_TIMEOUT_S
+            while self._carried and not self.is_lost and time.monotonic() < deadline_s:
+                time.sleep(0.005)
+            self._is_closed = True
+
+        #: Whether Ray Client has given its connection up, and not because of ``ray.shutdown``.
+        self.is_lost: bool = False
+        self._is_closed = False
+        #: The keys of the connections whose threads still call the actor.
+        self._carried: set[str] = set()
+        before_client_closes(close)
+        self.connection_id = connection_id()
+        #: The handles in the results of ``.remote()``. Ray Client does not say when a ref is gone, so they stay.
+        self.kept: list[Any] = []
+        here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
+        options = {"max_restarts": -1, "max_concurrency": _MAX_CONCURRENCY, "enable_task_events": False}
+        remote: Any = ray.remote  # Its types do not know all options.
+        try:
+            self._actor = remote(num_cpus=0, scheduling_strategy=here, **options)(RelayActor).remote()
+            self._actor.run.remote(int).future().result(_START_TIMEOUT_S)
+        except Exception as error:  # Whatever Ray's server has raised.
+            raise ConfigurationError(
+                f"Through Ray Client, calls pass an actor that needs concoord_ray {RELEASE}, and that has not started: "
+                f"{error!r}. Install the package on the head node, or name it in ray.init(runtime_env=...)."
+            ) from error
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether Ray Client still has the connection for which this relay was started."""
+        return not self.is_lost and connection_id() == self.connection_id
+
+    def run(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Call a function of this package in the cluster. It is called again if the relay dies meanwhile."""
+        result: T
+        result, error = self._wait(self._actor.run.options(max_task_retries=-1), function, *arguments)
+        if error is not None:
+            raise error
+        return result
+
+    def collect(self, gateway: Any, is_unseen: Callable[[BaseException | None], bool]) -> ray.ObjectRef[Any]:
+        """Return the ref of a gateway's ``collect``. The relay owns it, and the caller has to ``follow`` it."""
+        ref: ray.ObjectRef[Any]
+        (ref,) = self._wait(self._actor.collect.options(max_task_retries=-1), gateway, is_unseen)
+        return ref
+
+    def follow(self, key: str, resolved: Resolved, dropped: Callable[[], None], run: Callable[[Any], None]) -> None:
+        """Report what becomes of a ref from ``collect``, whose ``hex()`` is ``key``. ``run`` runs what may block.
+
+        If the relay dies, so does the ref. It counts as dropped then, and not as unseen: it may have been read.
+        """
+
+        def report(event: Future[bool | None]) -> None:
+            if event.exception() is not None:
+                dropped()
+                resolved(is_unseen=False)
+            elif (is_unseen := event.result()) is None:
+                dropped()
+                run(lambda: self.follow(key, resolved, dropped, run))
+            else:
+                resolved(is_unseen=is_unseen)
+
+        self._actor.next_event.remote(key).future().add_done_callback(report)
+
+    def connect(self, address: Address) -> socket.socket:
+        """Return a socket that leads to an address in the cluster, without blocking. It closes if nobody is there."""
+        near, far = socket.socketpair()
+        near.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _PIECE_BYTES)
+        far.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _PIECE_BYTES)  # On macOS, this one counts.
+        in_background(self._carry, far, address, secrets.token_hex(8))
+        return near
+
+    def _carry(self, far: socket.socket, address: Address, key: str) -> None:
+        """Carry bytes both ways until either side closes."""
+
+        def download() -> None:
+            with contextlib.suppress(OSError):  # The client has closed its end.
+                while data := self._call_once("read", key):
+                    far.sendall(data)
+            _hang_up(far)
+            has_ended.set()
+
+        self._carried.add(key)
+        with far:
+            if self._call_once("open", key, address):
+                has_ended = threading.Event()
+                in_background(download)
+                while self._call_once("write", key, _receive(far)):
+                    pass
+                _hang_up(far)
+                has_ended.wait()
+        self._carried.discard(key)
+
+    def _call_once(self, method: str, *arguments: Any) -> Any:
+        """Call a method once, since a retry could repeat bytes. Return None if the relay or Ray Client is gone."""
+        if self._is_closed or not self.is_connected:
+            return None
+        try:
+            return self._wait(getattr(self._actor, method), *arguments)
+        except Exception as error:  # After ``ray.shutdown``, Ray Client raises errors of several kinds.
+            logger.info("a connection through Ray Client has ended: %r", error)
+            return None
+
+    def _wait(self, method: Any, *arguments: Any, **keywords: Any) -> Any:
+        """Call a method, and wait by a future. ``ray.get`` would take one of 100 threads that all clients share."""
+        try:
+            return method.remote(*arguments, **keywords).future().result()
+        except ConnectionError:
+            self.is_lost |= not self._is_closed
+            raise
+
+
+def _receive(sock: socket.socket) -> bytes:
+    """Wait for bytes. Return none if the other end is closed."""
+    try:
+        return sock.recv(_PIECE_BYTES)
+    except ConnectionResetError:
+        return b""
+
+
+def _hang_up(sock: socket.socket) -> None:
+    """End a connection in both directions, which wakes any thread that waits on the socket."""
+    with contextlib.suppress(OSError):  # It has ended already.
+        sock.shutdown(socket.SHUT_RDWR)
+
+
+def still_encoded(result: Result, token: object) -> Any:
+    """Return what Ray Client's server passes on for the value or the error of a ref.
+
+    The server unpickles each value, and pickles it again. If it decoded ours, the client would get instances of copies
+    of its classes, and the server would hold its handles.
+    """
+    return Encoded(result, token) if result.outcome == Outcome.VALUE else _PassedCause(Encoded(result, token))
+
+
+class _PassedCause(Exception):
+    """The cause of a RayTaskError in the server. In the client it is unpickled as the method's exception."""
+
+    def __new__(cls, first: Any) -> Any:
+        """``ray.get`` derives a class from this one and RayTaskError. Leave that to the client, which has the cause."""
+        return super().__new__(cls) if cls is _PassedCause else _PassedError(first, cls.__str__(first))
+
+    def __reduce__(self) -> Any:
+        return self.args[0].__reduce__()
+
+
+class _PassedError(Exception):
+    """An error of ``ray.get`` in the server. The client unpickles it as what it would raise in a driver."""
+
+    def __reduce__(self) -> Any:
+        return _as_ray_raises, self.args
+
+
+def _as_ray_raises(cause: BaseException, text: str) -> Any:
+    error: Any = ray.exceptions.RayTaskError("collect", text, cause)
+    return error.as_instanceof_cause()

@@ -1,0 +1,124 @@
+"""The refs of a call with Ray's option ``num_returns``: one for each item of its result.
+
+The ensemble knows nothing of this. The caller takes the result apart, so that the reader of a small item need not load
+a large one. Each item is the result of a *part*: a ``PendingCall`` that is never sent, and has an ordinary ref.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import ray
+
+from concoord_ray.client.calls import handles_in, has_handles
+from concoord_ray.client.pending_call import PARKS, PendingCall
+from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
+from concoord_ray.on_ray.caller.object_refs import by_gateway
+from concoord_ray.on_ray.caller.ref_arguments import RefArguments
+from concoord_ray.protocol.client_messages import Reply
+from concoord_ray.protocol.commands import PLAIN, ObjectInfo, Outcome, decode_plain
+from concoord_ray.runtime.pickling.values.exceptions import encode_exception
+from concoord_ray.runtime.pickling.values.opaque_values import decode_result
+from concoord_ray.runtime.pickling.values.values import encode
+from concoord_ray.runtime.safe_repr import identity
+
+
+def start_for_refs(
+    connection: EnsembleConnection, call: PendingCall, handles: list[Any], arguments: RefArguments | None, *, count: int
+) -> list[ray.ObjectRef[Any]]:
+    """Do what ``start_for_ref`` does, and return ``count`` refs. Cancelling any of them cancels the call."""
+    client = connection.client
+    connection.check_has_ray()
+    client.check_open()
+    window = client.windows[call.flags & PARKS]
+    window.wait(call, client.may_block)
+    parts = _SplitCall(connection, call, handles, count)
+    try:
+        window.enter(call)
+        if arguments is None or arguments.fill(call):
+            if connection.make_ref is None:
+                client.pacer.pace(call)
+            client.begin(call)
+        else:
+            arguments.begin_when_ready(call)
+        return parts.refs()
+    except BaseException:
+        client.cancel(call)
+        window.leave(call)
+        raise
+
+
+class _SplitCall:
+    """The parts of one call. This lives, and keeps ``handles``, until all their refs have resolved."""
+
+    def __init__(self, connection: EnsembleConnection, call: PendingCall, handles: list[Any], count: int) -> None:
+        self._connection = connection
+        self._client = connection.client
+        self._call = call
+        self._handles = handles
+        self._parts = [PendingCall(call.command) for _ in range(count)]
+        self._unresolved = set(self._parts)
+        self._span = call.start_span()
+        self._local_refs: list[ray.ObjectRef[Any]] = []
+        if (make_ref := connection.make_ref) is not None:  # A local ensemble makes refs before the call starts.
+            self._local_refs = [make_ref(part, partial(self._resolved, part)) for part in self._parts]
+            # The call gets one too, or the ensemble's clock would think that its caller blocks.
+            self._ref_of_call = make_ref(call, lambda: None)
+        call.on_end = self._ended
+
+    def refs(self) -> list[ray.ObjectRef[Any]]:
+        """Return the ref of each part."""
+        return self._local_refs or [
+            by_gateway(self._connection, part, partial(self._resolved, part)) for part in self._parts
+        ]
+
+    def _ended(self, call: PendingCall) -> None:
+        ending = call.ending
+        assert ending is not None
+        if self._span is not None:
+            self._span.end(ending, self._client.off_loop)
+        if isinstance(ending, Reply) and ending.outcome in (PLAIN, Outcome.VALUE):
+            self._client.off_loop(partial(self._split, ending))  # Unpickling runs user code.
+        else:
+            for part in self._parts:
+                part.end(ending)
+
+    def _split(self, reply: Reply) -> None:
+        if has_handles(reply):
+            self._handles += handles_in(reply)
+        try:
+            replies = [Reply(0, 0, Outcome.VALUE, item) for item in _pickled_items(reply, len(self._parts))]
+        except Exception as error:  # As in Ray, every ref gets it.
+            replies = [Reply(0, 0, Outcome.RAISED, encode_exception(error))] * len(self._parts)
+        for part, of_part in zip(self._parts, replies, strict=True):
+            self._client.on_loop(part.end, of_part)
+
+    def _resolved(self, part: PendingCall) -> None:
+        call = self._call
+        if call.ending is None:  # The ref was cancelled.
+            self._client.on_loop(self._cancel)
+        self._unresolved.discard(part)
+        if not self._unresolved:
+            call.is_taken = True
+            self._client.windows[call.flags & PARKS].leave(call)
+            self._handles.clear()
+
+    def _cancel(self) -> None:
+        if self._call.ending is None:  # Otherwise the other refs get their items, and any grant has to stay.
+            self._client.tracker.cancel(self._call)
+
+
+def _pickled_items(reply: Reply, count: int) -> list[bytes]:
+    """Return each item of a result as a replica would have pickled it. Raises ValueError unless there are ``count``."""
+    stand_ins: dict[object, tuple[str, ObjectInfo]] = {}
+
+    def in_place_of_handle(ensemble: str, info: ObjectInfo) -> object:
+        stand_ins[stand_in := object()] = ensemble, info
+        return stand_in
+
+    items = decode_plain(reply.payload) if reply.outcome is PLAIN else decode_result(reply.payload, in_place_of_handle)
+    if len(items) != count:
+        raise ValueError(f"The method has returned {len(items)} values, but num_returns is {count}.")
+    objects = {identity(stand_in): described for stand_in, described in stand_ins.items()}
+    return [encode(item, objects=lambda: objects) for item in items]

@@ -1,0 +1,256 @@
+"""Pass ``ObjectRef``s into the replicated state and out of it, and keep their values alive on the way.
+
+Ray frees a value when no process has a ref of it, and executors are no processes of Ray. So a dispatcher has the ref in
+their place, until some seconds after the state has last had it (``dispatcher.shelf``).
+
+- **Going in,** the caller **deposits** the ref with its job's dispatcher, again and again until its call has ended.
+- **Coming out,** the reader makes a ref from plain data. It cannot wait for anything, as Ray may be unpickling on its
+  own thread. Just afterwards it **borrows** the same ref from the dispatcher, which tells Ray's owner of this reader.
+- The result of a ``.remote()`` may be read much later. Until its ref is gone, the caller has a ``RefLease``.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import threading
+import time
+from collections import defaultdict, deque
+from collections.abc import Iterable
+from concurrent.futures import Future
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+from weakref import ref as weak_reference
+
+import msgspec
+import ray
+
+from concoord_ray.client import calls
+from concoord_ray.client.client_thread import Client
+from concoord_ray.client.fast_path import in_background
+from concoord_ray.errors import UnreadableValue
+from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connection_to
+from concoord_ray.on_ray.cluster.dispatchers import find_dispatchers, start_dispatcher
+from concoord_ray.on_ray.ray_private.object_places import is_owned_here, place_of, ref_at
+from concoord_ray.on_ray.ray_private.worker import before_disconnect, is_ray_client, own_job
+from concoord_ray.protocol.commands import encode_message
+from concoord_ray.protocol.outgoing import ObjectPlace, RefKey, RefResult, ResultKind, SentRef, keys_in
+from concoord_ray.runtime.pickling.values.caller_classes import CalleesTypes
+from concoord_ray.runtime.pickling.values.unpickling import why_unreadable
+
+logger = logging.getLogger(__name__)
+
+#: How often deposits and leases are renewed. The dispatcher waits several times as long.
+_RENEW_S = 0.5
+#: How long a caller waits for a dispatcher that is starting, and how long a reader keeps trying to borrow.
+_PATIENCE_S = 60.0
+
+
+def describe(ref: Any, job: str | None = None) -> SentRef:
+    """Return a ref as the replicas store it. The dispatcher of ``job``, by default this one, is to keep its value."""
+    place = place_of(ref)
+    key = str(RefKey(own_job() if job is None else job, "", ref.hex()))
+    return SentRef(key, RefResult(ResultKind.STORED, encode_message(place), key))
+
+
+def deposit(ensemble_name: str, refs: dict[str, Any]) -> None:
+    """Have this job's dispatcher keep the values of refs, given by their keys."""
+    connection = connection_to(ensemble_name)
+    if not all(map(is_owned_here, refs.values())):  # Such a value must live even if this process dies after the call.
+        start_dispatcher(connection.plan, own_job()).keep.remote(refs).future().result(_PATIENCE_S)
+    _COURIER.add(_Deposit(connection, refs))
+
+
+def rebuild(sent: SentRef) -> Any:
+    """Return an ``ObjectRef`` for a ref of the replicated state, without waiting for any other worker."""
+    key = RefKey.parse(sent.key)
+    if sent.result is None:
+        if is_ray_client():
+            raise TypeError("it has the ref of an unfinished call, which Ray Client cannot read: await that first")
+        dispatchers = find_dispatchers(key.job, key.ensemble)
+        return dispatchers[0].result_of.remote(sent.key) if dispatchers else ray.put(lost_error(sent.key))
+    if sent.result.kind is not ResultKind.STORED:
+        value = value_of(sent.result)
+        return ray.put(_Wrapped(value) if isinstance(value, ray.ObjectRef) else value)
+    ref = ref_at(msgspec.msgpack.decode(sent.result.payload, type=ObjectPlace))
+    if ref is None:
+        return ray.put(lost_error(sent.key))
+    _COURIER.add(_Borrowing(sent.key, ref, time.monotonic() + _PATIENCE_S))
+    return ref
+
+
+def value_of(result: RefResult) -> Any:
+    """Return the value of a result that has one, or its error as one of Ray's. ``ray.get`` raises such a value."""
+    try:
+        value = CalleesTypes().load(result.payload, calls.make_handle)
+    except Exception as error:  # User code may raise anything.
+        return as_error_of_ray(UnreadableValue(f"This result cannot be unpickled: {why_unreadable(error)}"))
+    return value if result.kind is ResultKind.VALUE else as_error_of_ray(value, result.text)
+
+
+def as_error_of_ray(error: BaseException, traceback: str = "") -> BaseException:
+    """Return an exception as one of Ray's."""
+    if isinstance(error, ray.exceptions.RayError):
+        return error
+    return ray.exceptions.RayTaskError("", traceback or f"{type(error).__name__}: {error}", error)
+
+
+def lost_error(key: str) -> BaseException:
+    """Return the error for a value that has ended with its cluster or its dispatcher."""
+    origin = (
+        "a process that is gone, or in another cluster. concoord_ray replicates a ref, and not its value: a result of "
+        "100 kB or more that no method has awaited is lost with its dispatcher, and its task does not run again. If "
+        "one task loads data for another, do both in one task, or write the data to storage and pass their path."
+    )
+    return ray.exceptions.ObjectLostError(RefKey.parse(key).name, None, origin)
+
+
+class _Wrapped(NamedTuple):
+    """Becomes its value when it is unpickled. ``ray.put`` refuses a bare ref."""
+
+    value: Any
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return next, (iter([self.value]),)
+
+
+class RefLease:
+    """Has the dispatchers keep the values of some keys, for as long as this object exists."""
+
+    def __init__(self, keys: list[str]) -> None:
+        self.keys = keys
+        _COURIER.add(weak_reference(self))
+
+
+@dataclass
+class _Deposit:
+    connection: EnsembleConnection
+    refs: dict[str, Any]
+    #: Its call may not have begun yet.
+    is_new: bool = True
+
+
+class _Borrowing(NamedTuple):
+    key: str
+    #: It is kept until Ray knows of it, so that Ray also learns of those to whom it was passed on.
+    ref: Any
+    until_s: float
+
+
+class _Courier:
+    """Makes this process's calls of dispatchers, on a thread that runs only while there is something to renew."""
+
+    def __init__(self) -> None:
+        self._added: deque[Any] = deque()
+        self._is_running = threading.Lock()
+        #: Held while the thread uses Ray, which must not be shut down meanwhile.
+        self._in_round = threading.Lock()
+        self._deposits: list[_Deposit] = []
+        self._borrowings: list[_Borrowing] = []
+        self._leases: list[weak_reference[RefLease]] = []
+        #: The calls that have yet to return. There is at most one of a kind for each dispatcher.
+        self._keeping: dict[EnsembleConnection, ray.ObjectRef[Any]] = {}
+        self._lending: dict[Any, ray.ObjectRef[Any]] = {}
+
+    def add(self, errand: _Deposit | _Borrowing | weak_reference[RefLease]) -> None:
+        """Take up an errand. This never blocks."""
+        self._added.append(errand)
+        if self._is_running.acquire(blocking=False):
+            before_disconnect(self.drop_all)
+            in_background(self._run)
+
+    def drop_all(self) -> None:
+        """Forget all errands, since this process is leaving Ray."""
+        if self._in_round.acquire(timeout=10 * _RENEW_S):
+            for errands in (self._added, self._deposits, self._borrowings, self._leases, self._keeping, self._lending):
+                errands.clear()
+            self._in_round.release()
+
+    def _run(self) -> None:
+        while True:
+            with self._in_round:
+                try:
+                    self._sort_added()
+                    self._renew_deposits()
+                    self._borrow()
+                except Exception as error:  # Ray raises various errors while its GCS is away.
+                    logger.info("cannot reach the dispatcher that keeps the values of refs; trying again: %r", error)
+            time.sleep(_RENEW_S)
+            if not (self._deposits or self._borrowings or self._leases or self._keeping or self._lending):
+                self._is_running.release()
+                if not self._added or not self._is_running.acquire(blocking=False):
+                    return
+
+    def _sort_added(self) -> None:
+        by_kind: dict[type, list[Any]] = {_Deposit: self._deposits, _Borrowing: self._borrowings}
+        while self._added:
+            errand = self._added.popleft()
+            by_kind.get(type(errand), self._leases).append(errand)
+
+    def _renew_deposits(self) -> None:
+        """Deposit the refs of all calls that were unfinished in the last round."""
+        self._keeping = {connection: call for connection, call in self._keeping.items() if not _has_ended(call)}
+        by_connection = defaultdict(list)
+        for errand in self._deposits:
+            if errand.connection.is_usable():
+                by_connection[errand.connection].append(errand)
+        remaining = []
+        for connection, errands in by_connection.items():
+            if connection in self._keeping:
+                remaining += errands
+                continue
+            client = connection.client
+            is_any_held_up = any(window.is_full for window in client.windows.values())
+            in_calls = _keys_in_calls(client)
+            refs = {key: ref for errand in errands for key, ref in errand.refs.items()}
+            self._keeping[connection] = start_dispatcher(connection.plan, own_job()).keep.remote(refs)
+            for errand in errands:
+                if errand.is_new or is_any_held_up or not in_calls.isdisjoint(errand.refs):
+                    errand.is_new = False
+                    remaining.append(errand)
+        self._deposits = remaining
+
+    def _borrow(self) -> None:
+        """Ask for the refs that are not borrowed yet, and renew the leases. A deposit may still be on its way."""
+        lent: set[str] = set()
+        for dispatcher, call in list(self._lending.items()):
+            if _has_ended(call):
+                del self._lending[dispatcher]
+                if call.future().exception() is None:  # Otherwise that dispatcher has ended for good.
+                    lent.update(ray.get(call))
+        now_s = time.monotonic()
+        self._borrowings = [errand for errand in self._borrowings if errand.key not in lent and now_s < errand.until_s]
+        self._leases = [lease for lease in self._leases if lease() is not None]
+        wanted = _by_job(errand.key for errand in self._borrowings)
+        leased = _by_job(key for lease in self._leases for key in getattr(lease(), "keys", ()))
+        for job in wanted.keys() | leased.keys():
+            for dispatcher in find_dispatchers(job):
+                if dispatcher not in self._lending:
+                    self._lending[dispatcher] = dispatcher.lend.remote(wanted[job], leased[job])
+
+
+def _has_ended(call: ray.ObjectRef[Any]) -> bool:
+    ready, _ = ray.wait([call], timeout=0)
+    return bool(ready)
+
+
+def _keys_in_calls(client: Client) -> set[str]:
+    """Return the keys of the refs in a client's unfinished calls."""
+    unfinished: Future[list[Any]] = Future()
+    client.on_loop(lambda: unfinished.set_result(client.tracker.unfinished_commands()))
+    commands = unfinished.result(4 * _RENEW_S)
+    pickles = (
+        data for command in commands for data in (getattr(command, "args", b""), *getattr(command, "values", ()))
+    )
+    return {key for data in pickles for key in keys_in(data)}
+
+
+def _by_job(keys: Iterable[str]) -> dict[str, set[str]]:
+    by_job = defaultdict(set)
+    for key in keys:
+        by_job[RefKey.parse(key).job].add(key)
+    return by_job
+
+
+_COURIER = _Courier()
+atexit.register(_COURIER.drop_all)

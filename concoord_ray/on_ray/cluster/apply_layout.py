@@ -1,0 +1,126 @@
+"""Start and stop placement groups and actors, so that they match the layout that ``placement`` has decided.
+
+The acceptor, replica and registry with the same index share a placement group, which is bound to one node. Ray restarts
+their processes there; only the reconciler (``cluster.reconciler``) takes them to another node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import ray
+
+from concoord_ray.on_ray.cluster.actors import Revive, create_member
+from concoord_ray.on_ray.cluster.member_requests import describe, wait_for_all
+from concoord_ray.on_ray.cluster.named_actors import Key, find_members, running_members
+from concoord_ray.on_ray.cluster.placement.placement_groups import (
+    find_groups,
+    group_on,
+    names_in_use,
+    pending_names,
+)
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records.layout import Layout
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.net.sockets import CLOSE_TIMEOUT_S
+
+if TYPE_CHECKING:
+    pass
+
+
+class _WantedGroup(NamedTuple):
+    """A placement group that should exist."""
+
+    name: str
+    node_id: str
+    members: list[tuple[Role, int]]
+
+
+def _groups_of(plan: Plan, layout: Layout) -> dict[int, _WantedGroup]:
+    """Return the placement groups of a layout, by index.
+
+    Clients need a registry. So while an ordinal has no node, its registry runs on the node of another ordinal.
+    """
+    groups = {}
+    other_node = next(filter(None, layout.nodes.values()), "")
+    for index, node_id in layout.nodes.items():
+        members = [(role, index) for role in layout.roles(index, plan.config)]
+        name = f"{plan.group_name}:members:{index}"
+        if node_id:
+            groups[index] = _WantedGroup(f"{name}:{node_id}", node_id, members)
+        elif other_node and (Role.REGISTRY, index) in members and index in layout.newest:
+            groups[index] = _WantedGroup(f"{name}:{other_node}:registry", other_node, [(Role.REGISTRY, index)])
+    return groups
+
+
+def find_unplaced(plan: Plan, layout: Layout) -> set[int]:
+    """Return the member indices whose placement groups are still waiting for free resources on their nodes."""
+    pending = pending_names()
+    return {index for index, group in _groups_of(plan, layout).items() if group.name in pending}
+
+
+def realize(plan: Plan, layout: Layout, revive: Revive) -> list[tuple[Role, int]] | None:
+    """Start and stop placement groups and actors to match the layout. Return the members that were started.
+
+    Return None, and change nothing, if the layout is no longer the recorded one.
+
+    Safe to interrupt and to repeat. The actors to stop are looked up before the layout is compared with the record. So
+    a slow process never stops an actor that a later layout has started.
+    """
+    groups = _groups_of(plan, layout)
+    listed = running_members(plan)
+    actors = find_members(plan, listed)
+    existing = {name for name in names_in_use() if name.startswith(f"{plan.group_name}:members:")}
+    stale_groups = find_groups(existing - {group.name for group in groups.values()})
+    if gcs.find_layout(plan) != layout or not gcs.is_active(plan):
+        return None
+
+    # A group's name has its node. So a member whose group exists already is where it belongs.
+    in_place = {member for group in groups.values() if group.name in existing for member in group.members}
+    _stop(plan, layout, actors, in_place)
+    for stale in stale_groups:
+        ray.util.remove_placement_group(stale)
+
+    wanted = {member for group in groups.values() for member in group.members}
+    missing = wanted - in_place.intersection(listed)
+    to_start = [member for member in layout.members(plan.config) if member in missing]
+    # Acceptors start first, since their old node may go soon. But if no registry runs, the registries do, since all
+    # others look for them. Replicas are next then: they start more slowly than acceptors.
+    if not any(role is Role.REGISTRY for role, _ in in_place):
+        to_start.reverse()
+    _start(plan, groups, to_start, revive)
+    return to_start
+
+
+def _start(plan: Plan, groups: Mapping[int, _WantedGroup], members: list[tuple[Role, int]], revive: Revive) -> None:
+    """Create the placement groups of these members, and then their actors, in the order of the list."""
+    indices = {index for _, index in members}
+    ray_groups = {index: group_on(groups[index].name, groups[index].node_id) for index in indices}
+    for role, index in members:
+        create_member(plan, role, index, ray_groups[index], revive if role is Role.REGISTRY else None)
+
+
+def _stop(plan: Plan, layout: Layout, running: Mapping[tuple[Role, int], Any], kept: Collection[Key]) -> None:
+    """Kill the actors that are not in ``kept``.
+
+    Actors that the layout no longer names close their connections first. A killed process still answers for a moment,
+    so the leader could otherwise add that member to a view just before the process disappears.
+    """
+    members = layout.members(plan.config)
+    if former := [actor for member, actor in running.items() if member not in members]:
+        wait_for_all([actor.leave_for_good.remote() for actor in former], CLOSE_TIMEOUT_S)
+        if plan.config.storage:
+            _retire_data(plan, running)
+    for member, actor in running.items():
+        if member not in kept:
+            ray.kill(actor, no_restart=True)
+
+
+def _retire_data(plan: Plan, running: Mapping[tuple[Role, int], Any]) -> None:
+    """Have the acceptors and replicas that answer set aside the data that former members have left on their nodes."""
+    answering = describe(plan, list(running)).reports
+    for (role, index), actor in running.items():  # One at a time, since they may share a disk.
+        if role is not Role.REGISTRY and (role, index) in answering:
+            wait_for_all([actor.retire_data.remote()], CLOSE_TIMEOUT_S)

@@ -1,0 +1,120 @@
+"""Ask a run's replicas how far they have written to the archive, or tell them to release it.
+
+``archive.ownership`` decides when, and the rules for the archive are in ``archive``.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterable
+from typing import Any
+
+from concoord_ray.errors import ArchiveUnavailable, QuorumLost
+from concoord_ray.on_ray.cluster import member_requests, named_actors
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.paxos.messages import Role
+from concoord_ray.roles.messaging.member_directory import ArchiveReport, MemberReport
+from concoord_ray.storage.archive.chain import Chain
+from concoord_ray.storage.archive.manifest import Successor
+
+logger = logging.getLogger(__name__)
+
+_LOOK_AGAIN_S = 0.05
+#: How long to wait for a leader that can write to the archive, before the reason is reported.
+_PATIENCE_S = 15.0
+
+
+def chain_of(plan: Plan) -> Chain:
+    """Return a run's archive."""
+    return Chain(plan.config.archive, plan.name)
+
+
+def _replicas(plan: Plan) -> list[named_actors.Key]:
+    return [(role, index) for role, index in named_actors.running_members(plan) if role is Role.REPLICA]
+
+
+def best_report(reports: Iterable[MemberReport]) -> ArchiveReport | None:
+    """Return the leader's ``ArchiveReport``, or None. If several replicas claim to lead, return the most advanced."""
+    of_leaders = [report.archive for report in reports if report.archive is not None]
+    return max(of_leaders, key=_progress_of, default=None)
+
+
+def _progress_of(report: ArchiveReport) -> tuple[bool, bool, int, bool]:
+    return report.is_over, bool(report.fenced), report.next_slot, report.has_written
+
+
+def find_report(plan: Plan) -> ArchiveReport | None:
+    """Ask the replicas about the archive. Return None if none of them leads."""
+    return best_report(member_requests.describe(plan, _replicas(plan)).reports.values())
+
+
+def tell_replicas(plan: Plan, method: str, *arguments: Any) -> int:
+    """Call a method of every replica without waiting for it, and return the number of replicas."""
+    actors = named_actors.find_members(plan, _replicas(plan)).values()
+    for actor in actors:
+        getattr(actor, method).remote(*arguments)
+    return len(actors)
+
+
+def lag_error(plan: Plan, report: ArchiveReport | None, outcome: str) -> Exception:
+    """Return the error for an archive that is behind: QuorumLost if no leader reports, else ArchiveUnavailable."""
+    if report is None:
+        return QuorumLost(f"The ensemble {plan.name!r} has no leader to write to {chain_of(plan)}. {outcome}")
+    reason = report.error or "The store is slow, or the state cannot be saved: see concoord.status()."
+    return ArchiveUnavailable(f"The archive of {plan.name!r} is {report.lag_s:.0f} s behind. {reason} {outcome}")
+
+
+def await_writer(plan: Plan, until_s: float, outcome: str) -> ArchiveReport:
+    """Wait until a leader keeps the archive up to date, or until the run is released or fenced.
+
+    Raises QuorumLost or ArchiveUnavailable otherwise, with ``outcome`` as the end of the error's text.
+    """
+    patient_until_s = time.monotonic() + _PATIENCE_S
+    while True:
+        report = find_report(plan)
+        if report is not None and (report.is_over or report.is_working):
+            return report
+        is_stuck = report is None or bool(report.error)  # A leader that is only slow gets until ``until_s``.
+        if (is_stuck and time.monotonic() > patient_until_s) or time.monotonic() > until_s:
+            raise lag_error(plan, report, outcome)
+        time.sleep(_LOOK_AGAIN_S)
+
+
+def checkpoint(plan: Plan, until_s: float, most_bytes: int) -> None:
+    """Wait until the archive has every slot that has been executed so far, and a snapshot that covers those slots.
+
+    No new snapshot is asked for if the previous one is larger than ``most_bytes``, or if the state cannot be saved.
+    """
+    slot = None
+    while gcs.is_running(plan):
+        reports = member_requests.describe(plan, _replicas(plan)).reports.values()
+        if (report := best_report(reports)) is not None:
+            if slot is None:
+                slot = max(replica.applied_slot for replica in reports)
+            can_save = report.snapshot_bytes <= most_bytes and not any(replica.unsaved for replica in reports)
+            lacks_snapshot = can_save and report.snapshot_slot < slot
+            if report.is_over or (report.next_slot >= slot and not lacks_snapshot):
+                return
+            if can_save:
+                tell_replicas(plan, "archive_snapshot", slot)
+        if time.monotonic() > until_s:
+            raise lag_error(plan, report, "If the cluster is deleted before that is repaired, those calls are lost.")
+        time.sleep(_LOOK_AGAIN_S)
+
+
+def end_run(plan: Plan, successor: Successor | None = None) -> bool:
+    """Tell the replicas to stop serving, and to release the archive (Rule A4). Return whether there are any."""
+    return bool(tell_replicas(plan, "end_run", successor))
+
+
+def release(plan: Plan, until_s: float) -> None:
+    """Try until ``until_s`` to have a run release its archive, just before its members are killed in any case."""
+    while gcs.find_view(plan) is not None and end_run(plan):
+        if (report := find_report(plan)) is not None and report.is_over:
+            return
+        if time.monotonic() > until_s:
+            logger.warning("%r stops without releasing its archive, which may lack the last calls", plan.name)
+            return
+        time.sleep(_LOOK_AGAIN_S)

@@ -1,0 +1,232 @@
+"""Start, find and stop the dispatchers of an ensemble. The package ``dispatcher`` has their code.
+
+A dispatcher is a detached actor on the head node, so it keeps no node alive. Its tasks inherit its job, with that job's
+``runtime_env``, import path and namespace, and Ray keeps all that while the actor lives. So a dispatcher is started by:
+
+1. the job itself, when it creates an object that may call Ray, claims one, or stores a ref;
+2. in the next cluster, the job that starts the ensemble;
+3. failing these, the reconciler, with the ``runtime_env`` that one of those jobs has noted in the GCS.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import importlib
+import logging
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+import ray
+
+from concoord_ray.on_ray.cluster import actors, member_requests, named_actors
+from concoord_ray.on_ray.cluster.placement import ray_nodes
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.on_ray.ray_private.actor_handles import fields_of, handle_of, is_actor_alive
+from concoord_ray.on_ray.ray_private.key_value_store import records
+from concoord_ray.on_ray.ray_private.worker import connection_id, own_job
+from concoord_ray.protocol.callers import JobEnvironment, cluster_of
+from concoord_ray.protocol.tags import PACKAGE
+
+logger = logging.getLogger(__name__)
+
+#: The reconciler leaves a job this long to start its dispatcher, and one without a session this long to answer.
+#: The time doubles after each step, since an environment may take minutes to install.
+_PATIENCE_S = 4.0
+_MOST_PATIENCE_S = 300.0
+_LEAVE_TIMEOUT_S = 5.0
+#: The parts of a ``runtime_env`` that Ray deletes when their job and its detached actors have ended.
+_FILES_OF_JOB = ("working_dir", "py_modules", "py_executable")
+#: The parts of a ``runtime_env`` that make no difference to a task.
+_WITHOUT_EFFECT = ("config", "excludes")
+#: Readers wait in the actor, each for one result.
+_MOST_READERS = 1_000_000
+
+
+class _DispatcherNote(msgspec.Struct):
+    """The GCS's record of a dispatcher."""
+
+    #: The arguments of ``handle_of``. ``ray.get_actor`` would hang on the thread where Ray unpickles for an ``await``.
+    cluster: str
+    handle: bytes
+    runtime_env: dict[str, Any]
+    #: The Ray job that has started it. In a later cluster that is not the job which it serves.
+    ray_job: str = ""
+
+
+def _note_key(job: str, ensemble: str) -> str:
+    return f"dispatcher:{job}|{ensemble}"
+
+
+def _read_note(key: str) -> _DispatcherNote | None:
+    encoded = records().get(key)
+    return None if encoded is None else msgspec.msgpack.decode(encoded, type=_DispatcherNote)
+
+
+def _own_runtime_env() -> dict[str, Any]:
+    return {key: value for key, value in ray.get_runtime_context().runtime_env.items() if value}
+
+
+def _describe(runtime_env: dict[str, Any], cluster: str) -> JobEnvironment:
+    counted = {key: value for key, value in runtime_env.items() if key not in _WITHOUT_EFFECT and key[0] != "_"}
+    digest = hashlib.blake2b(msgspec.msgpack.encode(counted, order="sorted"), digest_size=12).hexdigest()
+    return JobEnvironment(digest if counted else "", "working_dir" in counted or "py_modules" in counted, cluster)
+
+
+def own_environment() -> JobEnvironment:
+    """Return the environment that a dispatcher would get from this process."""
+    return _describe(_own_runtime_env(), cluster_of(own_job()))
+
+
+def environment_of_dispatcher(job: str, ensemble: str) -> JobEnvironment | None:
+    """Return the environment that a job's dispatcher was given in this cluster. None if it was not started here."""
+    note = _read_note(_note_key(job, ensemble))
+    return None if note is None else _describe(note.runtime_env, note.cluster)
+
+
+def ray_job_of_dispatcher(job: str, ensemble: str) -> str:
+    """Return the Ray job in which a job's dispatcher runs its calls. Empty if it was not started in this cluster."""
+    note = _read_note(_note_key(job, ensemble))
+    return "" if note is None else note.ray_job
+
+
+def start_dispatcher(plan: Plan, job: str, runtime_env: dict[str, Any] | None = None) -> Any:
+    """Return the actor of a job's dispatcher. If there is none, start it with this process's environment."""
+    actor = named_actors.find_actor(plan.dispatcher_name(job))
+    key = _note_key(job, plan.ensemble)
+    if actor is not None and records().get(key) is not None:
+        return actor
+    options = {
+        **actors.options_of(plan.dispatcher_name(job)),
+        "memory": None,
+        "resources": ray_nodes.on_head(),
+        "scheduling_strategy": "DEFAULT",  # Not in the placement group of the task that starts it.
+        "max_task_retries": -1,
+        "max_concurrency": _MOST_READERS,
+        "runtime_env": runtime_env,
+    }
+    cls = importlib.import_module(
+        f"{PACKAGE}.on_ray.dispatcher.actor"
+    ).DispatcherActor  # It is a caller, and imports ``api``.
+    actor = actors.actor_class(cls).options(**options).remote(plan.name, plan.ensemble, job)
+    _, _, cluster, handle = fields_of(actor)
+    note = _DispatcherNote(cluster, handle, _own_runtime_env() if runtime_env is None else runtime_env, own_job())
+    records().put(key, msgspec.msgpack.encode(note), overwrite=True)
+    return actor
+
+
+def start_dispatchers(plan: Plan, jobs: Iterable[str]) -> None:
+    """Start those of these jobs' dispatchers that are missing."""
+    for job in jobs:
+        start_dispatcher(plan, job)
+
+
+def find_dispatchers(job: str, ensemble: str = "") -> list[Any]:
+    """Return the actors of a job's dispatchers, for one ensemble or for all. Any thread may call this."""
+    keys = [_note_key(job, ensemble)] if ensemble else records().keys(_note_key(job, ""))
+    notes = filter(None, map(_read_note, keys))
+    return list(filter(None, (_handle_in(connection_id(), note.cluster, note.handle) for note in notes)))
+
+
+@functools.lru_cache(maxsize=64)
+def _handle_in(_connection_id: bytes, cluster: str, handle: bytes) -> Any:
+    return handle_of(cluster, handle)
+
+
+def jobs_with_dispatchers(plan: Plan) -> list[str]:
+    """Return the jobs for which a dispatcher of this ensemble was started in this cluster."""
+    named = (key.removeprefix("dispatcher:").partition("|") for key in records().keys("dispatcher:"))
+    return [job for job, _, ensemble in named if ensemble == plan.ensemble]
+
+
+def _crashes_key(job: str, ensemble: str) -> str:
+    return f"crashes:{job}|{ensemble}"
+
+
+def read_crashes(job: str, ensemble: str) -> bytes | None:
+    """Return what the last process of a dispatcher has given to ``save_crashes``."""
+    return records().get(_crashes_key(job, ensemble))
+
+
+def save_crashes(job: str, ensemble: str, counts: bytes) -> None:
+    """Keep a dispatcher's ``CrashCounts`` for its next process."""
+    try:
+        records().put(_crashes_key(job, ensemble), counts, overwrite=True)
+    except ray.exceptions.RayError as error:  # The GCS is away, which must not fail the call.
+        logger.info("the dispatcher of job %s cannot note which call it unpickles: %r", job, error)
+
+
+def forget_dispatcher(job: str, ensemble: str) -> None:
+    """Delete the records of a dispatcher that is about to end for good."""
+    records().delete(_crashes_key(job, ensemble))
+    records().delete(_note_key(job, ensemble))
+
+
+def dismiss_dispatchers(plan: Plan) -> None:
+    """Before a shutdown, let the dispatchers log their last results, and end their terms in order."""
+    jobs = jobs_with_dispatchers(plan)
+    if plan.config.storage:
+        found = filter(None, (named_actors.find_actor(plan.dispatcher_name(job)) for job in jobs))
+        member_requests.wait_for_all([actor.leave.remote() for actor in found], _LEAVE_TIMEOUT_S)
+    for job in jobs:
+        forget_dispatcher(job, plan.ensemble)
+    records().delete(f"starter:{plan.name}")
+
+
+def note_starter(name: str) -> None:
+    """Record this job's ``runtime_env`` as that of the job which has started an ensemble in this cluster."""
+    records().put(f"starter:{name}", msgspec.msgpack.encode(_own_runtime_env()), overwrite=True)
+
+
+@dataclass
+class _Revival:
+    """The reconciler's steps so far for one job that has no dispatcher with a session."""
+
+    due_s: float
+    patience_s: float = _PATIENCE_S
+    #: The call that shows whether the actor runs.
+    ping: ray.ObjectRef[Any] | None = None
+    has_started_one: bool = False
+
+
+class DispatcherReviver:
+    """Starts the dispatchers that nobody else has, and restarts those that hang. It is a part of the reconciler."""
+
+    def __init__(self, plan: Plan) -> None:
+        self._plan = plan
+        self._revivals: dict[str, _Revival] = {}
+
+    def update(self, unserved_jobs: Iterable[str], now_s: float) -> None:
+        """Take the next step for each job that the leader reports."""
+        self._revivals = {job: self._revivals.get(job) or _Revival(now_s + _PATIENCE_S) for job in unserved_jobs}
+        for job, revival in self._revivals.items():
+            if now_s >= revival.due_s:
+                revival.due_s = now_s + revival.patience_s
+                revival.patience_s = min(2 * revival.patience_s, _MOST_PATIENCE_S)
+                self._revive(job, revival)
+
+    def _revive(self, job: str, revival: _Revival) -> None:
+        plan = self._plan
+        actor = named_actors.find_actor(plan.dispatcher_name(job))
+        ping = revival.ping
+        revival.ping = None
+        if actor is None:
+            runtime_env = self._runtime_env_for(job)
+            if revival.has_started_one:
+                logger.warning("%r: the dispatcher of job %s has not started; trying without its files", plan.name, job)
+                runtime_env = {key: value for key, value in runtime_env.items() if key not in _FILES_OF_JOB}
+            revival.has_started_one = True
+            start_dispatcher(plan, job, runtime_env)
+        elif ping is None:
+            revival.ping = actor.ping.remote()
+        elif not member_requests.wait_for_all([ping], 0.0) and is_actor_alive(actor):  # Otherwise it is starting.
+            logger.warning("%r: restarting the dispatcher of job %s, which does not answer", plan.name, job)
+            ray.kill(actor, no_restart=False)
+
+    def _runtime_env_for(self, job: str) -> dict[str, Any]:
+        if (note := _read_note(_note_key(job, self._plan.ensemble))) is not None:
+            return note.runtime_env
+        encoded = records().get(f"starter:{self._plan.name}")
+        return {} if encoded is None else msgspec.msgpack.decode(encoded, type=dict[str, Any])

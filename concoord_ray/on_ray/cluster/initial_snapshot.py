@@ -1,0 +1,169 @@
+"""Turn saved state into the snapshot from which a run starts.
+
+The log is replayed beside one of the run's replicas (``supervision.replay``), because a replica has the members'
+libraries and memory for the state. The calling process then only rewrites the snapshot's core, and loads no user code.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, NamedTuple
+
+import ray
+
+from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, NoSuchObject, OtherVersion, Quarantined
+from concoord_ray.on_ray.cluster import member_requests, named_actors
+from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.paxos.messages import Role
+from concoord_ray.protocol.commands import ListMissingCode, Quarantine, Resume
+from concoord_ray.protocol.saved_state import EarlierState, SavedState
+from concoord_ray.protocol.snapshots import STATE_FORMAT, format_of
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE
+from concoord_ray.storage.archive.chain import time_text
+
+if TYPE_CHECKING:
+    from concoord_ray.client.client_thread import Client
+    from concoord_ray.executor.state_machine.state_machine import StateMachine
+
+logger = logging.getLogger(__name__)
+
+_LOOK_AGAIN_S = 0.2
+
+
+class Restored(NamedTuple):
+    """The state from which a run starts: one snapshot, into which any saved log has been replayed."""
+
+    #: A snapshot of the ensemble that is to start, without view and size.
+    seed: bytes
+    #: The first slot that the state does not have.
+    next_slot: int
+    #: The wall time of the state's last slot, 0 if there is no such slot.
+    wall_ns: int
+    #: Whether any object is quarantined.
+    has_quarantines: bool = False
+
+    @property
+    def end(self) -> str:
+        """The end of the state, for messages: "slot 17 (2026-03-01T12:00:05.250+00:00)"."""
+        return f"slot {self.next_slot} ({time_text(self.wall_ns)})" if self.wall_ns else f"slot {self.next_slot}"
+
+
+def restore_state(plan: Plan, saved: SavedState, until_s: float, progress: OnProgress = ignore_progress) -> Restored:
+    """Replay ``saved``, and return the result as the initial state of the run that ``plan`` identifies.
+
+    The run's members must have started, and have no view yet.
+
+    Objects whose calls cannot be replayed are quarantined, with a warning. Raises the errors of ``replay_log``.
+    """
+    is_copy = isinstance(saved, EarlierState)
+    if saved.values:
+        index = min(index for role, index in gcs.members_of(plan) if role is Role.REPLICA)
+        saved = SavedState.of(replay_log(plan, index, saved, until_s, progress))
+    if not is_copy and (restored := _continue_unopened(plan, saved)) is not None:
+        return restored
+    machine = open_snapshot(saved)
+    for quarantine in machine.quarantined:
+        logger.warning("in the restored state of %r, %s", plan.name, quarantine)
+    seed = machine.moved_to(plan.ensemble, plan.generation, plan.first_run_id, is_copy=is_copy)
+    return Restored(seed, machine.next_slot, machine.state.clock.wall_ns, bool(machine.quarantined))
+
+
+def _continue_unopened(plan: Plan, saved: SavedState) -> Restored | None:
+    """Return the initial state if no object needs a look, as in most restarts and hand-overs, for which calls wait."""
+    from concoord_ray.executor.state_machine.snapshots import snapshot  # noqa: PLC0415  # It would slow every first call.
+
+    if not saved.snapshot:
+        return None
+    stored = snapshot.read_stored(saved.snapshot)
+    if stored.quarantines.cases or stored.ensemble != plan.ensemble or format_of(saved.snapshot) != STATE_FORMAT:
+        return None
+    return Restored(snapshot.for_next_run(saved.snapshot, plan.first_run_id), stored.next_slot, stored.wall_ns)
+
+
+def find_quarantined(saved: SavedState) -> tuple[Quarantine, ...]:
+    """Return the quarantined objects in the snapshot of ``saved``. It is opened only if there are any."""
+    from concoord_ray.executor.state_machine.snapshots.snapshot import read_stored  # noqa: PLC0415  # It would slow every first call.
+
+    return open_snapshot(saved).quarantined if read_stored(saved.snapshot).quarantines.cases else ()
+
+
+def retry_missing_code(client: Client) -> None:
+    """Resume the objects that were quarantined for missing code, since a run that has just started may have it.
+
+    Each attempt is an ordinary ``Resume`` in the log. If it fails, the object stays as it is, with its kept calls. A
+    failure costs the replicas a rollback, so the other objects with the same cause are not tried then.
+    """
+    name = client.boot.name
+    try:
+        for object_ids in client.call(ListMissingCode(), readonly=True):
+            try:
+                for object_id in object_ids:
+                    with suppress(NoSuchObject):  # It was deleted meanwhile.
+                        client.call(Resume(object_id))
+                logger.warning("%r has resumed %d objects whose code was missing", name, len(object_ids))
+            except Quarantined as error:
+                logger.info("%r has tried missing code again: %s", name, error)
+    except ConcoordError as error:
+        logger.warning("%r has not tried its missing code again; concoord.resume does that: %s", name, error)
+
+
+def open_snapshot(saved: SavedState) -> StateMachine:
+    """Return the state in the snapshot of ``saved``, with all objects still pickled.
+
+    Raises SnapshotUnusable, or ConfigurationError if the log in ``saved`` was written by another version of Python.
+    """
+    from concoord_ray.executor.state_machine.state_machine import StateMachine  # noqa: PLC0415  # It would slow every first call.
+
+    saved.check_python()
+    machine = StateMachine(saved.ensemble)
+    if saved.snapshot:
+        machine.restore(saved.snapshot, load=False)
+    return machine
+
+
+def check_kept_calls(saved: SavedState, origin: str) -> None:
+    """Raise OtherVersion if the last release's snapshot has a part of its log in it, for a quarantined object."""
+    if not saved.snapshot or format_of(saved.snapshot) == STATE_FORMAT:
+        return
+    machine = open_snapshot(saved)
+    cases = machine.state.quarantines.cases
+    if waiting := [quarantine for quarantine in machine.quarantined if cases[quarantine.object_id].incident]:
+        raise OtherVersion(
+            f"The state in {origin} has answered calls that only concoord_ray {OLDEST_RELEASE} can replay, since "
+            f"{waiting[0]} Nothing was changed. First resume, upgrade or delete each such object with {OLDEST_RELEASE}."
+        )
+
+
+def replay_log(
+    plan: Plan, index: int, saved: SavedState, until_s: float, progress: OnProgress = ignore_progress
+) -> bytes:
+    """Have the replica at ``index`` replay ``saved``, apart from its own state, and return the resulting snapshot.
+
+    Raises CallTimeout at ``until_s``, ConfigurationError if that replica is lost, SnapshotUnusable or SnapshotFailed.
+    """
+    actor = named_actors.find_actor(plan.actor_name(Role.REPLICA, index))
+    total = len(saved.values)
+    text = f"Replica {index} of {plan.name!r} has not replayed the {total} slots of the saved log"
+    if actor is None:
+        raise ConfigurationError(f"{text}: it is gone. Try again.")
+    key = secrets.token_hex(8)
+    result = actor.replay.remote(key, saved, max(1.0, until_s - time.monotonic()))
+    try:
+        while not member_requests.wait_for_all([result], _LOOK_AGAIN_S):
+            if time.monotonic() > until_s:
+                raise CallTimeout(f"{text} in time. Try again with a larger timeout_s (--timeout).")
+            for count in member_requests.wait_for_all([actor.replayed_slots.remote(key)], _LOOK_AGAIN_S):
+                progress("Replaying the log", ray.get(count), total)
+        snapshot: bytes = ray.get(result)
+    except ray.exceptions.RayError as error:
+        cause = error.cause if isinstance(error, ray.exceptions.RayTaskError) else error
+        if isinstance(cause, ConcoordError):
+            raise cause from None
+        raise ConfigurationError(f"{text}: {cause}") from error
+    progress("Replaying the log", total, total)
+    return snapshot

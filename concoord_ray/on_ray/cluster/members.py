@@ -1,0 +1,368 @@
+"""Start and stop the members of an ensemble.
+
+Between the start and the stop, only the ensemble's reconciler starts and stops members.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+import ray
+
+from concoord_ray.advice import advise, advise_new_start
+from concoord_ray.config import Config
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.on_ray.cluster import apply_layout, archive_requests, environment, member_requests, named_actors
+from concoord_ray.on_ray.cluster.dispatchers import dismiss_dispatchers
+from concoord_ray.on_ray.cluster.initial_snapshot import Restored, restore_state
+from concoord_ray.on_ray.cluster.placement import placement, placement_groups, ray_nodes
+from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress
+from concoord_ray.on_ray.cluster.reconciler import create_reconciler
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records.gcs import Phase, Run
+from concoord_ray.on_ray.cluster.records.layout import Layout
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.on_ray.ray_private.cluster import draining_nodes, is_gcs_in_memory
+from concoord_ray.paxos.membership import Size
+from concoord_ray.paxos.messages import Role, View
+from concoord_ray.protocol.net.sockets import CLOSE_TIMEOUT_S
+from concoord_ray.protocol.saved_state import SavedState
+from concoord_ray.roles.messaging.member_directory import MemberReport
+
+logger = logging.getLogger(__name__)
+
+_LOOK_AGAIN_S = 0.1
+#: How long a start waits for room on a node, before it tries another.
+_ROOM_TIMEOUT_S = 10.0
+#: How long a shutdown waits for the gateways to tell all waiting callers.
+_LEAVE_TIMEOUT_S = 10.0
+_RELEASE_ATTEMPT_S = 5.0
+
+#: A function that claims a run's archive, given the run's first state and its members' reports.
+Claimer = Callable[[Restored | None, Iterable[MemberReport]], None]
+
+
+def missing_nodes(config: Config, size: Size) -> int:
+    """Return how many more nodes the cluster needs for an ensemble of this size."""
+    needed = max(*size, config.registries) if config.placement == "STRICT_SPREAD" else 1
+    return max(0, needed - len(placement.usable_nodes(ray_nodes.find_nodes(), config)))
+
+
+def await_nodes(name: str, config: Config, size: Size, until_s: float) -> None:
+    """Wait until the cluster has nodes for this size, and ask its autoscaler for them. Raises ConfigurationError."""
+    if count := missing_nodes(config, size):
+        request = placement_groups.request_nodes(config, count, ray_nodes.alive_nodes())
+        try:
+            while missing_nodes(config, size):
+                if time.monotonic() > until_s:
+                    raise _unplaced_error(name, config)
+                time.sleep(_LOOK_AGAIN_S)
+        finally:
+            ray.util.remove_placement_group(request)
+
+
+def start_members(plan: Plan, full: set[str], until_s: float) -> Layout:
+    """Assign nodes to the members, start the missing actors, and return the layout.
+
+    A member gets a new node if it has no live node, or if it waits for resources on one of the ``full`` nodes.
+    """
+    old = gcs.find_layout(plan)
+    nodes = ray_nodes.find_nodes(full)
+    homeless = {index for index, node in old.nodes.items() if node not in nodes}
+    if full:
+        homeless.update(index for index in apply_layout.find_unplaced(plan, old) if old.nodes[index] in full)
+    new = placement.assign_nodes(old.at(dict.fromkeys(homeless, "")), nodes, plan.config)
+    gcs.change_layout(plan, old, new)  # If another process has been first, its layout is used.
+    layout = gcs.find_layout(plan)
+    if environment.is_inheritable(plan):
+        apply_layout.realize(plan, layout, create_reconciler)
+    else:
+        environment.reconciler_of(plan, until_s)
+    return layout
+
+
+def build(
+    plan: Plan,
+    until_s: float,
+    saved: SavedState | None = None,
+    progress: OnProgress = ignore_progress,
+    claim: Claimer = lambda *_: None,
+    start_timeout_s: float = math.inf,
+) -> Restored | None:
+    """Start the missing actors, decide the first view, and mark the ensemble as running.
+
+    If a node has a member's data, the member starts with those data.
+
+    With ``saved``, the new log begins at the slot where the saved state ends, and the restored state is returned.
+    Without it the result is None. Only the process that has ``saved`` builds a recovered ensemble. Other processes wait
+    for the first view, since they would otherwise start an empty ensemble.
+
+    ``claim`` is called at the last moment before the members can serve. So a start that fails leaves an archive as it
+    was. ``start_timeout_s`` limits the wait for the members' first answers.
+
+    Raises ConfigurationError if the members do not start in time, or if the ensemble is stopped meanwhile. The actors
+    started here are then removed, unless the run is still active, so that another process can finish the start.
+    """
+    run = gcs.find_run(plan)
+    if run is None or run.phase is Phase.ENDING:
+        raise _stopped_error(plan)
+    state = None
+    try:
+        if not plan.is_first and saved is None and run.view is None:
+            _await_recovery(plan, until_s)
+        else:
+            state = _start_and_decide_view(plan, until_s, saved, progress, claim, start_timeout_s)
+        environment.reconciler_of(plan, until_s)
+    except BaseException:
+        if not gcs.is_active(plan):  # The process that stopped the run may have missed our newest actors.
+            destroy(plan)
+        raise
+    if not gcs.mark_running(plan):
+        destroy(plan)
+        raise _stopped_error(plan)
+    return state
+
+
+def await_members(plan: Plan, until_s: float) -> list[MemberReport]:
+    """Start the missing actors of a guest, and return their reports once all answer. Raises ConfigurationError."""
+    environment.learn_about_autoscaler(plan, until_s)
+    return list(_await_first_reports(plan, until_s).values())
+
+
+def _stopped_error(plan: Plan) -> ConfigurationError:
+    return ConfigurationError(
+        f"The ensemble {plan.name!r} was stopped while it was starting, or the process that started it has given up. "
+        f"{advise_new_start(plan.name)}"
+    )
+
+
+def _start_and_decide_view(
+    plan: Plan, until_s: float, saved: SavedState | None, progress: OnProgress, claim: Claimer, start_timeout_s: float
+) -> Restored | None:
+    """Start the members, give them the saved state, claim the archive, and decide the first view, in this order."""
+    if gcs.find_view(plan) is not None:  # Its members serve as soon as they start.
+        claim(None, ())
+    environment.learn_about_autoscaler(plan, until_s)
+    reports = _await_first_reports(plan, min(until_s, time.monotonic() + start_timeout_s))
+    size = gcs.find_layout(plan).size
+    members = gcs.members_of(plan)
+    state = None if saved is None else restore_state(plan, saved, until_s, progress)
+    view = gcs.find_view(plan)
+    first_slot = 0 if state is None else state.next_slot
+    if view is None:
+        if state is not None:
+            member_requests.seed(plan, size, state.seed, max(1.0, until_s - time.monotonic()))
+        claim(state, reports.values())
+        acceptors = tuple(reports[role, index].member for role, index in members if role is Role.ACCEPTOR)
+        view = gcs.propose_view(
+            plan, View(epoch=0, acceptors=acceptors, replicas=tuple(range(size.replicas)), first_slot=first_slot)
+        )
+        member_requests.announce_view(plan, members)
+    if state is not None and view.first_slot != first_slot:
+        raise ConfigurationError(
+            f"The ensemble {plan.name!r} was started by another process, at slot {view.first_slot}, not {first_slot}. "
+            f"Find that process, and call {advise('recover', plan.name)} again."
+        )
+    return state
+
+
+def _await_recovery(plan: Plan, until_s: float) -> None:
+    """Wait until the process that recovers the ensemble has decided its first view."""
+    while gcs.find_view(plan) is None:
+        if not gcs.is_active(plan):
+            return
+        if time.monotonic() > until_s:
+            raise unfinished_recovery(plan)
+        time.sleep(_LOOK_AGAIN_S)
+
+
+def unfinished_recovery(plan: Plan) -> ConfigurationError:
+    """Return the error for a process that has waited in vain for another one to finish a recovery."""
+    state = "" if plan.rescued is None else f"Its state is in {plan.rescued}. "
+    again = advise("recover", plan.name, source=...) if plan.rescued is None else advise("recover", plan.name)
+    return ConfigurationError(
+        f"A recovery of the ensemble {plan.name!r} has started and not finished. {state}If the process that started "
+        f"it has died, call {again} again; or {advise('shutdown', plan.name)}, if that state is not needed."
+    )
+
+
+def destroy(plan: Plan, following: Run | None = None) -> None:
+    """Stop a run: kill its actors, and then remove its placement groups.
+
+    In the opposite order, Ray would try to restart the actors for ever.
+
+    Waiting callers are told first. The gateways go last, after the processes that call through them have learned that
+    the ensemble is gone; a later call would end with Ray's own error. The run ``following``, if given, takes over the
+    name. Safe to repeat at any time: only this run of the ensemble is touched.
+
+    Unless ``following`` is given, a release of the run's archive is tried briefly.
+    """
+    if not gcs.mark_ending(plan):  # The run that has succeeded this one may have its gateways and its controller.
+        sweep(plan.name)
+        return
+    named_actors.kill(plan.controller_name)
+    named_actors.kill(plan.reconciler_name)
+    dismiss_dispatchers(plan)
+    gateways = _announce_shutdown(plan, None if following is None else following.plan)
+    if plan.config.archive and following is None:
+        archive_requests.release(plan, time.monotonic() + _RELEASE_ATTEMPT_S)
+    if plan.config.storage and following is None:
+        member_requests.save_storage(plan)
+    member_requests.delete_temp_data(plan)
+    gateway_names = {plan.actor_name(*gateway) for gateway in named_actors.gateways_of(plan)}
+    for actor_name in sorted(named_actors.actor_names(plan)):  # Acceptors first, so that no further leader is elected.
+        if actor_name not in gateway_names:
+            named_actors.kill(actor_name)
+    for group in placement_groups.all_groups_of(plan):
+        ray.util.remove_placement_group(group)
+    member_requests.wait_for_all([gateway.alone.remote() for gateway in gateways], CLOSE_TIMEOUT_S)
+    for actor_name in named_actors.actor_names(plan):
+        named_actors.kill(actor_name)
+    gcs.erase(plan, following)
+    sweep(plan.name)
+
+
+def remove_succeeded(old: Plan, new: Plan) -> None:
+    """Remove the actors of a run whose name has passed to the run ``new``. Gateways that both share go on."""
+    named_actors.kill(old.reconciler_name)
+    gateways = [] if old.shares_clients(new) else _announce_shutdown(old, new)
+    member_requests.delete_temp_data(old)
+    member_requests.wait_for_all([gateway.alone.remote() for gateway in gateways], CLOSE_TIMEOUT_S)
+    sweep(old.name)
+
+
+def sweep(name: str) -> None:
+    """Remove the actors and placement groups of earlier runs with this name.
+
+    A slow process may have created an actor or a placement group after its run was stopped.
+
+    A run gets actors only after it has become the current run or the one beside it, and an ended run never becomes
+    either again. Actors and placement groups are listed before the records are read. So anything listed that does not
+    belong to these two belongs to an ended run.
+    """
+    actor_names = named_actors.all_names(name)
+    groups = placement_groups.group_names(name)
+    beside = gcs.find_beside(name)
+    current = gcs.find_plan(name)
+    kept = [] if current is None else [current]
+    if beside is not None and current is not None and beside.plan.shares_clients(current):
+        kept.append(beside.plan)
+    elif beside is not None:  # The ensemble was stopped during a restart.
+        gcs.replace_beside(name, beside, None)
+    for actor_name in actor_names:
+        if not any(plan.has_actor(actor_name) for plan in kept):
+            named_actors.kill(actor_name)
+    stale_names = [group_name for group_name in groups if not any(plan.has_group(group_name) for plan in kept)]
+    for group in placement_groups.find_groups(stale_names):
+        ray.util.remove_placement_group(group)
+
+
+def _announce_shutdown(plan: Plan, following: Plan | None) -> list[Any]:
+    """Have the gateways tell waiting callers that the ensemble is gone. Return the gateways that did so in time.
+
+    Gateways of lost nodes are not waited for.
+    """
+    nodes = ray_nodes.alive_nodes()
+    on_live_nodes = [(role, node_id) for role, node_id in named_actors.gateways_of(plan) if node_id in nodes]
+    gateways = named_actors.find_members(plan, on_live_nodes).values()
+    next_ensemble = "" if following is None else following.ensemble
+    gateway_of = {gateway.leave.remote(next_ensemble): gateway for gateway in gateways}
+    return [gateway_of[ref] for ref in member_requests.wait_for_all(list(gateway_of), _LEAVE_TIMEOUT_S)]
+
+
+def _unplaced_error(name: str, config: Config) -> ConfigurationError:
+    if config.placement == "STRICT_SPREAD":
+        reason = "it needs a node for each acceptor and replica. Add nodes, or use placement='SPREAD'."
+    else:
+        reason = "no node has memory left for them, by Ray's accounting. 'ray status' shows the usage."
+    nodes = ray_nodes.find_nodes().values()
+    conditions = []
+    if config.label_selector:
+        conditions.append(f"match label_selector={config.label_selector}")
+    if config.failure_domain:
+        conditions.append(f"have the label {config.failure_domain!r} (failure_domain)")
+    if any(node.is_draining for node in nodes):
+        conditions.append("not be drained")
+    if conditions:
+        n_fitting = sum(node.fits(config) for node in nodes)
+        demand = f"nodes must {' and '.join(conditions)}; {n_fitting} of {len(nodes)} do"
+        reason = f"{demand}, and {reason}" if n_fitting else f"{demand}."
+    return ConfigurationError(
+        f"Ray could not place all members of the ensemble {name!r} with placement={config.placement}: {reason}"
+    )
+
+
+def _await_first_reports(plan: Plan, until_s: float) -> dict[named_actors.Key, MemberReport]:
+    """Start the members, retrying those that fail to start, and return the first report of each member.
+
+    An ensemble that has a view starts without members that have no node, or a broken disk; these join later. If
+    broken disks leave too few members, the error names those disks.
+    """
+    full: set[str] = set()
+    patient_until_s = time.monotonic() + _ROOM_TIMEOUT_S
+    while True:
+        layout = start_members(plan, full, until_s)
+        members = layout.members(plan.config)
+        if gcs.find_view(plan) is not None:
+            members = [(role, index) for role, index in members if layout.nodes[index]]
+        reports, faults = member_requests.describe(plan, members)
+        missing = [member for member in members if member not in reports]
+        if not missing:
+            return reports
+        if not gcs.is_active(plan):
+            raise _stopped_error(plan)
+        if all(member in faults for member in missing):  # All have answered, so waiting would not help.
+            text = _with_reasons({member: faults[member] for member in missing})
+            if gcs.find_view(plan) is None:  # The first view names every acceptor.
+                raise ConfigurationError(f"The ensemble {plan.name!r} cannot start without {text}")
+            check_disks(plan, members, faults)
+            logger.warning("%r starts without %s", plan.name, text)
+            return reports
+        if time.monotonic() > patient_until_s:
+            full.update(layout.nodes[index] for index in apply_layout.find_unplaced(plan, layout))
+            patient_until_s = time.monotonic() + _ROOM_TIMEOUT_S
+        if time.monotonic() > until_s:
+            raise _timeout_error(plan, layout, missing)
+        time.sleep(_LOOK_AGAIN_S)
+
+
+def _timeout_error(plan: Plan, layout: Layout, missing: Sequence[named_actors.Key]) -> ConfigurationError:
+    if apply_layout.find_unplaced(plan, layout) or not all(layout.nodes.values()):
+        return _unplaced_error(plan.name, plan.config)
+    names = ", ".join(f"{role} {index}" for role, index in missing)
+    return ConfigurationError(
+        f"{names} of the ensemble {plan.name!r} did not start in time. Ray's log of the actors (ray logs "
+        f"actor) says why; is concoord_ray installed on every node?"
+    )
+
+
+def check_disks(plan: Plan, members: Sequence[named_actors.Key], faults: Mapping[named_actors.Key, str]) -> None:
+    """Raise ConfigurationError if the members without ``faults`` include no replica, or no majority of acceptors."""
+    sound = Counter(role for role, index in members if (role, index) not in faults)
+    faulty = Counter(role for role, index in members if (role, index) in faults)
+    lacks_majority = faulty[Role.ACCEPTOR] > 0 and faulty[Role.ACCEPTOR] >= sound[Role.ACCEPTOR]
+    lacks_replica = faulty[Role.REPLICA] > 0 and sound[Role.REPLICA] == 0
+    if lacks_majority or lacks_replica:
+        raise ConfigurationError(f"The ensemble {plan.name!r} cannot start without {_with_reasons(faults)}")
+
+
+def _with_reasons(faults: Mapping[named_actors.Key, str]) -> str:
+    """Return a text that lists the members and then their faults. A disk fault that members share is listed once."""
+    alike: dict[str, str] = {}
+    for (role, index), fault in faults.items():
+        alike.setdefault(fault.replace(f"{role}-{index}", ""), fault)
+    return f"{', '.join(f'{role} {index}' for role, index in faults)}: {' '.join(alike.values())}"
+
+
+def is_cluster_ending(config: Config) -> bool:
+    """Return whether a run with these settings has to release its archive now, because its cluster is about to end."""
+    if not config.archive:
+        return False
+    nodes = ray_nodes.find_nodes()
+    is_head_going = any(nodes[node_id].is_head for node_id in draining_nodes() & nodes.keys())
+    return placement.is_last_drain(nodes, config) or (is_head_going and is_gcs_in_memory())

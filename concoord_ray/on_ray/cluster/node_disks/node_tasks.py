@@ -1,0 +1,51 @@
+"""The functions that ``disk_scan`` runs as Ray tasks on the nodes, under the names that every release knows.
+
+``concoord.restart()`` has nothing to do with them: it is in ``operations.restart_members``.
+
+Ray sends a task's function by its module and name, and during an update a node may have another release than the
+process that asks. So neither this module nor its functions may be renamed. A node that cannot import the module counts
+as a node without this package, and so without data: an empty ensemble would start beside the data on that node.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+from concoord_ray.on_ray.cluster.node_disks.node_disk import (
+    replica_directories,
+    scan_disk,
+)
+from concoord_ray.protocol.saved_state import SavedState
+from concoord_ray.roles.messaging.member_directory import Boot
+from concoord_ray.storage.disk.acceptor_state import Stored
+from concoord_ray.storage.disk.decided_log_files import read_saved
+from concoord_ray.storage.disk.journal import read_all_votes
+from concoord_ray.storage.disk.temp_storage import temp_dir_of
+
+
+def _scanned(storage: str, name: str, patience_s: float) -> bytes:
+    """Return the encoded result of ``scan_disk``."""
+    return msgspec.msgpack.encode(scan_disk(storage, name, patience_s))
+
+
+def _reaches(root: Path) -> list[tuple[int, Path]]:
+    """Return (slot at which the saved state ends, directory) for each replica under ``root`` that has saved state."""
+    reaches = []
+    for directory in replica_directories(root):
+        saved = read_saved(directory)
+        if saved is not None:
+            reaches.append((saved.next_slot, directory))
+    return reaches
+
+
+def _in_temp_dirs(boot: Boot, session: Path, node: str, slot: int) -> tuple[list[SavedState | None], list[set[Stored]]]:
+    """Return the replicas' snapshots on this node that are later than ``slot``, and the acceptors' records."""
+    run = boot.data_directory(str(temp_dir_of(session, node))).parent
+    return [read_saved(path) for reach, path in _reaches(run) if reach > slot], read_all_votes(run)
+
+
+def _answer() -> bytes:
+    """Do nothing, to show that the node runs tasks."""
+    return b""

@@ -1,0 +1,282 @@
+"""Find a stopped ensemble by the data on the nodes' disks, when Ray has no record of it, and plan its restart.
+
+Every live node is asked what its disk has. Nodes join a cluster one by one, and a directory may still belong to a
+process that is ending, so missing data and busy directories are waited for. If data are still missing at the deadline,
+an error names them, because an ensemble that started without the data of a majority would wait for them silently.
+
+A node that does not answer may have data: no new ensemble begins before it answers, or Ray declares it dead. After a
+restart of Ray's GCS, all earlier nodes count as alive for a while.
+
+``disk_scan`` asks the nodes, and ``layout_from_disks`` decides where the members go, and whether their data suffice.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import time
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+import msgspec
+
+from concoord_ray.advice import advise
+from concoord_ray.config import Config
+from concoord_ray.errors import ConfigurationError, OtherVersion
+from concoord_ray.on_ray.cluster.node_disks import disk_scan
+from concoord_ray.on_ray.cluster.node_disks.disk_scan import READING_PATIENCE_S, DiskScan, Finds
+from concoord_ray.on_ray.cluster.node_disks.layout_from_disks import plan_restart, views_of
+from concoord_ray.on_ray.cluster.node_disks.node_disk import (
+    NodeData,
+    all_votes,
+    latest_metadata,
+)
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records.gcs import Run
+from concoord_ray.on_ray.cluster.records.layout import Layout
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.protocol.snapshots import OLDEST_FORMAT, STATE_FORMAT
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE, too_old_error
+from concoord_ray.storage.archive.manifest import Manifest
+from concoord_ray.storage.disk.acceptor_state import EnsembleMetadata
+from concoord_ray.storage.disk.data_directories import directory_of
+
+logger = logging.getLogger(__name__)
+
+#: How long to wait for processes to release directories. Members end within about two seconds of their Ray.
+_IN_USE_PATIENCE_S = 10.0
+_LOOK_AGAIN_S = 0.5
+
+
+def find_data(storage: str, name: str, until_s: float, archived: Manifest | None = None) -> Run | None:
+    """Scan the nodes' disks for the ensemble called ``name``, and return the ``Run`` that restarts it.
+
+    Return None if there are no data, or if another process has started the ensemble meanwhile. ``archived`` is the
+    last manifest of the ensemble's archive. If it is given, data count only if they are in the directories of that
+    manifest's run, and reach at least the slot at which the archive ends.
+
+    The run has the ``release`` that has written the data. If that is an earlier one, the run must not be started.
+
+    Raises ConfigurationError:
+
+    - if there are two ensembles, and neither was recovered from the other;
+    - if the data have another format, or another version of Python wrote them;
+    - if other processes keep directories that are needed, for longer than it takes them to end;
+    - if the data found until ``until_s`` are not enough; at once if damage is the reason and no other node can have
+      more;
+    - if no data are found until ``until_s`` but may exist: a node does not answer, or has left with them.
+    """
+    release = _ReleaseWait(name, until_s)
+    data_name = "" if archived is None else archived.owner.data_name
+    logged_faults: set[str] = set()
+    newest_generation = _generation_of(None)
+    last_quick_scan = thorough_scan = DiskScan([], {})
+    while gcs.find_plan(name) is None:
+        scan = disk_scan.scan_nodes(storage, name, data_name=data_name)
+        run, lack = choose_run(storage, name, scan.finds)
+        newest_generation = max(newest_generation, _generation_of(run))
+        waits_for_release = release.goes_on(scan)
+        if run is not None and not lack and not waits_for_release:
+            # The data suffice unless snapshots are damaged. Reading those is slow, so it is not repeated in vain.
+            if scan != last_quick_scan or thorough_scan.silent:
+                last_quick_scan = scan
+                thorough_scan = disk_scan.scan_nodes(storage, name, READING_PATIENCE_S, data_name=data_name)
+            scan = thorough_scan
+            run, lack = choose_run(storage, name, scan.finds)
+        for fault in sorted({*scan.faults.values()} - logged_faults):
+            logger.warning("%s", fault)
+            logged_faults.add(fault)
+
+        lack = lack or _find_doubt(run, scan, newest_generation)
+        if lack:
+            is_taken = bool(scan.in_use) and not release.goes_on(scan)
+            if time.monotonic() >= until_s or is_taken or scan.lacks_only_damaged_data:
+                raise ConfigurationError(refusal_text(storage, name, lack, scan))
+        elif not waits_for_release:
+            return None if run is None or _is_stale(run, scan.finds, archived) else run
+        time.sleep(_LOOK_AGAIN_S)
+    return None
+
+
+def await_release(storage: str, name: str, until_s: float) -> None:
+    """Wait for processes that are ending. Raises ConfigurationError if the data of ``name`` stay in use."""
+    release = _ReleaseWait(name, until_s)
+    while release.goes_on(scan := disk_scan.scan_nodes(storage, name)):
+        time.sleep(_LOOK_AGAIN_S)
+    if scan.in_use:
+        raise ConfigurationError(_in_use_text(name, scan))
+
+
+class _ReleaseWait:
+    """The wait for other processes to release directories. It begins when a scan first finds one in use."""
+
+    def __init__(self, name: str, until_s: float) -> None:
+        self._name = name
+        self._until_s = until_s
+        self._has_begun = False
+
+    def goes_on(self, scan: DiskScan) -> bool:
+        """Return whether to wait longer after this scan."""
+        if scan.in_use and not self._has_begun:
+            self._has_begun = True
+            self._until_s = min(self._until_s, time.monotonic() + _IN_USE_PATIENCE_S)
+            if gcs.find_plan(self._name) is None:  # Otherwise this cluster has just started those members.
+                logger.warning("%s: waiting up to %.0f s, in case that is ending", scan.in_use, _IN_USE_PATIENCE_S)
+        return bool(scan.in_use) and time.monotonic() < self._until_s
+
+
+def _in_use_text(name: str, scan: DiskScan) -> str:
+    return (
+        f"The ensemble {name!r} is running in another Ray cluster: {scan.in_use}. Nothing has changed. Try again when "
+        f"that cluster has ended. For several scripts to share the ensemble, end the first, run `ray start --head`, "
+        f"and start them again: they then use that one cluster."
+    )
+
+
+def _generation_of(run: Run | None) -> int:
+    return -1 if run is None else run.plan.generation
+
+
+def _find_doubt(run: Run | None, scan: DiskScan, newest_generation: int) -> str:
+    """Return why there may be newer data than those of ``run``, which the scan has found; "" if there are none."""
+    has_left = _generation_of(run) < newest_generation  # An earlier scan has seen newer data.
+    if scan.silent and (has_left or run is None):
+        return "it is unknown whether any data exist"
+    return "no node with its data is in the cluster" if has_left else ""
+
+
+def _is_stale(run: Run, finds: Finds, archived: Manifest | None) -> bool:
+    """Return whether the data in ``finds`` end at an earlier slot than the archive, and log a warning if so.
+
+    The data suffice for a restart, so they include a majority of the acceptors. A majority has also accepted every
+    slot in the archive. So data that end earlier must be an old copy, such as a snapshot of a volume.
+    """
+    disks = [data for _, data in finds]
+    ends_of_logs = [votes.next_slot for votes in all_votes(disks)]
+    ends_of_snapshots = [slot for data in disks for slot in data.replicas.values()]
+    next_slot = max([0, *ends_of_logs, *ends_of_snapshots])
+    if archived is None or next_slot >= archived.next_slot:
+        return False
+    text = "the data of %r in %s are an old copy, and are not used: they end at slot %d, and the archive at slot %d"
+    logger.warning(text, run.plan.name, run.plan.config.storage, next_slot, archived.next_slot)
+    return True
+
+
+def refusal_text(storage: str, name: str, lack: str, scan: DiskScan) -> str:
+    """Return the text that says why the ensemble does not start, and what to do."""
+    if scan.in_use:
+        return _in_use_text(name, scan)
+    text = f"The ensemble {name!r} does not start from its data in {storage}: {lack}."
+    if scan.faults:
+        text += f" Damaged, and not used: {', '.join(scan.faults)}."
+    if scan.silent:
+        silent = "; ".join(f"node {node} {reason}" for node, reason in sorted(scan.silent.items()))
+        text += (
+            f" {silent}: start Ray there again, or give up its data: stop it for good and wait until `ray status` does "
+            f"not list it."
+        )
+    text += " If there are nodes that have the rest, start them and try again; if there are none, start again "
+    if any(data.replicas for _, data in scan.finds):
+        text += f"from what one replica's disk has (concoord recover --name {name} --storage {storage}), or "
+    return (
+        f"{text}from a backup with {advise('recover', name, source=..., storage=storage)}. A recovery loses the calls "
+        f"that its source lacks."
+    )
+
+
+def choose_run(storage: str, name: str, finds: Finds) -> tuple[Run | None, str]:
+    """Decide whether an ensemble can restart from the data that a scan has found.
+
+    Return the run to start, or None if no acceptor's data give its settings. Also return a text that says which data
+    are missing, or "" if the data suffice. Raises ConfigurationError for data that waiting would not help.
+    """
+    metadata_by_id = {data.ensemble: data.metadata for _, data in finds if data.metadata is not None}
+    check_formats(storage, name, finds)
+    _check_directories(storage, name, metadata_by_id)
+    lack = ""
+    unknown = {data.ensemble for _, data in finds if data.may_have_begun} - metadata_by_id.keys()
+    if unknown:
+        lack = (
+            f"no acceptor of {', '.join(sorted(unknown))} is there and readable, so its settings are unknown (if it "
+            f"is not needed, move its directory elsewhere on every node)"
+        )
+    own_finds = [(node, data) for node, data in finds if data.ensemble in metadata_by_id]
+    own_disks = [data for _, data in own_finds]
+    metadata = latest_metadata(own_disks)
+    if metadata is None:
+        return None, lack
+
+    (directory_name,) = metadata_by_id
+    _check_python(directory_of(storage, name, directory_name), metadata)
+    plan = _plan_of(storage, name, directory_name, metadata)
+    restart = plan_restart([metadata.view], own_finds)
+    run = Run(
+        plan,
+        layout=Layout(restart.size, restart.nodes).sized(restart.size, plan.config),
+        view=metadata.view,
+        has_ended=views_of([metadata.view], own_disks)[-1].is_last,
+        release=_release_of(own_disks),
+    )
+    return run, lack or restart.lack
+
+
+def check_formats(storage: str, name: str, finds: Finds) -> None:
+    """Raise OtherVersion if a scan has found data that this release does not read."""
+    for _, data in finds:
+        directory = directory_of(storage, name, data.ensemble)
+        # A node that has the old release installed finds nothing wrong with its data.
+        is_too_old = any(votes.format < OLDEST_FORMAT for votes in all_votes([data]))
+        if is_too_old or data.other_format:
+            raise OtherVersion(
+                f"The ensemble {name!r} does not start: {data.other_format or too_old_error(directory)} To begin "
+                f"without these data, move {directory} out of {Path(storage, name)} on every node, or give another "
+                f"storage directory."
+            )
+
+
+def _check_directories(storage: str, name: str, metadata_by_id: Mapping[str, EnsembleMetadata]) -> None:
+    """Raise ConfigurationError if an ensemble's directory was renamed, or if there are several ensembles."""
+    for directory_name, metadata in metadata_by_id.items():
+        ensemble, _, _ = directory_name.partition(".")  # A ``Plan.data_name`` is the id with a suffix.
+        if metadata.ensemble != ensemble:
+            raise ConfigurationError(
+                f"{directory_of(storage, name, directory_name)} has the data of {metadata.ensemble}: give it that name "
+                f"again, or move it out of {Path(storage, name)} to go on without its objects, on every node."
+            )
+    if len(metadata_by_id) > 1:
+        raise ConfigurationError(
+            f"There are data of {len(metadata_by_id)} ensembles called {name!r} in {storage}: "
+            f"{', '.join(sorted(metadata_by_id))}. Move all but one of these directories elsewhere, on every node. You "
+            f"then have only the objects of that one."
+        )
+
+
+def _check_python(directory: Path, metadata: EnsembleMetadata) -> None:
+    if metadata.python != sys.version_info.minor:
+        raise ConfigurationError(
+            f"{directory} was written by Python 3.{metadata.python}, and this is 3.{sys.version_info.minor}; its log "
+            f"holds compiled code. Start the ensemble with the Python that it had. To change it, stop the programs "
+            f"that write, take a backup and shut the ensemble down there, and call "
+            f"{advise('recover', metadata.name, source=..., storage=str(directory.parents[1]))} here."
+        )
+
+
+def _plan_of(storage: str, name: str, directory_name: str, metadata: EnsembleMetadata) -> Plan:
+    """Return the plan of a new run with the stored identity and settings. The data may have moved to ``storage``."""
+    stored_config = msgspec.msgpack.decode(metadata.config, type=Config)
+    return Plan(
+        name=name,
+        ensemble=metadata.ensemble,
+        secret=metadata.secret,
+        config=msgspec.structs.replace(stored_config, storage=storage),
+        generation=metadata.generation,
+        replaced=metadata.replaced,
+        data_name="" if directory_name == metadata.ensemble else directory_name,
+        is_first=metadata.is_first,
+    )
+
+
+def _release_of(disks: Iterable[NodeData]) -> str:
+    """Return the latest release that has opened an acceptor's data. Only the last two can be read."""
+    newest = max(votes.format for votes in all_votes(disks))
+    return RELEASE if newest == STATE_FORMAT else OLDEST_RELEASE

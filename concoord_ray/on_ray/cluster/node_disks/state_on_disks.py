@@ -1,0 +1,201 @@
+"""Fetch an ensemble's saved state from the nodes' disks, for a recovery or an update; or delete it there.
+
+Unlike in ``start_from_disks``, no member goes on with its old data. One state is read, and seeds a new run.
+"""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from concoord_ray.advice import advise
+from concoord_ray.config import Config
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.on_ray.cluster.node_disks import disk_scan
+from concoord_ray.on_ray.cluster.node_disks.disk_scan import READING_PATIENCE_S, DiskScan
+from concoord_ray.on_ray.cluster.node_disks.layout_from_disks import plan_restart
+from concoord_ray.on_ray.cluster.node_disks.node_disk import (
+    NO_SNAPSHOT,
+    all_votes,
+    latest_metadata,
+    read_snapshot_at,
+)
+from concoord_ray.on_ray.cluster.node_disks.node_tasks import _in_temp_dirs, _reaches
+from concoord_ray.on_ray.cluster.node_disks.start_from_disks import check_formats, choose_run, refusal_text
+from concoord_ray.on_ray.cluster.placement.ray_nodes import alive_nodes
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.on_ray.ray_private.cluster import session_directory
+from concoord_ray.paxos.messages import Accepted, Joined, Role, is_stop_sign
+from concoord_ray.protocol.older_saved_state import older_log_error
+from concoord_ray.protocol.saved_state import SavedState
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
+from concoord_ray.storage.disk.acceptor_state import Stored
+from concoord_ray.storage.disk.data_directories import directory_of
+from concoord_ray.storage.disk.decided_log_files import read_saved
+
+logger = logging.getLogger(__name__)
+
+
+def find_replaced(storage: str, name: str) -> tuple[int, tuple[str, ...]]:
+    """Scan the disks for the ensembles that a recovery under this name would replace.
+
+    Return their highest ``Plan.generation`` (0 if there are none), and their ids. Raises OtherVersion.
+    """
+    finds = disk_scan.scan_nodes(storage, name).finds
+    check_formats(storage, name, finds)
+    generations = (data.metadata.generation for _, data in finds if data.metadata is not None)
+    return max(generations, default=0), tuple(sorted({data.ensemble for _, data in finds}))
+
+
+class FoundState(NamedTuple):
+    """The most advanced state that a replica has on a node's disk."""
+
+    saved: SavedState
+    origin: str
+    #: Whether the disks also have enough data for an ordinary restart. Unlike a recovery, a restart loses nothing.
+    can_restart: bool
+
+
+def find_saved(storage: str, name: str, current: Plan | None) -> FoundState | None:
+    """Scan the nodes' disks for the replica whose snapshot and log reach furthest. Return None if none has any.
+
+    ``current`` is the run that has the name now, if any. If that run has a first view, only its own data count. If it
+    has none, as in a recovery that never began, only the data of other ensembles count.
+
+    Raises ConfigurationError if it is unclear which of several ensembles is the latest.
+    """
+    scan = disk_scan.scan_nodes(storage, name)
+    finds = [(node, data) for node, data in scan.finds if data.may_have_begun]
+    config = None
+    if current is not None:
+        own_name = current.boot(Role.REPLICA, 0).data_directory().parent.name
+        if gcs.find_view(current) is None:
+            finds = [(node, data) for node, data in finds if data.ensemble != own_name]
+        else:
+            finds = [(node, data) for node, data in finds if data.ensemble == own_name]
+            config = current.config
+    check_formats(storage, name, finds)
+    furthest = _find_furthest_replica(storage, name, DiskScan(finds, scan.silent))
+    if furthest is None:
+        return None
+
+    node, directory = furthest
+    origin = f"{directory} on node {node:.8}"
+    saved = disk_scan.read_on(node, read_saved, directory)
+    if saved is None:
+        return None
+    saved = saved.without_older_log(f"The state in {origin}")
+    metadata = latest_metadata(data for _, data in finds)
+    if config is None and metadata is not None:
+        config = msgspec.msgpack.decode(metadata.config, type=Config)
+    can_restart = metadata is not None and not plan_restart([metadata.view], finds).lack
+    return FoundState(msgspec.structs.replace(saved, config=config), origin, can_restart)
+
+
+def _find_furthest_replica(storage: str, name: str, scan: DiskScan) -> tuple[str, Path] | None:
+    """Return the node and the directory of the replica whose saved state reaches furthest, if any has one."""
+    ensembles = sorted({data.ensemble for _, data in scan.finds})
+    if len(ensembles) > 1:
+        raise ConfigurationError(
+            f"There are data of {len(ensembles)} ensembles called {name!r} in {storage}: {', '.join(ensembles)}. Give "
+            f"the directory of one replica as source= (--source). You then have only the objects of that ensemble."
+        )
+    roots = {node: (directory_of(storage, name, data.ensemble),) for node, data in scan.finds}
+    results, silent = disk_scan.ask_nodes(_reaches, roots)
+    _warn_of_silent_nodes(name, scan.silent | silent)
+    replicas = [(next_slot, directory, node) for node, reaches in results.items() for next_slot, directory in reaches]
+    if not replicas:
+        return None
+    _, directory, node = max(replicas)
+    return node, directory
+
+
+def find_last_snapshot(plan: Plan) -> FoundState:
+    """Return the newest snapshot of a stopped run of an earlier release. That release's log is never replayed.
+
+    Raises OtherVersion if an acceptor has a later call, as after a crash.
+    """
+    storage = plan.config.storage
+    root = directory_of(storage, plan.name, plan.data_name or plan.ensemble)
+    scan = disk_scan.scan_nodes(storage, plan.name, READING_PATIENCE_S, data_name=root.name)
+    run, lack = choose_run(storage, plan.name, scan.finds)
+    if run is None or lack:  # Only a majority of the acceptors is sure to know of the last call.
+        raise ConfigurationError(refusal_text(storage, plan.name, lack or "its data have just gone", scan))
+    votes = all_votes(data for _, data in scan.finds)
+    if any(acceptor.reader_format <= acceptor.format for acceptor in votes):
+        raise ConfigurationError(
+            f"A node with data in {root} has an earlier release, and cannot tell whether {RELEASE} can start from "
+            f"them. Nothing was changed. Install concoord_ray {RELEASE} on every node. Or start the ensemble with "
+            f"{OLDEST_RELEASE}, and then call {advise('restart', plan.name)} here."
+        )
+    snapshots = [(slot, node) for node, data in scan.finds for slot in data.replicas.values()]
+    slot, node = max(snapshots, default=(NO_SNAPSHOT, ""))
+    if any(slot < acceptor.needed_below for acceptor in votes):
+        raise older_log_error(f"The state in {root}")
+    path, snapshot = disk_scan.read_on(node, read_snapshot_at, root, slot)
+    origin = f"{path} on node {node:.8}"
+    return FoundState(SavedState.of(snapshot).without_older_log(origin), origin, can_restart=False)
+
+
+def find_in_temp_dirs(plan: Plan, known: SavedState) -> SavedState:
+    """Return ``known``, or a later state from the snapshots and journals of a run without ``storage=``.
+
+    Tasks read them, because Ray may not have been able to restart the members while the disk was full.
+    """
+    alive = alive_nodes()
+    boot = plan.boot(Role.REPLICA, 0)
+    nodes = alive.keys() & gcs.find_layout(plan).nodes.values()
+    arguments = {node: (boot, session_directory(alive[node]), node, known.next_slot) for node in nodes}
+    results, silent = disk_scan.ask_nodes(_in_temp_dirs, arguments)
+    _warn_of_silent_nodes(plan.name, silent)
+    states = [known]
+    journals = []
+    for states_of_node, journals_of_node in results.values():
+        states += states_of_node
+        journals += journals_of_node
+    latest = max(states, key=lambda state: state.next_slot)
+    values = decided_values(journals, latest.next_slot)
+    return msgspec.structs.replace(latest, values=latest.values + values, config=plan.config)
+
+
+def _warn_of_silent_nodes(name: str, silent: Mapping[str, str]) -> None:
+    for node, reason in sorted(silent.items()):
+        logger.warning("node %s may have a later state of %r, but %s", node, name, reason)
+
+
+def decided_values(journals: Iterable[set[Stored]], slot: int) -> tuple[bytes, ...]:
+    """Return the values that a majority has accepted in one ballot, from ``slot`` up to the first gap.
+
+    ``journals`` has the records of each acceptor.
+    """
+    counts = Counter(record for journal in journals for record in journal)
+    views = {record.view.epoch: record.view for record in counts if type(record) is Joined}
+    chosen = {
+        (record.epoch, record.pvalue.slot): record.pvalue.value
+        for record, count in counts.items()
+        if type(record) is Accepted and count >= views[record.epoch].quorum
+    }
+    # An epoch has begun by ``slot`` if its view says so, or if the previous one has a stop-sign below ``slot``.
+    epochs = [view.epoch for view in views.values() if view.first_slot <= slot]
+    epochs += [epoch + 1 for (epoch, at), value in chosen.items() if at < slot and is_stop_sign(value)]
+    epoch = max(epochs, default=0)
+    values: list[bytes] = []
+    while (value := chosen.get((epoch, slot + len(values)))) is not None:
+        values.append(value)
+        if is_stop_sign(value):  # Whatever the old epoch has decided above its stop-sign is void (Rule P6).
+            epoch += 1
+    return tuple(values)
+
+
+def delete_stored(plan: Plan, nodes: Collection[str]) -> None:
+    """Delete the directory of a run with ``storage=`` from those of these nodes that answer."""
+    directory = plan.boot(Role.REPLICA, 0).data_directory().parent
+    ignore_errors = True
+    disk_scan.ask_nodes(shutil.rmtree, dict.fromkeys(alive_nodes().keys() & nodes, (directory, ignore_errors)))

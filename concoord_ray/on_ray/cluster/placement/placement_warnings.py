@@ -1,0 +1,109 @@
+"""Tell operators what is amiss in the placement of members, and why a drained node cannot go yet."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from concoord_ray.on_ray.cluster.placement.placement import (
+    Observed,
+    best_move,
+    find_stranded,
+    planned_tolerance,
+    saves_nodes,
+    sole_node,
+)
+from concoord_ray.paxos.messages import Role
+
+
+def warnings_of(seen: Observed) -> Iterator[str]:
+    """Yield each reason why an ensemble is not at full strength, or not as well spread as the cluster allows."""
+    if seen.layout.is_resizing:
+        yield "a resize is in progress."
+    yield from _displaced_or_absent(seen)
+    yield from _catching_up(seen)
+    for report in seen.reports.values():
+        if report.data_fault:
+            member = f"{report.member.role} {report.member.index}"
+            yield f"{member} has its data only in memory, and may lose them with its process: {report.data_fault}."
+    yield from _badly_spread(seen)
+
+
+def _displaced_or_absent(seen: Observed) -> Iterator[str]:
+    """Yield the most serious warning for each ordinal whose members do not all serve where they belong."""
+    layout = seen.layout
+    stranded = find_stranded(seen)
+    for index in layout.newest:
+        absent = [f"{role} {index}" for role in layout.roles(index, seen.config) if not seen.serves(role, index)]
+        if index in stranded:
+            yield f"members {index} need another node, and none fits: add one."
+        elif layout.predecessors(index):
+            yield f"members {min(layout.predecessors(index))} are moving to node {layout.nodes[index]:.8}, as {index}."
+        elif seen.must_leave(index):
+            yield f"members {index} have to leave node {layout.nodes[index]:.8}."
+        elif absent:
+            yield f"not at full strength without {', '.join(absent)}."
+
+
+def _badly_spread(seen: Observed) -> Iterator[str]:
+    """Yield a warning if the moves that the reconciler would make, one after the other, lead to a better layout."""
+    best = seen.layout
+    while move := best_move(seen, best):
+        index, node = move
+        best = best.at({index: node.id})
+    tolerated = max(0, seen.tolerance().nodes)
+    possible = planned_tolerance(best, seen.nodes, seen.config).nodes
+    if tolerated < possible:
+        yield f"it tolerates {tolerated} node failures, and this cluster would allow {possible}."
+    elif best != seen.layout:
+        yield "the cluster has better nodes for some members."
+
+
+def _catching_up(seen: Observed) -> Iterator[str]:
+    """Yield a warning for each replica that lags.
+
+    The leader judges that, because the reports are from different moments, and under load their slots always differ.
+    """
+    if seen.leader is not None:
+        leader = seen.replicas[seen.leader]
+        for index in leader.lagging:
+            if seen.serves(Role.REPLICA, index) and (slot := seen.replicas[index].applied_slot) < leader.decided_slot:
+                yield f"replica {index} is catching up: it is at slot {slot:,} of {leader.decided_slot:,}."
+
+
+def notes_of(seen: Observed) -> Iterator[str]:
+    """Yield notes for operators on how the ensemble and the autoscaler affect each other. A note is not a fault."""
+    if seen.stays_on_head:
+        disk = " Its disk has the only copy of the data." if seen.config.storage and not seen.nodes_kept_alive else ""
+        yield (
+            f"members stay on the head node, so that the autoscaler can remove idle workers.{disk} To spread them, "
+            f"call concoord.restart() with placement='STRICT_SPREAD', label_selector or failure_domain, or make "
+            f"Ray's GCS fault-tolerant."
+        )
+    if kept := seen.nodes_kept_alive:
+        if seen.stays_on_head:
+            reason = "until they have moved to the head"
+        elif saves_nodes(seen.nodes, seen.config):
+            reason = "because the head cannot run them"
+        else:
+            reason = "until the ensemble is shut down"
+        listed = ", ".join(f"{node:.8}" for node in kept)
+        yield f"members keep node{'s' * (len(kept) > 1)} {listed} from scaling down, {reason}."
+
+
+def why_needed(seen: Observed, node_id: str) -> str:
+    """Return the reason why a drained node cannot be removed yet, or "" if it can be removed."""
+    indices = {index for index, node in seen.layout.nodes.items() if node == node_id}
+    if not indices:
+        return ""
+    if (head := sole_node(seen.nodes, seen.config)) is not None and head.id == node_id:
+        return (
+            "its members stay on the head, since Ray ends with that node. Shut the ensemble down first, which deletes "
+            "its objects unless it has storage= or archive="
+        )
+    if seen.leader is None:
+        return "it has no leader, so its members cannot move"
+    if not indices <= set(find_stranded(seen)):
+        return "its members are still moving"
+    if seen.tolerance(after_drains=True).nodes < 0:
+        return "no other node can take its members, and it cannot do without them"
+    return "its leader is there" if seen.leader in indices else ""

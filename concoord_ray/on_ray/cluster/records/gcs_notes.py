@@ -1,0 +1,115 @@
+"""Small facts that processes leave for one another in Ray's GCS, apart from the records of runs (``gcs``).
+
+They are about nodes (drains, the autoscaler), about Ray itself, about families, and about jobs. Each has a key of its
+own, which needs no compare-and-set. Other releases read and write the same keys.
+
+Every function here blocks until the GCS answers. Never call one on a role's event loop.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+
+from concoord_ray.on_ray.ray_private.key_value_store import records
+from concoord_ray.on_ray.ray_private.local_processes import MonitorMode
+
+if TYPE_CHECKING:
+    pass
+
+
+# Nodes.
+
+
+def drained_nodes() -> set[str]:
+    """Return the ids of the nodes marked by ``concoord drain``. The members of all ensembles must leave these nodes."""
+    return {key.removeprefix("drain:") for key in records().keys("drain:")}
+
+
+def mark_drained(node_id: str, *, is_drained: bool, patience_s: float = 0.0) -> None:
+    """Add a node to ``drained_nodes``, or remove it. ``patience_s`` is how long the drain may wait for holders."""
+    _put_or_delete(f"drain:{node_id}", str(patience_s).encode() if is_drained else None)
+
+
+def drain_patience_s(node_id: str) -> float:
+    """Return how long the drain of a node may wait for holders; 0 if ``concoord drain`` has not marked it."""
+    return float(records().get(f"drain:{node_id}") or 0)
+
+
+def find_monitor_mode(head_id: str) -> MonitorMode | None:
+    """Return the mode of Ray's monitor on this head node, None if no process there has recorded it yet."""
+    value = records().get(f"monitor:{head_id}")
+    return None if value is None else MonitorMode(value.decode())
+
+
+def set_monitor_mode(head_id: str, mode: MonitorMode) -> None:
+    """Record the mode of Ray's monitor for processes on other nodes. It never changes while the head node lives."""
+    records().put(f"monitor:{head_id}", mode.value.encode(), overwrite=False)
+
+
+# Ray's version.
+
+
+def find_losses() -> list[str]:
+    """Return what fails with this cluster's Ray, as a registry has last found (``ray_private.self_test``)."""
+    encoded = records().get("losses")
+    return msgspec.msgpack.decode(encoded, type=list[str]) if encoded else []
+
+
+def set_losses(losses: list[str]) -> None:
+    """Record the result of ``ray_private.self_test``."""
+    records().put("losses", msgspec.msgpack.encode(losses), overwrite=True)
+
+
+# Families.
+
+
+class Spread(NamedTuple):
+    """The ensembles over which a family was spread."""
+
+    ensembles: list[str]
+    #: Those of them that keep their state while they are stopped.
+    durable: list[str]
+
+
+def find_spreads(family: str) -> list[Spread]:
+    """Return a ``Spread`` for each family with this name that may still exist."""
+    prefix = f"family:{family!r}:"
+    return [msgspec.json.decode(key.removeprefix(prefix), type=Spread) for key in records().keys(prefix)]
+
+
+def mark_spread(family: str, spread: Spread, *, is_spread: bool) -> None:
+    """Add a ``Spread`` to ``find_spreads``, or remove it."""
+    _put_or_delete(f"family:{family!r}:{msgspec.json.encode(spread).decode()}", b"1" if is_spread else None)
+
+
+# Jobs.
+
+
+def find_keepers(name: str) -> list[str]:
+    """Return the jobs and processes whose end the ensemble with this name has yet to be told (``ended_jobs``)."""
+    return [key.removeprefix(f"keeper:{name}:") for key in records().keys(f"keeper:{name}:")]
+
+
+def mark_keeper(name: str, keeper: str, *, is_keeper: bool) -> None:
+    """Add a job or a process to ``find_keepers``, or remove it."""
+    _put_or_delete(f"keeper:{name}:{keeper}", b"1" if is_keeper else None)
+
+
+def find_job_default(job_id: str) -> str | None:
+    """Return the name of a job's default ensemble: "" if the default was cleared, None if it was never set."""
+    name = records().get(f"default:{job_id}")
+    return None if name is None else name.decode()
+
+
+def set_job_default(job_id: str, name: str) -> None:
+    """Record the name of a job's default ensemble. An empty name clears the default."""
+    records().put(f"default:{job_id}", name.encode(), overwrite=True)
+
+
+def _put_or_delete(key: str, value: bytes | None) -> None:
+    if value is None:
+        records().delete(key)
+    else:
+        records().put(key, value, overwrite=True)

@@ -1,0 +1,286 @@
+"""The Ray actor around a dispatcher.
+
+Processes of the next release call it by its class's name, so the class stays in this module, and keeps its methods.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import gc
+import logging
+import os
+import queue
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from typing import Any
+
+import ray
+from ray.util.placement_group import PlacementGroup, placement_group_table
+
+import concoord_ray.on_ray.caller.handle  # noqa: F401  # It teaches the picklers to make handles.
+from concoord_ray.client.pending_call import PARKS
+from concoord_ray.config import Config
+from concoord_ray.errors import ConcoordError, NoSuchObject, SessionExpired
+from concoord_ray.on_ray.caller import stored_refs
+from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connection_to
+from concoord_ray.on_ray.cluster.dispatchers import (
+    environment_of_dispatcher,
+    forget_dispatcher,
+    own_environment,
+    read_crashes,
+    save_crashes,
+)
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.dispatcher.loop import RETRY_S, Dispatcher
+from concoord_ray.on_ray.dispatcher.shelf import Shelf
+from concoord_ray.on_ray.dispatcher.suspects import CrashCounts
+from concoord_ray.on_ray.ray_private import remote_functions
+from concoord_ray.on_ray.ray_private.actor_handles import handle_of, is_actor_dead
+from concoord_ray.on_ray.ray_private.cluster import ended_among
+from concoord_ray.on_ray.ray_private.object_places import sizes_of
+from concoord_ray.on_ray.ray_private.worker import own_job
+from concoord_ray.protocol.callers import JobEnvironment, cluster_of, without_further
+from concoord_ray.protocol.commands import AwaitOrders, Command, Exchange
+from concoord_ray.protocol.outgoing import RefKey, ResultKind, SentRef
+from concoord_ray.roles.process.process_priority import raise_priority
+from concoord_ray.runtime.pickling.ray_types import ray_refs
+from concoord_ray.runtime.pickling.ray_types.ray_tasks import is_task_of_ray
+
+logger = logging.getLogger(__name__)
+
+#: How long one wait for the results that nobody awaits lasts: at least, and for each of them. Newer calls wait for it.
+_MEASURE_S = 0.02
+_MEASURE_S_PER_REF = 2e-5
+#: A dispatcher restarts if one result takes this long to unpickle. That may have to import a large library.
+_UNPICKLING_S = 60
+#: How often a dispatcher asks whether it is still needed, and whether results still come.
+_CHECK_UP_S = 10.0
+
+
+class _RayBackend:
+    """The ``Backend`` of a real ensemble."""
+
+    load_task = staticmethod(remote_functions.loads)
+    load_actor = staticmethod(handle_of)
+    is_dead = staticmethod(is_actor_dead)
+
+    def __init__(self, job: str, ensemble: str, shelf: Shelf) -> None:
+        self.crashes = CrashCounts(read_crashes(job, ensemble), functools.partial(save_crashes, job, ensemble))
+        self._job = job
+        self._shelf = shelf
+        self._to_measure: queue.SimpleQueue[tuple[Any, Callable[[int], None]]] = queue.SimpleQueue()
+        self._measuring: dict[Any, list[Callable[[int], None]]] = {}
+        #: Ray passes this value through the queue of its submissions, and then through that of results to unpickle.
+        self._probe = ray.put(None)
+        self._n_fetched = 0
+        self._known_groups: set[Any] = set()
+
+    def submit(self, callee: Any, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
+        defaults = remote_functions.parts_of(callee)[1] if is_task_of_ray(type(callee)) else {}
+        self._check_placement_group(defaults | options)
+        returned = (callee.options(**options) if options else callee).remote(*args, **kwargs)
+        if isinstance(returned, ray.actor.ActorHandle):  # Ray tells of an actor's end only those that have called it.
+            returned.__ray_ready__.remote().future()
+        return returned
+
+    def _check_placement_group(self, options: dict[str, Any]) -> None:
+        """Raise for a placement group that this cluster has never had. Ray would wait for it for ever."""
+        group = getattr(options.get("scheduling_strategy"), "placement_group", options.get("placement_group"))
+        if not isinstance(group, PlacementGroup) or group.is_empty or group.id in self._known_groups:
+            return
+        if not placement_group_table(group):
+            text = (
+                f"The placement group {group.id.hex()} is not in this Ray cluster, so the call was not made. It has "
+                f"ended with an earlier cluster. Create another one, and give it to the replicated object."
+            )
+            raise ray.exceptions.RayTaskError("", text, ray.exceptions.TaskPlacementGroupRemoved())
+        self._known_groups.add(group.id)
+
+    def kill(self, actor: Any, *, no_restart: bool) -> None:
+        ray.kill(actor, no_restart=no_restart)
+
+    def put(self, value: Any) -> Any:
+        return ray.put(value)
+
+    def describe(self, ref: Any) -> SentRef:
+        return stored_refs.describe(ref, self._job)
+
+    def rebuild(self, sent: SentRef) -> Any:
+        # A result in the log counts, even if a later execution of its call has had another.
+        is_in_log = sent.result is not None and sent.result.kind is not ResultKind.STORED
+        ref = None if is_in_log else self._shelf.get(sent.key)
+        is_stored_result = bool(sent.result_id) and sent.result is not None and not is_in_log
+        if ref is None and is_stored_result and RefKey.parse(sent.key).job == self._job:
+            return ray.put(stored_refs.lost_error(sent.key))  # Ray's own error would not have the remedy.
+        return stored_refs.rebuild(sent) if ref is None else ref
+
+    def fetch(self, ref: Any, then: Callable[[Future[Any]], None]) -> None:
+        def count(outcome: Future[Any]) -> None:
+            self._n_fetched += 1
+            then(outcome)
+
+        ref.future().add_done_callback(count)
+
+    def flush(self) -> None:
+        """Raises TimeoutError if unpickling a result hangs. Ray unpickles one at a time, so no other could come."""
+        probe = self._probe.future()
+        n_fetched = self._n_fetched
+        stuck_s = 0
+        while wait([probe], timeout=1).not_done:  # A pause of the whole process counts as one second.
+            stuck_s = stuck_s + 1 if n_fetched == self._n_fetched else 0
+            n_fetched = self._n_fetched
+            if stuck_s > _UNPICKLING_S:
+                raise TimeoutError(f"unpickling the result of a call has taken over {_UNPICKLING_S} s")
+
+    def measure(self, ref: Any, then: Callable[[int], None]) -> None:
+        self._to_measure.put((ref, then))
+
+    def measure_some(self) -> None:
+        """Wait a moment for results to measure. Ray's callbacks would not do, since they fetch the value."""
+        while not (self._measuring and self._to_measure.empty()):
+            ref, then = self._to_measure.get()
+            self._measuring.setdefault(ref, []).append(then)
+        refs = list(self._measuring)
+        wait_s = _MEASURE_S + _MEASURE_S_PER_REF * len(refs)
+        ready, _ = ray.wait(refs, num_returns=len(refs), timeout=wait_s, fetch_local=False)
+        for ref, size_bytes in zip(ready, sizes_of(ready), strict=True):
+            for then in self._measuring.pop(ref):
+                then(size_bytes)
+
+
+class _RayLink:
+    """The ``EnsembleLink`` of a real ensemble: this process's ordinary connection."""
+
+    def __init__(self, name: str, ensemble: str) -> None:
+        self._name = name
+        self.ensemble = ensemble
+
+    def _connection(self) -> EnsembleConnection:
+        connection = connection_to(self._name, self.ensemble)
+        if connection.plan.ensemble != self.ensemble:
+            raise NoSuchObject(f"Another ensemble has taken the name {self._name!r}.")
+        return connection
+
+    @property
+    def config(self) -> Config:
+        return self._connection().client.tracker.messenger.boot.config
+
+    def find_site(self) -> str | None:
+        try:
+            run = gcs.find_record(self._name).run
+        except ray.exceptions.RayError as error:  # The GCS is away.
+            logger.info("cannot tell whether this cluster has %r: %r", self._name, error)
+            return None
+        return None if run is None or run.is_guest else run.plan.first_run_id
+
+    def find_environment(self, job: str) -> JobEnvironment | None:
+        # This process may have inherited files from the reconciler, which are not those of a job.
+        return environment_of_dispatcher(job, self.ensemble) or own_environment()
+
+    def is_gone(self) -> bool:
+        """Return whether the ensemble has ended in this cluster."""
+        plan = gcs.find_plan(self._name)
+        return plan is None or plan.ensemble != self.ensemble
+
+    def call(self, command: Command, *, readonly: bool = False) -> Any:
+        client = self._connection().client
+        result = client.call(command, readonly=readonly, flags=PARKS if type(command) is AwaitOrders else 0)
+        if type(command) is Exchange and client.tracker.may_have_expired():
+            raise SessionExpired("This process has paused, so another dispatcher may have these orders by now.")
+        return result
+
+
+class DispatcherActor:
+    """Runs a ``Dispatcher`` on threads of its own. Its methods serve the processes that store and read refs."""
+
+    def __init__(self, name: str, ensemble: str, job: str) -> None:
+        raise_priority()
+        gc.freeze()
+        self._job = job
+        self._link = _RayLink(name, ensemble)
+        self._shelf = Shelf()
+        self._backend = backend = _RayBackend(job, ensemble, self._shelf)
+        ray_refs.of_ray = ray_refs.RefFunctions(backend.describe, backend.rebuild, stored_refs.deposit)
+        self._dispatcher = Dispatcher(job, self._link, self._shelf, backend)
+        #: The calls of ``result_of`` that are running. Their results may come from another job's dispatcher.
+        self._n_readers = 0
+        self._own_actor = ray.get_runtime_context().current_actor
+        for step in (self._dispatcher.turn, self._await_orders, backend.measure_some, self._check_up):
+            threading.Thread(target=_repeat, args=(step,), name="concoord-dispatcher", daemon=True).start()
+
+    async def keep(self, refs: dict[str, Any]) -> None:
+        """Keep the values of these refs, given by their keys, while the state has them."""
+        self._shelf.keep(refs)
+
+    async def lend(self, wanted: set[str], leased: set[str]) -> dict[str, Any]:
+        """Keep the refs with all these keys for a while more, and return those ``wanted`` that are here."""
+        self._shelf.renew(wanted | leased)
+        return {key: ref for key in wanted if (ref := self._shelf.get(key)) is not None}
+
+    async def result_of(self, key: str) -> Any:
+        """Return the result of an outgoing call, or raise its error."""
+        found: Future[Any] = Future()
+        found.set_running_or_notify_cancel()
+        self._dispatcher.hand_out(key, found.set_result)
+        self._n_readers += 1
+        try:
+            ref = await asyncio.wrap_future(found)
+            if ref is None:
+                raise stored_refs.lost_error(key)
+            return await ref
+        finally:
+            self._n_readers -= 1
+
+    async def leave(self) -> None:
+        """Stop making calls, since the ensemble is being shut down."""
+        has_left: Future[None] = Future()
+        self._dispatcher.leave(functools.partial(has_left.set_result, None))
+        await asyncio.wrap_future(has_left)
+
+    async def ping(self) -> int:
+        """Return the id of this process."""
+        return os.getpid()
+
+    def _await_orders(self) -> None:
+        """Wake the dispatcher when another caller's command, or a timer, has made orders."""
+        self._dispatcher.wake().wait()
+        try:
+            if term := self._dispatcher.term:
+                self._link.call(AwaitOrders(self._job, term))
+                return
+        except ConcoordError as error:
+            logger.info("the dispatcher of job %s waits again: %s", self._job, error)
+        time.sleep(RETRY_S)
+
+    def _check_up(self) -> None:
+        time.sleep(_CHECK_UP_S)
+        self._backend.flush()
+        self._retire_if_unused()
+
+    def _retire_if_unused(self) -> None:
+        """End this actor for good if its ensemble is gone, or if its job has ended and has left nothing to serve."""
+        try:
+            if not self._link.is_gone():
+                is_of_this_cluster = cluster_of(self._job) == cluster_of(own_job())
+                is_needed = self._dispatcher.is_needed or self._n_readers
+                if is_needed or (is_of_this_cluster and not ended_among([without_further(self._job)])):
+                    return
+                if self._dispatcher.has_objects():  # The job may have created one just before its end.
+                    return
+            forget_dispatcher(self._job, self._link.ensemble)
+            ray.kill(self._own_actor, no_restart=True)
+        except Exception as error:  # Ray raises various errors while its GCS is away.
+            logger.info("the dispatcher of job %s cannot tell whether it is needed: %r", self._job, error)
+
+
+def _repeat(step: Callable[[], None]) -> None:
+    """Run a step for ever. If it raises, end the process, so that Ray starts another dispatcher."""
+    try:
+        while True:
+            step()
+    except BaseException:
+        logger.critical("the dispatcher has failed, and restarts", exc_info=True)
+        os._exit(1)

@@ -1,0 +1,169 @@
+"""The actors that a dispatcher has created for methods in one term. ``outgoing.actors`` has the other side.
+
+The dispatcher owns them, so Ray kills them when it dies. Otherwise it ends each itself, and does not merely drop the
+handle: a task or a caller that has borrowed that must not keep the actor alive. An actor that the state has dropped is
+asked to exit, so that it closes its files as it would in Ray. All others are killed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable, Container
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import ray
+
+from concoord_ray.on_ray.caller.stored_refs import as_error_of_ray, value_of
+from concoord_ray.on_ray.dispatcher.ledger import Ledger
+from concoord_ray.on_ray.dispatcher.results import encode_error
+from concoord_ray.on_ray.dispatcher.shelf import Shelf
+from concoord_ray.protocol.outgoing import CallSpec, Order, RefKey, RefResult, ResultKind, SentRef, key_of_result
+from concoord_ray.runtime.pickling.ray_types.actor_handles import ActorHandle, AwaitedActor
+from concoord_ray.runtime.pickling.values.values import encode
+
+logger = logging.getLogger(__name__)
+
+_ENDED = RefResult(ResultKind.VALUE, encode(None))
+#: An actor is killed if it takes longer to exit. Ray gives its actors as long.
+_EXIT_S = 30.0
+
+
+class ActorBackend(Protocol):
+    """The part of the ``Backend`` that actors need."""
+
+    def put(self, value: Any) -> Any:
+        """Return a ref with this value. One of Ray's errors is raised where the ref is read."""
+
+    def rebuild(self, sent: SentRef) -> Any:
+        """Return the ref for one of the replicated state."""
+
+    def kill(self, actor: Any, *, no_restart: bool) -> None:
+        """Do ``ray.kill``."""
+
+    def is_dead(self, actor: Any) -> bool:
+        """Return whether an actor is known to have ended for good."""
+
+
+@dataclass
+class _Actor:
+    object_id: int
+    call_id: str
+    #: Ray's handle, or the error for which there is none.
+    outcome: Any
+    has_ended: bool = False
+    #: Set once it has been asked to exit.
+    kill_at_s: float | None = None
+
+
+def died(text: str) -> BaseException:
+    """Return an ``ActorDiedError`` with this text."""
+    error: BaseException = ray.exceptions.ActorDiedError()
+    error.error_msg = text  # type: ignore[attr-defined]
+    return error
+
+
+def limit_restarts(call: CallSpec, defaults: dict[str, Any], options: dict[str, Any]) -> None:
+    """Leave an actor the restarts that lost dispatchers have not used up. Raises ActorDiedError if it has had all."""
+    if not call.is_repeat:
+        return
+    restarts = (defaults | options).get("max_restarts") or 0
+    if 0 <= restarts < max(1, call.n_losses):
+        raise died(
+            f"The actor {call.name} has ended with its cluster, or with the process that had created it for a "
+            f"replicated object. That counts as a restart, and it has none left. Let a method create a new actor, "
+            f"with a higher max_restarts."
+        )
+    options["max_restarts"] = max(-1, restarts - call.n_losses)
+
+
+class CreatedActors:
+    """The actors of one term, by the keys of their first results. All methods run on the dispatcher's thread."""
+
+    def __init__(self, ensemble: str, ledger: Ledger, shelf: Shelf, backend: ActorBackend) -> None:
+        self._ensemble = ensemble
+        self._ledger = ledger
+        self._shelf = shelf
+        self._backend = backend
+        #: One that has ended stays until the state knows that, since calls for it may come meanwhile.
+        self._actors: dict[str, _Actor] = {}
+
+    @property
+    def keys(self) -> list[str]:
+        """The keys to ask the ensemble about."""
+        return list(self._actors)
+
+    def _key_of(self, order: Order) -> str:
+        return key_of_result(self._ledger.job, self._ensemble, order.object_id, f"{order.call_id}.0")
+
+    def create(self, order: Order, call: CallSpec, submit: Callable[[], Any]) -> None:
+        """Create an actor by ``submit``, and tell the ensemble its handle, or why it has none."""
+        try:
+            if order.cancel is not None:
+                raise died(f"The actor {call.name} was killed by ray.kill.")  # noqa: TRY301
+            outcome = submit()
+            result = RefResult(ResultKind.VALUE, encode(outcome))
+        except BaseException as error:  # Unpickling runs user code, which may raise anything.
+            if order.cancel is None:
+                logger.warning("the actor %s of a replicated object is not created: %s", call.name, error)
+            outcome = as_error_of_ray(error)
+            result = encode_error(outcome)
+        key = self._key_of(order)
+        self._actors[key] = _Actor(order.object_id, order.call_id, outcome)
+        self._shelf.pin(key, self._backend.put(outcome))  # For callers that were given the handle before it existed.
+        self._ledger.add_result(order.object_id, order.call_id, 0, result)
+        if result.kind is not ResultKind.VALUE:
+            self._end(key)
+
+    def find(self, sent: SentRef) -> Any:
+        """Return Ray's handle for a ``CreatedActor``. Raises the error for which the actor has none."""
+        if sent.key in self._actors:
+            found = self._actors[sent.key].outcome
+        elif sent.result is not None:
+            found = value_of(sent.result)
+        elif RefKey.parse(sent.key).job != self._ledger.job:
+            found = AwaitedActor("Actor", self._backend.rebuild(sent))
+        else:  # To wait for it would block the one thread that could create it.
+            found = died("The actor is not created yet, since it is another object's. Await one of its calls first.")
+        if type(found) is ActorHandle:
+            found = died(f"{found!r} has ended with its job, or was in another Ray cluster.")
+        if issubclass(type(found), BaseException):
+            raise found.with_traceback(None)
+        return found
+
+    def cancel(self, order: Order) -> None:
+        """Kill the actor of an order, if it is one's."""
+        if self._actors and (key := self._key_of(order)) in self._actors:
+            self._end(key)
+
+    def end_all(self, object_ids: Container[int] | None = None) -> None:
+        """Kill the actors of objects that are deleted, or all, since the term is over."""
+        for key, actor in self._actors.items():
+            if object_ids is None or actor.object_id in object_ids:
+                self._end(key)
+
+    def sweep(self, in_use: Container[str], now_s: float) -> None:
+        """End the actors of which the state has no handle, and report those that Ray will not restart."""
+        for key, actor in list(self._actors.items()):
+            is_overdue = actor.kill_at_s is not None and now_s >= actor.kill_at_s
+            if actor.has_ended:
+                if key not in in_use:
+                    del self._actors[key]
+            elif is_overdue or self._backend.is_dead(actor.outcome):
+                self._end(key)
+            elif key not in in_use and actor.kill_at_s is None:
+                actor.kill_at_s = now_s + _EXIT_S
+                # Its ``max_pending_calls`` may be used up, if its constructor is still running.
+                with contextlib.suppress(ray.exceptions.PendingCallsLimitExceeded):
+                    actor.outcome.__ray_terminate__.remote()
+
+    def _end(self, key: str) -> None:
+        actor = self._actors[key]
+        if actor.has_ended:
+            return
+        actor.has_ended = True
+        if not issubclass(type(actor.outcome), BaseException):
+            self._backend.kill(actor.outcome, no_restart=True)
+        self._shelf.keep({key: self._shelf.get(key)})
+        self._ledger.add_result(actor.object_id, actor.call_id, 1, _ENDED)

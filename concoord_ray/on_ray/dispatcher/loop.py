@@ -1,0 +1,239 @@
+"""The dispatcher's one thread: exchange results for orders, and now and then ask which refs are still in use."""
+
+from __future__ import annotations
+
+import logging
+import queue
+import threading
+from collections.abc import Callable
+from time import monotonic  # A test of a local ensemble may put mocks into the module.
+from typing import Any, Protocol
+
+import msgspec
+
+from concoord_ray.config import Config
+from concoord_ray.errors import ConcoordError
+from concoord_ray.on_ray.dispatcher.ledger import Ledger
+from concoord_ray.on_ray.dispatcher.shelf import Shelf
+from concoord_ray.on_ray.dispatcher.submitter import Backend, Submitter
+from concoord_ray.protocol.callers import JobEnvironment
+from concoord_ray.protocol.commands import Attach, Command, FindRefs
+from concoord_ray.protocol.outgoing import RefsInUse, SentRef, key_of_result
+
+logger = logging.getLogger(__name__)
+
+#: The pause after a command has failed, and between two attempts to attach.
+RETRY_S = 0.5
+#: The pauses between two questions about refs: while any may go, and otherwise.
+_SURVEY_S = 1.0
+_IDLE_SURVEY_S = 15.0
+#: A ref in a cycle of garbage is found only by a collection, which holds up the leader's executor.
+_COLLECT_S = 5.0
+#: The pause after a question, and that after a collection, is at least so many times as long as it took.
+_SURVEY_PAUSE_FACTOR = 10
+_COLLECT_PAUSE_FACTOR = 100
+_LONGEST_PAUSE_S = 60.0
+#: So many keys are remembered of results that other processes have asked for.
+_HANDED_OUT = 100_000
+
+
+class EnsembleLink(Protocol):
+    """A dispatcher's connection to its ensemble."""
+
+    ensemble: str
+
+    @property
+    def config(self) -> Config:
+        """The ensemble's settings."""
+
+    def find_site(self) -> str | None:
+        """Return the ``Attach.site``, or None while another cluster has the ensemble."""
+
+    def find_environment(self, job: str) -> JobEnvironment | None:
+        """Return the ``Attach.environment``."""
+
+    def call(self, command: Command, *, readonly: bool = False) -> Any:
+        """Return a command's result. Raises ConcoordError, also if this process may have been replaced meanwhile."""
+
+
+class Dispatcher:
+    """Serves one job. One thread calls ``turn`` again and again, and any thread may call the other methods."""
+
+    def __init__(self, job: str, link: EnsembleLink, shelf: Shelf, backend: Backend) -> None:
+        self._job = job
+        self._link = link
+        self._shelf = shelf
+        self._backend = backend
+        self._steps: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        #: None between two terms.
+        self._submitter: Submitter | None = None
+        self._has_left = False
+        self._has_running_calls = False
+        #: The results of ``wake`` that are not set yet.
+        self._wakings: set[threading.Event] = set()
+        #: Those of them to set after the next exchange.
+        self._after_exchange: list[threading.Event] = []
+        self._surveyed_s = monotonic()
+        self._survey_pause_s = _SURVEY_S
+        self._collect_at_s = 0.0
+        self._last_survey = RefsInUse(set(), [], has_objects=True)
+        #: For each result that readers wait for, and whose call has not come: the functions that tell them.
+        self._readers: dict[str, list[Callable[[Any], object]]] = {}
+        self._handed_out: dict[str, None] = {}
+
+    @property
+    def term(self) -> int:
+        """The present term, or 0."""
+        submitter = self._submitter
+        return 0 if submitter is None else submitter.ledger.term
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether the job has objects that may call Ray, or refs in the state, as far as is known."""
+        return self._last_survey.has_objects or self._shelf.needs_sweep
+
+    def has_objects(self) -> bool:
+        """Ask the ensemble whether the job has objects that may call Ray."""
+        return msgspec.msgpack.decode(self._link.call(FindRefs(self._job), readonly=True), type=RefsInUse).has_objects
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a call is running, or its result is not in the log yet."""
+        return bool(self._wakings) or self._has_running_calls
+
+    def wake(self) -> threading.Event:
+        """Have the dispatcher ask for orders. The result is set when it has carried out the first."""
+        is_done = threading.Event()
+        self._wakings.add(is_done)
+
+        def call_for_exchange() -> None:
+            self._after_exchange.append(is_done)
+            if self._submitter is not None:
+                self._submitter.ledger.call_for_exchange()
+
+        self._steps.put(call_for_exchange)
+        return is_done
+
+    def hand_out(self, key: str, tell: Callable[[Any], object]) -> None:
+        """Call ``tell`` with the ref of a result when its call is submitted, or with None if it never will be."""
+
+        def add_reader() -> None:
+            self._readers.setdefault(key, []).append(tell)
+            self._handed_out[key] = None
+            if len(self._handed_out) > _HANDED_OUT:
+                self._handed_out = dict.fromkeys(list(self._handed_out)[_HANDED_OUT // 2 :])
+
+        self._steps.put(add_reader)
+
+    def leave(self, done: Callable[[], object]) -> None:
+        """Log the results so far, end the term in order, and begin no other. Then call ``done``."""
+
+        def end_term() -> None:
+            self._has_left = True
+            if self._submitter is not None:
+                self._link.call(msgspec.structs.replace(self._submitter.ledger.next_exchange(), is_last=True))
+                self._end_term()
+            done()
+
+        self._steps.put(end_term)
+
+    def turn(self) -> None:
+        """Wait a while for something to do, and do it."""
+        try:
+            if self._submitter is None and not self._has_left:
+                self._attach()
+            self._take_steps(0.0 if self._is_due else RETRY_S)
+            # Further orders wait for the next turn. Else no result would be taken while 100,000 calls are submitted.
+            if self._is_due:
+                self._exchange()
+            while self._submitter is not None and self._submitter.ledger.has_untold:
+                self._exchange()
+            self._has_running_calls = self._submitter is not None and (self._is_due or not self._submitter.is_idle)
+            while self._after_exchange:
+                self._wakings.discard(self._after_exchange[-1])
+                self._after_exchange.pop().set()
+            self._tell_readers([key for key in self._readers if self._shelf.get(key) is not None])
+            # All results are in the log now, so the state has every ref of theirs that it will ever have.
+            if monotonic() >= self._surveyed_s + self._pause_before_survey_s():
+                self._survey()
+        except ConcoordError as error:  # Every command here is safe to repeat.
+            logger.info("the dispatcher of job %s tries again: %s", self._job, error)
+            threading.Event().wait(RETRY_S)
+
+    @property
+    def _is_due(self) -> bool:
+        return self._submitter is not None and self._submitter.ledger.is_due
+
+    def _take_steps(self, wait_s: float) -> None:
+        try:
+            step = self._steps.get(timeout=wait_s)
+        except queue.Empty:
+            return
+        step()
+        for _ in range(self._steps.qsize()):
+            self._steps.get()()
+
+    def _attach(self) -> None:
+        site = self._link.find_site()
+        config = self._link.config
+        if site is None:
+            return
+        if term := self._link.call(Attach(self._job, site, self._link.find_environment(self._job))):
+            ledger = Ledger(self._job, term, config)
+            most_bytes = config.max_payload_bytes // 2
+            self._submitter = Submitter(
+                self._link.ensemble, ledger, self._shelf, self._backend, self._steps.put, most_bytes
+            )
+
+    def _exchange(self) -> None:
+        submitter = self._submitter
+        assert submitter is not None
+        answer = self._link.call(submitter.ledger.next_exchange())
+        if answer is None:
+            self._end_term()
+        else:
+            submitter.carry_out(submitter.ledger.take_answer(answer))
+
+    def _end_term(self) -> None:
+        assert self._submitter is not None
+        self._submitter.cancel_all()
+        self._submitter = None
+
+    def _tell_readers(self, keys: list[str]) -> None:
+        for key in keys:
+            for tell in self._readers.pop(key):
+                tell(self._shelf.get(key))
+
+    def _pause_before_survey_s(self) -> float:
+        has_questions = self._shelf.needs_sweep or self._readers or self._last_survey.unread or self._actor_keys
+        return self._survey_pause_s if has_questions else max(_IDLE_SURVEY_S, self._survey_pause_s)
+
+    @property
+    def _actor_keys(self) -> list[str]:
+        return [] if self._submitter is None else self._submitter.actors.keys
+
+    def _survey(self) -> None:
+        """Ask which refs and actors the state has. Drop the others, and have errors reported that nobody can read."""
+        began_s = monotonic()
+        collects = began_s >= self._collect_at_s and bool(self._last_survey.keys or self._last_survey.unread)
+        answer = self._link.call(FindRefs(self._job, (*self._readers, *self._actor_keys), collects), readonly=True)
+        in_use = self._last_survey = msgspec.msgpack.decode(answer, type=RefsInUse)
+        self._shelf.sweep(in_use.keys, monotonic())
+        if self._submitter is not None:
+            self._submitter.actors.sweep(in_use.keys, monotonic())
+        self._surveyed_s = monotonic()
+        took_s = self._surveyed_s - began_s
+        # One slow answer, as in a failover, must not put off the next for long.
+        self._survey_pause_s = min(max(_SURVEY_S, _SURVEY_PAUSE_FACTOR * took_s), 2 * self._survey_pause_s)
+        if collects:
+            self._collect_at_s = began_s + min(max(_COLLECT_S, _COLLECT_PAUSE_FACTOR * took_s), _LONGEST_PAUSE_S)
+
+        for key, present_key in in_use.moved.items():
+            for tell in self._readers.pop(key, ()):
+                tell(self._backend.rebuild(SentRef(present_key, None)))
+        # Without a term, another cluster makes the calls, and none will come here.
+        self._tell_readers([key for key in self._readers if key not in in_use.keys or self._submitter is None])
+        for object_id, ref_id, is_gone in in_use.unread:
+            key = key_of_result(self._job, self._link.ensemble, object_id, ref_id)
+            if is_gone and self._shelf.get(key) is None and self._submitter is not None:
+                self._submitter.ledger.add_dropped(object_id, ref_id, was_handed_out=key in self._handed_out)

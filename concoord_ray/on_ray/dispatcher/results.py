@@ -1,0 +1,52 @@
+"""Encode the value or the error of a ref for the log. That never fails: any trouble becomes the error at the await."""
+
+from __future__ import annotations
+
+from concurrent.futures import Future
+from typing import Any
+
+import ray
+
+from concoord_ray.errors import ResultTooLarge, UnreadableValue
+from concoord_ray.protocol.outgoing import EXCHANGE_BYTES, RefResult, ResultKind
+from concoord_ray.runtime.pickling.references import Reference
+from concoord_ray.runtime.pickling.values.values import encode
+from concoord_ray.runtime.safe_repr import summary_of, text_of
+
+#: A longer traceback is cut to its end.
+_TRACEBACK_CHARACTERS = 16_000
+
+
+def encode_outcome(outcome: Future[Any], referred: list[Reference], most_bytes: int) -> RefResult:
+    """Encode what the future of a ref has. The refs inside of that are appended to ``referred``."""
+    error = outcome.exception()
+    if error is None:
+        kind, value = ResultKind.VALUE, outcome.result()
+    elif isinstance(error, ray.exceptions.RayTaskError):
+        kind, value = ResultKind.RAISED, error.cause
+    else:
+        kind, value = ResultKind.FAILED, error
+    text = "" if error is None else _sendable(text_of(error))
+    try:
+        payload = encode(value, referred)
+    except BaseException as failure:  # User code may raise anything.
+        return _failed(UnreadableValue(f"The result cannot be replicated: {summary_of(failure)}. {text}".rstrip()))
+    if len(payload) > most_bytes:
+        advice = "Pass its ref on without awaiting it, or raise max_frame_bytes with concoord.restart()"
+        return _failed(ResultTooLarge(f"The result has {len(payload)} bytes, and at most {most_bytes} fit. {advice}."))
+    return RefResult(kind, payload, text)
+
+
+def encode_error(error: BaseException) -> RefResult:
+    """Encode one of Ray's errors."""
+    outcome: Future[Any] = Future()
+    outcome.set_exception(error)
+    return encode_outcome(outcome, [], EXCHANGE_BYTES)
+
+
+def _failed(error: Exception) -> RefResult:
+    return RefResult(ResultKind.FAILED, encode(error), _sendable(str(error)))
+
+
+def _sendable(text: str) -> str:
+    return text[-_TRACEBACK_CHARACTERS:].encode(errors="backslashreplace").decode()

@@ -1,0 +1,341 @@
+"""Carry out the orders of one term: submit calls to Ray, cancel them, and put their results into the ledger."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+import os
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, NamedTuple, Protocol
+
+import msgspec
+import ray
+
+from concoord_ray.client import calls
+from concoord_ray.on_ray.caller.stored_refs import as_error_of_ray
+from concoord_ray.on_ray.dispatcher.created_actors import ActorBackend, CreatedActors, died, limit_restarts
+from concoord_ray.on_ray.dispatcher.ledger import Ledger
+from concoord_ray.on_ray.dispatcher.results import encode_outcome
+from concoord_ray.on_ray.dispatcher.shelf import Shelf
+from concoord_ray.on_ray.dispatcher.suspects import CrashCounts, is_suspect
+from concoord_ray.on_ray.ray_private.remote_functions import parts_of, retries_of
+from concoord_ray.protocol.outgoing import (
+    ACTOR_ARGUMENT,
+    CREATED,
+    KILL,
+    LARGE_RESULT_BYTES,
+    CallSpec,
+    Order,
+    Orders,
+    RefResult,
+    ResultKind,
+    SentRef,
+    key_of_result,
+)
+from concoord_ray.runtime.pickling.class_versions.code_versions import code_used_by
+from concoord_ray.runtime.pickling.ray_types.actor_handles import dead_actor
+from concoord_ray.runtime.pickling.ray_types.ray_refs import ref_for_caller, refs_among
+from concoord_ray.runtime.pickling.references import Reference
+from concoord_ray.runtime.pickling.values.caller_classes import CalleesTypes
+
+logger = logging.getLogger(__name__)
+
+#: Ray's default for ``max_retries``.
+TASK_RETRIES = 3
+#: So many tasks and handles of actors are kept unpickled.
+_CACHED = 4096
+#: So many of an object's calls are taken to have begun, when all are cancelled.
+_OLDEST = 1000
+#: How long the dispatcher waits for a suspect's result alone. If unpickling it hangs, the process ends before that.
+_ALONE_S = 90.0
+_LOST = "the process that had submitted this call for a replicated object was lost, or its cluster"
+
+
+class Backend(ActorBackend, Protocol):
+    """The part of Ray that a local ensemble replaces."""
+
+    crashes: CrashCounts
+
+    def load_task(self, code: bytes) -> Any:
+        """Return the remote function that a ``RemoteTask`` stands for."""
+
+    def load_actor(self, cluster: str, data: bytes) -> Any:
+        """Return the handle that an ``ActorHandle`` stands for, or None if its actor cannot be called."""
+
+    def submit(self, callee: Any, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
+        """Call a remote function, or the class or a method of an actor, and return what its ``.remote()`` returns."""
+
+    def measure(self, ref: Any, then: Callable[[int], None]) -> None:
+        """Call ``then`` on any thread, with the size of a call's result, when that is there. Do not fetch it."""
+
+    def fetch(self, ref: Any, then: Callable[[Future[Any]], None]) -> None:
+        """Call ``then`` on any thread, with the future of a ref, when that is done."""
+
+    def flush(self) -> None:
+        """Wait until Ray has taken up all calls that were submitted."""
+
+    def describe(self, ref: Any) -> SentRef:
+        """Return a ref as the replicas store it."""
+
+
+class _Expected(NamedTuple):
+    """One result that the ensemble waits for. It has the ref, since Ray aborts if that is freed before its callback."""
+
+    object_id: int
+    call_id: str
+    position: int
+    ref: Any
+    is_awaited: bool
+    is_suspect: bool = False
+
+
+class Submitter:
+    """Has the running calls. All its methods run on the dispatcher's thread, and ``post`` passes a step to that."""
+
+    def __init__(
+        self,
+        ensemble: str,
+        ledger: Ledger,
+        shelf: Shelf,
+        backend: Backend,
+        post: Callable[[Callable[[], None]], None],
+        most_bytes: int,
+    ) -> None:
+        self.ledger = ledger
+        self._ensemble = ensemble
+        self._shelf = shelf
+        self._backend = backend
+        self._post = post
+        self._most_bytes = most_bytes
+        #: By object and call, the refs that have no result yet, by their positions.
+        self._running: dict[int, dict[str, dict[int, Any]]] = {}
+        self._is_flushed = True
+        self._task_of = functools.lru_cache(_CACHED)(self._load_task)
+        self._actor_of = functools.lru_cache(_CACHED)(backend.load_actor)
+        self.actors = CreatedActors(ensemble, ledger, shelf, backend)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no call is running."""
+        return not self._running
+
+    def carry_out(self, orders: Orders) -> None:
+        """Carry out the orders of one answer, in their order."""
+        for order in orders.orders:
+            if order.submission is not None:
+                self._start(order, order.submission, orders.code)
+            elif order.cancel is not None:
+                self.actors.cancel(order)
+                self._cancel(self._running.get(order.object_id, {}).get(order.call_id, {}), order.cancel)
+            for position, result in order.fetch.items():
+                ref = self._backend.rebuild(SentRef(result.text, result))
+                self._fetch(_Expected(order.object_id, order.call_id, position, ref, is_awaited=True))
+        for object_id in orders.deleted:
+            self._cancel_calls_of(object_id, force=True)  # As when the owner of a task is killed.
+        if orders.deleted:
+            self.actors.end_all(set(orders.deleted))
+
+    def cancel_all(self) -> None:
+        """Cancel the running calls, since the term is over."""
+        for object_id in self._running:
+            self._cancel_calls_of(object_id)
+        self.actors.end_all()
+
+    def _cancel_calls_of(self, object_id: int, *, force: bool = False) -> None:
+        running = list(self._running.get(object_id, {}).values())
+        # The oldest calls go last, or each would make room for the next. The others go in their order, since Ray
+        # searches its queue from the front.
+        for refs in (*running[_OLDEST:], *reversed(running[:_OLDEST])):
+            if not (force and self._cancel(refs, {"force": True})):  # Ray refuses that for the call of an actor.
+                self._cancel(refs, {})
+
+    def _cancel(self, refs: dict[int, Any], keywords: dict[str, bool]) -> bool:
+        """Cancel a call by any of its refs. Return False if Ray refuses."""
+        for ref in list(refs.values())[:1]:
+            # Ray 2.61 aborts the process if a task with a ref among its arguments is cancelled before it is taken up.
+            if not self._is_flushed:
+                self._backend.flush()
+                self._is_flushed = True
+            try:
+                ray.cancel(ref, **keywords)
+            except (TypeError, ValueError) as error:  # The call has failed before it was submitted.
+                logger.info("a call was not cancelled: %s", error)
+                return False
+        return True
+
+    # Submitting.
+
+    def _start(self, order: Order, call: CallSpec, code: dict[bytes, bytes]) -> None:
+        if call.creates_actor:
+            self.actors.create(order, call, lambda: self._checked(order, call, lambda: self._create_actor(call, code)))
+            return
+        try:
+            refs = self._checked(order, call, lambda: self._submit(order, call, code))
+        except BaseException as error:  # Unpickling runs user code, which may raise anything.
+            refs = [self._backend.put(as_error_of_ray(error))] * len(call.awaited)
+        self._running.setdefault(order.object_id, {})[order.call_id] = dict(enumerate(refs))
+        for position, (ref, is_awaited) in enumerate(zip(refs, call.awaited, strict=True)):
+            expected = _Expected(order.object_id, order.call_id, position, ref, is_awaited, is_suspect(call))
+            self._shelf.pin(self._key_of(expected), ref)
+            if is_awaited and not expected.is_suspect:  # A suspect's result is fetched only once it is there.
+                self._fetch(expected)
+            else:
+                self._backend.measure(ref, functools.partial(self._measured, expected))
+
+    def _checked(self, order: Order, call: CallSpec, submit: Callable[[], Any]) -> Any:
+        """Return the result of ``submit``, unless the call is a suspect that is to be given up."""
+        if not is_suspect(call):
+            return submit()
+        self._backend.crashes.check(order.call_id, call)
+        with self._backend.crashes.blaming(order.call_id):
+            return submit()
+
+    def _submit(self, order: Order, call: CallSpec, code: dict[bytes, bytes]) -> list[Any]:
+        """Submit a call, and return its refs. Raises the call's error if it cannot or must not run."""
+        if order.cancel is not None:
+            raise ray.exceptions.TaskCancelledError(None, f"The call of {call.name} was cancelled.")
+        resolve = functools.partial(self._resolve, call)
+        # The callee is unpickled first, since it brings the classes that its arguments must have.
+        if isinstance(call.target, bytes):
+            callee, used_code = self._task_of(code[call.target])
+            args, kwargs, options = CalleesTypes(used_code).load(call.arguments, resolve)
+            _check_repeatable(callee, call, options)
+        else:
+            actor_id, class_name, cluster, data = call.target
+            actor = self.actors.find(call.refs[-1]) if cluster == CREATED else self._actor_of(cluster, data)
+            args, kwargs, options = CalleesTypes().load(call.arguments, resolve)
+            if call.name == KILL:
+                if actor is not None:
+                    self._backend.kill(actor, **kwargs)
+                return [self._backend.put(None)]
+            callee = self._find_method(call, actor, actor_id, class_name, options)
+        if options.get("num_returns") == 0:  # Only a ref tells when the call has ended.
+            options["num_returns"] = 1
+        self._is_flushed = False
+        returned = self._backend.submit(callee, args, kwargs, options)
+        refs = returned if isinstance(returned, list) else [returned]
+        if len(refs) != len(call.awaited) or not isinstance(refs[0], ray.ObjectRef):
+            raise TypeError(
+                f"{call.name} was called, but is a streaming generator, or has a num_returns of its own. In a "
+                f"replicated method, write .options(num_returns=...) with a number, or let it return a list."
+            )
+        return refs
+
+    def _create_actor(self, call: CallSpec, code: dict[bytes, bytes]) -> Any:
+        """Create an actor, and return its handle. Raises the error for its calls if it cannot or must not start."""
+        assert isinstance(call.target, bytes)
+        cls, used_code = self._task_of(code[call.target])
+        args, kwargs, options = CalleesTypes(used_code).load(call.arguments, functools.partial(self._resolve, call))
+        limit_restarts(call, parts_of(cls)[1], options)
+        return self._backend.submit(cls, args, kwargs, options)
+
+    def _resolve(self, call: CallSpec, ensemble: Any, which: Any) -> Any:
+        """Return the value for a persistent id in a call's arguments: a ref, or the handle of an actor or an object."""
+        if ensemble is None:
+            return ref_for_caller(*call.refs[which])
+        if ensemble != ACTOR_ARGUMENT:
+            # The arguments name the objects and the ensemble that have made the call, and these may be their copies.
+            if which.object_id in call.copies:
+                which = msgspec.structs.replace(which, **call.copies[which.object_id]._asdict())
+            return calls.make_handle(self._ensemble, which)
+        try:
+            return self.actors.find(call.refs[which])
+        except ray.exceptions.RayError:  # As in Ray, only the calls of a dead actor fail.
+            return dead_actor("Actor")
+
+    def _load_task(self, code: bytes) -> tuple[Any, Callable[[], list[Any]]]:
+        """Return a task, and a function that lists the classes and functions that have come with it."""
+        task = self._backend.load_task(code)
+        function, _ = parts_of(task)
+        is_code = inspect.isfunction(function) or inspect.isclass(function)
+        return task, functools.cache(lambda: code_used_by(function) if is_code else [])
+
+    def _find_method(
+        self, call: CallSpec, actor: Any, actor_id: bytes, class_name: str, options: dict[str, Any]
+    ) -> Any:
+        """Return the method of an actor. Raises if the actor is gone, or if the call must not be repeated."""
+        if call.is_repeat:
+            retries = options.get("max_task_retries")
+            if retries is None:
+                retries = 0 if actor is None else retries_of(getattr(actor, call.name))
+            # Unlike a task, the first execution has not ended with its dispatcher, even if that has left in order.
+            if retries == 0:
+                raise ray.exceptions.ActorUnavailableError(_LOST, actor_id)
+        if actor is None:
+            raise died(f"The actor {class_name} has ended with its job, or was in another Ray cluster.")
+        return getattr(actor, call.name)
+
+    # Results.
+
+    def _key_of(self, expected: _Expected) -> str:
+        ref_id = f"{expected.call_id}.{expected.position}"
+        return key_of_result(self.ledger.job, self._ensemble, expected.object_id, ref_id)
+
+    def _measured(self, expected: _Expected, size_bytes: int) -> None:
+        fetch = self._fetch_alone if expected.is_suspect else self._fetch
+        is_wanted = size_bytes < LARGE_RESULT_BYTES or expected.is_awaited
+        self._post(functools.partial(fetch if is_wanted else self._leave_stored, expected))
+
+    def _fetch_alone(self, expected: _Expected) -> None:
+        """Fetch a result that is ready, and do nothing else until it is unpickled."""
+        is_fetched = threading.Event()
+
+        def then(outcome: Future[Any]) -> None:
+            self._post(lambda: self._fetched(expected, outcome))
+            is_fetched.set()
+
+        with self._backend.crashes.blaming(expected.call_id):
+            self._backend.fetch(expected.ref, then)
+            is_fetched.wait(_ALONE_S)
+
+    def _fetch(self, expected: _Expected) -> None:
+        self._backend.fetch(expected.ref, lambda outcome: self._post(lambda: self._fetched(expected, outcome)))
+
+    def _fetched(self, expected: _Expected, outcome: Future[Any]) -> None:
+        referred: list[Reference] = []
+        result = encode_outcome(outcome, referred, self._most_bytes)
+        # Our pickle of a small result may be somewhat larger than Ray's.
+        is_unfit = result.kind is not ResultKind.VALUE or len(result.payload) >= 2 * LARGE_RESULT_BYTES
+        # This error says that the value cannot be unpickled here. A task with other libraries, or a GPU, may do that.
+        has_value = outcome.exception() is None or type(outcome.exception()) is ray.exceptions.RaySystemError
+        if is_unfit and has_value and not expected.is_awaited:
+            self._leave_stored(expected)
+            return
+        if referred:
+            self._shelf.keep(refs_among(referred))
+        self._finish(expected, result)
+
+    def _leave_stored(self, expected: _Expected) -> None:
+        key, result, _ = self._backend.describe(expected.ref)
+        assert result is not None
+        self._shelf.keep({key: expected.ref})
+        self._finish(expected, result)
+
+    def _finish(self, expected: _Expected, result: RefResult) -> None:
+        object_id, call_id, position, ref, *_ = expected
+        self.ledger.add_result(object_id, call_id, position, result)
+        of_object = self._running.get(object_id, {})
+        if of_object.get(call_id, {}).pop(position, None) is None:  # Only a value was fetched.
+            return
+        if not of_object[call_id]:
+            del of_object[call_id]
+        if not of_object:
+            del self._running[object_id]
+        key = self._key_of(expected)
+        if self._shelf.get(key) is ref:  # Otherwise a later term has submitted the call again.
+            self._shelf.keep({key: ref})
+
+
+def _check_repeatable(task: Any, call: CallSpec, options: dict[str, Any]) -> None:
+    """Raise WorkerCrashedError if a task may have run, and allows no retry. Any other keeps all of its retries."""
+    if not call.n_losses:
+        return
+    _, defaults = parts_of(task)
+    retries = (defaults | options).get("max_retries")
+    if retries is None:
+        retries = int(os.environ.get("RAY_TASK_MAX_RETRIES", TASK_RETRIES))
+    if retries == 0:
+        raise ray.exceptions.WorkerCrashedError

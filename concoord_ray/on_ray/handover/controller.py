@@ -1,0 +1,271 @@
+"""Take the steps that ``archive.ownership`` chooses for a cluster with an archive.
+
+The process that calls ``init`` or ``recover`` takes the first ones, so that it gets their errors: it begins the first
+run (``new_runs``) and, if that may claim, makes it the owner. Then the **controller** goes on, an actor on the head
+node that outlives the cluster's runs. Other processes only record a ``DesiredState`` for it, and wait.
+
+The controller is not a part of the reconciler, because it starts and stops whole runs, reconcilers included.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import math
+import threading
+import time
+from typing import Any
+
+import msgspec
+import ray
+from msgspec.structs import replace
+
+from concoord_ray.advice import advise
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.logs import ProcessLog
+from concoord_ray.on_ray.caller.ensemble_connection import connection_to
+from concoord_ray.on_ray.cluster import archive_requests, environment, members, named_actors
+from concoord_ray.on_ray.cluster.initial_snapshot import Restored, retry_missing_code
+from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress
+from concoord_ray.on_ray.cluster.reconciler import create_on_head
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records.gcs import Phase, Run
+from concoord_ray.on_ray.cluster.records.gcs_reports import EventRecorder
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.on_ray.handover import claiming
+from concoord_ray.on_ray.handover.new_runs import following_run
+from concoord_ray.on_ray.handover.observer import Observation, Observer
+from concoord_ray.protocol.saved_state import SavedState
+from concoord_ray.roles.messaging.member_directory import Boot
+from concoord_ray.roles.process.process_priority import raise_priority
+from concoord_ray.roles.telemetry.metric_definitions import EventKind, log_event
+from concoord_ray.storage.archive import ownership
+from concoord_ray.storage.archive.manifest import Manifest
+from concoord_ray.storage.archive.ownership import (
+    AskForHandOver,
+    Begin,
+    ClaimAfter,
+    End,
+    EndReason,
+    Follow,
+    Reason,
+    Release,
+    Source,
+    Wait,
+    WithdrawRequest,
+    next_step,
+)
+
+logger = logging.getLogger(__name__)
+
+#: The time between two steps: normally; during a hand-over; and while no change is expected, or after an error.
+_ROUND_S = 0.5
+_HURRIED_S = 0.2
+_RESTING_S = 2.0
+#: The time for starting members, and for downloading and restoring the state. After it the controller tries again.
+_START_TIMEOUT_S = 30.0
+_CLAIM_TIMEOUT_S = 3600.0
+#: Callers stop waiting for a hand-over once so many attempts to claim have failed.
+_AWAITED_CLAIMS = 3
+
+
+class Controller:
+    """Takes one cluster's steps. A new instance goes on after any crash, from the record in Ray's GCS."""
+
+    def __init__(self, plan: Plan, saved: SavedState | None = None, progress: OnProgress = ignore_progress) -> None:
+        """``saved`` is the state of a recovery."""
+        self.woken = threading.Event()
+        #: The state with which the last claim has begun.
+        self._restored: Restored | None = None
+        self._plan = plan
+        self._saved = saved
+        self._progress = progress
+        #: How long a claim waits for its members. Only the actor limits that, since it then tries again.
+        self._start_timeout_s = math.inf
+        self._observer = Observer(plan.name, plan.config)
+        self._inbox = self._observer.inbox
+        self._outbox = self._observer.outbox
+        #: How often the current run has begun to claim.
+        self._attempts = 0
+
+    def run(self) -> None:
+        """Take steps until the cluster has no run any more."""
+        last_error = ""
+        has_swept = False
+        self._start_timeout_s = _START_TIMEOUT_S
+        while True:
+            run = None
+            pause_s = _RESTING_S
+            try:
+                if (run := gcs.find_current(self._plan)) is None:
+                    return
+                if not has_swept:  # A crash may have left the members of an earlier run.
+                    members.sweep(run.plan.name)
+                    has_swept = True
+                self._observer.watch_directory(run)
+                pause_s = self.step(run, time.monotonic() + _CLAIM_TIMEOUT_S)
+                last_error = ""
+            except Exception as error:  # The store, Ray's GCS and the members may all be away for a while.
+                level = logging.INFO if str(error) == last_error else logging.WARNING
+                logger.log(level, "the controller of %r tries again: %s", self._plan.name, error)
+                last_error = str(error)
+                with contextlib.suppress(Exception):  # It is in the log.
+                    _record_obstacle(run, "", last_error)
+            self.woken.wait(pause_s)
+            self.woken.clear()
+
+    def claim(self, until_s: float) -> Restored | None:
+        """Take steps while this run is claiming. Return the state with which it has begun, if that was restored."""
+        while (run := gcs.find_run(self._plan)) is not None and run.is_claiming:
+            if run.phase is Phase.ENDING:
+                break
+            self.step(run, until_s)
+        return self._restored
+
+    def step(self, run: Run, until_s: float) -> float:
+        """Take the next step, and return how long to wait before the one after it."""
+        record = run.ownership
+        assert record is not None
+        if run.phase is Phase.ENDING:
+            if record.has_left:  # This actor was interrupted while it removed the run.
+                members.destroy(run.plan)
+            return _ROUND_S
+        if run.is_owner:
+            self._inbox.read(run.plan)
+        seen = Observation(self._observer, run, until_s)
+        step = next_step(record, seen)
+        if isinstance(step, Wait):
+            return self._wait(run, step, seen)
+        if isinstance(step, AskForHandOver):
+            if self._outbox.is_request_due():
+                self._outbox.ask_for_hand_over(seen.owner_run_id, run.plan)
+            return _HURRIED_S
+        if owner_run_id := ownership.owner_to_join(record, step, seen):
+            self._outbox.announce(owner_run_id, self._plan.first_run_id)
+        if isinstance(step, Begin):
+            self._begin(run, step, seen)
+        elif isinstance(step, WithdrawRequest):
+            self._outbox.withdraw_request()
+        elif isinstance(step, End):
+            self._end(run, step, seen)
+        elif gcs.change_ownership(run, ownership.record_before_step(record, step)):
+            return self._perform(run, step, seen, until_s)
+        return 0.0
+
+    def _perform(self, run: Run, step: Follow | ClaimAfter | Release, seen: Observation, until_s: float) -> float:
+        """Take a step that is recorded already, and return how long to wait. A ``Follow`` needs only the record."""
+        if isinstance(step, ClaimAfter):
+            self._attempts += 1
+            self._outbox.forget_request()
+            with contextlib.ExitStack() as stack:
+                if self._attempts <= _AWAITED_CLAIMS:
+                    stack.enter_context(claiming.callers_waiting(run.plan, step.after_manifest))
+                self._claim(run, step, seen.last, until_s)
+        elif isinstance(step, Release):
+            archive_requests.end_run(run.plan, step.successor)
+            if run.is_owner:
+                to = f" to the cluster {step.successor.cluster[:8]}" if step.successor else ""
+                log_event(EventKind.ARCHIVE, run.plan.name, f"this cluster releases {self._observer.chain}{to}")
+            return _HURRIED_S
+        return 0.0
+
+    def _wait(self, run: Run, step: Wait, seen: Observation) -> float:
+        """Record why the cluster waits, renew its offer if it makes one, and return how long to wait."""
+        assert run.ownership is not None
+        reason = step.reason
+        obstacle = seen.explain(step.reason, run.ownership.desired)
+        if step.offers:
+            try:
+                self._outbox.offer_members(seen.owner_run_id, run.plan)
+            except ConfigurationError as error:  # Its clients are served all the same.
+                obstacle = f"This cluster is not ready to take over. {error}"
+        _record_obstacle(run, reason, obstacle)
+        if reason is Reason.SUCCESSOR:
+            return _HURRIED_S
+        is_idle = reason is Reason.VACANCY or (run.is_owner and reason is Reason.SETTLED)
+        return _RESTING_S if is_idle else _ROUND_S
+
+    def _begin(self, run: Run, step: Begin, seen: Observation) -> None:
+        """Replace the cluster's run by a new one, unless the record has changed meanwhile."""
+        until_s = time.monotonic() + _START_TIMEOUT_S
+        new = following_run(run, step, seen.last if step.needs_manifest else None, until_s)
+        if new is not None and gcs.succeed(run, new):
+            self._attempts = 0
+            members.remove_succeeded(run.plan, new.plan)
+
+    def _end(self, run: Run, step: End, seen: Observation) -> None:
+        assert run.ownership is not None
+        if step.reason is EndReason.RECOVERY_FAILED:
+            members.destroy(run.plan)
+            raise claiming.ClaimLost(
+                f"{self._observer.chain} has passed to another cluster while {run.plan.name!r} was being recovered, or "
+                f"this cluster is being drained. To replace the state in the other cluster, and lose its later calls, "
+                f"call {advise('recover', run.plan.name, source=..., force=True)} there."
+            )
+        if step.reason is EndReason.OTHER_OWNER:
+            logger.warning("%s", seen.explain_other_owner())
+        if gcs.change_ownership(run, ownership.record_before_step(run.ownership, step)):
+            members.destroy(run.plan)
+
+    def _claim(self, run: Run, step: ClaimAfter, last: Manifest | None, until_s: float) -> None:
+        """Give the members their state, write the claim unless an earlier attempt has, and let them serve."""
+        assert run.ownership is not None
+        plan = run.plan
+        previous = last
+        if step.is_written and step.after_manifest:  # The last manifest is this run's own then.
+            previous = self._observer.chain.read(step.after_manifest)
+        needs_archived_state = run.ownership.source is Source.ARCHIVE and run.view is None
+        origin = previous if needs_archived_state else None
+        saved = self._saved if origin is None else claiming.download_state(plan, self._observer.chain, origin)
+        claim = (lambda *_: None) if step.is_written else functools.partial(claiming.claim, plan, previous)
+        try:
+            self._restored = members.build(plan, until_s, saved, self._progress, claim, self._start_timeout_s)
+        except claiming.ClaimLost as error:  # The next observation shows who has claimed the archive.
+            logger.info("%s", error)
+            return
+        if self._restored is None:
+            return
+        if self._restored.has_quarantines:
+            retry_missing_code(connection_to(plan.name, plan.ensemble).client)
+        if origin is not None:
+            claiming.log_start(plan, origin, self._restored)
+
+
+def _record_obstacle(run: Run | None, reason: str, obstacle: str) -> None:
+    """Record what the controller waits for, unless the run's record has changed meanwhile."""
+    if run is not None and (run.waits_for, run.obstacle) != (reason, obstacle):
+        gcs.succeed(run, replace(run, waits_for=reason, obstacle=obstacle))
+
+
+class ControllerActor:
+    """The Ray actor around ``Controller``."""
+
+    def __init__(self, boot: bytes) -> None:
+        raise_priority()
+        plan = Plan.of(msgspec.msgpack.decode(boot, type=Boot))
+        self._log = ProcessLog(f"controller of {plan.name}", level=plan.config.log_level, log_to=plan.config.log_to)
+        EventRecorder(plan).start()
+        named_actors.spare(plan.controller_name)
+        self._controller = Controller(plan)
+        own = ray.get_runtime_context().current_actor
+        threading.Thread(target=self._run, args=(own,), name="concoord-controller", daemon=True).start()
+
+    def _run(self, own: Any) -> None:
+        self._controller.run()
+        ray.kill(own, no_restart=True)
+
+    def wake(self) -> None:
+        """Make the controller take its next step now."""
+        self._controller.woken.set()
+
+
+def wake_controller(plan: Plan) -> None:
+    """Have the controller take its next step now. If there is none, start it in the members' environment."""
+    actor = named_actors.find_actor(plan.controller_name)
+    (actor or environment.with_members_environment(plan, create_controller)).wake.remote()
+
+
+def create_controller(plan: Plan) -> Any:
+    """Return the controller's actor; start it, in this process's environment, if there is none."""
+    return create_on_head(plan, ControllerActor, plan.controller_name)

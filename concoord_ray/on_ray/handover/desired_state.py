@@ -1,0 +1,228 @@
+"""Record what a user wants of a cluster with an archive, and wait until its controller has brought that about."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+
+from msgspec.structs import replace
+
+from concoord_ray.advice import advise
+from concoord_ray.errors import ArchiveUnavailable, ConfigurationError, QuorumLost
+from concoord_ray.on_ray.caller.ensemble_connection import detach
+from concoord_ray.on_ray.cluster import archive_requests, members, named_actors
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records.gcs import Phase, Run
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.on_ray.handover import controller
+from concoord_ray.on_ray.handover.guests import find_ready_guest, is_guest_starting
+from concoord_ray.on_ray.handover.observer import Observation, Observer
+from concoord_ray.storage.archive import ownership
+from concoord_ray.storage.archive.ownership import DesiredState, OwnershipRecord, Reason, Source
+
+logger = logging.getLogger(__name__)
+
+_LOOK_AGAIN_S = 0.05
+_LIST_AGAIN_S = 0.5
+
+
+def _change_desired(plan: Plan, change: Callable[[OwnershipRecord, str], DesiredState]) -> DesiredState:
+    """Set the desired state to ``change(record, waits_for)``, unless the run is ending. Return the earlier one."""
+    while (run := gcs.find_current(plan)) is not None and run.ownership is not None and run.phase is not Phase.ENDING:
+        desired = change(run.ownership, run.waits_for)
+        if desired is run.ownership.desired or gcs.change_ownership(run, replace(run.ownership, desired=desired)):
+            return run.ownership.desired
+    return DesiredState.STAND_BY
+
+
+@contextlib.contextmanager
+def _requesting(plan: Plan, desired: DesiredState | None) -> Iterator[None]:
+    """Record a user's request, and withdraw it if the block raises."""
+    earlier = _change_desired(plan, partial(ownership.desired_after_request, desired=desired))
+    try:
+        yield
+    except BaseException:
+        _change_desired(plan, lambda record, _: ownership.desired_after_failure(record, desired, earlier))
+        raise
+
+
+def _has_controller(plan: Plan) -> bool:
+    return named_actors.find_actor(plan.controller_name) is not None
+
+
+def _is_unattended(run: Run) -> bool:
+    return run.ownership is not None and ownership.is_unattended(
+        run.ownership, has_controller=_has_controller(run.plan)
+    )
+
+
+def settle(plan: Plan, desired: DesiredState | None, until_s: float, *, is_ours: bool) -> Plan | None:
+    """Wait until the cluster serves the ensemble or calls the one that does, and return the plan of its run then.
+
+    ``desired`` is what the caller has asked for, if anything. It never takes from a cluster the right to take over.
+    ``is_ours`` says whether this process has begun the run. Returns None if the cluster's run is stopped meanwhile.
+    """
+    with _requesting(plan, desired):
+        if is_ours:
+            _start_own(plan, until_s)
+        return _await_settled(plan, desired, until_s, is_ours=is_ours)
+
+
+def _start_own(plan: Plan, until_s: float) -> None:
+    """Start the members of a cluster's first run here, so that the caller gets the errors. Remove it if that fails."""
+    try:
+        controller.Controller(plan).claim(until_s)
+        if (run := gcs.find_run(plan)) is not None and run.is_guest and run.has_members:
+            controller.wake_controller(plan)
+            members.await_members(plan, until_s)
+    except BaseException as error:
+        if isinstance(error, ConfigurationError) and gcs.find_run(plan) is None and gcs.find_current(plan):
+            return  # The controller has replaced the run already.
+        if (gcs.is_guest(plan) or not _has_controller(plan)) and gcs.give_up(plan):
+            members.destroy(plan)
+        raise
+
+
+def _await_settled(plan: Plan, desired: DesiredState | None, until_s: float, *, is_ours: bool) -> Plan | None:
+    """Wait as ``settle`` does. A start that no controller looks after yet is finished here, if that is possible."""
+    is_woken = False
+    while (run := gcs.find_current(plan)) is not None and run.phase is not Phase.ENDING and not run.is_leaving:
+        assert run.ownership is not None
+        if _is_unattended(run):
+            if ownership.may_finish_claim(run.ownership, has_view=run.view is not None):
+                controller.Controller(run.plan).step(run, until_s)
+        elif not is_woken:
+            controller.wake_controller(run.plan)
+            is_woken = True
+        elif ownership.is_fulfilled(run.ownership, run.waits_for, desired):
+            is_ending = run.is_owner and not _goes_on_serving(run.plan, until_s, must_write=is_ours)
+            if not is_ending:
+                return run.plan
+        if time.monotonic() > until_s:
+            raise _not_ready_error(run, must_own=desired is DesiredState.OWN)
+        time.sleep(_LOOK_AGAIN_S)
+    return None
+
+
+def _goes_on_serving(plan: Plan, until_s: float, *, must_write: bool) -> bool:
+    """Return False if an owner has stopped serving for good. With ``must_write``, first wait for its first manifest."""
+    if must_write:
+        outcome = "It runs, and goes on trying. Every node needs the package obstore, and access to the store."
+        with contextlib.suppress(QuorumLost):  # The wait for a leader comes next, and says why there is none.
+            archive_requests.await_writer(plan, until_s, outcome)
+    return (report := archive_requests.find_report(plan)) is None or not report.is_ending
+
+
+def _not_ready_error(run: Run, *, must_own: bool) -> ConfigurationError:
+    assert run.ownership is not None
+    name = run.plan.name
+    if _is_unattended(run):
+        if run.ownership.source is Source.RECOVERY:
+            return members.unfinished_recovery(run.plan)
+        return ConfigurationError(
+            f"Another process is starting the ensemble {name!r} from its archive, and has not finished. If it has "
+            f"died, call {advise('shutdown', name)}, which loses nothing then, and start again."
+        )
+    if not (run.is_guest or run.is_owner):
+        doing = "claiming" if run.is_claiming else "releasing"
+        explanation = f"It is still {doing} {archive_requests.chain_of(run.plan)}, and goes on with that."
+    elif must_own:
+        explanation = (
+            f"The owner has not handed over, and is no longer asked to. concoord.status({name!r}) there says why."
+        )
+    else:
+        explanation = (
+            "" if run.obstacle else "Its controller, an actor on the head, has not started: see 'ray logs actor'."
+        )
+    return ConfigurationError(
+        f"{name!r} is not ready in this cluster. {explanation} {run.obstacle}".replace("  ", " ").strip()
+    )
+
+
+def stop(plan: Plan, until_s: float, guest_timeout_s: float = 0.0) -> None:
+    """Stop a cluster's run in order. If it has an archive, its members go only once that has the whole state.
+
+    If the ensemble goes on in another cluster, this one stays its client for as long as its processes hold anything.
+    For their sake, it first waits up to ``guest_timeout_s`` for a guest whose members are starting.
+
+    Raises ArchiveUnavailable or QuorumLost if the state cannot be archived. The run then goes on serving, unless its
+    release has begun. Safe to repeat.
+    """
+    run = gcs.find_current(plan)
+    if run is None or run.ownership is None or run.phase is Phase.ENDING or _is_unattended(run):
+        kill(plan)
+        return
+    if run.is_owner:
+        archive_requests.await_writer(run.plan, until_s, _not_stopped(plan))
+        if not _await_guest(run, guest_timeout_s):
+            detach(plan.name)  # The next cluster need not wait for this process's lease.
+    with _requesting(plan, DesiredState.LEAVE):
+        controller.wake_controller(run.plan)
+        run = _await_stop(plan, until_s)
+    if run is None:
+        detach(plan.name)
+        members.sweep(plan.name)
+    elif run.waits_for == Reason.HOLDERS:
+        logger.warning("%r runs in another cluster, and this one calls it for now. %s", plan.name, run.obstacle)
+
+
+def _await_guest(run: Run, timeout_s: float) -> bool:
+    """Return whether a guest is ready to take over. Wait for one that is starting, if this cluster holds anything."""
+    plan = run.plan
+    until_s = time.monotonic() + timeout_s
+    has_logged_wait = False
+    seen = Observation(Observer(plan.name, plan.config), run, until_s)
+    while True:
+        is_coming = time.monotonic() < until_s and is_guest_starting(plan)  # First, since it may get ready meanwhile.
+        if find_ready_guest(plan) is not None:
+            return True
+        if not (is_coming and seen.holds_here):
+            if has_logged_wait:
+                logger.warning("%r stops although no guest is ready, so its holders lose what they hold", plan.name)
+            return False
+        if not has_logged_wait:
+            held = seen.explain(Reason.HOLDERS, DesiredState.LEAVE)
+            has_logged_wait = True
+            logger.warning("%r waits up to %.0f s for a guest that is starting. %s", plan.name, timeout_s, held)
+        time.sleep(_LIST_AGAIN_S)
+
+
+def _await_stop(plan: Plan, until_s: float) -> Run | None:
+    """Wait until the cluster's run is gone. Return the run if it stays, as it does for its holders."""
+    while (run := gcs.find_current(plan)) is not None and (run.is_leaving or run.phase is Phase.ENDING):
+        if time.monotonic() > until_s:
+            raise _not_stopped_error(run)
+        time.sleep(_LOOK_AGAIN_S)
+    return run
+
+
+def _not_stopped(plan: Plan) -> str:
+    forced = advise("shutdown", plan.name, force=True)
+    return f"It was not stopped. With {forced} it stops, and what the archive lacks is lost."
+
+
+def _not_stopped_error(run: Run) -> Exception:
+    plan = run.plan
+    if run.is_owner:
+        return archive_requests.lag_error(plan, archive_requests.find_report(plan), _not_stopped(plan))
+    again = f"Call {advise('shutdown', plan.name)} again; with force=True (--force) it stops at once"
+    is_releasing = not (run.is_guest or run.is_claiming)
+    if is_releasing:
+        report = archive_requests.find_report(plan)
+        if report is None or not report.is_over:
+            outcome = f"It goes on trying, and may have stopped serving. {again}, and what the archive lacks is lost."
+            return archive_requests.lag_error(plan, report, outcome)
+    return ArchiveUnavailable(f"{plan.name!r} has not stopped yet, and goes on trying. {again}. {run.obstacle}".strip())
+
+
+def kill(plan: Plan) -> None:
+    """Stop a cluster's run now, whatever its archive lacks."""
+    run = gcs.find_current(plan)
+    while run is not None and not gcs.mark_ending(run.plan):  # First, or other threads would attach again.
+        run = gcs.find_current(plan)
+    if run is not None:
+        detach(plan.name)
+    members.destroy(plan if run is None else run.plan)

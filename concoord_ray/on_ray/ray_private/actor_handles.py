@@ -1,0 +1,86 @@
+"""Assumptions about the handles of Ray actors: how one becomes bytes, and a handle again."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+import ray
+
+from concoord_ray.on_ray.ray_private import find, signs_of_change
+from concoord_ray.on_ray.ray_private.worker import is_ray_client, own_job
+from concoord_ray.protocol.callers import cluster_of
+from concoord_ray.runtime.pickling.ray_types.actor_handles import NOT_BY_RAY_CLIENT
+
+logger = logging.getLogger(__name__)
+
+
+def fields_of(handle: Any) -> tuple[bytes, str, str, bytes]:
+    """Return the actor's id, its class's name, its cluster, and Ray's bytes for the handle. Ray does not count these.
+
+    Raises TypeError for a handle from before ``ray.shutdown``: Ray would end this process if it were pickled.
+
+    If Ray's internals change: raise TypeError.
+    """
+    try:
+        worker = find("ray._private.worker", "global_worker")
+        if worker.connected and handle._ray_cluster_and_job == worker.current_cluster_and_job:
+            class_name = handle._ray_actor_creation_function_descriptor.class_name
+            cluster = ray.get_runtime_context().get_session_name()
+            return handle._actor_id.binary(), class_name, cluster, handle._serialization_helper()[0]
+    except signs_of_change() as error:
+        raise TypeError(f"With this Ray, {handle!r} cannot be replicated: update concoord_ray.") from error
+    raise TypeError(f"{handle!r} is from before ray.shutdown(), and no longer works. Get the handle again.")
+
+
+def handle_of(cluster: str, data: bytes) -> Any:
+    """Return a handle from its bytes; None if its actor is in another cluster, or has ended with its job.
+
+    Like one from ``ray.get_actor``, the handle does not keep its actor alive.
+
+    If Ray's internals change: return None.
+    """
+    try:
+        if cluster != cluster_of(own_job()):
+            return None
+        is_weak = True
+        return find("ray.actor", "ActorHandle._deserialization_helper")(data, is_weak)
+    except Exception as error:  # Ray fails to load the actor's class, which it drops when the job has ended.
+        logger.info("the handle of an actor cannot be rebuilt: %r", error)
+        return None
+
+
+def failed_call(text: str) -> ray.ObjectRef[Any]:
+    """Return a ref that raises ActorDiedError with this text where it is read. Without Ray, raise that error.
+
+    If Ray's internals change: the error has Ray's default text.
+    """
+    if is_ray_client():  # The actor may well be alive.
+        raise TypeError(NOT_BY_RAY_CLIENT)
+    error = ray.exceptions.ActorDiedError()
+    error.error_msg = text
+    if not own_job():
+        raise error
+    return ray.put(error)
+
+
+def is_actor_alive(handle: Any) -> bool:
+    """Return whether an actor that this process has called has a process, and is neither starting nor restarting.
+
+    If Ray's internals change: return True. A dispatcher that is slow to start is then started again.
+    """
+    try:
+        return bool(handle._get_local_state() == find("ray.core.generated.gcs_pb2", "ActorTableData.ALIVE"))
+    except signs_of_change():
+        return True
+
+
+def is_actor_dead(handle: Any) -> bool:
+    """Return whether an actor that this process has called has ended, and will not restart.
+
+    If Ray's internals change: return False. After the loss of its dispatcher such an actor may then start again.
+    """
+    try:
+        return bool(handle._get_local_state() == find("ray.core.generated.gcs_pb2", "ActorTableData.DEAD"))
+    except signs_of_change():
+        return False

@@ -1,0 +1,70 @@
+"""Assumptions about ObjectRefs: how one becomes plain data and a ref again, and how large its value is.
+
+Ray's own pickle of a ref would keep the value for as long as the process lives. Ray does not count these data at all.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import ray
+
+from concoord_ray.on_ray.ray_private import find, signs_of_change
+from concoord_ray.on_ray.ray_private.worker import ReadyRef, is_ray_client, own_job, worker_id
+from concoord_ray.protocol.callers import cluster_of
+from concoord_ray.protocol.outgoing import ObjectPlace
+
+
+def _core_worker() -> Any:
+    if is_ray_client() or not own_job():
+        raise TypeError(
+            "Only a process of the Ray cluster can store an ObjectRef, or read a stored one; not one that is forked "
+            "or uses Ray Client. Do that in a task, or ray.get the ref first."
+        )
+    return find("ray._private.worker", "global_worker.core_worker")
+
+
+def place_of(ref: Any) -> ObjectPlace:
+    """Return where a ref's value is. Raises TypeError outside of the cluster.
+
+    If Ray's internals change: this raises, and no ref can be stored.
+    """
+    core = _core_worker()
+    if type(ref) is ReadyRef:
+        return ObjectPlace(cluster_of(own_job()), *ref._parts)
+    return ObjectPlace(cluster_of(own_job()), ref.binary(), core.get_owner_address(ref))
+
+
+def ref_at(place: ObjectPlace) -> ray.ObjectRef[Any] | None:
+    """Return a ref for a value, or None if that was in another cluster. Raises TypeError outside of the cluster.
+
+    The owner learns of this ref only when the process also gets it from Ray, as in the result of a call.
+
+    If Ray's internals change: this raises, and no stored ref can be read.
+    """
+    core = _core_worker()
+    if place.cluster != cluster_of(own_job()):
+        return None
+    if place.inline:
+        return ReadyRef(place.id, place.owner_address, place.inline)
+    address: Any = place.owner_address  # Ray's stubs take it for a text.
+    ref: ray.ObjectRef[Any] = ray.ObjectRef(place.id, address, "", skip_adding_local_ref=False)
+    core.deserialize_and_register_object_ref(place.id, ray.ObjectRef.nil(), place.owner_address, b"")
+    return ref
+
+
+def is_owned_here(ref: Any) -> bool:
+    """Return whether a ref's value ends with this process."""
+    return worker_id() in place_of(ref).owner_address
+
+
+def sizes_of(refs: list[ray.ObjectRef[Any]]) -> list[int]:
+    """Return the sizes of the results of this process's finished calls, without fetching them. An error has about 0.
+
+    If Ray's internals change: return zeros. Each result is then fetched to the dispatcher, and measured there.
+    """
+    try:
+        locations = find("ray.experimental", "get_local_object_locations")(refs)
+        return [max(0, locations.get(ref, {}).get("object_size") or 0) for ref in refs]
+    except signs_of_change():
+        return [0] * len(refs)

@@ -1,0 +1,131 @@
+"""Assumptions about Ray's counts of ObjectRefs: in which pickles it counts them, and how it reports the last drop."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import operator
+import sys
+import traceback
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+import ray
+
+from concoord_ray.on_ray.ray_private import find, signs_of_change
+from concoord_ray.on_ray.ray_private.worker import RAYS_WORKER
+
+#: The names of this package's modules begin with this.
+_OURS = "concoord_ray."
+#: The functions that pickle for Ray, the innermost first.
+_PICKLING = ["dump", "dumps", "_serialize_to_pickle5"]
+#: The same for the code of a remote function or an actor class, and the modules that call the outermost of these.
+_PICKLING_CODE = ["dump", "dumps", "pickle_dumps"]
+_EXPORTING = ("ray.remote_function", "ray._private.function_manager")
+#: The same for all that Ray Client and its server send each other.
+_PICKLING_FOR_CLIENT = (["dump", "dumps_from_client"], ["dump", "dumps_from_server"])
+#: The method that registers a callback for when an ObjectRef goes out of scope.
+_ADD_DROPPED = "global_worker.core_worker.add_object_out_of_scope_callback"
+
+
+def counts_references() -> bool:
+    """Return whether Ray counts the ObjectRefs in what the calling thread is pickling.
+
+    Ray counts the refs that its own pickler serializes. It does not count refs in another pickle that is nested in
+    Ray's, nor refs in the constructor arguments of an actor that may restart: Ray builds the actor again from the
+    pickle, even if the refs are gone.
+
+    If Ray's internals change: return False. An unnamed object whose handle was sent to another process then exists
+    until it is deleted.
+    """
+    try:
+        creates_actor = find("ray.actor", "ActorClass._remote").__name__
+        if not find(RAYS_WORKER, "global_worker.get_serialization_context")().is_in_band_serialization():
+            return False
+    except signs_of_change():
+        return False
+    frames = _calling_frames()
+    if [frame.f_code.co_name for frame in frames[:3]] != _PICKLING:
+        return False  # User code, called by Ray's pickler, makes a pickle of its own.
+    for frame in frames:
+        if frame.f_code.co_name == creates_actor and isinstance(frame.f_locals.get("self"), ray.actor.ActorClass):
+            return frame.f_locals.get("max_restarts") == 0
+    return True
+
+
+def stays_in_job() -> bool:
+    """Return whether the calling thread pickles for Ray itself: arguments, a value, or the code of a task or an actor.
+
+    Ray drops such a pickle at the latest when the job has ended, whether or not it counts the refs in it.
+
+    If Ray's internals change: return False. An unnamed object that a task has as a global then exists until it is
+    deleted.
+    """
+    frames = _calling_frames()
+    names = [frame.f_code.co_name for frame in frames[:3]]
+    is_code = names == _PICKLING_CODE and frames[3].f_globals.get("__name__") in _EXPORTING
+    return names == _PICKLING or is_code or names[:2] in _PICKLING_FOR_CLIENT
+
+
+def _calling_frames() -> list[FrameType]:
+    """Return the frames of this thread from the one that has called into this package, outwards."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe(1)))
+    return list(itertools.dropwhile(lambda frame: str(frame.f_globals.get("__name__")).startswith(_OURS), frames))
+
+
+def new_token(dropped: Callable[[], None]) -> ray.ObjectRef[bytes] | None:
+    """Create an ObjectRef; Ray calls ``dropped``, on a thread of its own, when no reference to it is left anywhere.
+
+    If Ray's internals change: return None. An unnamed object whose handle was sent to another process then exists until
+    it is deleted.
+    """
+    try:
+        add = find(RAYS_WORKER, _ADD_DROPPED)
+        token = ray.put(b"")
+        return token if add(token, lambda _: dropped()) else None
+    except signs_of_change():
+        return None
+
+
+def on_drop(ref: ray.ObjectRef[Any], dropped: Callable[[], None]) -> None:
+    """Have Ray call ``dropped``, on a thread of its own, when the last reference to ``ref`` in any process is gone.
+
+    The ref's own future, which ``await ref`` uses, counts as a reference until the result has arrived, even if the
+    waiting was cancelled.
+
+    If Ray's internals change: ``dropped`` is never called. If the ObjectRef of an acquire is dropped, the lock or
+    permit then stays held until the process ends.
+    """
+    with contextlib.suppress(*signs_of_change()):
+        find(RAYS_WORKER, _ADD_DROPPED)(ref, lambda _: dropped())
+
+
+class RefAlias(ray.ObjectRef):  # type: ignore[type-arg]
+    """A second ref with the id and the owner of ``original``, so that a subclass can have an await of its own.
+
+    Ray's functions take it for the original, and it is pickled as that.
+    """
+
+    __slots__ = ("original",)
+
+    def __init__(self, original: ray.ObjectRef[Any]) -> None:
+        super().__init__(original.binary(), original.owner_address(), original.call_site(), skip_adding_local_ref=False)
+        self.original = original
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return operator.getitem, ((self.original,), 0)  # A process without this package can load that.
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, ray.ObjectRef) and other.binary() == self.binary()
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash(self.original)
+
+    def __repr__(self) -> str:
+        return repr(self.original)
+
+    __str__ = __repr__

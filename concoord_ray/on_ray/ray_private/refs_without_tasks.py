@@ -1,0 +1,242 @@
+"""Assumptions about Ray's core worker that let a process make ObjectRefs, and give them their values itself."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import io
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import ray
+
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.on_ray.ray_private import find, signs_of_change
+from concoord_ray.on_ray.ray_private.worker import ReadyRef, StoredValue, before_disconnect
+
+logger = logging.getLogger(__name__)
+
+
+#: Timeout for reading the trial ref that ``own_refs`` creates. The number also serves as that ref's value.
+_TRIAL_S = 5.0
+#: Longest wait of ``OwnRefs.close`` for the threads that are using Ray's core worker.
+_CLOSE_TIMEOUT_S = 5.0
+#: Longest wait for another process to put a value into the object store.
+_STORE_WITHIN_S = 60.0
+#: If a value in the object store contains handles, this process keeps them for this long after the value's ref is gone.
+#: That gives the value's last reader time to record its own handles in the log.
+_HANDOVER_S = 5.0
+#: Interval of checks whether a value has been stored, and whether the refs of stored values still exist.
+_POLL_S = 0.2
+
+#: Starts a task on this node that calls ``store_for_owner``, and returns the task's ref.
+_Store = Callable[[StoredValue], "ray.ObjectRef[Any]"]
+
+
+def store_for_owner(value: StoredValue) -> None:
+    """Put a value into this node's object store, on behalf of the process that created the value's ObjectRef.
+
+    The creating process cannot store the value itself: Ray would mark the value as freed in that process, and report
+    that to the ref's readers.
+
+    If Ray's internals change: this raises. The value is then copied into every task that gets its ref.
+    """
+    worker: Any = ray._private.worker.global_worker
+    ref: ray.ObjectRef[Any] = ray.ObjectRef(value.key)
+    data = io.BytesIO(value.data)
+    worker.core_worker.put_file_like_object(value.metadata, len(value.data), data, ref, value.owner_address)
+
+
+class RefBell:
+    """A signal like ``threading.Event``, built on an ObjectRef that gets its value when ``ring`` is called.
+
+    An ObjectRef is used because Ray gives a task's CPU to other tasks while the task waits for a ref.
+    """
+
+    def __init__(self, ref: ray.ObjectRef[Any], set_value: Callable[[], object]) -> None:
+        self._ref = ref
+        self._set_value = set_value
+
+    def wait(self, timeout_s: float | None) -> None:
+        """Block until ``ring`` is called, or the time is over."""
+        while not ray.wait([self._ref], timeout=timeout_s)[0] and timeout_s is None:
+            pass  # Without a timeout, Ray gives up after eleven days.
+
+    def ring(self) -> None:
+        """End the wait. Any thread may call this, and it does not block."""
+        self._set_value()
+
+
+class _Lingering(NamedTuple):
+    """A stored value whose ref is gone. It is kept for ``_HANDOVER_S`` more."""
+
+    since_s: float
+    kept: object
+
+
+class OwnRefs:
+    """Create ObjectRefs that belong to no task: this process sets their values itself.
+
+    Ray asks the owner of a ref for its value. Here this process gives its own core worker (the C++ part of Ray in each
+    process) the answer that an owner would send. The core worker passes the value on to every reader, in any process.
+    This class is thread-safe without a lock.
+
+    ``new`` and ``resolve`` are only for drivers. In a worker process Ray stops the core worker without notice, and the
+    process crashes if another thread uses the core worker then. Also, Ray never reports that an actor has dropped such
+    a ref, so the value would stay in memory.
+    """
+
+    def __init__(self) -> None:
+        worker: Any = ray._private.worker.global_worker
+        self._is_closed = False
+        #: One item for each thread that is using Ray's core worker. ``close`` waits for these threads.
+        self._in_use: set[object] = set()
+        #: The refs that have no value yet. Only ``resolve`` removes them, since dropping a ref uses the core worker.
+        self._unresolved: dict[bytes, ray.ObjectRef[Any]] = {}
+        #: For each ref whose value is in the object store: the value's buffer, which keeps the store from evicting it,
+        #: and the ``kept`` argument of ``resolve``.
+        self._stored: dict[bytes, object] = {}
+        self._releaser: threading.Thread | None = None
+        self._core = worker.core_worker
+        self._register = worker.core_worker.deserialize_and_register_object_ref
+        self._context = worker.get_serialization_context()
+        self._address = worker.core_worker.get_owner_address(ray.put(None))
+        self._make_answer = find("ray.core.generated.core_worker_pb2", "GetObjectStatusReply")
+
+    def close(self) -> None:
+        """Stop using Ray's core worker. Using it while ``ray.shutdown`` stops it would end this process."""
+        self._is_closed = True
+        until_s = time.monotonic() + _CLOSE_TIMEOUT_S
+        while self._in_use and time.monotonic() < until_s:
+            time.sleep(0.001)
+        self._stored.clear()
+
+    @contextlib.contextmanager
+    def in_use(self) -> Iterator[bool]:
+        """Delay ``ray.shutdown`` until the ``with`` block ends.
+
+        Yields False if the shutdown has already begun. The block must not use Ray then.
+        """
+        use = object()
+        try:
+            self._in_use.add(use)
+            yield not self._is_closed
+        finally:
+            self._in_use.discard(use)
+
+    def bell(self) -> RefBell:
+        """Return a new ``RefBell``. Unlike ``new``, this is safe in a worker: a bell rings only while a task waits."""
+        key = ray.ObjectRef.from_random().binary()
+        ref: ray.ObjectRef[Any] = ray.ObjectRef(key, self._address, "", skip_adding_local_ref=False)
+        register = functools.partial(self._register, key, ray.ObjectRef.nil(), self._address)
+        register(b"")
+        return RefBell(ref, functools.partial(register, self._answer_with(b"rung")))
+
+    def ready(self, value: Any) -> ray.ObjectRef[Any]:
+        """Return a ref with this value; a RayTaskError is raised where the ref is read."""
+        return ReadyRef(ray.ObjectRef.from_random().binary(), self._address, self._answer_with(value))
+
+    def new(self) -> ray.ObjectRef[Any]:
+        """Return a ref without a value yet. Raises ConfigurationError after ``ray.shutdown``."""
+        use = object()
+        try:
+            self._in_use.add(use)  # Add before reading ``_is_closed``; ``close`` works in the opposite order.
+            if self._is_closed:
+                raise ConfigurationError("Ray was shut down in this process: call ray.init() first.")
+            key = ray.ObjectRef.from_random().binary()
+            ref: ray.ObjectRef[Any] = ray.ObjectRef(key, self._address, "", skip_adding_local_ref=False)
+            self._register(key, ray.ObjectRef.nil(), self._address, b"")
+            self._unresolved[key] = ref
+            return ref
+        finally:
+            self._in_use.discard(use)
+
+    def resolve(self, key: bytes, value: Any, store: _Store | None = None, kept: object = None) -> None:
+        """Set the value of a ref that ``new`` has returned. ``key`` is the ref's ``binary()``.
+
+        Call this once per ref. It has no effect after ``ray.shutdown``.
+
+        With ``store`` the value goes into the object store, and ``kept`` lives as long as the ref. ``store`` starts a
+        task on this node that calls ``store_for_owner``. Only one thread may pass ``store``, and that thread waits for
+        the task. The value must contain no ObjectRef: Ray would then never forget this ref.
+        """
+        try:
+            self._in_use.add(key)
+            answer = None if self._is_closed or store is None else self._store(key, value, store, kept)
+            if not self._is_closed:
+                self._register(key, ray.ObjectRef.nil(), self._address, answer or self._answer_with(value))
+                del self._unresolved[key]
+        finally:
+            self._in_use.discard(key)
+
+    def _store(self, key: bytes, value: Any, store: _Store, kept: object) -> bytes | None:
+        """Put a value into the object store by means of the task that ``store`` starts.
+
+        Return the encoded reply that points the ref's readers to the object store, or None if storing has failed.
+        """
+        serialized = self._context.serialize(value)
+        buffer = None
+        data = value if type(value) is bytes else serialized.to_bytes()
+        stored = StoredValue(key, self._address, serialized.metadata, data)
+        failures: tuple[type[Exception], ...] = ray.exceptions.RayError, *signs_of_change()
+        try:
+            storing = store(stored)
+            until_s = time.monotonic() + _STORE_WITHIN_S
+            while not (self._is_closed or ray.wait([storing], timeout=_POLL_S)[0] or time.monotonic() > until_s):
+                pass
+            ray.get(storing, timeout=0)
+            buffer = self._core.get_if_local([self._unresolved[key]])[0].data
+        except failures as error:
+            logger.info("a result is not put into the object store: %r", error)
+        self._stored[key] = buffer, kept
+        if self._releaser is None:
+            self._releaser = threading.Thread(target=self._release_stored, name="concoord-refs", daemon=True)
+            self._releaser.start()
+        if buffer is None:
+            return None
+        answer = self._make_answer(object_size=len(stored.data), node_ids=[self._core.get_current_node_id().binary()])
+        answer.object.metadata = b"%d" % find("ray.core.generated.common_pb2", "OBJECT_IN_PLASMA")
+        return bytes(answer.SerializeToString())
+
+    def _release_stored(self) -> None:
+        """Release each stored value once its ref is gone. This polls: Ray has a callback only for refs of tasks."""
+        lingering: deque[_Lingering] = deque()
+        while not self._is_closed:
+            time.sleep(_POLL_S)
+            while lingering and time.monotonic() > lingering[0].since_s + _HANDOVER_S:
+                lingering.popleft()
+            with self.in_use() as is_open:
+                if not is_open:
+                    continue
+                for key in tuple(self._stored):
+                    try:
+                        self._core.get_owner_address(ray.ObjectRef(key))
+                    except ValueError:  # Ray has forgotten the ref.
+                        lingering.append(_Lingering(time.monotonic(), self._stored.pop(key, None)))
+
+    def _answer_with(self, value: Any) -> bytes:
+        """Return the encoded reply by which an owner tells a reader the value of a ref."""
+        serialized = self._context.serialize(value)
+        answer = self._make_answer()
+        answer.object.data = value if type(value) is bytes else serialized.to_bytes()
+        answer.object.metadata = serialized.metadata
+        return bytes(answer.SerializeToString())
+
+
+def own_refs() -> OwnRefs | None:
+    """Return an ``OwnRefs``, after checking that it works. Return None if this version of Ray does not support it.
+
+    If Ray's internals change: every ref comes from the gateway, and takes twice as long. A ref that nobody has read
+    does not keep the unnamed objects in its value alive. A task keeps its CPU while it waits in a direct call.
+    """
+    try:
+        refs = OwnRefs()
+        is_right = refs.ready(_TRIAL_S).future().result(_TRIAL_S) == _TRIAL_S
+    except Exception as error:  # In this version of Ray, the private names may work differently.
+        logger.info("all ObjectRefs come from the gateway: %r", error)
+        return None
+    return refs if is_right and before_disconnect(refs.close) else None

@@ -1,0 +1,63 @@
+"""Assumptions about Ray's remote functions, and the classes and methods of actors: where they keep their options."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from typing import Any
+
+import ray
+
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.on_ray.ray_private import signs_of_change
+
+_PYTHON = bytes(sys.version_info[:2])
+
+
+def parts_of(task: Any) -> tuple[Any, dict[str, Any]]:
+    """Return the plain function of a remote function, or of the result of its ``.options()``, and the options.
+
+    The same goes for the class of an actor.
+
+    If Ray's internals change: raise TypeError. A class that uses a task cannot be replicated then.
+    """
+    try:
+        if isinstance(task, ray.actor.ActorClass):
+            return task.__ray_actor_class__, dict(task._default_options)  # type: ignore[attr-defined]
+        if hasattr(task, "options"):
+            return task.remote.__wrapped__, dict(task._default_options)
+        variables = inspect.getclosurevars(task.remote).nonlocals
+        function, options = parts_of(variables.get("func_cls") or variables["actor_cls"])
+        return function, options | variables["updated_options"]
+    except signs_of_change() as error:
+        raise TypeError(f"With this Ray, {task!r} cannot be replicated: update concoord_ray.") from error
+
+
+def task_of(function: Any, options: dict[str, Any]) -> Any:
+    """Undo ``parts_of``."""
+    return ray.remote(**options)(function) if options else ray.remote(function)
+
+
+def dumps(task: Any) -> bytes:
+    """Pickle a remote function as Ray would for its workers."""
+    pickler: Any = ray.cloudpickle
+    return _PYTHON + bytes(pickler.dumps(parts_of(task)))
+
+
+def loads(data: bytes) -> Any:
+    """Undo ``dumps``. Raises ConfigurationError for the bytecode of another Python, and whatever unpickling raises."""
+    if not data.startswith(_PYTHON):
+        raise ConfigurationError(f"This task is for Python {data[0]}.{data[1]}. Replace it by concoord.upgrade.")
+    pickler: Any = ray.cloudpickle
+    return task_of(*pickler.loads(data[len(_PYTHON) :]))
+
+
+def retries_of(method: Any) -> int:
+    """Return the ``max_task_retries`` of an actor's method, or of its actor.
+
+    If Ray's internals change: return 0. A call that was lost then runs again only if its own options allow that.
+    """
+    try:
+        return int(method._max_task_retries or 0)
+    except signs_of_change():
+        return 0

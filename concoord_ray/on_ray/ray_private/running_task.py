@@ -1,0 +1,249 @@
+"""Assumptions about the task that a worker of Ray runs: which one it is, and whether it has ended.
+
+The locks of a Ray task are released when the task ends: Ray reuses worker processes, and the next task must not own
+them. Ray tells only the main thread which task runs (other threads get meaningless ids of their own), and reports no
+task's end. So ``WorkerTasks`` looks at the stack of the main thread.
+"""
+
+from __future__ import annotations
+
+import functools
+import gc
+import inspect
+import itertools
+import os
+import sys
+import threading
+import weakref
+from types import CodeType, FrameType, GeneratorType
+from typing import Any
+
+import ray
+
+from concoord_ray.on_ray.ray_private import find, signs_of_change
+from concoord_ray.on_ray.ray_private.refs_without_tasks import OwnRefs, RefBell, own_refs
+from concoord_ray.on_ray.ray_private.worker import RAYS_WORKER, actor_class, is_forked
+from concoord_ray.protocol.callers import IN_TASK
+
+#: The function at the bottom of the stack of a worker's main thread: its module and name.
+_LOOP = (RAYS_WORKER, "main_loop")
+
+_serials = itertools.count(1)
+
+
+def task_attempt() -> int:
+    """Return how often the calling thread's Ray task was started before.
+
+    If Ray's internals change: a task that Ray retries in the same worker still holds the locks of its first attempt.
+    """
+    try:
+        return int(find(RAYS_WORKER, "global_worker.core_worker.get_current_task_attempt_number")())
+    except signs_of_change():
+        return 0
+
+
+def process_title() -> str:
+    """Return the title, such as "ray::train", that Ray gives this process while it runs a task; empty between tasks.
+
+    If Ray's internals change: it is always empty. A task that is compiled to C then loses its locks while it runs.
+    """
+    try:
+        title = str(find("ray._raylet", "getproctitle")())
+    except signs_of_change():
+        return ""
+    return title if title.startswith("ray::") and not title.startswith("ray::IDLE") else ""
+
+
+def main_threads_frame() -> FrameType | None:
+    """Return the frame that the main thread is executing. Any thread may call this."""
+    return sys._current_frames().get(threading.main_thread().ident or 0)
+
+
+def bottom_of_task(frame: FrameType | None) -> tuple[bool, FrameType | None]:
+    """Search the stack of a worker's main thread, from ``frame`` outwards, for Ray's ``main_loop``.
+
+    Return (whether the loop was found, the frame that the loop has called). That frame is a task's function, or None if
+    the worker is idle.
+
+    If Ray's internals change: (False, None). A task's locks are then not released when the task ends, but only when its
+    worker ends or runs another task that uses the ensemble.
+    """
+    above = None
+    while frame is not None:
+        if (frame.f_globals.get("__name__"), frame.f_code.co_name) == _LOOP:
+            return True, above
+        above = frame
+        frame = frame.f_back
+    return False, None
+
+
+class _ThreadTask(threading.local):
+    #: The Ray task that this thread works for: empty for none, None if not looked up yet.
+    task: str | None = None
+
+
+_thread = _ThreadTask()
+
+
+class _TaskAttempt:
+    """One attempt of one Ray task."""
+
+    __slots__ = ("code", "generator", "key", "name", "process_title", "title")
+
+    def __init__(self, name: str, key: str | None, code: CodeType | None) -> None:
+        self.name = name
+        #: Ray's task id and the number of the attempt, since a retry may run in the same worker. None until the main
+        #: thread has called ``WorkerTasks.of_caller``.
+        self.key = key
+        #: The code at the bottom of the main thread's stack.
+        self.code = code
+        self.process_title = process_title()
+        #: The task's name in Ray's dashboard. Only the main thread can ask for it, and does so when it is first needed.
+        self.title: str | None = None
+        #: The task's generator, if the task yields. A suspended generator is not on the stack, but has not ended.
+        self.generator: weakref.ref[GeneratorType[Any, Any, Any]] | None = None
+
+    def has_its_title(self) -> bool:
+        """Return whether the process still has the title of this task."""
+        return self.process_title != "" and process_title() == self.process_title
+
+    def is_running(self) -> bool:
+        """Return whether the task seems to run. The next task of the same function looks the same."""
+        if self.generator is not None:
+            generator = self.generator()
+            return generator is not None and generator.gi_frame is not None
+        is_in_loop, bottom = bottom_of_task(main_threads_frame())
+        if self.has_its_title() or not is_in_loop:
+            return True
+        if bottom is None:  # The worker is idle.
+            return False
+        return self.code in (None, bottom.f_code) or _is_rays_own(bottom) or _yields(bottom)
+
+
+class WorkerTasks:
+    """Tracks the one task that this worker runs at a time. It implements ``client.caller_names.RayTasks``.
+
+    A worker's main thread is in Ray's ``main_loop``. It runs a task while there is a Python frame above that loop: the
+    task's function. A function that is compiled to C has no frame, so a task also runs while the process has its title.
+    """
+
+    def __init__(self) -> None:
+        self.is_actor = False
+        self._actor_name = ""
+        self._attempt: _TaskAttempt | None = None
+        self._lock = threading.RLock()
+
+    def forked(self) -> None:
+        """Replace the lock in a forked child: another thread may have held it."""
+        self._lock = threading.RLock()
+
+    def of_caller(self) -> str:
+        """Return the name of the calling thread's task.
+
+        It is empty in an actor, whose locks are released when its process ends.
+        """
+        if self.is_actor or ray.get_runtime_context().get_actor_id() is not None:
+            self.is_actor = True
+            return ""
+        if threading.current_thread() is threading.main_thread():
+            return self._of_main_thread()
+        # A thread that outlives its task, as one of a pool does, goes on to work for the task that runs then.
+        task = _thread.task
+        if task is None or (task and not self.is_running(task)):
+            task = _thread.task = self._of_new_thread()
+        return task
+
+    def names_of(self, owner: str) -> tuple[str, str]:
+        """Return the names that people know a caller's Ray task and its actor by. Either may be empty."""
+        if self.is_actor:
+            self._actor_name = self._actor_name or ray.get_runtime_context().get_actor_name() or actor_class()
+            return "", self._actor_name
+        attempt = self._attempt
+        if attempt is None or owner.partition(IN_TASK)[2] != attempt.name:
+            return "", ""
+        if attempt.title is None and threading.current_thread() is threading.main_thread():
+            attempt.title = ray.get_runtime_context().get_task_name()
+        function = "" if attempt.code is None else attempt.code.co_name
+        return attempt.title or function, ""
+
+    def is_running(self, name: str) -> bool:
+        """Return whether the task with this name runs. Any thread may call this, and it does not block.
+
+        A task that has ended is forgotten, or the threads of the next task of the same function would take its name.
+        """
+        if self._lock.acquire(blocking=False):  # Or else the next call will look.
+            try:
+                if self._attempt is not None and not self._attempt.is_running():
+                    self._attempt = None
+            finally:
+                self._lock.release()
+        return (attempt := self._attempt) is not None and attempt.name == name
+
+    def new_bell(self) -> RefBell | None:
+        """Return a ``RefBell``, on which the calling thread can wait while Ray gives the task's CPU to other tasks.
+
+        Return None if the thread cannot free the CPU. As with ``ray.get``, only the thread that runs the task's
+        function can free it.
+        """
+        is_in_loop, _ = bottom_of_task(sys._getframe())
+        is_in_task = not is_forked() and is_in_loop and self.of_caller()
+        return self._own_refs.bell() if is_in_task and self._own_refs is not None else None
+
+    @functools.cached_property
+    def _own_refs(self) -> OwnRefs | None:
+        return own_refs()
+
+    def _of_main_thread(self) -> str:
+        """Return the name of the task that Ray says this thread runs, and record that task if it is new."""
+        key = f"{ray.get_runtime_context().get_task_id()}.{task_attempt()}"
+        _, bottom = bottom_of_task(sys._getframe())
+        code = None if bottom is None else bottom.f_code
+        with self._lock:
+            attempt = self._attempt
+            if attempt is not None and attempt.key is None and (attempt.code is code or attempt.has_its_title()):
+                attempt.key = key  # Another thread of this task has created the attempt, without a key.
+            elif attempt is None or attempt.key != key:
+                attempt = self._attempt = _TaskAttempt(key, key, code)
+            if bottom is not None and attempt.generator is None and _yields(bottom):
+                attempt.generator = _generator_of(bottom)
+            return attempt.name
+
+    def _of_new_thread(self) -> str:
+        """Return the name of the task that the main thread runs. If that has made no call yet, invent a name for it."""
+        is_in_loop, bottom = bottom_of_task(main_threads_frame())
+        with self._lock:
+            attempt = self._attempt
+            if attempt is not None and attempt.generator is None and attempt.has_its_title():
+                return attempt.name
+            if not is_in_loop or bottom is None or _is_rays_own(bottom):
+                return ""  # No task runs: the thread works for the process.
+            if attempt is None or attempt.code is not bottom.f_code:
+                attempt = self._attempt = _TaskAttempt(f"thread-{next(_serials)}", None, bottom.f_code)
+                if _yields(bottom):
+                    attempt.generator = _generator_of(bottom)
+            return attempt.name
+
+
+TASKS = WorkerTasks()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=TASKS.forked)
+
+
+def _is_rays_own(frame: FrameType) -> bool:
+    """Return whether ``frame`` runs Ray's own code, such as the code before or after a task's function."""
+    return str(frame.f_globals.get("__name__")).startswith("ray.")
+
+
+def _yields(frame: FrameType) -> bool:
+    return bool(frame.f_code.co_flags & inspect.CO_GENERATOR)
+
+
+def _generator_of(frame: FrameType) -> weakref.ref[GeneratorType[Any, Any, Any]] | None:
+    """Return the generator that a frame belongs to.
+
+    Only the garbage collector can find it, which is slow, so this is called once per task.
+    """
+    for tracked in gc.get_objects():
+        if type(tracked) is GeneratorType and tracked.gi_frame is frame:
+            return weakref.ref(tracked)
+    return None

@@ -1,0 +1,215 @@
+"""Try each capability that rests on Ray's internals, and say what no longer holds for those that fail.
+
+The other functions of this folder fall back in silence, since most are on the path of a call. Instead each
+registry runs ``find_losses`` once, on a thread, when it first starts. All processes of a cluster have the same Ray, so
+the result holds for them too.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import threading
+import time
+from collections.abc import Callable
+from concurrent import futures
+from typing import Any
+
+import ray
+
+from concoord_ray.on_ray.ray_private import (
+    IN_TRIAL,
+    cluster,
+    find,
+    local_processes,
+    object_places,
+    ref_counts,
+    refs_without_tasks,
+    remote_functions,
+    running_task,
+    worker,
+)
+from concoord_ray.on_ray.ray_private.shutdown import disconnecting_function
+
+#: The newest release of Ray that the tests have passed with.
+NEWEST_TESTED = (2, 61)
+
+#: How long a trial waits for something that Ray does at once on an idle machine.
+_PATIENCE_S = 30.0
+_POLL_S = 0.02
+#: These errors also come from a busy machine, or from a GCS that is away. A trial that raises one is repeated.
+_TRANSIENT = (ray.exceptions.RayError, ConnectionError, TimeoutError, futures.TimeoutError)
+_ATTEMPTS = 6
+_RETRY_S = 10.0
+
+
+def untested_release() -> list[str]:
+    """Return a text for the user if this Ray is newer than the tested ones, and else none."""
+    release = tuple(map(int, re.findall(r"\d+", ray.__version__)[:2]))
+    if release <= NEWEST_TESTED:
+        return []
+    major, minor = NEWEST_TESTED
+    text = (
+        f"Ray {ray.__version__} is newer than {major}.{minor}, the newest that this concoord_ray "
+        f"was tested with. Anything that is found not to work is reported too. Update concoord_ray when you can."
+    )
+    return [text]
+
+
+def find_losses(sees_autoscaler: Callable[[], bool]) -> list[str]:
+    """Return a text for the user for each capability that this Ray lacks. Call it on a thread of an async actor.
+
+    ``sees_autoscaler`` returns whether a process on the head has read the ``local_processes.monitor_mode``.
+    """
+    trials = {**_TRIALS, (lambda: _eventually(sees_autoscaler)): _AUTOSCALER}
+    advice = "Update concoord_ray, or use a Ray that it was tested with."
+    losses = []
+    for trial, lost in trials.items():
+        if reason := _failure_of(trial):
+            losses.append(f"With Ray {ray.__version__}, {lost} ({reason}). {advice}")
+    return losses
+
+
+def _failure_of(trial: Callable[[], object], attempts: int = _ATTEMPTS) -> str:
+    """Run a trial. Return why it has failed, or "" if it has passed."""
+    token = IN_TRIAL.set(True)
+    try:
+        return "" if trial() else "Ray's internals work in another way"
+    except Exception as error:  # A changed Ray may raise anything.
+        if attempts > 1 and isinstance(error, _TRANSIENT):
+            time.sleep(_RETRY_S)
+            return _failure_of(trial, attempts - 1)
+        return f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
+    finally:
+        IN_TRIAL.reset(token)
+
+
+def _eventually(holds: Callable[[], bool]) -> bool:
+    """Return whether a condition comes to hold within ``_PATIENCE_S``."""
+    until_s = time.monotonic() + _PATIENCE_S
+    while not holds():
+        if time.monotonic() >= until_s:
+            return False
+        time.sleep(_POLL_S)
+    return True
+
+
+def _sees_tasks_end() -> bool:
+    """The main thread of an async actor runs no task, so it must look idle."""
+
+    def look() -> tuple[bool, object]:
+        return running_task.bottom_of_task(running_task.main_threads_frame())
+
+    is_in_loop, _ = look()
+    return is_in_loop and _eventually(lambda: look() == (True, None))
+
+
+def _knows_this_worker() -> bool:
+    is_own_id = worker.worker_id().hex() == ray.get_runtime_context().get_worker_id()
+    return is_own_id and worker.is_worker() and worker.connection_check()()
+
+
+class _PickledProbe:
+    """Records whether Ray would count an ObjectRef inside of it."""
+
+    is_counted = False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        self.is_counted = ref_counts.counts_references()
+        return int, ()
+
+
+def _counts_handles() -> bool:
+    """Try all that ``counts_references`` reads: the pickler's frames, and a variable of Ray that creates an actor."""
+    ray.put(probe := _PickledProbe())
+    knows_restarts = "max_restarts" in inspect.unwrap(find("ray.actor", "ActorClass._remote")).__code__.co_varnames
+    return probe.is_counted and knows_restarts and worker.before_disconnect(lambda: None)
+
+
+def _sees_ends() -> bool:
+    process = worker.own_process()
+    return process not in cluster.ended_among([worker.own_job(), process])
+
+
+def _hears_of_drops() -> bool:
+    dropped = threading.Event()
+    return bool(ref_counts.new_token(dropped.set)) and dropped.wait(_PATIENCE_S)
+
+
+def _makes_refs() -> bool:
+    refs = refs_without_tasks.OwnRefs()
+    refs.bell().ring()
+    ready = refs.ready("ready")
+    return bool(ready.future().result(_PATIENCE_S) == "ready") and worker.before_disconnect(lambda: None)
+
+
+def _stores_values() -> bool:
+    """Only the signatures are tried: storing takes a second process."""
+    core = find("ray._private.worker", "global_worker.core_worker")
+    inspect.signature(core.put_file_like_object).bind("metadata", "size", "data", "ref", "owner")
+    inspect.signature(core.get_if_local).bind("refs")
+    return bool(core.get_current_node_id().binary() and find("ray.core.generated.common_pb2", "OBJECT_IN_PLASMA"))
+
+
+def _takes_tasks_apart() -> bool:
+    task = remote_functions.task_of(lambda: True, {"max_retries": 7}).options(num_cpus=0)
+    function, options = remote_functions.parts_of(task)
+    return bool(function()) and (options["max_retries"], options["num_cpus"]) == (7, 0)
+
+
+def _takes_refs_apart() -> bool:
+    ref = ray.put("value")
+    return object_places.ref_at(object_places.place_of(ref)) == ref and object_places.sizes_of([ref]) != [0]
+
+
+def _finds_clusters() -> bool:
+    address = ray.get_runtime_context().gcs_address
+    return bool(local_processes.own_clusters() and cluster.cluster_address(address))
+
+
+def _finds_directory() -> bool:
+    nodes: Any = ray.nodes  # It has no types.
+    (here,) = (node for node in nodes() if node["NodeID"] == ray.get_runtime_context().get_node_id())
+    return (cluster.session_directory(here) / "logs").is_dir()
+
+
+def _finds_ports() -> bool:
+    return local_processes.worker_ports(ray.get_runtime_context().get_node_id()) is not None
+
+
+def _knows_nodes() -> bool:
+    nodes: Any = ray.nodes
+    return any(cluster.HEAD_RESOURCE in node["Resources"] for node in nodes()) and bool(cluster.gcs_storage())
+
+
+_AUTOSCALER = (
+    "no autoscaler is noticed, so members keep worker nodes alive; and a script that has started Ray does not release "
+    "its archive, so the next start waits for archive_takeover_s"
+)
+#: Each trial, with what no longer holds if it fails. The gravest losses come first.
+_TRIALS: dict[Callable[[], object], str] = {
+    _sees_tasks_end: "a task that has ended keeps its locks and permits until its worker ends or runs the next task",
+    running_task.process_title: "a task that is compiled to C, as by Cython, loses its locks and permits while it runs",
+    lambda: (
+        running_task.task_attempt() >= 0
+    ): "a task that is retried in the same worker has the locks of its last attempt",
+    disconnecting_function: "a script that ends by 'from ray import shutdown' must call concoord.flush() first",
+    _hears_of_drops: "an acquire whose ObjectRef is dropped stays held, and unnamed objects that were passed on stay",
+    _counts_handles: "an unnamed object whose handle was passed to another process exists until it is deleted",
+    _sees_ends: "an object that should end with its job exists until it is deleted",
+    _takes_tasks_apart: "a replicated method cannot call a task",
+    _takes_refs_apart: "an object may fail to store an ObjectRef, or to leave a large result in the object store",
+    _makes_refs: "a task keeps its CPU while it waits in a call, and .remote() takes twice as long",
+    _stores_values: "a large result of .remote() is copied into every task that gets its ObjectRef",
+    lambda: cluster.draining_nodes() is not None: "members leave a node in advance only after 'concoord drain'",
+    _knows_nodes: "members do not stay on the head under an autoscaler, and do not notice that the cluster is ending",
+    _finds_ports: "members listen at any free port, and not among Ray's worker ports, unless init() is given ports=",
+    _finds_directory: "the members' default files are not beside Ray's logs",
+    cluster.knows_job_variables: "members may inherit the runtime_env of the job that starts them",
+    _knows_this_worker: "calls are slower, and may hang in a forked child",
+    worker.log_file_stem: "the lines that a driver's calls print are not in Ray's log files",
+    lambda: not worker.logs_to_driver(): "a driver shows what its calls print even with log_to_driver=False",
+    _finds_clusters: "the concoord command needs --address",
+    lambda: not worker.is_ray_client(): "a process that uses Ray Client reaches no ensemble",
+    worker.actor_class: "'concoord ps' shows an actor without a name by its pid alone",
+}

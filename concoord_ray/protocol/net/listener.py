@@ -1,0 +1,235 @@
+"""Accept connections, and keep unauthenticated peers from using up a member's sockets or its log."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import ssl
+from collections import Counter
+from functools import partial
+
+from concoord_ray.errors import ConcoordError
+from concoord_ray.protocol.net.connection import (
+    HANDSHAKE_TIMEOUT_S,
+    Connection,
+    Handler,
+    HandshakeOutcome,
+    HandshakeTransport,
+)
+from concoord_ray.protocol.net.handshake import (
+    Address,
+    ListenerHandshake,
+    PeerIdentity,
+    RefusalReason,
+    checked_secret,
+)
+from concoord_ray.protocol.net.sockets import CLOSE_TIMEOUT_S
+
+logger = logging.getLogger(__name__)
+
+_BACKLOG = 1024
+_LOG_INTERVAL_S = 1.0
+_MAX_HANDSHAKES = 128
+#: A handshake that is younger than this is never closed to make room for another.
+_PATIENCE_S = 0.5
+#: Pause after a failed accept, most often for want of file descriptors.
+_ACCEPT_PAUSE_S = 0.5
+
+
+class TLSFailed(ConcoordError):
+    """The TLS handshake with an unauthenticated peer failed."""
+
+
+class Listener:
+    """Accepts connections on one socket, and authenticates their peers.
+
+    At most ``_MAX_HANDSHAKES`` handshakes run at once, counted from the accept (TLS included), each for at most
+    ``HANDSHAKE_TIMEOUT_S``. When one more peer comes, the oldest handshake is closed if it has run for ``_PATIENCE_S``;
+    otherwise the new connection is closed. So even thousands of silent connections cannot block real peers. Refusals
+    are logged at most once a second, with counts, so that unauthenticated peers cannot fill the disk.
+    """
+
+    def __init__(
+        self,
+        identity: PeerIdentity,
+        secret: bytes,
+        max_frame_bytes: int,
+        handler: Handler,
+        *,
+        tls: ssl.SSLContext | None = None,
+    ) -> None:
+        """``tls`` is the listening context of ``tls.load_tls_contexts``."""
+        self.address: Address | None = None
+        self._identity = identity
+        self.secret = checked_secret(secret)
+        self.max_frame_bytes = max_frame_bytes
+        self._handler = handler
+        self._tls = tls
+        self._socket: socket.socket | None = None
+        self._pause: asyncio.TimerHandle | None = None  # until accepting resumes
+        #: Handshakes in flight, with their start times, the oldest first.
+        self._handshakes: dict[HandshakeTransport, float] = {}
+        self._connecting: set[asyncio.Task[None]] = set()
+        self._connections: set[Connection] = set()
+        self._log = _RefusalLog()
+        self._idle = asyncio.Event()
+        self._idle.set()
+
+    def accept_on(self, listening: socket.socket) -> Address:
+        """Accept connections on a socket that is bound already, and return its address. ``close`` closes it."""
+        self._socket = listening
+        self._socket.setblocking(False)  # noqa: FBT003
+        self.address = Address(*self._socket.getsockname()[:2])
+        self._start_accepting(self._socket)
+        logger.info("%s listens on %s", self._identity, self.address)
+        return self.address
+
+    async def close(self) -> None:
+        """Stop accepting and close every connection, within three times ``CLOSE_TIMEOUT_S``. Safe to call again."""
+        if self._pause is not None:
+            self._pause.cancel()
+        if self._socket is not None:
+            asyncio.get_running_loop().remove_reader(self._socket)
+            self._socket.close()
+            self._socket = None
+        for handshaking in list(self._handshakes):
+            handshaking.abandon(RefusalReason.LEFT, ConcoordError("the listener closed."))
+        for task in self._connecting:
+            task.cancel()
+        for connection in list(self._connections):
+            connection.close()
+        if self._connecting:  # Their sockets are closed in later turns of the loop.
+            await asyncio.wait(self._connecting, timeout=CLOSE_TIMEOUT_S)
+        # Connections abort themselves after CLOSE_TIMEOUT_S. Wait twice as long, so that the loop can report that.
+        try:
+            await asyncio.wait_for(self._idle.wait(), 2 * CLOSE_TIMEOUT_S)
+        except asyncio.TimeoutError:
+            logger.warning("%d connections of %s did not close in time", len(self._connections), self._identity)
+        self._log.flush()
+
+    def _start_accepting(self, listening: socket.socket) -> None:
+        # Not a task in loop.sock_accept, which loses a socket if it is cancelled at the wrong moment.
+        asyncio.get_running_loop().add_reader(listening, self._accept, listening)
+
+    def _accept(self, listening: socket.socket) -> None:
+        """Accept every connection that waits."""
+        for _ in range(_BACKLOG):
+            try:
+                accepted, _ = listening.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            except OSError as error:
+                logger.warning("%s cannot accept on %s: %s; trying again", self._identity, self.address, error)
+                loop = asyncio.get_running_loop()
+                loop.remove_reader(listening)
+                self._pause = loop.call_later(_ACCEPT_PAUSE_S, self._start_accepting, listening)
+                return
+            if not self._make_room():
+                accepted.close()
+                self._log.note(RefusalReason.CROWDED, None, ConcoordError("too many handshakes in flight."))
+            else:
+                self._admit(accepted)
+
+    def _make_room(self) -> bool:
+        """Make room for another handshake, and return whether there is room now.
+
+        At ``_MAX_HANDSHAKES`` the oldest handshake is closed, if it has run for at least ``_PATIENCE_S``.
+        """
+        if len(self._handshakes) < _MAX_HANDSHAKES:
+            return True
+        oldest, since_s = next(iter(self._handshakes.items()))
+        if asyncio.get_running_loop().time() - since_s < _PATIENCE_S:
+            return False
+        oldest.abandon(RefusalReason.CROWDED, ConcoordError("the handshake was too slow while other peers waited."))
+        return True
+
+    def _admit(self, accepted: socket.socket) -> None:
+        address = _peer_address(accepted)
+
+        def settled(outcome: HandshakeOutcome) -> None:
+            del self._handshakes[handshaking]
+            if outcome.connection is not None:
+                self._connections.add(outcome.connection)
+            else:
+                self._log.note(outcome.refusal or RefusalReason.LEFT, address, outcome.error)
+            self._note_idle()
+
+        make_handshake = partial(ListenerHandshake, self._identity, self.secret)
+        handshaking = HandshakeTransport(make_handshake, self.max_frame_bytes, self._handler, settled, self._gone)
+        self._handshakes[handshaking] = asyncio.get_running_loop().time()
+        self._idle.clear()
+        task = asyncio.get_running_loop().create_task(self._connect(accepted, handshaking))
+        self._connecting.add(task)
+
+        def done(_: object) -> None:
+            self._connecting.discard(task)
+            if task.cancelled():  # possibly before it ran at all
+                accepted.close()
+
+        task.add_done_callback(done)
+
+    async def _connect(self, accepted: socket.socket, handshaking: HandshakeTransport) -> None:
+        """Put a transport, with TLS if configured, on an accepted socket."""
+        loop = asyncio.get_running_loop()
+        timeout_s = HANDSHAKE_TIMEOUT_S if self._tls is not None else None
+        try:
+            accepted.setblocking(False)  # noqa: FBT003
+            await loop.connect_accepted_socket(
+                lambda: handshaking, accepted, ssl=self._tls, ssl_handshake_timeout=timeout_s
+            )
+        except OSError as error:  # ssl.SSLError is one, as are timeouts and resets
+            accepted.close()
+            handshaking.abandon(RefusalReason.TLS, TLSFailed(f"TLS: {error}"))
+
+    def _gone(self, connection: Connection) -> None:
+        self._connections.discard(connection)
+        self._note_idle()
+
+    def _note_idle(self) -> None:
+        if not self._connections and not self._handshakes:
+            self._idle.set()
+
+
+class _RefusalLog:
+    """Logs refused handshakes: the first at once, and later ones as a summary at most once a second."""
+
+    def __init__(self) -> None:
+        self._pending: Counter[RefusalReason] = Counter()
+        self._latest: tuple[Address | None, Exception | None] = (None, None)
+        self._timer: asyncio.TimerHandle | None = None
+
+    def note(self, reason: RefusalReason, address: Address | None, error: Exception | None) -> None:
+        """Count one refusal."""
+        self._pending[reason] += 1
+        self._latest = (address, error)
+        if self._timer is None:
+            self._write_and_pause()
+
+    def flush(self) -> None:
+        """Log what is pending and stop the timer."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self._pending:
+            self._write()
+
+    def _write_and_pause(self) -> None:
+        self._timer = None
+        if self._pending:
+            self._write()
+            self._timer = asyncio.get_running_loop().call_later(_LOG_INTERVAL_S, self._write_and_pause)
+
+    def _write(self) -> None:
+        counts = ", ".join(f"{count} x {reason}" for reason, count in self._pending.items())
+        # Health checks and impatient clients close by themselves: no reason for a warning.
+        level = logging.INFO if set(self._pending) == {RefusalReason.LEFT} else logging.WARNING
+        logger.log(level, "refused %s; the latest from %s: %s", counts, *self._latest)
+        self._pending.clear()
+
+
+def _peer_address(accepted: socket.socket) -> Address | None:
+    try:
+        return Address(*accepted.getpeername()[:2])
+    except OSError:  # it has closed already
+        return None

@@ -1,0 +1,442 @@
+"""Provide what every role needs: connections, the directory, reports to the registries, and ticks.
+
+A role consists of a pure core and a ``Messenger``: the latter receives frames and calls the role; the role steps
+its core, and sends what the core asks for. Nothing in between awaits, so no other step runs between a step and its
+sends. An error in a step ends the role, see ``fail_stop``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import secrets
+import time
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+
+from msgspec.structs import replace
+from typing_extensions import override
+
+from concoord_ray.errors import StorageError
+from concoord_ray.paxos.messages import Member, Role, ordinal_of
+from concoord_ray.protocol.client_messages import Burst
+from concoord_ray.protocol.executor_results import Sizes
+from concoord_ray.protocol.net.frames import Payload
+from concoord_ray.protocol.net.handshake import Address, PeerIdentity
+from concoord_ray.protocol.net.peers import PeerHandler, Peers, Target
+from concoord_ray.protocol.net.sockets import CLOSE_TIMEOUT_S
+from concoord_ray.protocol.version_compatibility import RELEASE
+from concoord_ray.roles.messaging.member_directory import (
+    AskDirectory,
+    Boot,
+    Directory,
+    DirectoryCache,
+    Discovery,
+    MemberReport,
+    MembersChanged,
+    ProcessInfo,
+    Report,
+)
+from concoord_ray.roles.messaging.wire import URGENT, WireMessage, decode, encode, from_attached, to_payload
+from concoord_ray.roles.process.fail_stop import FailStop, exit_broken
+
+logger = logging.getLogger(__name__)
+
+#: A process that was paused for this many ticks reads its pending messages before it checks any timeout.
+AWAY_TICKS = 5
+#: How often a member reports to the registries, and looks for the registries that are not connected.
+_REPORT_INTERVAL_S = 0.5
+#: Once a member has been silent for this long, another process with the same index may replace it, even if its
+#: connection is still open. The silent member's process or node may be paused.
+SILENT_AFTER_S = 2.5
+#: Time before a member that no registry names is forgotten. Longer than any running member takes to find a restarted
+#: registry.
+_FORGET_AFTER_S = 60.0
+#: This is on the path of every message, and a global is found faster than a member of an enum.
+_REGISTRY = Role.REGISTRY
+
+
+class MessageHandler:
+    """Base of the roles and clients: the callbacks of their ``Messenger``. By default they ignore its events."""
+
+    messenger: Messenger
+
+    def receive(self, source: Member, messages: list[WireMessage]) -> None:
+        """Handle the messages of one read from a connection."""
+
+    def connected(self, member: Member) -> None:
+        """Handle an opened connection."""
+
+    def disconnected(self, member: Member) -> None:
+        """Handle a closed connection."""
+
+    def directory_changed(self, directory: Directory) -> None:
+        """Handle a directory that a registry has pushed."""
+
+    def tick(self, now_s: float) -> None:
+        """Check timeouts. Called every ``tick_interval_s``, if that is set, after pending messages were received."""
+
+    def report(self, report: MemberReport) -> MemberReport:
+        """Fill in the role's own fields of a report for the registries, and return the report."""
+        return report
+
+    def broken(self, error: BaseException) -> None:
+        """Stop the role: its own code, its disk, or one of its tasks has failed. By default the process ends."""
+        exit_broken(self.messenger.me, error)
+
+
+class Messenger(PeerHandler):
+    """The connections, directory and timers of a role."""
+
+    def __init__(
+        self,
+        boot: Boot,
+        process: ProcessInfo | None,
+        discovery: Discovery,
+        handler: MessageHandler,
+        *,
+        tick_interval_s: float | None = None,
+        incarnation: int | None = None,
+    ) -> None:
+        """Create a messenger. Clients pass no ``process``, and then neither listen nor report to the registries.
+
+        ``handler.tick`` is called only if ``tick_interval_s`` is given.
+
+        An acceptor passes the ``incarnation`` that is stored in its data.
+        """
+        self.boot = boot
+        self.me = Member(boot.role, boot.index, secrets.randbits(63) if incarnation is None else incarnation)
+        self._directory_cache = DirectoryCache(SILENT_AFTER_S, _FORGET_AFTER_S)
+        #: The time and the content of the last directory that a registry has pushed.
+        self._last_push = 0.0, Directory(())
+        self._process = process
+        self._discovery = discovery
+        self._handler = handler
+        #: Runs everything that the loop calls.
+        self.fail_stop = FailStop(handler.broken)
+        self.peers = Peers(PeerIdentity(boot.ensemble, self.me), boot.secret, boot.config, self)
+        self._address: Address | None = None
+        #: The connected registries, by index.
+        self._registries: dict[int, Member] = {}
+        #: Time of each connected registry's last message.
+        self._heard_at_s: dict[Member, float] = {}
+        #: Set by a client that has long had no leader. The ensemble may have moved, so it asks for the registries.
+        self.is_leaderless = False
+        #: The registries of the run that has last said ``Moved``. Ray and endpoints may name them for a while longer.
+        self._departed_registries: set[Member] = set()
+        #: Whether the registries that Ray names next are of another run than those that it has named before.
+        self._has_run_changed = False
+        self._first_secret = boot.secret
+        self._tick_interval_s = tick_interval_s
+        self._ticker: asyncio.TimerHandle | None = None
+        self._tick_at_s = -math.inf
+        self._tasks: list[asyncio.Task[None]] = []
+        #: The fault for which the role has left the ensemble, if any.
+        self.fault: StorageError | None = None
+        self._leaving: asyncio.Task[None] | None = None
+
+    @property
+    def directory(self) -> Directory:
+        """The directory, as far as this process has heard."""
+        return self._directory_cache.directory
+
+    @property
+    def has_new_secret(self) -> bool:
+        """Whether the ensemble has another secret than this process began with.
+
+        A gateway's name depends on the secret. So it then leaves its place in the directory to a new gateway, and only
+        serves the clients that it has.
+        """
+        return self.boot.secret != self._first_secret
+
+    @property
+    def listed(self) -> Directory:
+        """The last directory that a registry has pushed; empty if there was no push within ``SILENT_AFTER_S``.
+
+        Unlike ``directory``, it does not include members that the registry no longer lists.
+        """
+        pushed_at_s, directory = self._last_push
+        return directory if time.monotonic() - pushed_at_s < SILENT_AFTER_S else Directory(())
+
+    async def start(self) -> None:
+        """Start to listen, to find the registries, and to tick."""
+        if self._process is not None:
+            self._address = await self.peers.listen(self._process.host, self._process.ports)
+        self._tasks = [self.fail_stop.watch(asyncio.get_running_loop().create_task(self._keep_registries()))]
+        if self._tick_interval_s is not None:
+            self._set_ticker(self._tick_interval_s)
+
+    async def stop(self) -> None:
+        """Stop ticking and close every connection."""
+        if self._ticker is not None:
+            self._ticker.cancel()
+            self._ticker = None
+        for task in self._tasks:
+            task.cancel()
+        ending = [task for task in self._tasks if task is not asyncio.current_task()]
+        if ending:  # Cancelled tasks need further turns of the loop, which may be closed next.
+            await asyncio.wait(ending, timeout=CLOSE_TIMEOUT_S)
+        await self.peers.close()
+
+    def end(self, error: BaseException) -> None:
+        """End the process after an error that the role must not survive; Ray restarts it.
+
+        After a ``StorageError`` the role closes its connections at once, so that the others see it leave. But the
+        process ends only after ``disk_retry_s``, to limit the rate of restarts, since a disk fault lasts for a while.
+        """
+        if not isinstance(error, StorageError):
+            exit_broken(self.me, error)
+        if self.fault is None:
+            self.fault = error
+            logger.critical("%s leaves: %s", self.me, error)
+            self._leaving = asyncio.get_running_loop().create_task(self._leave(error))
+
+    async def _leave(self, error: StorageError) -> None:
+        try:
+            await self.stop()
+        except Exception:  # The process ends in any case, and that closes its connections.
+            logger.exception("%s did not shut down cleanly", self.me)
+        await asyncio.sleep(self.boot.config.disk_retry_s)
+        exit_broken(self.me, error)
+
+    def tick_in(self, delay_s: float) -> None:
+        """Move the next tick to this many seconds from now, unless it is overdue. Later ticks are as usual again."""
+        if self._ticker is not None and not self.was_away(time.monotonic()):
+            self._ticker.cancel()
+            self._set_ticker(delay_s)
+
+    def was_away(self, now_s: float) -> bool:
+        """Return whether the next tick is long overdue, because the process was paused or the machine is busy."""
+        return now_s - self._tick_at_s > (AWAY_TICKS - 1) * (self._tick_interval_s or 0.0)
+
+    def own_report(self) -> MemberReport:
+        """Return this member's current report."""
+        if self._address is None or self._process is None:
+            raise RuntimeError(f"{self.me} does not listen yet")
+        report = MemberReport(
+            member=self.me,
+            address=self._address,
+            node_id=self._process.node_id,
+            pid=self._process.pid,
+            release=RELEASE,
+            unreached=self.peers.unreached(),
+            limits=self.peers.limits,
+            certificates=self.peers.certificates,
+        )
+        return self._handler.report(report)
+
+    def registries_sought(self) -> str:
+        """Return a text for errors: where each registry is, as far as known, and whether it answers."""
+        known = {ordinal_of(member.index): address for member, address in self.peers.targets(Role.REGISTRY).items()}
+        connected = set(map(ordinal_of, self._registries))
+        texts = []
+        for index in range(self.boot.config.registries):
+            where = f"at {known[index]}" if index in known else "whose address Ray does not know"
+            answers = "answers, but lists no replica" if index in connected else "does not answer"
+            texts.append(f"registry {index}, {where}, {answers}")
+        return "; ".join(texts)
+
+    def learn(self, source: Member, directory: Directory) -> None:
+        """Merge a directory from a registry or another member."""
+        if source.role is Role.REGISTRY:
+            self._last_push = time.monotonic(), directory
+        self._directory_cache.merge(source, directory, time.monotonic(), self.peers.is_connected)
+        self._handler.directory_changed(directory)
+
+    def follow(self, registries: Sequence[tuple[Member, Address]]) -> None:
+        """Leave the members of a run that has handed the ensemble over, and connect to its successor's registries."""
+        left = self.peers.targets(Role.REGISTRY).keys() - dict(registries).keys()
+        if left:  # A repeat of the same ``Moved`` must not clear it.
+            self._departed_registries = left
+        self._forget_members()
+        self.peers.aim(Role.REGISTRY, (Target(member, address) for member, address in registries))
+
+    def send(self, to: Member, message: WireMessage) -> None:
+        """Send a message; it is lost if the member is not connected."""
+        self.peers.send(to, to_payload(message), urgent=type(message) in URGENT)
+
+    def tell_registries(self) -> None:
+        """Report to all registries now."""
+        if self._process is None or self.has_new_secret:
+            return
+        # The registries push every report to every process, so the fields that only the status needs are left out.
+        short = replace(
+            self.own_report(),
+            quarantined=(),
+            memory_warning="",
+            load=None,
+            divergences=(),
+            unreached=(),
+            limits={},
+            sizes=Sizes(),
+            polling="",
+            state_notes=(),
+        )
+        report = encode(Report(short))
+        for registry in self._registries.values():
+            self.peers.send(registry, report)
+
+    def aim(self, role: Role, members: Iterable[Member]) -> None:
+        """Stay connected to ``members``, at their last known addresses, and to no other member of ``role``."""
+        known = self.peers.targets(role)
+        targets = []
+        for member in members:
+            listed = self.directory.find(role, member.index)
+            if listed is not None and listed.member == member:
+                targets.append(Target(member, listed.address))
+            elif member in known:
+                targets.append(Target(member, known[member]))
+        self.peers.aim(role, targets)
+
+    @override
+    def peer_connected(self, member: Member) -> None:
+        self.fail_stop.step(self._opened, member)
+
+    @override
+    def received_from_peer(self, member: Member, payloads: list[Payload]) -> None:
+        """Decode a member's payloads, and pass the messages to the role. Drop payloads that cannot be decoded."""
+        if self.fail_stop.is_half_way:  # This is ``FailStop.step`` written out, since it runs for every message.
+            return
+        if member.role is _REGISTRY:
+            self._heard_at_s[member] = time.monotonic()
+        messages: list[WireMessage] = []
+        try:
+            for payload in payloads:
+                try:
+                    message = decode(payload) if isinstance(payload, bytes) else from_attached(payload)
+                except (ValueError, RecursionError) as error:  # This includes msgspec's errors and invalid UTF-8.
+                    logger.warning("%s: dropped a frame of %d bytes from %s: %s", self.me, len(payload), member, error)
+                    continue
+                if type(message) is Directory:
+                    self.learn(member, message)
+                elif type(message) is Burst:
+                    messages += message.messages
+                elif type(message) is AskDirectory:
+                    self.send(member, self.directory)
+                else:
+                    messages.append(message)
+            if messages:
+                self._handler.receive(member, messages)
+        except Exception as error:
+            self.fail_stop.step_failed(error)
+
+    @override
+    def peer_has_room(self, then: Callable[[], None]) -> None:
+        self.fail_stop.step(then)
+
+    @override
+    def peer_disconnected(self, member: Member) -> None:
+        self.fail_stop.step(self._closed, member)
+
+    def _opened(self, member: Member) -> None:
+        if member.role is Role.REGISTRY:
+            self._registries[member.index] = member
+            self._heard_at_s[member] = time.monotonic()
+            self.tell_registries()
+        self._handler.connected(member)
+
+    def _closed(self, member: Member) -> None:
+        if member.role is Role.REGISTRY and not self.peers.is_connected(member):
+            self._heard_at_s.pop(member, None)
+            if self._registries.get(member.index) == member:
+                del self._registries[member.index]
+        self._handler.disconnected(member)
+
+    async def _keep_registries(self) -> None:
+        """Stay connected to every registry, and report to each regularly.
+
+        If a registry is silent, ask Ray for its address even while its connection is open. It may have been restarted
+        on another node.
+        """
+        while True:
+            self.tell_registries()
+            began_s = time.monotonic()
+            if self.is_leaderless or self._is_any_registry_silent(began_s):
+                await self._look_for_registries()
+                if self._process is None:  # This is a client.
+                    self._ask_replicas()
+            await asyncio.sleep(max(0.0, began_s + _REPORT_INTERVAL_S - time.monotonic()))
+
+    def _is_any_registry_silent(self, now_s: float) -> bool:
+        """Return whether some ordinal has no registry that was heard from lately. A registry counts itself as heard."""
+        silent_before_s = now_s - SILENT_AFTER_S
+        heard = {
+            ordinal_of(registry.index)
+            for registry in self._registries.values()
+            if self._heard_at_s[registry] >= silent_before_s
+        }
+        if self.me.role is Role.REGISTRY:
+            heard.add(ordinal_of(self.me.index))
+        return not heard.issuperset(range(self.boot.config.registries))
+
+    def _ask_replicas(self) -> None:
+        """Ask all connected replicas for their directory: a client may have no other way to find a new registry."""
+        for member in self.peers.members():
+            if member.role is Role.REPLICA:
+                self.send(member, AskDirectory())
+
+    async def _look_for_registries(self) -> None:
+        """Ask Ray where the registries are now. If Ray cannot reach a registry, keep its last address."""
+        try:
+            answering = await self._discovery.registries()
+        except MembersChanged as change:
+            self._has_run_changed = True
+            self._adopt(change.boot or self.boot)
+            await self._look_for_registries()
+            return
+        except Exception as error:  # Ray raises various errors while its GCS is away.
+            logger.warning("%s cannot ask Ray for the registries (%s); trying again", self.me, error)
+            return
+        named = {
+            Member(Role.REGISTRY, index, incarnation): address for index, (address, incarnation) in answering.items()
+        }
+        if not named or not self._departed_registries.isdisjoint(named):
+            return
+        if self._has_run_changed and named.keys().isdisjoint(self.peers.targets(Role.REGISTRY)):
+            self._forget_members()
+        self._has_run_changed = False
+        self._connect_to_registries(named)
+
+    def _connect_to_registries(self, named: dict[Member, Address]) -> None:
+        """Connect to the registries that Ray has named, and stay connected to those that none of them replaces."""
+        newest_index = {ordinal_of(index): index for index in sorted(registry.index for registry in named)}
+        targets = []
+        for registry, address in self.peers.targets(Role.REGISTRY).items():
+            if registry.index > newest_index.get(ordinal_of(registry.index), -1):
+                targets.append(Target(registry, address))
+        for registry, address in named.items():
+            has_own_place = self.me.role is Role.REGISTRY and registry.index == self.me.index
+            if not has_own_place:
+                targets.append(Target(registry, address))
+        self.peers.aim(Role.REGISTRY, targets)
+
+    def _adopt(self, boot: Boot) -> None:
+        """Take over the parameters of another run. Connections that depend on those that differ are made anew."""
+        before = self.boot
+        self.boot = boot
+        if (before.secret, before.config.max_frame_bytes) != (boot.secret, boot.config.max_frame_bytes):
+            self.peers.renew(boot.secret, boot.config.max_frame_bytes)
+            self._forget_members(keeps_gateways=before.secret == boot.secret)
+
+    def _forget_members(self, *, keeps_gateways: bool = True) -> None:
+        """Disconnect from all members, and forget them. Gateways normally stay: they belong to their nodes."""
+        gateways = tuple(report for report in self.directory.members if report.member.role is Role.GATEWAY)
+        self.peers.aim(Role.REGISTRY, ())
+        self._directory_cache = DirectoryCache(SILENT_AFTER_S, _FORGET_AFTER_S)
+        self.learn(self.me, Directory(gateways if keeps_gateways else ()))
+
+    def _set_ticker(self, delay_s: float) -> None:
+        self._tick_at_s = time.monotonic() + delay_s
+        self._ticker = asyncio.get_running_loop().call_later(delay_s, self.fail_stop.step, self._tick)
+
+    def _tick(self, *, has_received: bool = False) -> None:
+        interval_s = self._tick_interval_s
+        now_s = time.monotonic()
+        assert interval_s is not None
+        if self.was_away(now_s) and not has_received:  # Read the sockets before anyone is suspected of silence.
+            tick = partial(self._tick, has_received=True)
+            self._ticker = asyncio.get_running_loop().call_later(interval_s / 4, self.fail_stop.step, tick)
+        else:
+            self._set_ticker(interval_s)
+            self._handler.tick(now_s)

@@ -1,0 +1,73 @@
+"""Send a replica's replies to its clients, so that a slow client holds up no other."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+from concoord_ray.paxos.messages import Member
+from concoord_ray.protocol.client_messages import ServiceMessage
+from concoord_ray.protocol.net.peers import Peers
+from concoord_ray.roles.messaging.wire import URGENT, encode
+from concoord_ray.roles.replication.reply_routes import ToClient
+
+
+class Replies:
+    """Per-client send queues with back-pressure.
+
+    If a client's connection is full, the replies to that client are queued here, and no other client waits. ``crowded``
+    is called when such a queue begins, and ``has_room`` when it is empty again. Each queue is bounded: the executor
+    limits a session's unacknowledged replies to commands, and the client's reads are not executed while it has a queue
+    (``replication.reads``). When a client's connection closes, its queue is dropped, and the client sends
+    its calls again over a new connection.
+    """
+
+    def __init__(
+        self, peers: Peers, limit: int, crowded: Callable[[Member], None], has_room: Callable[[Member], None]
+    ) -> None:
+        """If more than ``limit`` messages wait for a client, the connection to that client is closed."""
+        self._peers = peers
+        self._limit = limit
+        self._crowded = crowded
+        self._has_room = has_room
+        self._held: dict[Member, deque[ServiceMessage]] = {}
+
+    def send(self, messages: list[ToClient]) -> None:
+        """Send messages to clients. Each client gets its messages in order, except that urgent ones go first."""
+        peers = self._peers
+        is_alone = len(messages) == 1
+        for to, message in messages:
+            if type(message) in URGENT:
+                peers.send(to, encode(message), urgent=True)
+            elif self._held and (held := self._held.get(to)) is not None:
+                held.append(message)
+                if len(held) > self._limit:
+                    peers.disconnect(to)
+            else:
+                payload = encode(message)
+                if is_alone and peers.send_now(to, payload):
+                    return
+                if peers.has_room(to):
+                    peers.send(to, payload)
+                else:
+                    self._held[to] = deque((message,))
+                    self._crowded(to)
+                    peers.when_room(to, partial(self._drain, to))
+
+    def disconnected(self, client: Member) -> None:
+        """Drop the queue of a client whose connection has closed."""
+        self._held.pop(client, None)
+
+    def _drain(self, to: Member) -> None:
+        """Send as much of a client's queue as its connection has room for."""
+        held = self._held.get(to)
+        if held is None:
+            return
+        while held and self._peers.has_room(to):
+            self._peers.send(to, encode(held.popleft()))
+        if held:
+            self._peers.when_room(to, partial(self._drain, to))
+        else:
+            del self._held[to]
+            self._has_room(to)

@@ -1,0 +1,374 @@
+"""Upload a leader's log and snapshots to the archive.
+
+``archive.upload_policy`` decides what to write, and this module makes the requests to the object storage. They run in
+threads, and no step of the replica waits for one. A manifest, a snapshot and a deletion may be under way at once, so
+that a large snapshot does not hold up the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import shutil
+import time
+from collections.abc import Coroutine, Iterable
+from functools import partial
+from hashlib import blake2b
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from concoord_ray.advice import advise
+from concoord_ray.paxos.messages import Member, Role
+from concoord_ray.protocol.log_segments import Segment
+from concoord_ray.protocol.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
+from concoord_ray.protocol.version_compatibility import RELEASE
+from concoord_ray.roles.messaging.member_directory import ArchiveReport, Boot, MemberReport, Moved, ProcessInfo
+from concoord_ray.roles.messaging.messenger import Messenger
+from concoord_ray.roles.replication.replica_core import ReplicaCore
+from concoord_ray.roles.replication.snapshot_transfer import Snapshot
+from concoord_ray.roles.telemetry.metric_definitions import ARCHIVE_FAILING, ARCHIVE_LAG, EventKind, Meter, log_event
+from concoord_ray.storage.archive.chain import Chain, fenced_name, time_text
+from concoord_ray.storage.archive.manifest import Contact, Manifest, RunInfo, SnapshotRef, Successor, numeric_settings
+from concoord_ray.storage.archive.upload_policy import ChainWriter
+from concoord_ray.storage.disk.data_directories import directory_of
+from concoord_ray.storage.disk.snapshot_format import write_file
+
+#: The longest time between two prunings, which delete what is no longer needed for ``archive_retention_s``.
+_PRUNE_INTERVAL_S = 3600.0
+#: A fenced run tries so often to save its state in the bucket, at this interval, before it also tries its disk.
+_FENCED_ATTEMPTS = 3
+_FENCED_RETRY_S = 1.0
+#: The activities, of which each has at most one request under way. Log messages have these names.
+_LOG = "log"
+_SNAPSHOT = "snapshot"
+_CHECK = "check"
+_PRUNING = "pruning"
+_TIDYING = "tidying"
+_SAVING = "saving of the last state"
+#: The end of a message about something that was deleted from the archive.
+_REPAIR = "a new snapshot is being uploaded. Earlier states may be lost."
+
+
+def run_info(boot: Boot) -> RunInfo:
+    """Return the description of this run that each of its manifests carries as ``owner``."""
+    return RunInfo(
+        run_id=boot.run_id,
+        ensemble=boot.ensemble,
+        generation=boot.generation,
+        data_name=boot.data_name or boot.ensemble,
+        protocol=PROTOCOL_VERSION,
+        python=PYTHON_MINOR,
+        settings=numeric_settings(boot.config),
+        secret_id=blake2b(b"secret id", key=boot.secret, digest_size=8).hexdigest(),
+        url=boot.config.archive,
+        release=RELEASE,
+    )
+
+
+def contacts(reports: Iterable[MemberReport]) -> tuple[Contact, ...]:
+    """Return the addresses of the replicas and registries among these members."""
+    addresses = {
+        report.member: report.address for report in reports if report.member.role in (Role.REPLICA, Role.REGISTRY)
+    }
+    return tuple(Contact(member, address.host, address.port) for member, address in addresses.items())
+
+
+def send_to_successor(messenger: Messenger, successor: Successor | None, members: Iterable[Member]) -> None:
+    """Send the clients and gateways among ``members`` to a successor's registries, if it names any."""
+    if successor is None:
+        return
+    registries = tuple(
+        (member, Address(host, port)) for member, host, port in successor.members if member.role is Role.REGISTRY
+    )
+    if not registries:
+        return
+    for member in list(members):
+        if member.role in (Role.CLIENT, Role.GATEWAY):
+            messenger.send(member, Moved(registries))
+
+
+def _delete_released_data(boot: Boot) -> None:
+    """Delete the data directories of earlier runs with the same ensemble id. The archive has all of their state."""
+    for data_name in boot.replaced:
+        if data_name.partition(".")[0] == boot.ensemble:  # Members that share a disk delete the same files at once.
+            shutil.rmtree(directory_of(boot.config.storage, boot.name, data_name), ignore_errors=True)
+
+
+class Archiver:
+    """Makes one replica's requests to the archive while that replica leads, and reports on their outcome."""
+
+    def __init__(self, messenger: Messenger, core: ReplicaCore, process: ProcessInfo) -> None:
+        boot = messenger.boot
+        #: None unless this replica leads, or knows that the run is over. Other threads may read it.
+        self.report: ArchiveReport | None = None
+        self.writer = ChainWriter(run_info(boot), boot.config)
+        self._chain = Chain(boot.config.archive, boot.name)
+        self._messenger = messenger
+        self._core = core
+        #: By activity, such as ``_LOG``: the task that is under way, and the error if the last request has failed.
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._errors: dict[str, str] = {}
+        self._prune_at_s = 0.0
+        #: For a fenced run: where it has saved its last state, and where it does so if the bucket refuses. Without
+        #: ``storage=`` that is the folder of Ray's session, because the members' own folder is deleted with them.
+        self._saved_to = ""
+        self._host = process.host
+        self._refuge = Path(boot.config.storage or Path(process.temp_dir).parent)
+        #: The newest ``ArchiveReport.last_manifest`` of any leader.
+        self._reported_manifest = b""
+        #: When the archive was last known to lack nothing.
+        self._complete_at_s = time.monotonic()
+        core.replica.truncation.archive_slot = 0
+        if boot.config.storage and boot.data_name:
+            self._begin(_TIDYING, asyncio.to_thread(_delete_released_data, boot))
+
+    def tick(self, now_s: float) -> None:
+        """Begin the requests that are due."""
+        replica = self._core.replica
+        writer = self.writer
+        if replica.is_ending and not writer.is_over:
+            writer.has_stopped = True
+        if replica.is_leader or writer.is_over:
+            self._continue_chain(now_s)
+            writer.begin_snapshot(replica, now_s)
+            if not replica.is_ending:
+                self._check_and_prune(now_s)
+            self._update_report(now_s)
+        else:
+            writer.follow(replica.progress.applied_slot)
+            self._learn_from_leader(now_s)
+            self.report = None
+        replica.truncation.archive_slot = writer.needed_slot(replica.learner)
+
+    def _learn_from_leader(self, now_s: float) -> None:
+        """Copy what the leader reports of the archive, in case this replica leads next."""
+        leader = self._core.replica.election.leader
+        reports = self._messenger.directory.members
+        leader_report = next((report for report in reports if report.member == leader), None)
+        if leader_report is None:
+            return
+        archive = leader_report.archive
+        if archive is None:
+            self._complete_at_s = now_s
+            return
+        self._complete_at_s = now_s - archive.lag_s
+        if archive.is_working:
+            self.writer.may_have_stopped = False
+        if archive.last_manifest:
+            self._reported_manifest = archive.last_manifest
+
+    def _continue_chain(self, now_s: float) -> None:
+        """Read the end of the chain, or append the next manifest to it, if that is due."""
+        replica = self._core.replica
+        writer = self.writer
+        if _LOG in self._tasks:
+            return
+        if writer.may_read_end(now_s):
+            self._begin(_LOG, self._read_end())
+        elif writer.is_manifest_due(replica, now_s):
+            members = contacts((*self._messenger.directory.members, self._messenger.own_report()))
+            previous = writer.last
+            wall_ns = time.time_ns()
+            time_ns = self._core.clock.now_ns(time.monotonic())
+            manifest, segment = writer.next_manifest(replica, members, now_s, wall_ns, time_ns)
+            self._begin(_LOG, self._append(previous, manifest, segment))
+
+    def _check_and_prune(self, now_s: float) -> None:
+        """Check that the archive has all that a restore needs, and delete what none needs, if these are due."""
+        writer = self.writer
+        if _CHECK not in self._tasks and writer.last and writer.is_check_due(now_s):
+            self._begin(_CHECK, self._check(writer.last))
+        if _PRUNING not in self._tasks and writer.has_written and now_s >= self._prune_at_s:
+            self._prune(now_s)
+
+    def wants_snapshot(self, applied_slot: int) -> bool:
+        """Return whether the replica is to take a snapshot now, and ``offer`` it."""
+        return self._wants_to_save(applied_slot) or self.writer.next_snapshot.is_wanted(applied_slot)
+
+    def offer(self, snapshot: Snapshot) -> None:
+        """Upload a snapshot that the replica has taken, if the archive is waiting for one."""
+        if self._wants_to_save(snapshot.slot):
+            self._begin(_SAVING, self._save(snapshot))
+        named = self.writer.next_snapshot.begin_upload(snapshot.slot, len(snapshot.data), time.time_ns())
+        if named is not None:
+            self._begin(_SNAPSHOT, self._upload(named, snapshot))
+
+    def redirect(self, members: Iterable[Member]) -> None:
+        """Send the clients and gateways among ``members`` to the successor, if this run's release names one."""
+        send_to_successor(self._messenger, None if self.writer.last is None else self.writer.last.successor, members)
+
+    def measure(self, meter: Meter) -> None:
+        """Set the archive's gauges. They are 0 on followers."""
+        report = self.report
+        meter.gauges[ARCHIVE_LAG, ""] = 0.0 if report is None else report.lag_s
+        meter.gauges[ARCHIVE_FAILING, ""] = float(report is not None and bool(report.error))
+
+    def close(self) -> None:
+        """Stop waiting for the requests that are under way."""
+        for task in self._tasks.values():
+            task.cancel()
+
+    def _begin(self, activity: str, work: Coroutine[Any, Any, None]) -> None:
+        task = self._messenger.fail_stop.watch(asyncio.get_running_loop().create_task(work))
+        self._tasks[activity] = task
+        task.add_done_callback(partial(self._forget_task, activity))
+
+    def _forget_task(self, activity: str, task: asyncio.Task[None]) -> None:
+        if self._tasks.get(activity) is task:  # Another may have begun between its end and this callback.
+            del self._tasks[activity]
+
+    async def _request(self, activity: str, *call: Any) -> Any:
+        """Run ``call``, a function and its arguments, in a thread. Return its result, or the exception that it raised.
+
+        The exception is not raised, because no fault of the archive may end the replica.
+        """
+        try:
+            result = await asyncio.to_thread(*call)
+        except Exception as error:
+            if activity not in self._errors:
+                calls = "" if self._core.replica.is_ending else " Calls go on."
+                self._log(f"{error} The {activity} is tried again.{calls}")
+            self._errors[activity] = str(error)
+            return error
+        if self._errors.pop(activity, None) is not None and activity != _SAVING:
+            self._log(f"the {activity} succeeds again in {self._chain}")
+        return result
+
+    async def _read_end(self) -> None:
+        known = msgspec.msgpack.decode(self._reported_manifest, type=Manifest) if self._reported_manifest else None
+        self._handle_chain_end(await self._request(_LOG, self._chain.end, known), None)
+
+    async def _append(self, previous: Manifest | None, manifest: Manifest, segment: Segment | None) -> None:
+        self._handle_chain_end(await self._request(_LOG, self._chain.append, manifest, previous, segment), manifest)
+
+    def _handle_chain_end(self, result: Any, written: Manifest | None) -> None:
+        """Handle the ``result`` of reading or appending to the chain: a ``ChainEnd``, or an exception.
+
+        ``written`` is the manifest that the request tried to append, or None if the request only read.
+        """
+        writer = self.writer
+        now_s = time.monotonic()
+        if isinstance(result, Exception):
+            writer.record_failure(now_s)
+            return
+        before = writer.last
+        self._reported_manifest = msgspec.msgpack.encode(replace(result.manifest, members=()))
+        writer.record_end(result.manifest, is_whole=result.is_whole, was_writing=written is not None)
+        if not self._core.state.trials.failure:  # There is no release without a snapshot.
+            self._core.announcer.progress_at_s = writer.progress_at_s
+        if written is not None and writer.may_end(self._core.replica, now_s):
+            self._core.end(now_s)
+        if writer.is_over:
+            self._core.end(now_s)
+            self.redirect(self._messenger.peers.members())
+            if not writer.is_released:
+                self._log(self._fenced_text())
+        elif not result.is_whole:
+            self._log(f"the newest snapshot or the log in {self._chain} has been deleted; {_REPAIR}")
+        elif written is not None and written.follows_gap and before is not None and before.as_of_ns:
+            span = f"{time_text(before.as_of_ns)} and {time_text(written.as_of_ns)}"
+            self._log(f"{self._chain} goes on from a new snapshot; it cannot restore the times between {span}")
+        self._publish_report(now_s)
+
+    def _publish_report(self, now_s: float) -> None:
+        if self._core.replica.is_leader or self.writer.is_over:
+            self._update_report(now_s)
+            self._messenger.tell_registries()
+
+    async def _check(self, manifest: Manifest) -> None:
+        result = await self._request(_CHECK, self._chain.missing, manifest)
+        was_whole = self.writer.is_whole
+        now_s = time.monotonic()
+        self.writer.record_check(manifest, None if isinstance(result, Exception) else result.values(), now_s)
+        if was_whole and not self.writer.is_whole and not self.writer.is_over:
+            first_missing = next(iter(result))
+            self._log(f"{self._chain.bucket.url_of(first_missing)} has been deleted; {_REPAIR}")
+        self._publish_report(now_s)
+
+    async def _upload(self, named: SnapshotRef, snapshot: Snapshot) -> None:
+        ensemble = self._messenger.boot.ensemble
+        result = await self._request(_SNAPSHOT, self._chain.upload, named, snapshot.data, ensemble)
+        self.writer.record_upload(time.monotonic(), has_failed=isinstance(result, Exception))
+
+    def _wants_to_save(self, slot: int) -> bool:
+        """Return whether this run is fenced, and has yet to save its last state, which a snapshot of ``slot`` is."""
+        if self.writer.successor is None or self.writer.is_released or self._saved_to or _SAVING in self._tasks:
+            return False
+        view = self._core.replica.view
+        return view.is_last and slot >= view.first_slot
+
+    async def _save(self, snapshot: Snapshot) -> None:
+        """Save the last state of a fenced run (Rule A10). This never gives up: the members have the only copy."""
+        boot = self._messenger.boot
+        data = snapshot.data
+        named = SnapshotRef(
+            first_manifest=0, slot=snapshot.slot, run_id=boot.run_id, size_bytes=len(data), wall_ns=time.time_ns()
+        )
+        path = self._refuge / f"fenced-{boot.name}-{fenced_name(named)}"
+
+        def write() -> str:
+            write_file(path, data, ensemble=boot.ensemble, slot=snapshot.slot)
+            return f"{path} on {self._host}"
+
+        upload = partial(self._chain.upload_fenced, named, data, boot.ensemble)
+        for attempt in itertools.chain([upload] * _FENCED_ATTEMPTS, itertools.cycle((write, upload))):
+            result = await self._request(_SAVING, attempt)
+            if not isinstance(result, Exception):
+                self._saved_to = result
+                break
+            await asyncio.sleep(_FENCED_RETRY_S)
+        self._log(self._fenced_text())
+        self._publish_report(time.monotonic())
+
+    def _prune(self, now_s: float) -> None:
+        retention_s = self._messenger.boot.config.archive_retention_s
+        self._prune_at_s = now_s + min(_PRUNE_INTERVAL_S, retention_s / 4)
+        self._begin(_PRUNING, self._request(_PRUNING, self._chain.prune, self.writer.last, retention_s))
+
+    def _update_report(self, now_s: float) -> None:
+        replica = self._core.replica
+        writer = self.writer
+        if not writer.is_behind(replica):
+            self._complete_at_s = now_s
+        elif (since_ns := writer.missing_since_ns(replica.learner)) is not None:
+            self._complete_at_s = now_s - self._core.clock.age_s(since_ns, now_s)
+        snapshot = None if writer.last is None else writer.last.snapshot
+        activities = (_SAVING,) if writer.is_over else (_LOG, _SNAPSHOT, _CHECK)
+        errors = [self._errors[activity] for activity in activities if self._errors.get(activity)]
+        self.report = ArchiveReport(
+            next_slot=writer.next_slot,
+            snapshot_slot=0 if snapshot is None else snapshot.slot,
+            snapshot_bytes=0 if snapshot is None else snapshot.size_bytes,
+            lag_s=max(0.0, now_s - self._complete_at_s),
+            has_written=writer.has_written,
+            error=errors[0] if errors else "",
+            is_ending=replica.is_ending,
+            is_released=writer.is_released,
+            fenced=self._fenced_text(),
+            is_saved=bool(self._saved_to),
+            checked_slot=writer.checked_slot,
+            last_manifest=self._reported_manifest,
+        )
+
+    def _fenced_text(self) -> str:
+        """Return the message that another cluster has taken the archive without a release; empty if none has."""
+        other = self.writer.successor
+        if other is None or self.writer.is_released:
+            return ""
+        text = (
+            f"Another cluster has taken over {self._chain} (run {other.owner.run_id}), so this one has stopped serving "
+            f"for good. The archive may lack this one's last calls."
+        )
+        if not self._saved_to:
+            return f"{text} Its state is being saved."
+        return (
+            f"{text} Its state is in {self._saved_to}: give that as source= (--source) to concoord.restore(), to copy "
+            f"an object. {advise('recover', self._messenger.boot.name, source=...)} takes all of it, and loses the "
+            f"calls since the takeover."
+        )
+
+    def _log(self, text: str) -> None:
+        log_event(EventKind.ARCHIVE, self._messenger.boot.name, text)

@@ -1,0 +1,168 @@
+"""Have a replica's executor take a snapshot when anybody needs one, and hand it to all who do.
+
+The disk needs snapshots (``snapshot_store``), and so do the archive (``archiver``), replicas that lag (the core), a
+rollback without a standby (``rollback_point``), and callers of ``ReplicaRole.snapshot``, such as a backup. Besides, a
+**trial** checks now and then that the state can still be pickled. It is not written to the disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from concoord_ray.errors import ConcoordError
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
+from concoord_ray.roles.persistence.archiver import Archiver
+from concoord_ray.roles.persistence.snapshot_store import SnapshotStore
+from concoord_ray.roles.replication.replica_core import ReplicaCore
+from concoord_ray.roles.replication.snapshot_transfer import Snapshot
+from concoord_ray.roles.replication.trial_snapshots import SNAPSHOT_RETRY_S
+from concoord_ray.roles.supervision.supervisor import Supervisor
+
+logger = logging.getLogger(__name__)
+
+
+class _SnapshotRequest(NamedTuple):
+    """A caller that waits for a snapshot with the effects of every slot below ``slot``."""
+
+    slot: int
+    future: asyncio.Future[ChunkedBytes]
+
+
+class _SnapshotAttempt(NamedTuple):
+    """The snapshot that is being taken."""
+
+    #: Whether it only checks that the state can be pickled, or gives a rollback its start.
+    is_trial: bool
+    #: The core's ``checked_slot`` when it was asked for. Later slots may differ from the leader's.
+    checked_slot: int
+
+
+class SnapshotRequests:
+    """Asks for one snapshot at a time, and distributes the result."""
+
+    def __init__(self, store: SnapshotStore, perform: Callable[[], None]) -> None:
+        """``perform`` is called whenever the core may have something new to send."""
+        #: The size of the last good snapshot, for the metrics.
+        self.last_size_bytes = 0
+        self._store = store
+        self._perform = perform
+        self._requests: list[_SnapshotRequest] = []
+        self._attempt: _SnapshotAttempt | None = None
+        #: The earliest time to retry a failed snapshot. It would fail again until the state changes, as by a fault
+        #: record.
+        self._not_before_s = 0.0
+        #: All fault records that were executed are below this slot.
+        self._fault_record_slot = 0
+
+    def request(self, slot: int) -> asyncio.Future[ChunkedBytes]:
+        """Return a future for a snapshot that has the effects of every slot below ``slot``."""
+        future: asyncio.Future[ChunkedBytes] = asyncio.get_running_loop().create_future()
+        self._requests.append(_SnapshotRequest(slot, future))
+        return future
+
+    def note_fault_record(self, next_slot: int) -> None:
+        """Ask for a snapshot at once, since a fault record below this slot may have ended an earlier failure."""
+        self._not_before_s = 0.0
+        self._fault_record_slot = next_slot
+        self._store.schedule.want(next_slot)
+
+    def take_if_needed(self, core: ReplicaCore, supervisor: Supervisor, archiver: Archiver | None) -> None:
+        """Take a snapshot if one is needed, or if it is time for a trial."""
+        if self._attempt is not None:
+            return
+        is_needed = self._is_needed(core, archiver)
+        if is_needed or core.state.wants_trial or supervisor.rollback.wants_snapshot:
+            self._attempt = _SnapshotAttempt(is_trial=not is_needed, checked_slot=core.checked_slot)
+            supervisor.take_snapshot(partial(self._taken, core, archiver))
+
+    def _is_needed(self, core: ReplicaCore, archiver: Archiver | None) -> bool:
+        if time.monotonic() < self._not_before_s or core.state.is_wrong:
+            return False
+        if archiver is not None and archiver.wants_snapshot(core.applied_slot):
+            return True
+        is_requested = any(request.slot <= core.checked_slot for request in self._requests)
+        is_due = self._store.is_due(core.replica)
+        return core.state.wants_snapshot or is_requested or is_due
+
+    def _taken(self, core: ReplicaCore, archiver: Archiver | None, result: Snapshot | SnapshotFailed) -> None:
+        attempt = self._attempt
+        assert attempt is not None
+        self._attempt = None
+        if _is_useless(result, core):
+            pass  # The requests keep waiting, for a snapshot of the right state.
+        elif isinstance(result, SnapshotFailed):
+            self._note_failure(core, str(result), ())
+            self._fail_requests(result)
+        else:
+            self._distribute(core, archiver, _with_faults_to_report(result, core), attempt)
+        self._perform()
+
+    def _distribute(
+        self, core: ReplicaCore, archiver: Archiver | None, snapshot: Snapshot, attempt: _SnapshotAttempt
+    ) -> None:
+        # The faults of a snapshot from before the last fault record may be over, so the next attempt need not wait.
+        if snapshot.faults and snapshot.slot >= self._fault_record_slot:
+            self._note_failure(core, str(snapshot.faults[0]), snapshot.faults)
+        if core.state.differs and core.replica.election.leader is not None:  # Its next repair may be minutes away.
+            self._fail_requests(ConcoordError("an object differs between the replicas, and the leader's state counts"))
+        self._answer_requests(snapshot.data, min(snapshot.slot, attempt.checked_slot))
+        if snapshot.faults or snapshot.is_in_doubt:  # It is only good for a backup or a recovery.
+            return
+        if archiver is not None:
+            archiver.offer(snapshot)
+        self.last_size_bytes = len(snapshot.data)
+        core.state.offer_snapshot(snapshot, time.monotonic())
+        if not attempt.is_trial:
+            self._store.keep(snapshot, core.replica.learner, self._perform)
+
+    def _answer_requests(self, data: ChunkedBytes, good_below: int) -> None:
+        """Answer the requests that need no slot from ``good_below`` on. The others wait for the next snapshot."""
+        waiting = []
+        for request in self._requests:
+            if request.future.done():  # It was cancelled.
+                continue
+            if request.slot <= good_below:
+                request.future.set_result(data)
+            else:
+                waiting.append(request)
+        self._requests = waiting
+
+    def _fail_requests(self, error: Exception) -> None:
+        for request in self._requests:
+            if not request.future.done():
+                request.future.set_exception(error)
+        self._requests = []
+
+    def _note_failure(self, core: ReplicaCore, failure: str, faults: Sequence[FaultRecord]) -> None:
+        """Tell the core of a failed snapshot, and write a warning unless the last one failed in the same way."""
+        now_s = time.monotonic()
+        if failure != core.state.trials.failure:
+            logger.warning("%s: %s", core.replica.me, failure)
+        self._not_before_s = now_s + SNAPSHOT_RETRY_S
+        core.state.snapshot_failed(failure, faults, now_s)
+        if faults and faults[0].kind is not FaultKind.CACHE:  # An object is about to be quarantined.
+            self._store.preserve()
+
+
+def _is_useless(result: Snapshot | SnapshotFailed, core: ReplicaCore) -> bool:
+    """Return whether the result is that of a wrong state, or of one that a leader may still overrule."""
+    if core.state.is_wrong:
+        return True
+    is_in_doubt = isinstance(result, Snapshot) and result.is_in_doubt
+    return is_in_doubt and core.replica.election.leader is not None
+
+
+def _with_faults_to_report(snapshot: Snapshot, core: ReplicaCore) -> Snapshot:
+    """If the last fault is that of a cache, keep only that one: the sweep of the caches may end the others too."""
+    if not snapshot.faults or snapshot.faults[-1].kind is not FaultKind.CACHE:
+        return snapshot
+    if core.replica.view.is_last:  # No call follows the end of the log, so no sweep is needed.
+        return snapshot._replace(faults=snapshot.faults[:-1])
+    return snapshot._replace(faults=snapshot.faults[-1:])

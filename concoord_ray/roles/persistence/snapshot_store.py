@@ -1,0 +1,219 @@
+"""Write a replica's snapshots to its disk in the background, and find the one to start from."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Coroutine, Sequence
+from pathlib import Path
+from typing import Any
+
+from concoord_ray.errors import StorageFailed
+from concoord_ray.paxos.log import Learner, is_long
+from concoord_ray.paxos.messages import Decided
+from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.snapshots import header
+from concoord_ray.roles.messaging.member_directory import Boot, ProcessInfo
+from concoord_ray.roles.persistence.log_writer import StoredLog
+from concoord_ray.roles.process.fail_stop import FailStop
+from concoord_ray.roles.replication.snapshot_schedule import SnapshotSchedule
+from concoord_ray.roles.replication.snapshot_transfer import Snapshot
+from concoord_ray.storage.disk.data_directories import open_furthest
+from concoord_ray.storage.disk.snapshot_files import SnapshotFiles
+from concoord_ray.storage.disk.temp_snapshots import TempSnapshots
+
+logger = logging.getLogger(__name__)
+
+#: Without ``storage=``, the log is kept for a disk that takes no snapshot for this many times ``disk_retry_s``.
+_DISK_RETRIES = 6
+
+
+class SnapshotStore:
+    """The snapshots of one replica, and with ``storage=`` its log files.
+
+    The methods run on the loop, which never waits for the disk.
+
+    A restarted replica begins from the newest snapshot, and the log below it may be dropped.
+    ``replication.snapshot_schedule.SnapshotSchedule`` decides when one is due; this class writes it.
+
+    Without snapshots the log is kept, and would fill the disks of the whole ensemble. So with ``storage=`` the role
+    ends if a write fails, because the disk is full for example. Without ``storage=`` calls go on if the disk is full or
+    stalled, the status has a warning, and a snapshot is written when that is possible again. See ``durable_slot``.
+    """
+
+    def __init__(self, boot: Boot, process: ProcessInfo, fail_stop: FailStop) -> None:
+        def open_files(directory: Path) -> SnapshotFiles | TempSnapshots:
+            if boot.config.storage:
+                return SnapshotFiles(directory, ensemble=boot.ensemble)
+            return TempSnapshots(directory, ensemble=boot.ensemble)
+
+        self._files = open_furthest(boot.data_directory(process.temp_dir), open_files)
+        self._check_interval_s = boot.config.disk_retry_s
+        self._ticked_at_s = time.monotonic()
+        #: Without ``storage=``: when the snapshot file was last checked, and when the disk last had no fault.
+        self._checked_at_s = self._ticked_at_s
+        self._was_sound_at_s = self._ticked_at_s
+        self.schedule = SnapshotSchedule(boot.config)
+        self._boot = boot
+        #: With ``storage=``, the log files, once the first view is decided.
+        self._log: StoredLog | None = None
+        self._fail_stop = fail_stop
+        #: The tasks that use the disk. ``_disk_lock`` runs those for snapshots one at a time, in order.
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._disk_lock = asyncio.Lock()
+
+    @property
+    def directory(self) -> Path:
+        """The directory of the snapshot files."""
+        return self._files.directory
+
+    @property
+    def fault(self) -> str:
+        """The reason why the state is not on disk, after an error that does not end the replica. Otherwise empty."""
+        if isinstance(self._files, TempSnapshots):
+            return self._files.temp_dir.fault
+        return "" if self._log is None else self._log.fault
+
+    def durable_slot(self, replica: Replica) -> int:
+        """Return the slot below which this replica can do without the log. Normally its disk has a snapshot of it.
+
+        Without ``storage=``, the log is kept during a fault of the disk, so that a brief fault loses nothing even if
+        all members die. If the fault lasts, or the log gets long, the state in memory has to do: calls must go on.
+        """
+        if isinstance(self._files, TempSnapshots) and self.fault:
+            has_lasted = self._ticked_at_s - self._was_sound_at_s > _DISK_RETRIES * self._check_interval_s
+            progress = replica.progress.make_report(replica.view.epoch)
+            if (has_lasted or is_long(replica.learner.log_bytes, self._boot.config)) and not progress.is_wrong:
+                return max(self.schedule.durable_slot, progress.applied_slot)
+        return self.schedule.durable_slot
+
+    def logged(self, decisions: Sequence[Decided]) -> None:
+        """Count decided slots towards the next snapshot, and queue them for the log files. Pass them in order."""
+        for decided in decisions:
+            self.schedule.record_growth(1, len(decided.value))
+        if self._log is not None:
+            self._log.add(decisions)
+
+    def is_due(self, replica: Replica) -> bool:
+        """Return whether to take a snapshot for the disk."""
+        return self._can_write() and self.schedule.is_due(replica)
+
+    def has(self, slot: int) -> bool:
+        """Return whether the disk has a snapshot that covers every slot below ``slot``."""
+        return self.schedule.durable_slot >= slot and not self.schedule.is_missing and not self._disk_lock.locked()
+
+    def _can_write(self) -> bool:
+        """Return whether to try a write. After a fault in Ray's directory, that is when ``_check`` has found room."""
+        if not self.fault:
+            return True
+        return self._log is None and self.schedule.is_missing
+
+    async def sync_log(self) -> None:
+        """With ``storage=``, make all logged slots durable. If the disk fails, the role ends."""
+        if self._log is not None:
+            await asyncio.wait([self._start_task(self._log.write(time.monotonic(), must_sync=True))])
+
+    def tick(self, now_s: float) -> None:
+        """Write the log files, and check now and then whether a snapshot has to be written again."""
+        self.schedule.add_age(now_s - self._ticked_at_s)
+        self._ticked_at_s = now_s
+        if self._log is not None and self._log.is_due(now_s):
+            self._start_task(self._log.write(now_s))
+        if isinstance(self._files, TempSnapshots):
+            if self._tasks:
+                self._files.temp_dir.notice_stall()
+            elif now_s - self._checked_at_s >= self._check_interval_s:
+                self._checked_at_s = now_s
+                self._start_task(self._check(self._files))
+            if not self._files.temp_dir.fault:
+                self._was_sound_at_s = now_s
+
+    async def _check(self, files: TempSnapshots) -> None:
+        async with self._disk_lock:
+            self.schedule.is_missing = await asyncio.to_thread(files.needs_repair)
+
+    def newest(self, seed: bytes | None = None) -> bytes | None:
+        """Return the snapshot to start from, if any. This blocks. Call it only after the first view is decided.
+
+        ``seed`` is the snapshot that was last given to ``begin_with``. It is not read again from its file.
+        """
+        files = self._files
+        known = None
+        if seed is not None and header(seed).next_slot == files.reach:
+            known = (files.reach, seed)
+        if isinstance(files, SnapshotFiles):
+            newest = files.begin(known)
+            log = StoredLog(self._boot, files, self.schedule)
+            log.resume(0 if newest is None else newest[0])
+            self._log = log  # Only now, since the loop uses it at once.
+        else:
+            newest = known or files.begin()
+        if newest is None:
+            return None
+        slot, data = newest
+        self.schedule.record_durable(slot, len(data))
+        return data
+
+    async def begin_with(self, snapshot: bytes) -> None:
+        """Write the ensemble's first snapshot. It must be on disk before the first view is decided."""
+        await asyncio.to_thread(self._files.write_seed, header(snapshot).next_slot, snapshot)
+
+    def keep(self, snapshot: Snapshot, learner: Learner, kept: Callable[[], None]) -> None:
+        """Write a snapshot in the background, and then call ``kept``.
+
+        Does nothing if the disk already has this snapshot or a newer one, or if another write is in progress.
+        """
+        if self._can_write() and self.schedule.begin_write(snapshot.slot, learner):
+            self._start_task(self._write(snapshot, kept))
+
+    def preserve(self) -> None:
+        """With ``storage=``, copy the newest snapshot to the file ``before-quarantine-SLOT``.
+
+        Later snapshots may lack the data of the object that is about to be quarantined.
+        """
+        if isinstance(self._files, SnapshotFiles):
+            self._start_task(self._preserve(self._files))
+
+    async def _preserve(self, files: SnapshotFiles) -> None:
+        async with self._disk_lock:
+            await asyncio.to_thread(files.preserve_newest, "before-quarantine")
+
+    async def close(self) -> None:
+        """Wait for pending disk operations, and unlock the data directory."""
+        await self.sync_log()
+        self._log = None
+        if self._tasks:
+            await asyncio.wait(self._tasks)  # Their errors go to the role.
+        self._files.close()
+
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self._fail_stop.watch(asyncio.get_running_loop().create_task(work))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _write(self, snapshot: Snapshot, kept: Callable[[], None]) -> None:
+        async with self._disk_lock:
+            is_written = await asyncio.to_thread(self._write_file, snapshot)
+        if is_written:
+            self.schedule.finish_write(snapshot.slot, len(snapshot.data))
+        else:
+            self.schedule.abandon_write()
+        self._fail_stop.step(kept)
+
+    def _write_file(self, snapshot: Snapshot) -> bool:
+        """Write a snapshot, on a thread. Return False after a fault of Ray's disk; ``storage=`` raises instead."""
+        if isinstance(self._files, TempSnapshots):
+            return self._files.write(snapshot.slot, snapshot.data)
+        was_removed = self._is_removed()  # The directory may be back by the time that the write has failed.
+        try:
+            self._files.write(snapshot.slot, snapshot.data)
+        except StorageFailed:
+            if not (was_removed or self._is_removed()):
+                raise
+            logger.warning("%s was removed while a snapshot was written", self.directory)  # ``StoredLog`` repairs it.
+        return True
+
+    def _is_removed(self) -> bool:
+        return isinstance(self._files, SnapshotFiles) and not self._files.is_intact

@@ -1,0 +1,35 @@
+"""Restart a member that has begun without its data, once the process that had locked them is gone."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+
+from concoord_ray.errors import StorageBusy
+from concoord_ray.paxos.messages import Member
+from concoord_ray.roles.process.fail_stop import exit_broken
+from concoord_ray.storage.disk.data_directories import is_locked, locked_by_others
+
+#: How often to check whether another process has unlocked a data directory.
+_LOOK_EVERY_S = 1.0
+
+
+async def restart_when_unlocked(member: Member, mine: Path, has_begun: Callable[[], bool]) -> None:
+    """Restart this member if another process unlocks one of the member's data directories.
+
+    The wait ends without a restart once ``has_begun()`` says that the member takes part in the ensemble.
+
+    The member began with the empty directory ``mine``, because another process still had its data open
+    (``disk.data_directories``). Usually a majority of the others adds such a member to the view. But if all members
+    began without their data, there is no such majority, and they need the data in the directories that were in use.
+    """
+    busy = await asyncio.to_thread(locked_by_others, mine)
+    while busy and not has_begun():
+        await asyncio.sleep(_LOOK_EVERY_S)
+        free = [directory for directory in busy if not await asyncio.to_thread(is_locked, directory)]
+        if free and not has_begun():
+            exit_broken(
+                member,
+                StorageBusy(f"{free[0]} was locked by another process and is free now: start again with it."),
+            )

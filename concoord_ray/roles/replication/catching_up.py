@@ -1,0 +1,138 @@
+"""Let a follower catch up with a leader whose executor is always busy.
+
+A follower that executes no faster than the leader would keep its lag for ever. It has two remedies:
+
+- **It skips ahead** to another replica's snapshot (``state_replacement``), once it lags by clearly more than a snapshot
+  takes. What remains is the work that the leader did meanwhile, which depends on the state's size and not on the log's.
+- **It asks the leader for a slower pace**, as MongoDB's flow control does. The leader's executor then pauses for a
+  share of the time (``supervision.executor_pace``), unless it is idle for that long anyway.
+
+The pauses that a follower may ask for are limited, and it earns new ones slowly. So a follower that is simply slower
+than the leader soon stops setting the pace. It then skips ahead again and again, which keeps the log from filling up.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import NamedTuple
+
+from concoord_ray.config import Config
+from concoord_ray.paxos.election import Candidacy
+from concoord_ray.paxos.log import is_long
+from concoord_ray.paxos.replica import Replica
+
+#: A follower lags once it has been behind at this many heartbeats more than it has not, counting up to twice as many.
+_HEARTBEATS = 10
+#: It skips ahead if it is behind by this many election timeouts, plus twice what a snapshot takes.
+_SKIP_ELECTIONS = 3
+#: A cautious estimate of the speed at which a snapshot is taken, sent and restored.
+_SNAPSHOT_BYTES_PER_S = 10 << 20
+#: A follower may ask for pauses of this length in all, plus three times what a snapshot takes.
+_PAUSES_S = 8.0
+#: The share of the time for which it asks the leader to pause at first, at most, and in the long run.
+_FIRST_SHARE = 0.25
+_MOST_SHARE = 0.75
+_LASTING_SHARE = 0.03
+#: An hour of heartbeats.
+_MOST_MILESTONES = 36_000
+
+
+class _Milestone(NamedTuple):
+    """An applied slot of the leader, and the time of the first heartbeat that reported it."""
+
+    slot: int
+    heard_at_s: float
+
+
+class Lag:
+    """Measures how far one follower's executor is behind the leader's, and chooses the remedy."""
+
+    def __init__(self, replica: Replica, config: Config) -> None:
+        #: The size of this replica's last snapshot.
+        self.state_bytes = 0
+        self._replica = replica
+        self._config = config
+        #: The leader's milestones that this replica has not reached. The age of the first is this replica's lag.
+        self._milestones: deque[_Milestone] = deque(maxlen=_MOST_MILESTONES)
+        self._heartbeats_behind = 0
+        #: This replica's applied slot at the last heartbeat, and when that last changed.
+        self._applied_slot = 0
+        self._moved_at_s = -math.inf
+        self._skip_above: int | None = None
+        #: The lag that was left when the last snapshot had been restored.
+        self._snapshot_s = 0.0
+        self._was_restoring = False
+        #: The pauses that this replica has asked for, less those that it has earned since.
+        self._paused_s = 0.0
+
+    @property
+    def skip_above(self) -> int | None:
+        """The slot that a snapshot must be beyond for this follower to skip to it; None if it wants no snapshot."""
+        if self._skip_above is None or self._replica.election.candidacy is not Candidacy.FOLLOWER:
+            return None
+        return max(self._skip_above, self._replica.progress.applied_slot)
+
+    def record_snapshot(self) -> None:
+        """Stop asking for a snapshot. If this one is not restored, the next is asked for only at twice the lag."""
+        self._skip_above = None
+        self._was_restoring = True
+
+    def record_heartbeat(self, leaders_slot: int, now_s: float) -> None:
+        """Handle a heartbeat of a leader that has applied every slot below ``leaders_slot``."""
+        replica = self._replica
+        lag_s = self._measure(leaders_slot, now_s)
+        is_restoring = replica.is_behind or self._applied_slot < replica.learner.first_slot
+        if self._was_restoring and not is_restoring:
+            self._snapshot_s = lag_s
+        self._was_restoring = is_restoring
+        # An executor that is stuck or still starting is the supervisor's business. Neither remedy would help it.
+        is_moving = now_s - self._moved_at_s < _SKIP_ELECTIONS * self._config.election_timeout_s
+        needs_remedy = replica.progress.is_lagging and is_moving and not is_restoring
+        self._choose_remedy(lag_s, needs_remedy=needs_remedy)
+
+    def _measure(self, leaders_slot: int, now_s: float) -> float:
+        """Update ``is_lagging``, and return how long ago the leader reported a slot that this replica still lacks."""
+        progress = self._replica.progress
+        milestones = self._milestones
+        if progress.applied_slot != self._applied_slot:
+            self._applied_slot = progress.applied_slot
+            self._moved_at_s = now_s
+        while milestones and milestones[0].slot <= progress.applied_slot:
+            milestones.popleft()
+        # The slots that this heartbeat is the first to report do not count yet: there was no time to execute them.
+        if milestones:
+            lag_s = now_s - milestones[0].heard_at_s
+            known_slot = milestones[-1].slot
+            self._heartbeats_behind = min(self._heartbeats_behind + 1, 2 * _HEARTBEATS)
+        else:
+            lag_s = 0.0
+            known_slot = progress.applied_slot
+            self._heartbeats_behind = max(self._heartbeats_behind - 1, 0)
+        progress.is_lagging = self._heartbeats_behind > _HEARTBEATS
+        if leaders_slot > known_slot:
+            milestones.append(_Milestone(leaders_slot, now_s))
+        return lag_s
+
+    def _choose_remedy(self, lag_s: float, *, needs_remedy: bool) -> None:
+        """Want a snapshot if the lag is clearly longer than a snapshot takes. Otherwise ask the leader for pauses."""
+        snapshot_s = max(self._snapshot_s, self.state_bytes / _SNAPSHOT_BYTES_PER_S)
+        tolerated_s = 2 * snapshot_s
+        if not is_long(self._replica.learner.log_bytes, self._config):  # A full log would stop all commands.
+            tolerated_s += _SKIP_ELECTIONS * self._config.election_timeout_s
+        if lag_s <= tolerated_s:
+            self._skip_above = None
+        elif needs_remedy and self._skip_above is None:
+            # Other followers, which are to give the snapshot, have come as far as the leader a few heartbeats ago.
+            recent = self._milestones[max(0, len(self._milestones) - _HEARTBEATS)]
+            self._skip_above = recent.slot - 1
+        wants_pauses = needs_remedy and self._skip_above is None
+        self._ask_for_pauses(allowed_s=_PAUSES_S + 3 * snapshot_s if wants_pauses else 0.0)
+
+    def _ask_for_pauses(self, allowed_s: float) -> None:
+        """Ask for more and more pauses until ``allowed_s`` is nearly used up, and then for no more than are earned."""
+        left_s = allowed_s - self._paused_s
+        share = min(_FIRST_SHARE + self._paused_s / allowed_s, _MOST_SHARE, left_s) if left_s > 0 else 0.0
+        self._paused_s = max(0.0, self._paused_s + (share - _LASTING_SHARE) * self._config.heartbeat_interval_s)
+        self._replica.progress.asked_pace = 1 - share
+        self._replica.progress.is_slow = allowed_s > 0 and left_s < _FIRST_SHARE

@@ -1,0 +1,300 @@
+"""Decide when the leader proposes a batch, and fill in the batch's fields.
+
+Most batches carry the commands that wait in the ``Backlog``. The leader also proposes:
+
+- an empty batch to move time on, when a timeout or timer is due, or a read has asked for the time;
+- a turn for repeated timers (``timer_turns``);
+- the calls that objects make of each other, and their answers (``object_turns``);
+- an empty batch when its executor is stuck, so that followers can show that they are ahead (``leadership_transfer``);
+- fault records (``quarantine_proposals``), and the comparisons, reports and digests of ``anti_entropy``.
+
+An entry may be proposed any number of times, by any leader. The executor executes it once (Rule R2).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from concoord_ray.config import Config
+from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.applied import Applied, CallRaised, Crowded, DeadlineBurst, ObjectEntries, TurnWanted
+from concoord_ray.protocol.batches import ENTROPY_BYTES, Batch
+from concoord_ray.protocol.commands import Entry, encode_message
+from concoord_ray.protocol.user_code_faults import FaultKind
+from concoord_ray.roles.replication.anti_entropy import AntiEntropy
+from concoord_ray.roles.replication.backlog_and_batch_sizes import Backlog
+from concoord_ray.roles.replication.ensemble_clock import EnsembleClock
+from concoord_ray.roles.replication.leadership_transfer import Stall
+from concoord_ray.roles.replication.object_turns import ObjectTurns
+from concoord_ray.roles.replication.quarantine_proposals import QuarantineProposer
+from concoord_ray.roles.replication.reads import Reads
+from concoord_ray.roles.replication.timer_turns import TimerTurns
+
+#: The most calls that a batch lists as having raised.
+_MAX_RAISED = 32
+#: The slot and the time of the last stamp, before a leadership has stamped anything.
+_UNSTAMPED = -1
+
+
+class Batcher:
+    """Proposes the batches of one replica while it leads.
+
+    The role calls ``flush`` at once if ``should_flush_at_once``, else at the end of the loop's turn if ``wants_flush``.
+    All commands that have arrived by then share one batch, and all reads one confirmation round.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        config: Config,
+        *,
+        backlog: Backlog,
+        reads: Reads,
+        clock: EnsembleClock,
+        anti_entropy: AntiEntropy,
+        fault_records: QuarantineProposer,
+        stall: Stall,
+        entropy: Callable[[int], bytes],
+        generation: int,
+    ) -> None:
+        #: Whether the run is being stopped, so that comparisons make no pauses. The role sets it.
+        self.is_stopping = False
+        self.turns = TimerTurns()
+        self.object_turns = ObjectTurns()
+        self._replica = replica
+        self._config = config
+        self._backlog = backlog
+        self._reads = reads
+        self._clock = clock
+        self._anti_entropy = anti_entropy
+        self._fault_records = fault_records
+        self._stall = stall
+        self._entropy = entropy
+        self._least_token = generation
+
+        # The executor's last results, which go into the next batch. ``Batch`` explains them.
+        self.last_token = 0
+        self._crowded_sessions: tuple[int, ...] = ()
+        self._horizon_ns: int | None = None
+        #: The slot and the object of each call that has raised in the slots from ``_raised_from_slot`` on.
+        self._raised: dict[tuple[int, int], None] = {}
+        self._raised_from_slot = 0
+
+        #: The ensemble time of the next timeout or timer that needs no turn, or None.
+        self._next_deadline_ns: int | None = None
+        #: The last slot that this leadership has stamped, and the time up to which that slot fires deadlines.
+        self._stamped_slot = _UNSTAMPED
+        self._fired_until_ns = _UNSTAMPED
+
+    # When to propose.
+
+    @property
+    def pending_deadline_ns(self) -> int | None:
+        """The ensemble time of the next timeout or timer. None if there is none, or a slot for it is proposed."""
+        deadline_ns = self._next_deadline_ns
+        turn_ns = self.turns.due_ns
+        if deadline_ns is None or deadline_ns <= self._fired_until_ns:
+            return turn_ns
+        return deadline_ns if turn_ns is None else min(deadline_ns, turn_ns)
+
+    def wants_flush(self) -> bool:
+        """Return whether ``flush`` has work: commands to propose, or reads that can move on."""
+        if self._backlog.waiting and self._may_propose_commands():
+            return True
+        if self.object_turns.offered and self._is_turn_of_objects():
+            return True
+        if not self._reads.unanswered:
+            return False
+        return self._reads.can_advance() or self._reads_need_stamp()
+
+    def should_flush_at_once(self) -> bool:
+        """Return whether to call ``flush`` now, because waiting for the end of the loop's turn would gain nothing.
+
+        Waiting helps only while a slot or confirmation round is in flight: when that completes, clients are answered
+        and send further calls, which can then share a batch.
+        """
+        if self._backlog.waiting:
+            return self._replica.leader.has_window(1)
+        return self._reads.can_end_or_begin_round() if self._reads.unanswered else False
+
+    def _may_propose(self) -> bool:
+        """Return whether this replica leads, has room for another slot in flight, and is not measuring its link."""
+        return self._replica.leader.has_window(self._config.max_slots_in_flight) and not self._replica.is_pausing
+
+    def _may_stamp(self) -> bool:
+        """Return whether a slot may be proposed that is no fault record or report of a difference.
+
+        A leader whose own state differs from the digests in the log first has to deal with that (Rule R27).
+        """
+        return self._may_propose() and not self._anti_entropy.differences
+
+    def _may_propose_commands(self) -> bool:
+        """Return whether another slot of commands may be proposed. The slots in flight are limited in bytes too.
+
+        So no slot follows a large one until that is decided, since a large slot takes all the bandwidth.
+
+        A slot costs the members much more than a small call in it. So a busy leader collects calls until its last
+        batch is executed. It does not if the acceptors are far away, since that would add a round trip to those calls.
+
+        A new leader proposes no calls until it has executed the slots adopted from earlier leaders. Otherwise new calls
+        could follow an adopted slot with a fault, and a fault record would have to assume that they may have been
+        answered.
+        """
+        replica = self._replica
+        if replica.progress.applied_slot < replica.leader.adopted_below:
+            return False
+        if replica.leader.are_acceptors_close and self._backlog.gains_by_waiting():
+            return False
+        return self._may_stamp() and self._backlog.has_window(replica.learner.next_slot)
+
+    def _is_turn_of_objects(self) -> bool:
+        """Return whether the objects' entries may be proposed. While the log is full they wait, as commands do."""
+        replica = self._replica
+        is_due = self.object_turns.is_due(replica.progress.applied_slot, replica.leader.next_slot)
+        has_log_room = replica.learner.log_bytes < self._config.max_log_bytes
+        return is_due and has_log_room and not replica.is_ending and self._may_propose_commands()
+
+    def _reads_need_stamp(self) -> bool:
+        """Return whether to propose an empty batch, because reads wait for a fresh timestamp in the log.
+
+        Returns False while the log is full, so those reads then wait as commands do.
+        """
+        if not self._reads.awaiting_time:
+            return False
+        needed_slot = max(reading.since_slot for reading in self._reads.awaiting_time)
+        has_log_room = self._replica.learner.log_bytes < self._config.max_log_bytes
+        return needed_slot > self._stamped_slot and has_log_room and self._may_stamp()
+
+    # Events.
+
+    def begin_leading(self) -> None:
+        """Forget the proposals of an earlier leadership of this replica, which may have been lost."""
+        self._stamped_slot = self._fired_until_ns = _UNSTAMPED
+        self.turns.begin_leading()
+        self.object_turns.begin_leading()
+        self._raised_from_slot = self._replica.progress.applied_slot
+
+    def executed(self, applied: Applied) -> None:
+        """Keep those of the executor's results that the next batch needs."""
+        self._next_deadline_ns = applied.next_deadline_ns
+        self.last_token = applied.last_token
+        self._horizon_ns = None
+        self._crowded_sessions = ()
+        if self.object_turns.offered:
+            self.object_turns.note_executed(applied.next_slot, self._replica.leader.next_slot)
+        if self.turns.offers:
+            self.turns.offer((), applied.next_slot)
+        for event in applied.events:
+            match event:
+                case CallRaised(fault):
+                    self._raised[fault.slot, fault.objects[0]] = None
+                case DeadlineBurst(horizon_ns):
+                    self._horizon_ns = horizon_ns
+                case TurnWanted(offers, next_prompt_ns):
+                    self.turns.offer(offers, applied.next_slot)
+                    self._next_deadline_ns = next_prompt_ns
+                case ObjectEntries(entries):
+                    self.object_turns.offered = entries
+                case Crowded(sessions):
+                    self._crowded_sessions = sessions
+        # A batch lists all calls that have raised in a range of slots, so that a replay can be checked against it (Rule
+        # R24). These slots are left out of the range if the list is too long, or if this replica has stamped nothing.
+        if len(self._raised) > _MAX_RAISED or self._stamped_slot == _UNSTAMPED:
+            self._raised = {}
+            self._raised_from_slot = applied.next_slot
+
+    # Proposing.
+
+    def flush(self, now_s: float, wall_ns: int) -> None:
+        """End a loop turn: propose the waiting entries, in as few slots as limits allow, and move reads on."""
+        leader = self._replica.leader
+        if not leader.is_leading or self._replica.is_ending:
+            return
+        if self.turns.offers:  # Before the commands, which might otherwise take every free slot.
+            self._propose_turn_if_due(now_s, wall_ns)
+        if self.object_turns.offered and self._is_turn_of_objects():
+            self._propose_stamped(self.object_turns.take(leader.next_slot), now_s, wall_ns)
+        while self._backlog.waiting and self._may_propose_commands():
+            self._propose_stamped(self._backlog.take_batch(leader.next_slot), now_s, wall_ns)
+        if self._next_deadline_ns is not None:
+            is_due = self._fired_until_ns < self._next_deadline_ns <= self._clock.now_ns(now_s)
+            if is_due and self._may_stamp():
+                self._propose_stamped((), now_s, wall_ns)
+        if self._stall.slot is not None and self._stall.needs_slot and self._may_stamp():
+            self._propose_stamped((), now_s, wall_ns)
+        if self._reads.unanswered:
+            if self._reads_need_stamp():
+                self._propose_stamped((), now_s, wall_ns)
+            self._reads.advance(now_s)
+
+    def propose_upkeep(self, now_s: float, wall_ns: int) -> None:
+        """Propose the fault records, comparisons and reports that are due, even if the backlog or the log is full.
+
+        Call it after ``ReplicaCore.tick``.
+        """
+        if self._may_propose():
+            self._propose_fault_records(now_s, wall_ns)
+        if self._may_propose() and not self._replica.is_ending:
+            compare_at_ns = self._anti_entropy.digests.compare_at_ns
+            may_compare = compare_at_ns is not None and (self.is_stopping or compare_at_ns <= self._clock.now_ns(now_s))
+            if fields := self._anti_entropy.take_work(self._replica, now_s, may_compare=may_compare):
+                self._propose_stamped((), now_s, wall_ns, **fields)
+
+    def propose_overdue_digests(self, now_s: float) -> None:
+        """Give digests a batch of their own, if no batch of calls has come to take them along."""
+        if self._anti_entropy.digests.have_waited(now_s) and self._may_stamp():
+            self.propose_digests(now_s)
+
+    def propose_digests(self, now_s: float) -> None:
+        """If this replica leads, propose the digests that no batch has taken yet, for others to check (Rule R25)."""
+        anti_entropy = self._anti_entropy
+        leader = self._replica.leader
+        if self._replica.progress.applied_slot < leader.adopted_below:  # An adopted slot may have the last leader's.
+            return
+        while leader.may_propose and (digests := anti_entropy.digests.take(is_alone=True)):
+            batch = Batch(stamp_ns=0, wall_ns=0, entries=(), digests=digests)
+            leader.propose(encode_message(batch), now_s)
+
+    def _propose_turn_if_due(self, now_s: float, wall_ns: int) -> None:
+        due_ns = self.turns.due_ns
+        now_ns = self._clock.now_ns(now_s)
+        if due_ns is not None and due_ns <= now_ns and self._may_stamp():
+            self._propose_stamped((), now_s, wall_ns, self.turns.take(self._replica.leader.next_slot, now_ns))
+
+    def _propose_fault_records(self, now_s: float, wall_ns: int) -> None:
+        due = self._fault_records.take_due(now_s)
+        # A state that has merely differed is reported, and not quarantined. This leader's then counts.
+        self._anti_entropy.log_differences(fault for fault in due if fault.kind is FaultKind.STATE)
+        if quarantines := tuple(fault for fault in due if fault.kind is not FaultKind.STATE):
+            self._propose_stamped((), now_s, wall_ns, fault_records=quarantines)
+
+    def _propose_stamped(
+        self, entries: tuple[Entry, ...], now_s: float, wall_ns: int, turn: tuple[int, ...] = (), **fields: Any
+    ) -> None:
+        """Propose a batch with the present time and the executor's last results. ``fields`` are further ones of it."""
+        leader = self._replica.leader
+        applied_slot = self._replica.progress.applied_slot
+        stamp_ns = self._clock.now_ns(now_s)
+        horizon_ns = self._horizon_ns
+        digests = self._anti_entropy.digests
+        has_digests = digests.unchecked and applied_slot >= leader.adopted_below  # As in ``propose_digests``.
+        batch = Batch(
+            stamp_ns=stamp_ns,
+            wall_ns=wall_ns,
+            entries=entries,
+            crowded=self._crowded_sessions,
+            applied_below=applied_slot,
+            last_token=max(self.last_token, self._least_token),
+            checked_slots=applied_slot - self._raised_from_slot,
+            raised=tuple(self._raised),
+            entropy=self._entropy(ENTROPY_BYTES),
+            digests=digests.take() if has_digests else (),
+            horizon_ns=horizon_ns,
+            turn=turn,
+            **fields,
+        )
+        self._raised_from_slot = applied_slot
+        self._raised.clear()
+        self._fired_until_ns = stamp_ns if horizon_ns is None else min(stamp_ns, horizon_ns)
+        self._stamped_slot = leader.propose(encode_message(batch), now_s)

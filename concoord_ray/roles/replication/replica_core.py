@@ -1,0 +1,399 @@
+"""The pure core of a replica: pass each event to consensus (``paxos.replica``) and to the other parts of this folder.
+
+The core does no I/O. ``roles.replica`` feeds it messages and ticks, passes decided slots and then reads to the
+executor, and hands the results back to ``executed`` and ``answer``. So user code never holds up heartbeats, elections
+or the log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from concoord_ray.config import Config
+from concoord_ray.paxos.messages import (
+    Heartbeat,
+    Member,
+    Message,
+    P2b,
+    Pong,
+    Role,
+    SnapshotChunk,
+    SnapshotComing,
+    SnapshotPull,
+)
+from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.applied import (
+    Applied,
+    FaultRecordsExecuted,
+    LeaseGranted,
+    ObjectDiffered,
+    PollersSeen,
+    QuarantinesChanged,
+    Resized,
+    RestDiffered,
+    SessionEnded,
+    SnapshotLoaded,
+    TurnTaken,
+)
+from concoord_ray.protocol.client_messages import KeepAlive, Kept, Read, Reply, Request, ServiceMessage
+from concoord_ray.protocol.commands import NO_SESSION, Entry, ExpireSession, Quarantine, Reading, encode_message
+from concoord_ray.protocol.executor_results import Differences
+from concoord_ray.protocol.user_code_faults import FaultRecord
+from concoord_ray.roles.replication.admission import Admission, SizeLimit
+from concoord_ray.roles.replication.anti_entropy import AntiEntropy
+from concoord_ray.roles.replication.backlog_and_batch_sizes import Backlog, size_of
+from concoord_ray.roles.replication.ensemble_clock import EnsembleClock
+from concoord_ray.roles.replication.leader_announcements import Announcer, LeaderNews
+from concoord_ray.roles.replication.leadership_transfer import SlowLink, Stall
+from concoord_ray.roles.replication.printed_text_forwarding import OutputRelay
+from concoord_ray.roles.replication.proposing import Batcher
+from concoord_ray.roles.replication.reads import Reads
+from concoord_ray.roles.replication.reply_routes import ClientOutbox, ReplyRoutes
+from concoord_ray.roles.replication.session_leases import CALLER_LIMITS, Leases
+from concoord_ray.roles.replication.state_replacement import StateMessage, StateReplacement
+
+#: A leader confirms leases only if a majority of the acceptors has answered within this many heartbeat intervals.
+_HEARD_HEARTBEATS = 5
+#: A shortcut for the path of every call, since up to Python 3.11 it is slow to look up an enum member.
+_CLIENT = Role.CLIENT
+_STATE_MESSAGES = (SnapshotPull, SnapshotChunk, SnapshotComing, FaultRecord)
+
+
+class ReplicaCore:
+    """All that one replica decides, without its sockets, timers, disk and executor."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        anti_entropy: AntiEntropy,
+        config: Config,
+        now_s: float,
+        entropy: Callable[[int], bytes],
+        generation: int = 0,
+    ) -> None:
+        """``entropy`` returns the given number of random bytes, which nobody can guess.
+
+        The slots that this replica proposes raise the fencing tokens to its run's ``generation``.
+        """
+        self.replica = replica
+        self.clock = EnsembleClock(now_s)
+        self.quarantined: tuple[Quarantine, ...] = ()
+        self._config = config
+        self._ticked_at_s = now_s
+
+        # These keep this replica's state equal to the others'.
+        self.state = StateReplacement(replica, config)
+        self.anti_entropy = anti_entropy
+
+        # These hand the leadership to a replica that would answer sooner.
+        self.stall = Stall(replica)
+        self._slow_link = SlowLink(replica)
+
+        # These know the clients.
+        self.outbox = ClientOutbox()
+        self.leases = Leases(now_s)
+        self.announcer = Announcer(replica, self.outbox, config, now_s)
+        self.output = OutputRelay(replica, self.outbox)
+        self._routes = ReplyRoutes(self.outbox)
+
+        # These take a call from its arrival to the log or the executor.
+        self._size_limit = SizeLimit(config, now_s)
+        self._backlog = Backlog(config)
+        self.reads = Reads(replica, config, self._routes.has_room_for)
+        self._admission = Admission(
+            config,
+            learner=replica.learner,
+            backlog=self._backlog,
+            reads=self.reads,
+            routes=self._routes,
+            outbox=self.outbox,
+            size_limit=self._size_limit,
+        )
+        self.batcher = Batcher(
+            replica,
+            config,
+            backlog=self._backlog,
+            reads=self.reads,
+            clock=self.clock,
+            anti_entropy=anti_entropy,
+            fault_records=self.state.fault_records,
+            stall=self.stall,
+            entropy=entropy,
+            generation=generation,
+        )
+
+    # Questions of the role.
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether this replica has told its clients that it leads."""
+        return self.announcer.leadership.is_serving
+
+    @property
+    def applied_slot(self) -> int:
+        """Every slot below this one is applied here."""
+        return self.replica.progress.applied_slot
+
+    @property
+    def checked_slot(self) -> int:
+        """All slots below this one are known to have left the leader's state, or there is no leader to wait for."""
+        if self.announcer.leadership.leader_index is None:
+            return self.applied_slot
+        return self.anti_entropy.checked_slot(self.applied_slot)
+
+    @property
+    def callers(self) -> dict[str, int]:
+        """The number of sessions by the release of their processes, if this replica leads. Any thread may ask."""
+        return self.leases.count_by_release() if self.is_serving else {}
+
+    @property
+    def limits(self) -> dict[str, float]:
+        """The shares that are in use of the limits that this replica and its callers watch. Any thread may ask."""
+        of_callers = self.leases.highest_shares() if self.is_serving else dict.fromkeys(CALLER_LIMITS, 0)
+        n_queued = max(len(self._backlog), len(self.reads.unanswered))
+        return {
+            **of_callers,
+            "max_frame_bytes": self._size_limit.share,
+            "max_queued_commands": n_queued / self._config.max_queued_commands,
+            "max_log_bytes": self.replica.learner.log_bytes / self._config.max_log_bytes,
+        }
+
+    def next_deadline_in_s(self, now_s: float) -> float | None:
+        """Return the seconds until ``Batcher.flush`` must propose a slot that fires the next timeout or alarm.
+
+        Returns None if there is no deadline, if that slot is proposed already, or if this replica does not lead.
+        """
+        deadline_ns = self.batcher.pending_deadline_ns
+        if deadline_ns is None or not self.is_serving:
+            return None
+        return (deadline_ns - self.clock.now_ns(now_s)) / 1e9
+
+    def is_at_rest(self, now_s: float) -> bool:
+        """Return whether this replica has nothing to do but to send or answer heartbeats, and to renew leases."""
+        if self._backlog.waiting or self.reads.unanswered or self.state.has_work or self.anti_entropy.has_work:
+            return False
+        if self.batcher.object_turns.offered:
+            return False
+        return self.applied_slot == self.replica.learner.next_slot and self.replica.is_at_rest(now_s)
+
+    def rest_s(self, now_s: float) -> float:
+        """Return the seconds for which a replica that is at rest, and stays so, needs no ``tick``."""
+        rest_s = self.replica.due_at_s - now_s
+        if self.is_serving and len(self.leases) > 0:
+            rest_s = min(rest_s, self.leases.hold_until_s - now_s)
+        deadline_in_s = self.next_deadline_in_s(now_s)
+        return rest_s if deadline_in_s is None else min(rest_s, deadline_in_s)
+
+    # Connections.
+
+    def connected(self, peer: Member, now_s: float) -> None:
+        """Handle a new connection: send peers what they missed, and tell clients who leads."""
+        if peer.role in (Role.ACCEPTOR, Role.REPLICA):
+            self.replica.connected(peer, now_s)
+        elif peer.role in (Role.CLIENT, Role.GATEWAY):
+            self._routes.connected(peer)
+            self.outbox.clients[peer] = None
+            self.announcer.tell_leadership(peer)
+
+    def disconnected(self, peer: Member, now_s: float) -> None:
+        """Handle a closed connection."""
+        if peer.role in (Role.CLIENT, Role.GATEWAY):
+            self.outbox.clients.pop(peer, None)
+            self.resume_reads(peer)  # Its reads would otherwise stay in the queue for ever. The results are dropped.
+            self._routes.disconnected(peer)
+        else:
+            self.replica.disconnected(peer, now_s)
+
+    def pause_reads(self, client: Member) -> None:
+        """Stop running a client's reads, because its connection is full."""
+        self.outbox.crowded.add(client)
+
+    def resume_reads(self, client: Member) -> None:
+        """Run a client's reads again, because its connection has room."""
+        self.outbox.crowded.discard(client)
+        self.reads.notice_room()
+
+    # Messages.
+
+    def receive_peer(self, source: Member, message: Message | StateMessage | Differences, now_s: float) -> None:
+        """Handle a message from an acceptor or another replica."""
+        if type(message) is P2b or type(message) is Pong:
+            self.replica.receive(source, message, now_s)
+            # A P2b or Pong never begins a leadership. So if this replica leads, it led before, and nothing has changed.
+            if self.replica.leader.is_leading:
+                return
+        elif isinstance(message, _STATE_MESSAGES):
+            self.state.receive(source, message, now_s)
+        elif isinstance(message, Differences):
+            self.anti_entropy.receive(message, self.replica)
+        else:
+            self.replica.receive(source, message, now_s)
+            if isinstance(message, Heartbeat) and source == self.replica.election.leader:
+                self.clock.set(message.time_ns, now_s)
+                self.state.lag.record_heartbeat(message.applied_slot, now_s)
+        self._notice_leadership(now_s)
+
+    def receive_client(self, client: Member, message: ServiceMessage, now_s: float) -> None:
+        """Handle a message from a client or gateway."""
+        if self.replica.is_ending:  # Do not answer calls: clients will send them to the next run.
+            self.announcer.tell_leadership(client)
+            if type(message) is KeepAlive:
+                self.announcer.tell_hand_over(client, message, now_s)
+        elif not self.replica.leader.is_leading:
+            self.announcer.tell_leadership(client)
+            if type(message) is KeepAlive and message.session == NO_SESSION:
+                self.replica.receive_probe(now_s)
+        elif type(message) is Request or type(message) is Read:
+            if client.role is _CLIENT:  # A call that a gateway sends does not show that the session's process lives.
+                self.leases.renew(message.entry.session, now_s)
+            self._admission.admit(client, message)
+        elif type(message) is KeepAlive:
+            self._receive_keep_alive(client, message, now_s)
+
+    def _receive_keep_alive(self, client: Member, message: KeepAlive, now_s: float) -> None:
+        if message.session == NO_SESSION:  # The sender only asks whether the leader is alive.
+            self.outbox.send(client, Kept(NO_SESSION, message.sent_ns))
+            return
+        self.leases.record_caller(message)
+        is_open = self.leases.renew(message.session, now_s)
+        # A leader that is cut off from the acceptors must not confirm a lease. Another replica may lead by now, and may
+        # expire the session while its client still counts on its locks.
+        silence_s = now_s - self.replica.majority_heard_at_s
+        if is_open and silence_s <= _HEARD_HEARTBEATS * self._config.heartbeat_interval_s:
+            self.outbox.send(client, Kept(message.session, message.sent_ns))
+            self.output.record_renewal(message.session, client)
+
+    # The executor's results.
+
+    def executed(self, applied: Applied, now_s: float) -> None:
+        """Handle the executor's results for some slots, and send their replies."""
+        replica = self.replica
+        replica.progress.applied_slot = applied.next_slot
+        if applied.time_ns > self.clock.now_ns(now_s):
+            self.clock.set(applied.time_ns, now_s)
+        if self.reads.awaiting_time:
+            self.reads.requeue_postponed(applied.next_slot)
+        self._backlog.forget_applied(applied.next_slot)
+        self.batcher.executed(applied)
+        if applied.events:
+            self._handle_events(applied, now_s)
+        self.anti_entropy.executed(applied, replica, now_s)
+        # A fault record may just have made this leader step down, because its state is wrong. Its replies may be wrong
+        # too, so its routes are dropped first.
+        if not replica.leader.is_leading:
+            self._notice_leadership(now_s)
+        # A new leader that differs from the last one may have other replies to the adopted slots. Clients send these
+        # calls again, so they are proposed again, and answered once the differences are dealt with.
+        if applied.next_slot <= replica.leader.adopted_below and applied.differences:
+            return
+        for reply in applied.replies:
+            self.answer(reply)
+
+    def _handle_events(self, applied: Applied, now_s: float) -> None:
+        for event in applied.events:
+            match event:
+                case LeaseGranted(session, ttl_ns):
+                    self.leases.grant(session, ttl_ns / 1e9, now_s)
+                case SessionEnded(session):
+                    self.leases.forget(session)
+                case TurnTaken(n_timers, took_ns, n_answers):
+                    self.batcher.turns.note_taken(n_timers, took_ns, n_answers, self.clock.now_ns(now_s))
+                case PollersSeen():
+                    self.batcher.turns.note_polling(event)
+                case Resized(size, slot):
+                    self.replica.membership.resize(size, slot)
+                case QuarantinesChanged(quarantined):
+                    self.quarantined = quarantined
+                case FaultRecordsExecuted(records, is_late):
+                    self.state.obey(records, applied.next_slot, is_late=is_late, now_s=now_s)
+                case RestDiffered(slot):
+                    self.state.note_difference(slot)
+                case ObjectDiffered(slot, is_first):
+                    self.state.note_difference(slot, is_first=is_first)
+                case SnapshotLoaded():
+                    self.state.repairs.end(now_s)
+        self.output.executed(applied)
+
+    def answer(self, reply: Reply | Reading) -> None:
+        """Send a reply to every client that asked for it.
+
+        The executor passes a ``Reading`` instead of a reply if that read has to run again later.
+        """
+        if not isinstance(reply, Reply):
+            self.reads.postpone(reply)
+            return
+        call_id = (reply.session, reply.seq)
+        route = self._routes.by_call.pop(call_id, None)
+        if route is None:  # Nobody has asked this replica, or not under its present leadership.
+            return
+        size_bytes = len(reply.payload)
+        if self.reads.unanswered:
+            self.reads.mark_answered(call_id, size_bytes)
+        if size_bytes > self._size_limit.small_bytes and not self._size_limit.check(size_bytes):
+            reply = self._size_limit.make_refusal(call_id, "the result of this read", size_bytes)
+        departed = self._routes.departed
+        for client in route:
+            if not departed or client not in departed:
+                self.outbox.messages.append((client, reply))
+
+    def stopped_at(self, fault: FaultRecord | None, now_s: float) -> None:
+        """Record the fault at which the executor waits, None if it does not. Call it before each ``tick``."""
+        self.state.fault_records.stopped_at(fault, now_s, self.anti_entropy.differences)
+
+    # Time and leadership.
+
+    def tick(self, now_s: float) -> None:
+        """Check the timeouts and leases. Call this after all messages that have arrived were received."""
+        if now_s - self._ticked_at_s > self._config.election_timeout_s:
+            self.leases.renew_all(now_s)  # This process paused; the clients were not silent.
+        self._ticked_at_s = now_s
+        self._size_limit.tick(now_s)
+        self.replica.time_ns = self.clock.now_ns(now_s)
+        self.replica.tick(now_s)
+        self.state.tick(now_s)
+        self.anti_entropy.tick(self.replica, self.state.fault_records.fault, now_s)
+        self.stall.tick(now_s)
+        self._slow_link.tick(now_s)
+        self._notice_leadership(now_s)
+        self.batcher.propose_overdue_digests(now_s)
+        if self.is_serving and now_s >= self.leases.hold_until_s:
+            self._expire_sessions(now_s)
+
+    def end(self, now_s: float) -> None:
+        """Stop serving for good. If this replica leads, it proposes the last view, which stops all replicas."""
+        self.batcher.propose_digests(now_s)  # Nothing can be proposed after the stop-sign.
+        self.replica.end(now_s)
+        self._notice_leadership(now_s)
+
+    def _expire_sessions(self, now_s: float) -> None:
+        """Queue a command that ends each session whose lease has run out, even if the backlog is full."""
+        seen_slot = self.replica.learner.next_slot - 1
+        for session in self.leases.take_expired(now_s):
+            command = encode_message(ExpireSession(session, seen_slot))
+            entry = Entry(session=NO_SESSION, seq=0, acks=(), command=command)
+            self._backlog.add(entry, size_of(entry))
+
+    def _notice_leadership(self, now_s: float) -> None:
+        """If consensus has changed its mind on who leads, begin or stop serving, and tell the clients."""
+        leadership = LeaderNews.seen_by(self.replica, now_s)
+        announced = self.announcer.leadership
+        if leadership == announced:
+            return
+        if leadership.is_serving and not announced.is_serving:
+            self._begin_serving(now_s)
+        elif announced.is_serving and not leadership.is_serving:
+            self._stop_serving()
+        self.announcer.announce(leadership)
+
+    def _begin_serving(self, now_s: float) -> None:
+        self.batcher.begin_leading()
+        self.leases.renew_all(now_s)  # The clients have renewed their leases with the last leader.
+        # The leases in a recovered state have length 0, so their sessions end before the first call.
+        self._expire_sessions(now_s)
+        self.anti_entropy.begin_leading(now_s)
+
+    def _stop_serving(self) -> None:
+        """Forget all unanswered calls. Their clients send them to the next leader."""
+        self._routes.clear()
+        self._backlog.clear()
+        self.reads.clear()

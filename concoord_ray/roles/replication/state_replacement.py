@@ -1,0 +1,275 @@
+"""Decide when a replica replaces its state by another replica's snapshot, and whether it may give away its own.
+
+A replica asks for a snapshot (``snapshot_transfer``) for one of five reasons:
+
+- It **is behind**: it needs slots that no log has any more. Its log then continues from the snapshot. In the other
+  cases it keeps its log, and executes the slots after the snapshot again.
+- It **is out of step** (Rule R23): it has executed calls that a fault record skips, or a fault record has chosen
+  another replica's state. Its state is wrong then, so it does not lead, and does not send or save its state.
+- It **is stopped**: its executor waits at a fault, which another replica may not have.
+- It **differs** from the leader, in an object that the log has reported, or in its variables, sessions, tokens or time
+  (Rule R26). Only the leader's snapshot repairs that, and ``repair_pauses`` says how often.
+- It **lags** so far that a snapshot is quicker than the log (``catching_up``).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import Any, Union
+
+from concoord_ray.config import Config
+from concoord_ray.paxos.log import NEVER
+from concoord_ray.paxos.messages import Member, Send, SnapshotChunk, SnapshotComing, SnapshotPull, following_view
+from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.snapshots import header as snapshot_header
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
+from concoord_ray.roles.replication.catching_up import Lag
+from concoord_ray.roles.replication.quarantine_proposals import QuarantineProposer
+from concoord_ray.roles.replication.repair_pauses import RepairPauses
+from concoord_ray.roles.replication.snapshot_transfer import Snapshot, SnapshotSink, SnapshotSource, make_refusal
+from concoord_ray.roles.replication.trial_snapshots import Trials
+
+logger = logging.getLogger(__name__)
+
+#: A replica that is out of step does not try to lead until there has been no leader for this many election timeouts.
+_OUT_OF_STEP_ELECTIONS = 3
+#: One failed snapshot leads to this many fault records at most. The next snapshot follows at once, and finds the rest.
+_MOST_FAULT_RECORDS = 256
+
+StateMessage = Union[SnapshotPull, SnapshotChunk, SnapshotComing, FaultRecord]
+
+
+class StateReplacement:
+    """Gets one replica another's snapshot when it needs one, and sends its own to others.
+
+    It does no I/O: its messages go to the replica's outputs, and the role takes and restores the snapshots.
+    """
+
+    def __init__(self, replica: Replica, config: Config) -> None:
+        #: A snapshot that the executor has to restore before it executes any further slot. The role takes it.
+        self.install: ChunkedBytes | None = None
+        self.fault_records = QuarantineProposer(replica, config)
+        self.lag = Lag(replica, config)
+        #: Schedules trial snapshots, and records why the last snapshot has failed, if it has.
+        self.trials = Trials()
+        self._replica = replica
+        self._config = config
+        self._source = SnapshotSource()
+        self._sink = SnapshotSink(config)
+        #: While this replica is out of step: the lowest ``Snapshot.slot`` that repairs its state (else 0), and the time
+        #: since which it has been out of step without a leader.
+        self._in_step_from = 0
+        self._out_of_step_at_s = 0.0
+        #: While this follower differs from the leader: the lowest ``Snapshot.slot`` that repairs its state; else 0.
+        self.differs_at = 0
+        self.repairs = RepairPauses()
+
+    @property
+    def is_wrong(self) -> bool:
+        """Whether this replica is out of step: its state contradicts a fault record."""
+        return self._in_step_from > 0
+
+    @property
+    def differs(self) -> bool:
+        """Whether this follower has to take the leader's state."""
+        return self.differs_at > 0 and not self._replica.is_leader
+
+    @property
+    def has_work(self) -> bool:
+        """Whether this replica has to take a snapshot for another, or to get one because its state is wrong."""
+        return self._source.is_wanted or self.is_wrong
+
+    @property
+    def wants_snapshot(self) -> bool:
+        """Whether another replica waits for a snapshot of this one's state."""
+        return self._source.is_wanted and not self.is_wrong
+
+    @property
+    def wants_trial(self) -> bool:
+        """Whether to take a snapshot as a trial."""
+        return self.trials.is_wanted and not self.is_wrong
+
+    # Events.
+
+    def receive(self, source: Member, message: StateMessage, now_s: float) -> None:
+        """Handle a message of another replica."""
+        if isinstance(message, SnapshotPull):
+            self._send_all([(source, self._answer_pull(source, message, now_s))])
+        elif isinstance(message, SnapshotComing):
+            self._sink.wait(source, now_s)
+        elif isinstance(message, SnapshotChunk):
+            snapshot, pulls = self._sink.receive(source, message, self._useful_above(), now_s)
+            self._send_all(pulls)
+            if snapshot is not None:
+                self.go_on_from(snapshot.data, now_s)
+        elif message.kind is FaultKind.CACHE:  # It quarantines nothing, so the follower's word is enough.
+            self.fault_records.report(message)
+        else:  # A follower's snapshot has failed, maybe only on its node. Try one here.
+            self.trials.request()
+
+    def obey(self, fault_records: Sequence[FaultRecord], next_slot: int, *, is_late: bool, now_s: float) -> None:
+        """Handle executed fault records. ``is_late`` says that this replica had executed calls that one skips."""
+        replica = self._replica
+        self.trials.retry()
+        chooses_other_state = any(record.source not in (None, replica.me) for record in fault_records)
+        if is_late or chooses_other_state:
+            self._in_step_from = next_slot
+            self._out_of_step_at_s = now_s
+            self._source.drop()
+            replica.election.is_barred = True
+            if replica.is_leader or replica.leader.is_scouting:  # Its answers may be wrong.
+                replica.abdicate(now_s)
+
+    def note_difference(self, slot: int, *, is_first: bool = False) -> None:
+        """Record that this replica differs from the leader after ``slot``. ``is_first`` is as in ``ObjectDiffered``."""
+        if is_first:
+            self.repairs.start_over()
+        if not self.differs_at:  # A later slot would restart the transfer that is under way.
+            self.differs_at = slot + 1
+
+    def tick(self, now_s: float) -> None:
+        """Request missing chunks, drop a snapshot that nobody pulls, and decide whether this replica may lead."""
+        replica = self._replica
+        replica.progress.is_wrong = self.is_wrong
+        replica.progress.differs = self.differs
+        self._source.tick(now_s)
+        self.trials.tick(replica, now_s)
+        self.fault_records.tick(now_s)
+        if replica.is_leader:
+            self.differs_at = 0  # The leader's state is the one that counts.
+            self.repairs.end(now_s)
+            # Another replica has no such fault, so it can go on without a quarantine (Rule R21).
+            if self.fault_records.is_survived():
+                replica.abdicate(now_s)
+        if self.is_wrong:
+            self._lead_if_alone(now_s)
+        self._pull_if_needed(now_s)
+
+    def _lead_if_alone(self, now_s: float) -> None:
+        """Let this replica lead although its state contradicts a fault record, if there has been no leader for a while.
+
+        Its state then becomes the state of the ensemble, by a fault record that has all others restore it.
+        """
+        replica = self._replica
+        if replica.is_leader:
+            logger.critical("%s leads with its own state of quarantined objects: no other replica has led", replica.me)
+            self._in_step_from = 0
+            self.fault_records.report(FaultRecord(objects=(), method="", cause="", source=replica.me))
+        elif replica.election.leader is not None:
+            self._out_of_step_at_s = now_s
+            replica.election.is_barred = True
+        elif now_s - self._out_of_step_at_s >= _OUT_OF_STEP_ELECTIONS * self._config.election_timeout_s:
+            replica.election.is_barred = False
+
+    # This replica's snapshots.
+
+    def offer_snapshot(self, snapshot: Snapshot, now_s: float) -> None:
+        """Send a new snapshot of this replica's state to all that wait for one."""
+        if not self.is_wrong:
+            self._send_all(self._source.offer(snapshot, now_s))
+            self.trials.succeeded(snapshot, now_s)
+            self.lag.state_bytes = len(snapshot.data)
+
+    def snapshot_failed(self, failure: str, faults: Sequence[FaultRecord], now_s: float) -> None:
+        """Record that no snapshot can be taken, and have the groups that ``faults`` blame quarantined.
+
+        A follower only reports a fault to the leader, which then tries to take a snapshot itself, because the cause may
+        be local to the follower's node.
+        """
+        replica = self._replica
+        self.trials.failed(failure, replica.progress.applied_slot, now_s)
+        self._send_all(self._source.refuse_waiting())
+        if replica.is_leader:
+            for fault in faults[:_MOST_FAULT_RECORDS]:
+                self.fault_records.report(fault)
+        elif faults and replica.election.leader is not None:
+            self._send_all([(replica.election.leader, faults[0])])
+
+    def _answer_pull(self, receiver: Member, pull: SnapshotPull, now_s: float) -> SnapshotChunk | SnapshotComing:
+        """Answer a request for a chunk. This replica offers only a state that it has, or will soon have."""
+        if self.is_wrong:
+            return make_refusal(pull.above)
+        replica = self._replica
+        is_lagging = replica.progress.is_lagging and not replica.is_leader
+        reachable_slot = replica.progress.applied_slot if is_lagging else replica.learner.next_slot
+        next_slot = min(reachable_slot, replica.progress.stopped_slot)
+        return self._source.answer(receiver, pull, replica.learner.first_slot, next_slot, now_s)
+
+    # Other replicas' snapshots.
+
+    def go_on_from(self, snapshot: bytes | ChunkedBytes, now_s: float) -> None:
+        """Restore a snapshot, unless this replica's own state is correct and more recent."""
+        replica = self._replica
+        header = snapshot_header(snapshot)
+        view = following_view(header.extra) or replica.view
+        only_lags = self._only_lags()
+        may_go_back = self.is_wrong or self._stopped_slot() is not None or self.differs or only_lags
+        self.lag.record_snapshot()
+        if only_lags and header.gaps:  # The log still has what this snapshot lacks.
+            return
+        # If the snapshot is beyond the log, the log continues from it. Otherwise the slots after it are executed again.
+        is_accepted = replica.install(view, header.next_slot, now_s)
+        if not is_accepted and may_go_back:
+            is_accepted = replica.redeliver_from(header.next_slot)
+        if not is_accepted:
+            return
+        if only_lags:
+            # A replica does not campaign while its log begins after its applied slot. So this keeps it from leading
+            # before it has restored the snapshot.
+            replica.learner.truncate(header.next_slot)
+        self._begin_restore(Snapshot(header.next_slot, ChunkedBytes.of(snapshot)), now_s)
+
+    def _begin_restore(self, snapshot: Snapshot, now_s: float) -> None:
+        """Leave a snapshot for the executor, and forget all that was wrong with the state which it replaces."""
+        self.install = snapshot.data
+        self.trials.succeeded(snapshot, now_s)
+        self.differs_at = self._in_step_from = 0
+        self.fault_records.stopped_at(None, now_s)
+        self._replica.election.is_barred = False
+
+    def _pull_if_needed(self, now_s: float) -> None:
+        replica = self._replica
+        leader = replica.election.leader
+        # The record of a fault, or the report of a difference, normally arrives within an election timeout.
+        has_waited = now_s - self.fault_records.fault_at_s >= self._config.election_timeout_s
+        is_stopped = self._stopped_slot() is not None and has_waited
+        if replica.is_behind or self.is_wrong or is_stopped or self._only_lags():
+            sources = sorted(replica.peers, key=lambda peer: (peer == leader, peer.index))  # The leader has other work.
+        elif self.differs and leader is not None and self.repairs.begin_if_due(now_s):
+            sources = [peer for peer in replica.peers if peer == leader]
+        else:
+            self._sink.stop()
+            return
+        self._send_all(self._sink.tick(self._useful_above(), tuple(sources), now_s))
+
+    def _useful_above(self) -> int:
+        """Return the slot that a snapshot must be beyond to be useful to this replica.
+
+        If this replica's state is wrong, the snapshot may be older than that state. But it must cover the slots that
+        went wrong, which would else go wrong here again.
+        """
+        if self.is_wrong:
+            return self._in_step_from - 1
+        if (stopped_slot := self._stopped_slot()) is not None:
+            return stopped_slot
+        if not self._replica.is_behind:
+            if self.lag.skip_above is not None:
+                return self.lag.skip_above
+            if self.differs_at:
+                return self.differs_at - 1
+        return self._replica.learner.next_slot
+
+    def _stopped_slot(self) -> int | None:
+        """Return the slot that this follower cannot execute, if any."""
+        slot = self._replica.progress.stopped_slot
+        return None if slot == NEVER or self._replica.is_leader else slot
+
+    def _only_lags(self) -> bool:
+        """Return whether this replica wants a snapshot only because that is quicker than the log."""
+        needs_snapshot = self._replica.is_behind or self.is_wrong or self._stopped_slot() is not None
+        return self.lag.skip_above is not None and not needs_snapshot
+
+    def _send_all(self, messages: Sequence[tuple[Member, Any]]) -> None:
+        self._replica.outputs.send.extend(Send((to,), message) for to, message in messages)

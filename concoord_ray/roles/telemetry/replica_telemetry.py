@@ -1,0 +1,287 @@
+"""Observe a replica: measure its metrics, and log its events and slots. Nothing here changes what the replica does.
+
+Every replica executes every slot, so only the leader counts and logs what happens in a slot, to avoid duplicates.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from concoord_ray.paxos.messages import Member, View, ordinal_of
+from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.applied import Applied, Audited, Expiry, TimerRaised
+from concoord_ray.protocol.client_messages import Busy, Reply
+from concoord_ray.protocol.clocks import SKEW_NS, jump_text
+from concoord_ray.protocol.commands import REFUSED, Call, Entry, Outcome, Quarantine, decode_refusal
+from concoord_ray.protocol.decoding import decode_batch, decode_command
+from concoord_ray.roles.messaging.member_directory import Boot
+from concoord_ray.roles.process.memory_monitor import MemoryUse
+from concoord_ray.roles.replication.replica_core import ReplicaCore
+from concoord_ray.roles.replication.reply_routes import ToClient
+from concoord_ray.roles.telemetry import metric_definitions as metrics
+from concoord_ray.roles.telemetry.metric_definitions import EventKind, Meter, log_event
+from concoord_ray.roles.telemetry.slow_log import SlowLog
+from concoord_ray.storage.archive.chain import time_text
+
+logger = logging.getLogger(__name__)
+
+#: The maximum number of commands that are listed in the debug message about one slot.
+_NAMED_COMMANDS = 8
+#: The status names at most this many jumps of the clock, each for this long.
+_NOTED_JUMPS = 4
+_JUMP_NOTED_S = 24 * 3600.0
+#: A follower keeps this many of the latest ``Audited`` lines.
+_KEPT_LINES = 1000
+#: Only this many audit lines in an hour are warnings, for one action from one source line of one process. Ray prints
+#: warnings in a driver, and a program may well clear a map or delete an object in a loop.
+_AUDIT_WARNINGS = 10
+_HOUR_NS = 3600 * 10**9
+_OUTCOMES = {Outcome.RAISED: "raised", Outcome.REFUSED: "refused"}
+
+
+class _Jump(NamedTuple):
+    """A jump of wall time, and when it was noticed by the monotonic clock."""
+
+    noticed_at_s: float
+    text: str
+
+
+class ReplicaMonitor:
+    """The metrics and events of one replica. ``sent`` and ``executed`` are on the path of every call."""
+
+    def __init__(self, boot: Boot, *, is_restarted: bool) -> None:
+        #: The size of the last snapshot. The role sets it.
+        self.snapshot_bytes = 0
+        self._boot = boot
+        self._is_restarted = is_restarted
+        self._meter = Meter(
+            metrics.ELECTIONS,
+            metrics.CALLS,
+            metrics.REFUSALS,
+            metrics.EXPIRIES,
+            metrics.TIMER_ERRORS,
+            metrics.BUSY,
+        )
+        #: Replies since the last measurement, by outcome.
+        self._replies = [0] * (max(Outcome) + 1)
+        self._time_ns = 0
+        self._waiters = 0
+        self._busy_s = 0.0
+        self._quarantined: Sequence[Quarantine] = ()
+        self._view: View | None = None
+        self._last_leader: Member | None = None
+        #: Whether this replica leads. Unlike ``Replica.is_leader``, it stays True during phase 1 after a view change.
+        self._leads = False
+        #: The last known wall time minus ensemble time, and whether this replica has seen a leader keep ensemble time.
+        self._offset_ns: int | None = None
+        self._has_kept_time = False
+        self._jumps: tuple[_Jump, ...] = ()
+        #: The ``Audited`` lines that an earlier leader was to log, by session and seq. If this replica has
+        #: to answer such a call, that leader may have died too soon.
+        self._unlogged: dict[tuple[int, int], str] = {}
+        #: The hour of ensemble time of the last audit line, and the lines of that hour, by action and caller.
+        self._audit_hour = 0
+        self._audits: Counter[tuple[str, str]] = Counter()
+
+    @property
+    def clock_jumps(self) -> tuple[str, ...]:
+        """The descriptions of the recent jumps of wall time that this replica has seen as the leader."""
+        return tuple(jump.text for jump in self._jumps)
+
+    def sent(self, messages: list[ToClient]) -> None:
+        """Count the replies, by outcome, and the ``Busy`` refusals in messages that are going to clients."""
+        for _, message in messages:
+            if type(message) is Reply:
+                self._replies[message.outcome] += 1
+                if self._unlogged and (line := self._unlogged.pop((message.session, message.seq), None)):
+                    self._log_audit(line)
+                if message.outcome is REFUSED:
+                    self._meter.counts[metrics.REFUSALS, decode_refusal(message.payload).error] += 1
+            elif type(message) is Busy:
+                self._meter.counts[metrics.REFUSALS, "Busy"] += 1
+
+    def executed(self, core: ReplicaCore, applied: Applied, now_s: float) -> None:
+        """Record the metrics and events of executed slots. Call this before ``ReplicaCore.executed``."""
+        if logger.isEnabledFor(logging.DEBUG):
+            _log_slots(core.replica, core.applied_slot, applied.next_slot)
+        self._waiters = applied.waiters
+        # Only a batch with a new time shows how long a commit takes, or where wall time is.
+        is_stamped = applied.time_ns > self._time_ns
+        self._time_ns = applied.time_ns
+        # Skip the slots that earlier leaders have proposed: they may be old ones that are replayed after a restart.
+        is_own = self._leads and applied.next_slot > core.replica.leader.adopted_below
+        for event in applied.events:
+            match event:
+                case Audited():
+                    self._log_or_keep_audit(event, applied.wall_ns, is_own=is_own)
+                case Expiry() if is_own:
+                    self._log_expiry(event)
+                case TimerRaised() if is_own:
+                    self._log_timer_error(event)
+        if not is_own:
+            if is_stamped:
+                self._offset_ns = applied.wall_ns - applied.time_ns
+            return
+        observed = self._meter.observed
+        if is_stamped:
+            observed[metrics.COMMIT_DURATION].append(core.clock.age_s(applied.time_ns, now_s))
+        if applied.waited_s:
+            observed[metrics.WAIT_DURATION].extend(applied.waited_s)
+        if applied.held_s:
+            observed[metrics.HOLD_DURATION].extend(applied.held_s)
+
+    def check_clock(self, core: ReplicaCore, now_s: float, wall_ns: int) -> None:
+        """Report if the leader's wall clock has jumped since the last call, or differs from the previous leader's.
+
+        The time in which all replicas were stopped is no jump, although ensemble time has not counted it.
+        """
+        replica = core.replica
+        if self._jumps and now_s - self._jumps[0].noticed_at_s > _JUMP_NOTED_S:
+            self._jumps = self._jumps[1:]
+        if not replica.is_leader or core.applied_slot < replica.leader.adopted_below:
+            if replica.election.leader not in (None, replica.me):
+                self._has_kept_time = True
+            return
+        offset_ns = wall_ns - core.clock.now_ns(now_s)
+        jump_ns = 0 if self._offset_ns is None else offset_ns - self._offset_ns
+        if jump_ns < -SKEW_NS or (jump_ns > SKEW_NS and self._has_kept_time):
+            text = f"{jump_text(jump_ns)} to {time_text(wall_ns)}, on the node of replica {replica.me.index}"
+            self._jumps = (*self._jumps, _Jump(now_s, text))[-_NOTED_JUMPS:]
+            log_event(EventKind.CLOCK_JUMP, self._boot.name, text)
+        self._offset_ns = offset_ns
+        self._has_kept_time = True
+
+    def read_slow_log(self, slow_log: SlowLog) -> None:
+        """Count the executor's busy time since the last call, and log the methods that were found to be slow."""
+        self._meter.counts[metrics.BUSY, ""] += slow_log.busy_s - self._busy_s
+        self._busy_s = slow_log.busy_s
+        for line in slow_log.take_lines():
+            if self._leads:
+                log_event(EventKind.SLOW_METHOD, self._boot.name, line)
+
+    def watch(self, replica: Replica, quarantined: Sequence[Quarantine]) -> None:
+        """Log elections, view changes and quarantines since the last call."""
+        if replica.view is not self._view:
+            if self._leads and self._view is not None and not replica.view.is_last:
+                log_event(EventKind.VIEW_CHANGE, self._boot.name, _describe_view_change(self._view, replica.view))
+            self._view = replica.view
+        if replica.is_leader and not self._leads:
+            self._log_election(replica)
+        self._leads = replica.is_leader or (self._leads and replica.leader.is_scouting)
+        self._last_leader = replica.election.leader or self._last_leader
+        if self._leads and quarantined is not self._quarantined:
+            known = set(self._quarantined)
+            for quarantine in quarantined:
+                if quarantine not in known:
+                    log_event(EventKind.QUARANTINE, self._boot.name, str(quarantine))
+        self._quarantined = quarantined
+
+    def measure(self, core: ReplicaCore | None, memory: MemoryUse | None) -> Meter:
+        """Update the meter and return it. ``core`` is None until the replica knows its first view."""
+        meter = self._meter
+        if core is None:
+            return meter
+        for outcome in Outcome:
+            meter.counts[metrics.CALLS, _OUTCOMES.get(outcome, "returned")] += self._replies[outcome]
+            self._replies[outcome] = 0
+        replica = core.replica
+        gauges = {
+            metrics.HAS_LEADER: self._leads or replica.election.leader is not None,
+            metrics.IS_LEADER: self._leads,
+            metrics.EPOCH: replica.view.epoch,
+            metrics.LOG_SIZE: replica.learner.log_bytes,
+            metrics.LOG_LIMIT: self._boot.config.max_log_bytes,
+            metrics.SNAPSHOT_SIZE: self.snapshot_bytes,
+            metrics.SESSIONS: len(core.leases),
+            metrics.WAITERS: self._waiters,
+            metrics.QUARANTINED: len(self._quarantined),
+            metrics.DIFFERING: sum(note.answers_differ for note in core.anti_entropy.notes),
+        }
+        if memory is not None:
+            gauges |= {
+                metrics.MEMORY_USED: memory.used_bytes,
+                metrics.MEMORY_LEFT: memory.left_bytes,
+            }
+        meter.gauges = {(metric, ""): float(value) for metric, value in gauges.items()}
+        if replica.is_leader:
+            applied_slots = {peer.index: progress.applied_slot for peer, progress in replica.progress.reports.items()}
+            applied_slots[replica.me.index] = core.applied_slot
+            for index, slot in sorted(applied_slots.items()):
+                meter.gauges[metrics.LAG, str(ordinal_of(index))] = max(0, replica.learner.next_slot - slot)
+        return meter
+
+    def _log_election(self, replica: Replica) -> None:
+        last = self._last_leader
+        text = f"replica {replica.me.index} leads from slot {replica.learner.next_slot}"
+        if last is not None:
+            text += ", again" if last == replica.me else f", after replica {last.index}"
+        self._meter.counts[metrics.ELECTIONS, ""] += 1
+        log_event(EventKind.ELECTION, self._boot.name, text, is_routine=last is None and not self._is_restarted)
+
+    def _log_or_keep_audit(self, audited: Audited, wall_ns: int, *, is_own: bool) -> None:
+        line = f"{audited.text}, on {time_text(wall_ns)}"
+        if is_own:
+            self._log_audit(line)
+            return
+        self._unlogged[audited.session, audited.seq] = line
+        if len(self._unlogged) > _KEPT_LINES:
+            del self._unlogged[next(iter(self._unlogged))]
+
+    def _log_audit(self, line: str) -> None:
+        """Log an audit line: as a warning, unless its source has had many in this hour."""
+        hour = self._time_ns // _HOUR_NS
+        if hour != self._audit_hour:
+            self._audit_hour = hour
+            self._audits = Counter()
+        # A line is "ACTION ..., by CALLER, on TIME".
+        action, _, _ = line.partition(" ")
+        _, _, caller_and_time = line.rpartition(", by ")
+        caller, _, _ = caller_and_time.rpartition(", on ")
+        source = (action, caller)
+        self._audits[source] += 1
+        if self._audits[source] == _AUDIT_WARNINGS:
+            line += ". For up to an hour, further such calls from there are logged only at the level INFO"
+        log_event(EventKind.AUDIT, self._boot.name, line, is_routine=self._audits[source] > _AUDIT_WARNINGS)
+
+    def _log_timer_error(self, error: TimerRaised) -> None:
+        self._meter.counts[metrics.TIMER_ERRORS, ""] += 1
+        if error.traceback:
+            log_event(EventKind.TIMER_ERROR, self._boot.name, f"{error.timer} has raised", traceback=error.traceback)
+
+    def _log_expiry(self, expiry: Expiry) -> None:
+        self._meter.counts[metrics.EXPIRIES, "died" if expiry.has_died else "silent"] += 1
+        cause = "has died" if expiry.has_died else f"was silent for {self._boot.config.session_ttl_s:g} s"
+        text = f"session {expiry.session} ({expiry.process}) {cause}; holds: {expiry.holds}, waiters: {expiry.waiters}"
+        is_routine = expiry.has_died and not expiry.holds and not expiry.waiters  # Ray kills its idle workers.
+        log_event(EventKind.SESSION_EXPIRED, self._boot.name, text, is_routine=is_routine)
+
+
+def _describe_view_change(old: View, new: View) -> str:
+    """Describe the new view, and list its new acceptors. Their indexes alone do not show that they are new."""
+    added = [f"acceptor {acceptor.index} is new" for acceptor in new.acceptors if acceptor not in old.acceptors]
+    return "; ".join([str(new), *added])
+
+
+def _log_slots(replica: Replica, first_slot: int, next_slot: int) -> None:
+    """Log a line for each slot from ``first_slot`` to before ``next_slot``, unless a snapshot has replaced it."""
+    for slot in range(max(first_slot, replica.learner.first_slot), next_slot):
+        if (value := replica.learner.value_of(slot)) is not None:
+            entries = decode_batch(value).entries
+            named = [_describe(entry) for entry in entries[:_NAMED_COMMANDS]]
+            if len(entries) > len(named):
+                named.append(f"and {len(entries) - len(named)} more")
+            logger.debug("%s executed slot %d: %s", replica.me, slot, ", ".join(named) or "no command")
+
+
+def _describe(entry: Entry) -> str:
+    """Name a command, without its arguments, which may be long or secret."""
+    try:
+        command = decode_command(entry.command)
+    except (ValueError, RecursionError):  # The executor has refused it.
+        return "a command that cannot be decoded"
+    if isinstance(command, Call):
+        return f"{command.method}() of object {command.object_id} for session {entry.session}"
+    return type(command).__name__

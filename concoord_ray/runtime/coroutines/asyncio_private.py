@@ -1,0 +1,271 @@
+"""All that this package assumes about the private names of asyncio, and about CPython's coroutine objects.
+
+``tests/runtime/coroutines`` checks it, by comparing our loop with asyncio's on each supported version of Python. For
+other versions there is ``failed_assumption``. A missing name must not break the import, which classes without asyncio
+need.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ctypes
+import dis
+import functools
+import gc
+import sys
+from collections.abc import Iterator, Sequence
+from types import (
+    AsyncGeneratorType,
+    CellType,
+    CoroutineType,
+    FrameType,
+    FunctionType,
+    GeneratorType,
+)
+from typing import Any, NamedTuple
+
+from concoord_ray.runtime.coroutines.contexts import kept_for
+
+_asyncio: Any = asyncio
+
+#: Sets this thread's running loop, and gets it or None. The manual of asyncio lists both, for other event loops.
+set_running_loop: Any = vars(asyncio).get("_set_running_loop")
+get_running_loop: Any = vars(asyncio).get("_get_running_loop")
+
+
+#: Whether the last ``Task.uncancel`` takes back a cancellation that was not raised yet.
+UNCANCEL_RESCINDS = sys.version_info >= (3, 13)
+
+
+def swap_current_task(loop: Any, task: Any) -> Any:
+    """Make ``asyncio.current_task()`` return ``task``, or None. Return what it returned before."""
+    if sys.version_info >= (3, 12):
+        return _asyncio.tasks._swap_current_task(loop, task)
+    before = _asyncio.tasks._current_tasks.pop(loop, None)
+    if task is not None:
+        _asyncio.tasks._current_tasks[loop] = task
+    return before
+
+
+class FutureState(NamedTuple):
+    """The fields of an asyncio future, without the attributes of a subclass."""
+
+    #: "PENDING", "CANCELLED" or "FINISHED".
+    state: str
+    result: Any
+    exception: BaseException | None
+    is_unretrieved: bool
+    cancel_message: Any
+    callbacks: list[Any]
+    #: The context of each callback, or None if it needs none.
+    contexts: Sequence[Any]
+
+
+def state_of(future: Any) -> FutureState:
+    """Read a future, without marking its exception as retrieved."""
+    callbacks = [callback for callback, _context in future._callbacks or ()]
+    contexts = [kept_for(callback, context) for callback, context in future._callbacks or ()]
+    return FutureState(
+        future._state,
+        future._result,
+        future._exception,
+        future._log_traceback,
+        future._cancel_message,
+        callbacks,
+        contexts,
+    )
+
+
+def attributes_of(future: Any) -> dict[str, Any]:
+    """Return ``vars(future)``. Up to Python 3.11 a future has such a dict, but does not show it."""
+    attributes: dict[str, Any] = _dict_of(ctypes.py_object(future), None)
+    return attributes
+
+
+_dict_of = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.py_object, ctypes.c_void_p)(
+    ("PyObject_GenericGetDict", ctypes.pythonapi)
+)
+
+
+def is_bare_yield(awaitable: Any) -> bool:
+    """Return whether this is what ``asyncio.sleep(0)`` awaits."""
+    return type(awaitable) is GeneratorType and awaitable.gi_code is _BARE_YIELD
+
+
+_BARE_YIELD = getattr(vars(asyncio.tasks).get("__sleep0"), "__code__", None)
+
+
+def is_as_completed(iterator: Any) -> bool:
+    """Return whether this is the generator that ``asyncio.as_completed`` returns up to Python 3.12."""
+    return type(iterator) is GeneratorType and iterator.gi_code is asyncio.as_completed.__code__
+
+
+def forget_await(yielded: Any) -> None:
+    """Undo the mark that a future gets when a coroutine yields it to its task."""
+    if asyncio.isfuture(yielded):
+        yielded._asyncio_future_blocking = False
+
+
+def unstarted_frame(native: Any) -> FrameType | None:
+    """Return Python's frame of a coroutine or of either kind of generator. None if that has begun, or was closed."""
+    frame: FrameType | None = getattr(native, _FRAMES[type(native)])
+    if frame is None:
+        return None
+    if sys.version_info >= (3, 12):
+        prefix = _FRAMES[type(native)][:2]
+        is_new = not getattr(native, f"{prefix}_suspended") and not getattr(native, f"{prefix}_running")
+    else:
+        is_new = frame.f_lasti < 0 or dis.opname[frame.f_code.co_code[frame.f_lasti]] == "RETURN_GENERATOR"
+    return frame if is_new else None
+
+
+_FRAMES = {CoroutineType: "cr_frame", GeneratorType: "gi_frame", AsyncGeneratorType: "ag_frame"}
+#: The classes of ``@contextmanager`` and ``@asynccontextmanager``. They have their generator in the attribute ``gen``.
+GENERATOR_MANAGERS = tuple(map(vars(contextlib).get, ("_GeneratorContextManager", "_AsyncGeneratorContextManager")))
+
+
+class _Exhausted:
+    def __anext__(self) -> Any:
+        return None
+
+
+#: The class of ``anext(iterator, default)``. It refers to the iterator's awaitable, and then to the default.
+ANEXT_WITH_DEFAULT: type = type(anext(_Exhausted(), None))
+
+
+def closure_of(native: Any) -> list[CellType]:
+    """Return the closure of a new coroutine or generator. Python shows the cells only to the garbage collector."""
+    frame = getattr(native, _FRAMES[type(native)])
+    count = len(frame.f_code.co_freevars)
+    if not count:
+        return []
+    holder = native if sys.version_info >= (3, 11) else frame
+    return [part for part in gc.get_referents(holder) if type(part) is CellType][-count:]
+
+
+def unwrapped(iterator: Any) -> Any:
+    """Return the coroutine or future whose ``__await__`` has returned ``iterator``. Return any other one unchanged."""
+    if type(iterator).__name__ not in ("coroutine_wrapper", "FutureIter"):
+        return iterator
+    return next(part for part in gc.get_referents(iterator) if not isinstance(part, type))
+
+
+def awaitable_in(coroutine: Any) -> Any:
+    """Return the awaitable that ``ensure_future`` has wrapped in a new coroutine; None for any other coroutine."""
+    if getattr(coroutine, "__name__", "") != "_wrap_awaitable":
+        return None
+    frame: Any = coroutine.gi_frame if type(coroutine) is GeneratorType else coroutine.cr_frame
+    return frame.f_locals.get("awaitable")
+
+
+def children_of(future: Any) -> list[Any]:
+    """Return the futures that were given to ``gather``, if this is the future that it has returned."""
+    return future._children if type(future) is _asyncio.tasks._GatheringFuture else []
+
+
+def waits_for(future: Any) -> list[Any]:
+    """Return a future for each ``asyncio.wait`` that waits for this pending one. It is done when that wait ends."""
+    waits = []
+    for callback in state_of(future).callbacks:
+        if type(callback) is FunctionType and callback.__code__ in _asyncio.tasks._wait.__code__.co_consts:
+            cells = dict(zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True))
+            waits.append(cells["waiter"].cell_contents)
+    return waits
+
+
+def woken_by(future: Any) -> list[Any]:
+    """Return what asyncio's callbacks on a future refer to, such as the future of a ``gather`` that waits for it."""
+    woken: list[Any] = []
+    for callback in state_of(future).callbacks:
+        if getattr(getattr(callback, "func", callback), "__module__", None) != asyncio.gather.__module__:
+            continue
+        if type(callback) is functools.partial:
+            woken += callback.args
+        elif type(callback) is FunctionType:
+            woken += gc.get_referents(*callback.__closure__ or ())
+        else:  # A method of the iterator of ``as_completed``, from Python 3.13 on.
+            woken += vars(callback.__self__).values()
+    return woken
+
+
+def is_unretrieved(future: Any) -> bool:
+    """Return whether a future has an exception for which nobody has asked."""
+    return bool(future._log_traceback)
+
+
+# The trial.
+
+
+class _IdleLoop:
+    """As much of a loop as a pending future needs. A real one would open sockets."""
+
+    def get_debug(self) -> bool:
+        return False
+
+    def create_future(self) -> Any:
+        return asyncio.Future()
+
+
+@functools.cache
+def failed_assumption() -> str:
+    """Try this module's functions. Return what fails with this Python, or "" if nothing does."""
+    loop = _IdleLoop()
+    try:
+        outer = get_running_loop()
+        set_running_loop(loop)
+        try:
+            outcomes = {**_try_futures(loop), **_try_coroutines()}
+        finally:
+            set_running_loop(outer)
+    except Exception as error:  # Anything may have changed.
+        return repr(error)
+    return ", ".join(name for name, holds in outcomes.items() if not holds)
+
+
+def _try_futures(loop: Any) -> dict[str, bool]:
+    future = loop.create_future()
+    future.add_done_callback(print)
+    future.mark = 1
+    outer = swap_current_task(loop, future)
+    current = asyncio.current_task(loop)
+    swap_current_task(loop, outer)
+    outcomes = {
+        "swap_current_task": current is future,
+        "state_of": state_of(future)[:-1] == ("PENDING", None, None, False, None, [print]),
+        "attributes_of": attributes_of(future) == {"mark": 1},
+        "unwrapped": unwrapped(future.__await__()) is future,
+    }
+    gathered = asyncio.gather(future)
+    with contextlib.closing(asyncio.wait([future])) as waiting:
+        waiter = waiting.send(None)
+        return outcomes | {
+            "children_of": children_of(gathered) == [future],
+            "waits_for": waits_for(future) == [waiter],
+            "woken_by": gathered in woken_by(future),
+        }
+
+
+def _try_coroutines() -> dict[str, bool]:
+    outcomes: dict[str, bool] = {}
+
+    def generate() -> Iterator[object]:
+        yield outcomes
+
+    manager = contextlib.contextmanager(generate)()
+    outcomes["GENERATOR_MANAGERS"] = type(manager) in GENERATOR_MANAGERS and all(GENERATOR_MANAGERS)
+    outcomes["closure_of"] = closure_of(manager.gen)[0].cell_contents is outcomes
+    outcomes["ANEXT_WITH_DEFAULT"] = gc.get_referents(anext(_Exhausted(), 1)) == [None, 1]
+    sleeping: Any = asyncio.sleep(0)
+    with contextlib.closing(sleeping):
+        was_new = unstarted_frame(sleeping) is not None
+        sleeping.send(None)
+        outcomes["unstarted_frame"] = was_new and unstarted_frame(sleeping) is None
+        outcomes["is_bare_yield"] = is_bare_yield(sleeping.cr_await)
+    return outcomes
+
+
+def tasks_in_group(value: Any, parent: Any) -> list[Any]:
+    """Return the unfinished tasks of a value if it is a ``TaskGroup`` that ``parent`` has entered, and else none."""
+    is_group = type(value) is getattr(asyncio, "TaskGroup", None)  # Python 3.10 has none.
+    return list(value._tasks) if is_group and value._parent_task is parent else []

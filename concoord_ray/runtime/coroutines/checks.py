@@ -1,0 +1,192 @@
+"""Find the async code of a class for the decorator, and in that code the awaits that cannot work."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import dis
+import gc
+import linecache
+from collections.abc import Callable, Iterable, Iterator
+from types import CodeType, FunctionType
+
+from concoord_ray.errors import ConfigurationError
+from concoord_ray.runtime.class_members import functions_in, nested_code, without_additions
+from concoord_ray.runtime.coroutines.asyncio_private import failed_assumption
+from concoord_ray.runtime.coroutines.compiler import compile_program
+from concoord_ray.runtime.coroutines.frames import NO_SOURCE, NO_SOURCE_ADVICE
+from concoord_ray.runtime.coroutines.source import (
+    YIELDS,
+    AsyncSource,
+    attached_source,
+    has_async_code,
+    has_source,
+    is_resumable,
+    lines_of_file,
+    read_source,
+)
+from concoord_ray.runtime.coroutines.syntax import Unsupported, own_nodes
+from concoord_ray.runtime.methods import can_suspend
+
+_PRIMITIVES = asyncio.Event, asyncio.Lock, asyncio.Condition, asyncio.Semaphore, asyncio.Queue
+_IN_A_TASK = "Do that in a function with @ray.remote, and write 'await task.remote(...)'"
+
+
+def async_functions(cls: type, is_users: Callable[[FunctionType], bool]) -> list[FunctionType]:
+    """Return the user's functions with async code among a class's methods, and among the functions that they name.
+
+    Other classes are left out, since they may have async methods that only callers use.
+    """
+    todo = [member for base in cls.__mro__ for member in without_additions(vars(base)).values()]
+    reached: dict[FunctionType, None] = {}  # A set with a fixed order.
+    for member in todo:  # The loop appends to it.
+        if not (callable(member) or isinstance(member, (classmethod, property))):
+            continue
+        for function in functions_in(member):
+            if function not in reached and is_users(function):
+                reached[function] = None
+                todo += (value for value in _named_by(function) if type(value) is FunctionType)
+    return [function for function in reached if has_async_code(function.__code__)]
+
+
+def _named_by(function: FunctionType) -> Iterator[object]:
+    for code in nested_code(function.__code__):
+        yield from map(function.__globals__.get, code.co_names)
+    for cell in function.__closure__ or ():
+        try:
+            yield cell.cell_contents
+        except ValueError:  # The variable has no value yet.
+            continue
+
+
+def shared_primitives(cls: type, user_functions: Iterable[FunctionType]) -> Iterator[str]:
+    """Yield a sentence for each primitive of asyncio that is a class attribute, or a variable of these functions.
+
+    Such a variable is stored with the code, where the tasks that wait in it cannot be.
+    """
+    variables = {name: value for base in cls.__mro__ for name, value in vars(base).items()}
+    for function in user_functions:
+        instructions = (
+            instruction for code in nested_code(function.__code__) for instruction in dis.get_instructions(code)
+        )
+        names = [instruction.argval for instruction in instructions if instruction.opname == "LOAD_GLOBAL"]
+        variables |= {name: function.__globals__.get(name) for name in names}
+        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+            # Another decorator may have a variable of the same name. An empty cell has no referent.
+            if any(issubclass(type(value), _PRIMITIVES) for value in gc.get_referents(cell)):
+                variables[name] = cell.cell_contents
+    for name, value in variables.items():
+        if type(value).__module__ == "async_lru":
+            yield (
+                f"{name!r} has an alru_cache that all objects of {cls.__name__} would share, and the tasks in it "
+                f"belong to one. Create it in __init__, as in: self.cached = alru_cache(function)."
+            )
+        elif issubclass(type(value), _PRIMITIVES):
+            yield (
+                f"{name!r} is an asyncio.{type(value).__name__} that all objects of {cls.__name__} would share, and a "
+                f"call can wait only in its own object. Create it in __init__, as self.{name.lower()}."
+            )
+
+
+def check_asyncio(cls: type) -> None:
+    """Raise ConfigurationError for a class that uses asyncio, if this Python's is not as we know it."""
+    if failure := failed_assumption():
+        raise ConfigurationError(
+            f"{cls.__name__} uses asyncio, whose internals in this Python are not those that concoord_ray knows "
+            f"({failure}). Update concoord_ray, or use an older Python. Classes without asyncio work."
+        )
+
+
+def with_its_file(function: FunctionType) -> CodeType:
+    """Return a function's bytecode. If ``%autoreload`` has added it to its module, name the module's file in it."""
+    code = function.__code__
+    file = function.__globals__.get("__file__")
+    if code.co_filename != "<string>" or not isinstance(file, str):
+        return code
+    linecache.checkcache(file)
+    moved = _moved(code, file)
+    return moved if any(map(read_source, nested_code(moved))) else code
+
+
+def _moved(code: CodeType, file: str) -> CodeType:
+    constants = (_moved(part, file) if type(part) is CodeType else part for part in code.co_consts)
+    return code.replace(co_filename=file, co_consts=tuple(constants))
+
+
+def _has_file(code: CodeType) -> bool:
+    linecache.checkcache(code.co_filename)
+    return code.co_filename != "<string>" and bool(lines_of_file(code))
+
+
+def edits(code: CodeType) -> Iterator[str]:
+    """Yield a sentence for each function in this bytecode that needs its text, but whose file has another."""
+    if not _has_file(code):
+        return
+    for part in nested_code(code):
+        if is_resumable(part) and (can_suspend(part) or part.co_flags & YIELDS) and read_source(part) is None:
+            yield (
+                f"The source text of {part.co_name} does not match the code that this process has: {part.co_filename}:"
+                f"{part.co_firstlineno}. The file was edited after it was imported, or an import hook has changed the "
+                f"code. Replicas compile the text, so reload the module or restart the program."
+            )
+
+
+def refusals(user_functions: Iterable[FunctionType], *, uses_asyncio: bool) -> Iterator[str]:
+    """Yield a sentence for each await in these functions that cannot work.
+
+    Without asyncio nothing can suspend a function. It then needs no source, and may have any construct.
+    """
+    for function in user_functions:
+        for code in nested_code(function.__code__):
+            # The await in a comprehension is checked with the function around it.
+            if can_suspend(code) and code.co_name not in ("<listcomp>", "<setcomp>", "<dictcomp>"):
+                yield from _refusals_of(code, uses_asyncio=uses_asyncio)
+
+
+def _refusals_of(code: CodeType, *, uses_asyncio: bool) -> Iterator[str]:
+    linecache.checkcache(code.co_filename)
+    source = attached_source(code) or read_source(code)
+    if source is not None:
+        yield from _awaits_of_threads(source)
+    if not uses_asyncio:
+        return
+    where = f"{code.co_filename}:{code.co_firstlineno}"
+    if code.co_name == "<genexpr>":
+        yield f"A generator expression with an await cannot be suspended: {where}. Write a list comprehension."
+    elif source is None:
+        yield _no_source(code)
+    else:
+        yield from _unsupported(source)
+
+
+def without_source(functions: Iterable[FunctionType]) -> Iterator[str]:
+    """Yield a sentence for each of these functions that has an await and no file, and that no decorator has seen."""
+    for function in functions:
+        code = with_its_file(function)
+        if can_suspend(code) and not (has_source(code) or _has_file(code) or read_source(code)):
+            yield _no_source(code)
+
+
+def _no_source(code: CodeType) -> str:
+    where = f"{code.co_filename}:{code.co_firstlineno}"
+    return f"{code.co_name} cannot be suspended, because it {NO_SOURCE}: {where}. {NO_SOURCE_ADVICE}."
+
+
+def _awaits_of_threads(source: AsyncSource) -> Iterator[str]:
+    for statement in source.parse().body:
+        for node in own_nodes(statement):
+            if isinstance(node, ast.Await) and isinstance(call := node.value, ast.Call):
+                name = call.func.attr if isinstance(call.func, ast.Attribute) else ""
+                if name == "run_in_executor":
+                    where = f"{source.file}:{node.lineno}"
+                    yield f"{source.qualname} awaits a thread: .{name}() at {where}. {_IN_A_TASK}."
+
+
+def _unsupported(source: AsyncSource) -> Iterator[str]:
+    try:
+        compile_program(source)
+    except Unsupported as error:
+        yield (
+            f"{source.qualname} cannot be suspended, because it has {error.construct}: {source.file}:{error.line}. "
+            f"Give the await a statement of its own."
+        )

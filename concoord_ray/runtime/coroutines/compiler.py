@@ -1,0 +1,702 @@
+"""Compile an async function into a plain function that returns at an await, and can be entered there again.
+
+Each await gets a number, in the order of the text. The compiled function is called with ``$at``: 0 to run from the
+start, or the number of the await at which it was suspended. It skips all that comes before that await::
+
+    self.n += 1                  if not $at:
+    await self.event.wait()          self.n += 1
+    return self.n                if $at <= 1:
+                                     $frame.position = 1
+                                     ($frame.resume() if $at else $frame.begin(self.event.wait())), and $at = 0
+                                     if $frame.awaited is not None:
+                                         $at = -1; return
+                                 if not $at:
+                                     return self.n
+
+Nothing is left on Python's stack. The function's variables are cells that its frame owns. All else is in the dict
+``$saved``: the operands that were evaluated before an await, the iterator of a ``for``, the manager of a ``with``, the
+exception that is being handled. A statement without an await is left as it is.
+
+``runtime.last_act`` knows these names with a ``$``, by which it sees what a method does with the result of a call.
+
+A generator is compiled in the same way. Each ``yield`` counts as an await, here and in ``syntax``.
+
+Snapshots have the numbers of awaits and of saved values, and the names of the variables. So a release that gives them
+differently must cancel the tasks of the last one. The golden files of ``tests/formats`` have such tasks.
+"""
+
+from __future__ import annotations
+
+import ast
+import copy
+import functools
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from types import CodeType
+from typing import Any, NamedTuple
+
+from concoord_ray.runtime.class_members import nested_code
+from concoord_ray.runtime.coroutines.source import SCOPES, AsyncSource, FunctionNode, compile_inside, has_source
+from concoord_ray.runtime.coroutines.syntax import (
+    COMPREHENSIONS,
+    ForClosure,
+    FreshCells,
+    ResumableResults,
+    Unsupported,
+    awaits,
+    captured_variables,
+    expression,
+    local_variables,
+    mentions,
+    rename_variables,
+    statements,
+)
+
+#: The expressions that evaluate all their operands, in the order of their fields.
+_EAGER = (
+    *(ast.Attribute, ast.BinOp, ast.Call, ast.Compare, ast.Dict, ast.FormattedValue, ast.JoinedStr, ast.List),
+    *(ast.Set, ast.Slice, ast.Starred, ast.Subscript, ast.Tuple, ast.UnaryOp, ast.keyword),
+)
+
+
+class AwaitSite(NamedTuple):
+    """One await of a function."""
+
+    line: int
+    #: The keys in ``$saved`` that are needed after it.
+    saved: frozenset[int]
+    #: The variables that the text after it reads before it assigns to them.
+    read_later: frozenset[str]
+    #: Whether it is in an ``except`` or a ``finally``, or ends an ``async with``.
+    is_cleanup: bool
+
+
+class Program(NamedTuple):
+    """A compiled async function."""
+
+    #: The bytecode of ``step($frame, $saved, $support, $at)``. Its free variables are those of the async function.
+    step: CodeType
+    #: The awaits, by their numbers.
+    sites: dict[int, AwaitSite]
+    #: The variables over which a loop with an await may iterate.
+    looped: frozenset[str]
+    #: The variables that no other function shares.
+    unshared: tuple[str, ...] = ()
+
+
+def program_for(source: AsyncSource, original: CodeType) -> Program:
+    """Return the program for an async function, whose own bytecode is ``original``. Raises Unsupported."""
+    step, sites, looped, _ = compile_program(source)
+    shared = original.co_cellvars + original.co_freevars
+    unshared = tuple(name for name in original.co_varnames if name in step.co_freevars and name not in shared)
+    return Program(_with_constants_of(original, step, source), sites, looped, unshared)
+
+
+@functools.lru_cache(maxsize=256)
+def compile_program(source: AsyncSource) -> Program:
+    """Compile an async function. Raises Unsupported."""
+    try:
+        return _compile_program(source, guards_loops=True)
+    except Unsupported:  # Python allows only 20 nested blocks, and the ``try`` around a loop is one more.
+        return _compile_program(source, guards_loops=False)
+
+
+def _compile_program(source: AsyncSource, *, guards_loops: bool) -> Program:
+    function = source.parse()
+    variables = local_variables(function) | set(source.free_variables)
+    resumable_results = ResumableResults(function)
+    rewriter = ForClosure(function)
+    rewriter.generic_visit(function)
+    compiler = _Statements(function, guards_loops=guards_loops)
+    step = statements("def step(): pass", function)[0]
+    step.args.args = [ast.arg(name) for name in ("$frame", "$saved", "$support", "$at")]
+    step.body = compiler.block(function.body)
+    # These two come last, so that they have no part in the numbering.
+    resumable_results.generic_visit(step)
+    if compiler.captured_variables:
+        FreshCells(compiler.captured_variables, source.class_name).generic_visit(step)
+    variables |= compiler.added_variables
+    if variables:
+        step.body.insert(0, ast.Nonlocal(sorted(variables)))
+    if rewriter.globals:
+        step.body.insert(0, ast.Global(rewriter.globals))
+    try:
+        return Program(compile_inside(step, variables, source), compiler.sites, frozenset(resumable_results.variables))
+    except SyntaxError as error:
+        raise Unsupported(f"code that cannot be compiled again ({error.msg})", error.lineno or source.line) from None
+
+
+@functools.lru_cache(maxsize=256)
+def bare_yields(source: AsyncSource) -> dict[int, int]:
+    """Return, by their lines, the numbers of the yields at which Python's own frame has nothing but its variables."""
+    sites = compile_program(source).sites
+    lines = [site.line for site in sites.values()]
+    tries: list[Any] = [node for node in ast.walk(source.parse()) if hasattr(node, "finalbody")]
+    tried = {line for node in tries for line in range(node.lineno, node.end_lineno + 1)}
+    bare = (number for number, site in sites.items() if not site.saved and site.line not in tried)
+    return {sites[number].line: number for number in bare if lines.count(sites[number].line) == 1}
+
+
+def compile_original(source: AsyncSource) -> CodeType:
+    """Return bytecode that is as good as the async function's own, with its source attached."""
+    code = compile_inside(source.parse(), source.free_variables, source)
+    return code.replace(co_consts=(*code.co_consts, source.as_constant()))
+
+
+def _with_constants_of(original: CodeType, code: CodeType, source: AsyncSource) -> CodeType:
+    """Give compiled code the source lines of the original, and the original's bytecode for its nested functions.
+
+    Snapshots know that bytecode by name, so a stored lambda can be loaded by another version of Python.
+    """
+    originals = _nested_functions(original)
+    twins: dict[CodeType, CodeType] = {}
+    for key, ours in _nested_functions(code).items():
+        theirs = originals.get(key, [])
+        if len(ours) == len(theirs):
+            pairs = zip(ours, theirs, strict=True)
+            twins |= {own: twin for own, twin in pairs if _has_own_line(own, ours) and _has_own_line(twin, theirs)}
+
+    def with_twins(outer: CodeType) -> CodeType:
+        constants = (
+            twins.get(part) or with_twins(part) if type(part) is CodeType else part for part in outer.co_consts
+        )
+        return outer.replace(co_consts=tuple(constants))
+
+    code = with_twins(code)
+    return code.replace(co_consts=(*code.co_consts, source.as_constant())) if has_source(original) else code
+
+
+def _nested_functions(code: CodeType) -> dict[tuple[Any, ...], list[CodeType]]:
+    """Sort the functions inside another into lists of those that look alike, each in the order of the text.
+
+    Line numbers cannot identify them: ``%autoreload`` has its own. Nor can all their variables: pytest adds some.
+    """
+    _, *inner = nested_code(code)
+    alike: dict[tuple[Any, ...], list[CodeType]] = {}
+    for nested in sorted(inner, key=lambda nested: nested.co_firstlineno):
+        names = (nested.co_varnames, nested.co_names) if nested.co_name.startswith("<") else ()
+        alike.setdefault((nested.co_name, nested.co_freevars, names), []).append(nested)
+    return alike
+
+
+def _has_own_line(code: CodeType, alike: list[CodeType]) -> bool:
+    """Return whether a function can be told from those that look like it. Two lambdas on one line cannot."""
+    return [other.co_firstlineno for other in alike].count(code.co_firstlineno) == 1
+
+
+class _SavedValue(ast.Subscript):
+    """The node for ``$saved[key]``."""
+
+
+class _SuspendingReturn(ast.Return):
+    """The ``return`` at an await, as opposed to one of the user's."""
+
+
+class _Emitter:
+    """Collects the compiled statements, and numbers the awaits and the saved values."""
+
+    def __init__(self, function: FunctionNode) -> None:
+        self.sites: dict[int, AwaitSite] = {}
+        self._block: list[Any] = []
+        self._n_saved = 0
+        #: The keys of the saved values that the statements around the present one need.
+        self._needed: list[int] = []
+        self._mentions = mentions(function)
+        self._is_cleanup = False
+
+    @contextmanager
+    def _collecting(self) -> Iterator[list[Any]]:
+        """Put what is emitted in the block into a new list."""
+        outer = self._block
+        self._block = []
+        yield self._block
+        self._block = outer
+
+    @contextmanager
+    def _own_values(self) -> Iterator[None]:
+        """Let the values that are saved in the block be forgotten after it."""
+        count = len(self._needed)
+        yield
+        del self._needed[count:]
+
+    def _new_saved(self, at: ast.AST) -> _SavedValue:
+        self._n_saved += 1
+        self._needed.append(self._n_saved)
+        parts = expression("our_saved[KEY]", at, KEY=self._n_saved)
+        return ast.copy_location(_SavedValue(**dict(ast.iter_fields(parts))), parts)
+
+    def _emit(self, template: str, at: ast.AST, **parts: Any) -> None:
+        """Add statements without an await. A function that is resumed skips them."""
+        self._block += statements("if not our_at: BODY", at, BODY=statements(template, at, **parts))
+
+    def _emit_waiting(self, template: str, at: ast.AST, **parts: Any) -> None:
+        """Add a statement that has the latest awaits in it. A function that is resumed at a later await skips it."""
+        body = statements(template, at, **parts)
+        self._block += statements("if our_at <= LAST: BODY", at, LAST=len(self.sites), BODY=body)
+
+    def _emit_if(self, test: ast.expr, body: list[Any], last_in_body: int, orelse: list[Any]) -> None:
+        template = """
+            if our_at <= LAST if our_at else TEST: BODY
+            else: ORELSE
+            """
+        self._emit_waiting(template, test, TEST=test, LAST=last_in_body, BODY=body, ORELSE=orelse)
+
+    def _emit_await(self, begin: str, resume: str, operand: ast.expr | None, at: ast.expr) -> _SavedValue:
+        """Add a place at which the frame may stop. ``begin`` and ``resume`` are the calls of the frame's methods."""
+        end = at.end_lineno or 0, at.end_col_offset or 0
+        # The first mention of a name after the await decides whether its value is still needed.
+        is_read = {name: reads for line, column, name, reads in reversed(self._mentions) if (line, column) >= end}
+        read_later = frozenset(name for name in is_read if is_read[name])
+        number = len(self.sites) + 1
+        self.sites[number] = AwaitSite(at.lineno, frozenset(self._needed), read_later, self._is_cleanup)
+        result = self._new_saved(at)
+        template = f"""
+            if our_at:
+                our_at = 0
+                RESULT = our_frame.{resume}
+            else:
+                our_frame.position = NUMBER
+                RESULT = our_frame.{begin}
+            if our_frame.awaited is not None:
+                our_at = -1
+                SUSPEND
+            """
+        self._emit_waiting(
+            template, at, RESULT=result, OPERAND=operand, NUMBER=number, SUSPEND=[_SuspendingReturn(None)]
+        )
+        return result
+
+
+class _Expressions(_Emitter):
+    """Takes the awaits out of expressions, and keeps the order of evaluation."""
+
+    def __init__(self, function: FunctionNode) -> None:
+        super().__init__(function)
+        #: The variables of the comprehensions that have become loops.
+        self.added_variables: set[str] = set()
+        #: Those of them that a lambda or a generator expression uses.
+        self.captured_variables: set[str] = set()
+
+    def _statement(self, node: ast.stmt) -> None:
+        raise NotImplementedError
+
+    def _expand(self, template: str, at: ast.AST, **parts: Any) -> None:
+        """Compile a template that has awaits, as if the user had written it."""
+        for statement in statements(template, at, **parts):
+            self._statement(statement)
+
+    def _value(self, node: Any) -> Any:
+        """Emit the awaits in an expression, and return an expression without any, for what is left to evaluate."""
+        if not awaits(node):
+            return node
+        if isinstance(node, (ast.Await, ast.Yield, ast.YieldFrom)):
+            return self._stop(node)
+        if isinstance(node, (ast.BoolOp, ast.IfExp)):
+            return self._conditional(node)
+        if isinstance(node, ast.Compare) and awaits(*node.comparators[1:]):
+            return self._chain(node)
+        if isinstance(node, COMPREHENSIONS):
+            return self._comprehension(node)
+        if isinstance(node, ast.GeneratorExp):
+            node.generators[0].iter = self._value(node.generators[0].iter)
+        elif isinstance(node, ast.NamedExpr):
+            node.value = self._value(node.value)
+        elif isinstance(node, _EAGER):
+            self._operands(node)
+        else:
+            raise Unsupported("an await in this kind of expression", node.lineno)
+        return node
+
+    def _stop(self, node: ast.Await | ast.Yield | ast.YieldFrom) -> _SavedValue:
+        with self._own_values():
+            operand = self._value(node.value)
+        if isinstance(node, ast.Await):
+            return self._emit_await("begin(OPERAND)", "resume()", operand, node)
+        if isinstance(node, ast.Yield):
+            return self._emit_await("begin_yield(OPERAND)", "resume()", operand, node)
+        iterator = self._save(expression("our_support.resumable([our_support.iter(ITEMS)])", node, ITEMS=operand))
+        return self._emit_await("yield_from(OPERAND)", "yield_from(OPERAND)", iterator, node)
+
+    def _save(self, node: Any) -> Any:
+        """Evaluate an expression now, and return one that gives the same value later."""
+        node = self._value(node)
+        if isinstance(node, (_SavedValue, ast.Constant)):
+            return node
+        if isinstance(node, ast.Starred):
+            node.value = self._save(expression("[*ITEMS]", node, ITEMS=node.value))
+        elif isinstance(node, ast.keyword):
+            node.value = self._save(node.value if node.arg else expression("{**ITEMS}", node, ITEMS=node.value))
+        elif isinstance(node, ast.FormattedValue):
+            return ast.FormattedValue(self._save(ast.copy_location(ast.JoinedStr([node]), node)), -1, None)
+        else:
+            saved = self._new_saved(node)
+            self._emit("SAVED = VALUE", node, SAVED=saved, VALUE=node)
+            return saved
+        return node
+
+    def _operands(self, node: ast.AST) -> None:
+        """Replace the operands of a node, so that those before its last await are evaluated before that."""
+        operands = [child for child in ast.iter_child_nodes(node) if isinstance(child, (ast.expr, ast.keyword))]
+        unpacked = []
+        if isinstance(node, ast.Dict):
+            pairs = list(zip(node.keys, node.values, strict=True))
+            operands = [part for pair in pairs for part in pair if part is not None]
+            unpacked = [value for key, value in pairs if key is None]
+        last = max(index for index, operand in enumerate(operands) if awaits(operand))
+        replaced = {}
+        for operand in operands[:last]:
+            whole = expression("{**ITEMS}", operand, ITEMS=operand) if operand in unpacked else operand
+            replaced[operand] = self._save(whole)
+        replaced[operands[last]] = self._value(operands[last])
+        for field, old in ast.iter_fields(node):
+            new = [replaced.get(part, part) for part in old] if type(old) is list else replaced.get(old, old)
+            setattr(node, field, new)
+
+    def _conditional(self, node: ast.BoolOp | ast.IfExp) -> _SavedValue:
+        """Compile ``and``, ``or`` and ``if else`` as statements, since they skip the awaits of some operands."""
+        result = self._new_saved(node)
+        if isinstance(node, ast.IfExp):
+            template = """
+                if TEST: RESULT = BODY
+                else: RESULT = ORELSE
+                """
+            self._expand(template, node, RESULT=result, TEST=node.test, BODY=node.body, ORELSE=node.orelse)
+            return result
+        self._expand("RESULT = VALUE", node, RESULT=result, VALUE=node.values[0])
+        template = "if RESULT: RESULT = VALUE" if isinstance(node.op, ast.And) else "if not RESULT: RESULT = VALUE"
+        for value in node.values[1:]:
+            self._expand(template, value, RESULT=result, VALUE=value)
+        return result
+
+    def _chain(self, node: ast.Compare) -> _SavedValue:
+        """Compile ``a < b < c`` as ``a < b and b < c``, with one evaluation of ``b``."""
+        left = self._save(node.left)
+        middle = self._save(node.comparators[0])
+        first = ast.copy_location(ast.Compare(left, node.ops[:1], [middle]), node)
+        rest = ast.copy_location(ast.Compare(middle, node.ops[1:], node.comparators[1:]), node)
+        return self._conditional(ast.copy_location(ast.BoolOp(ast.And(), [first, rest]), node))
+
+    def _comprehension(self, node: Any) -> _SavedValue:
+        """Compile a comprehension as nested loops that fill a saved list, set or dict."""
+        result = self._new_saved(node)
+        variables = rename_variables(node, f"${self._n_saved}")
+        self.added_variables |= variables
+        for name in sorted(variables & captured_variables(node)):
+            self.captured_variables.add(name)
+            # ``FreshCells`` lets this statement give the variable a new cell.
+            self._emit("DELETE", node, DELETE=[ast.copy_location(ast.Delete([ast.Name(name, ast.Del())]), node)])
+        if isinstance(node, ast.DictComp):
+            self._emit("RESULT = {}", node, RESULT=result)
+            body = statements("RESULT.__setitem__(KEY, VALUE)", node, RESULT=result, KEY=node.key, VALUE=node.value)
+        elif isinstance(node, ast.SetComp):
+            self._emit("RESULT = {*()}", node, RESULT=result)
+            body = statements("RESULT.add(ITEM)", node, RESULT=result, ITEM=node.elt)
+        else:
+            self._emit("RESULT = []", node, RESULT=result)
+            body = statements("RESULT.append(ITEM)", node, RESULT=result, ITEM=node.elt)
+        for loop in reversed(node.generators):
+            for test in reversed(loop.ifs):
+                body = statements("if TEST: BODY", test, TEST=test, BODY=body)
+            statement = ast.AsyncFor if loop.is_async else ast.For
+            body = [ast.copy_location(statement(loop.target, loop.iter, body, []), node)]
+        self._statement(body[0])
+        return result
+
+
+class _Statements(_Expressions):
+    """Compiles statements. The method ``_compile_for`` handles an ``ast.For`` with an await in it, and so on."""
+
+    def __init__(self, function: FunctionNode, *, guards_loops: bool) -> None:
+        """Without ``guards_loops``, a loop that an exception ends keeps its iterator until the frame next stops."""
+        super().__init__(function)
+        self._guards_loops = guards_loops
+
+    def block(self, body: Sequence[ast.stmt]) -> list[Any]:
+        """Return the compiled form of some statements."""
+        with self._collecting() as compiled:
+            for statement in body:
+                self._statement(statement)
+        return compiled
+
+    def _cleanup_block(self, body: Sequence[ast.stmt]) -> list[Any]:
+        outer = self._is_cleanup
+        self._is_cleanup = True
+        compiled = self.block(body)
+        self._is_cleanup = outer
+        return compiled
+
+    def _statement(self, node: ast.stmt) -> None:
+        if not awaits(node):
+            self._emit("BODY", node, BODY=[node])
+            return
+        compile_statement = getattr(self, f"_compile_{type(node).__name__.lower()}", None)
+        if compile_statement is None:
+            raise Unsupported("an await in this kind of statement", node.lineno)
+        with self._own_values():
+            compile_statement(node)
+
+    def _compile_expr(self, node: ast.stmt) -> None:
+        self._operands(node)
+        self._statement(node)
+
+    _compile_return = _compile_raise = _compile_expr
+
+    def _compile_assert(self, node: ast.Assert) -> None:
+        failing = ast.copy_location(ast.Assert(ast.Constant(value=False), node.msg), node)
+        if awaits(node.msg):
+            failing = statements("raise our_support.AssertionError(TEXT)", node, TEXT=node.msg)[0]
+        self._expand("if __debug__ and not TEST: FAIL", node, TEST=node.test, FAIL=[failing])
+
+    def _compile_assign(self, node: ast.Assign) -> None:
+        if not awaits(*node.targets):
+            node.value = self._value(node.value)
+            self._statement(node)
+            return
+        value = self._save(node.value)
+        for target in node.targets:
+            if isinstance(target, (ast.Tuple, ast.List)) and awaits(target):
+                raise Unsupported("an await among the targets of an unpacking", node.lineno)
+            self._emit("TARGET = VALUE", node, TARGET=self._value(target), VALUE=value)
+
+    def _compile_augassign(self, node: ast.AugAssign) -> None:
+        """Read the target before the await, as Python does."""
+        target = node.target
+        if not isinstance(target, ast.Name):
+            target.value = self._save(target.value)
+        if isinstance(target, ast.Subscript):
+            target.slice = self._save(target.slice)
+        current = self._new_saved(node)
+        self._emit("CURRENT = TARGET", node, CURRENT=current, TARGET=target)
+        update = statements("CURRENT += VALUE", node, CURRENT=current, VALUE=self._value(node.value))[0]
+        update.op = node.op
+        self._emit("UPDATE; TARGET = CURRENT", node, UPDATE=[update], TARGET=target, CURRENT=current)
+
+    def _compile_if(self, node: ast.If) -> None:
+        with self._own_values():
+            test = self._value(node.test)
+        body = self.block(node.body)
+        last_in_body = len(self.sites)
+        self._emit_if(test, body, last_in_body, self.block(node.orelse))
+
+    def _compile_match(self, node: ast.Match) -> None:
+        """Let the ``match`` only choose a case, whose body follows as an ``if``. A resumption must not match again."""
+        if awaits(*(case.guard for case in node.cases)):
+            raise Unsupported("an await in the guard of a case", node.lineno)
+        node.subject = self._value(node.subject)
+        chosen = self._new_saved(node)
+        bodies = [case.body for case in node.cases]
+        for index, case in enumerate(node.cases):
+            case.body = statements("CHOSEN = INDEX", node, CHOSEN=chosen, INDEX=index)
+        self._emit("CHOSEN = None; MATCH", node, CHOSEN=chosen, MATCH=[node])
+        for index, body in enumerate(bodies):
+            self._expand("if CHOSEN == INDEX: BODY", node, CHOSEN=chosen, INDEX=index, BODY=body)
+
+    def _compile_while(self, node: ast.While) -> None:
+        if awaits(node.test):
+            template = """
+                IS_OVER = False
+                while True:
+                    if not TEST:
+                        IS_OVER = True
+                        break
+                    BODY
+                if IS_OVER: ORELSE
+                """
+            is_over = self._new_saved(node)
+            self._expand(template, node, IS_OVER=is_over, TEST=node.test, BODY=node.body, ORELSE=node.orelse)
+            return
+        body = self.block(node.body)
+        last_in_body = len(self.sites)
+        template = """
+            while our_at <= LAST if our_at else TEST: BODY
+            else: ORELSE
+            """
+        self._emit_waiting(template, node, TEST=node.test, LAST=last_in_body, BODY=body, ORELSE=self.block(node.orelse))
+
+    @contextmanager
+    def _iterating(self, node: ast.For | ast.AsyncFor, function: str) -> Iterator[_SavedValue]:
+        """Give the loop in the block its iterator. Drop that when the loop is left, which closes a generator."""
+        with self._own_values():
+            items = self._value(node.iter)
+        iterator = self._new_saved(node)
+        template = f"ITERATOR = our_support.resumable([our_support.{function}(ITEMS)])"
+        self._emit(template, node, ITERATOR=iterator, ITEMS=items)
+        with self._collecting() as loop:
+            yield iterator
+        if self._guards_loops:
+            self._plain_finally(node, loop, statements("ITERATOR = None", node, ITERATOR=iterator))
+        else:
+            self._block += loop
+            self._emit("ITERATOR = None", node, ITERATOR=iterator)
+
+    def _compile_for(self, node: ast.For) -> None:
+        template = """
+            while (our_item := our_support.next(ITERATOR, our_support)) is not our_support:
+                TARGET = our_item
+                BODY
+            else: ORELSE
+            """
+        with self._iterating(node, "iter") as iterator:
+            self._expand(template, node, ITERATOR=iterator, TARGET=node.target, BODY=node.body, ORELSE=node.orelse)
+
+    def _compile_asyncfor(self, node: ast.AsyncFor) -> None:
+        template = """
+            IS_OVER = False
+            while True:
+                try:
+                    our_item = await our_support.special(ITERATOR, "__anext__")()
+                except our_support.StopAsyncIteration:
+                    IS_OVER = True
+                    break
+                TARGET = our_item
+                BODY
+            if IS_OVER: ORELSE
+            """
+        parts = {"TARGET": node.target, "BODY": node.body, "ORELSE": node.orelse}
+        with self._iterating(node, "aiter") as iterator:
+            self._expand(template, node, ITERATOR=iterator, IS_OVER=self._new_saved(node), **parts)
+
+    def _compile_with(self, node: ast.With | ast.AsyncWith) -> None:
+        """Spell the statement out, as in PEP 343."""
+        item = node.items[0]
+        body = node.body
+        if len(node.items) > 1:
+            body = [ast.copy_location(type(node)(node.items[1:], body), node)]
+        template = """
+            MANAGER = VALUE
+            our_support.resumable([MANAGER])
+            our_support.special(MANAGER, "__aexit__")
+            our_item = await our_support.special(MANAGER, "__aenter__")()
+            HAS_FAILED = False
+            try:
+                TARGET = our_item
+                BODY
+            except our_support.BaseException:
+                HAS_FAILED = True
+                if not await our_support.special(MANAGER, "__aexit__")(*our_support.exc_info()):
+                    raise
+            finally:
+                if not HAS_FAILED:
+                    await our_support.special(MANAGER, "__aexit__")(None, None, None)
+            """
+        if isinstance(node, ast.With):
+            template = template.replace("await ", "").replace("__a", "__")
+        target = item.optional_vars or expression("our_item", node)
+        saved = {"MANAGER": self._new_saved(node), "HAS_FAILED": self._new_saved(node)}
+        self._expand(template, node, VALUE=item.context_expr, TARGET=target, BODY=body, **saved)
+
+    _compile_asyncwith = _compile_with
+
+    def _compile_try(self, node: Any) -> None:
+        if node.finalbody:
+            final = node.finalbody
+            node.finalbody = []
+            protected = self.block([node] if node.handlers else node.body)
+            if awaits(*final):
+                self._waiting_finally(node, protected, final)
+            else:
+                self._plain_finally(node, protected, final)
+            return
+        if awaits(*(handler.type for handler in node.handlers)):
+            raise Unsupported("an await in the class of an except clause", node.lineno)
+        node.body = self.block(node.body)
+        if awaits(*node.handlers):
+            self._waiting_handlers(node)
+        node.orelse = self.block(node.orelse)
+        self._emit_waiting("TRY", node, TRY=[node])
+
+    def _compile_trystar(self, node: Any) -> None:
+        if awaits(*node.handlers):
+            raise Unsupported("an await in an except* clause", node.lineno)
+        self._compile_try(node)
+
+    def _waiting_handlers(self, node: ast.Try) -> None:
+        """Compile except clauses. One is resumed by raising its exception again, so that a bare ``raise`` works."""
+        last_in_body = len(self.sites)
+        error = self._new_saved(node)
+        for handler in node.handlers:
+            body = handler.body
+            if handler.name:  # Python would unbind the name at the ``return`` of a suspension.
+                template = """
+                    NAME = ERROR
+                    try: BODY
+                    finally:
+                        NAME = None
+                        del NAME
+                    """
+                name = ast.copy_location(ast.Name(handler.name, ast.Load()), handler)
+                body = statements(template, handler, NAME=name, ERROR=error, BODY=body)
+            handler.body = statements(
+                "ERROR = our_support.caught(our_at); BODY", handler, ERROR=error, BODY=self._cleanup_block(body)
+            )
+            handler.name = None
+            template = "(our_support.BaseException if our_at <= LAST else ()) if our_at else CLASS"
+            caught = handler.type or expression("our_support.BaseException", handler)
+            handler.type = expression(template, handler, LAST=len(self.sites), CLASS=caught)
+        template = "if FIRST < our_at <= LAST: raise ERROR"
+        node.body[:0] = statements(template, node, FIRST=last_in_body, LAST=len(self.sites), ERROR=error)
+        self._needed.pop()
+
+    def _plain_finally(self, node: ast.stmt, protected: list[Any], final: list[Any]) -> None:
+        """Compile a ``finally`` without an await. A suspension, which sets ``$at`` to -1, must not run it."""
+        template = """
+            try: PROTECTED
+            finally:
+                if our_at >= 0: FINAL
+            """
+        self._emit_waiting(template, node, PROTECTED=protected, FINAL=final)
+
+    def _waiting_finally(self, node: ast.Try, protected: list[Any], final: list[Any]) -> None:
+        """Compile a ``finally`` with an await. It is resumed by leaving the ``try`` again, in the same way."""
+        last_protected = len(self.sites)
+        ending = self._new_saved(node)
+        recorder = _EndingRecorder(ending)
+        protected = recorder.visit(ast.Module(protected, [])).body
+        jumps = [f"if ENDING[0] == {jump!r}: {jump}" for jump in sorted(recorder.jumps)]
+        template = """
+            try:
+                if our_at <= LAST:
+                    PROTECTED
+                    ENDING = "end", None
+                elif ENDING[0] == "raise": raise ENDING[1]
+                elif ENDING[0] == "return": return ENDING[1]
+                else: JUMPS
+            except our_support.BaseException:
+                ENDING = "raise", our_support.caught(our_at)
+                raise
+            finally:
+                if our_at >= 0: FINAL
+            """
+        parts = {"PROTECTED": protected, "JUMPS": statements("\n".join(jumps), node, ENDING=ending)}
+        self._emit_waiting(
+            template, node, LAST=last_protected, ENDING=ending, FINAL=self._cleanup_block(final), **parts
+        )
+
+
+class _EndingRecorder(ast.NodeTransformer):
+    """Makes each ``return``, ``break`` and ``continue`` that leaves a block record that it does so."""
+
+    def __init__(self, ending: _SavedValue) -> None:
+        self._ending = ending
+        self._n_loops = 0
+        #: Which of "break" and "continue" leave the block.
+        self.jumps: set[str] = set()
+
+    def visit(self, node: ast.AST) -> Any:
+        """Return the replacement for a node."""
+        if isinstance(node, (*SCOPES, _SuspendingReturn, ast.expr)):
+            return node
+        if isinstance(node, ast.Return):
+            return statements("ENDING = 'return', VALUE; return ENDING[1]", node, ENDING=self._ending, VALUE=node.value)
+        if isinstance(node, (ast.Break, ast.Continue)) and not self._n_loops:
+            jump = type(node).__name__.lower()
+            self.jumps.add(jump)
+            return statements(f"ENDING = {jump!r}, None; {jump}", node, ENDING=self._ending)
+        if not isinstance(node, (ast.For, ast.While)):
+            return self.generic_visit(node)
+        loop = copy.copy(node)
+        self._n_loops += 1
+        loop.body = self.visit(ast.Module(node.body, [])).body
+        self._n_loops -= 1
+        loop.orelse = self.visit(ast.Module(node.orelse, [])).body
+        return loop

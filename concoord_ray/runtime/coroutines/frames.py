@@ -1,0 +1,525 @@
+"""Frames: running async functions, in a form that can be pickled whenever they are suspended.
+
+A frame refers to what it awaits. So the frames of a task form a chain, which ends in a future or in ``TURN``. The
+frame of a generator is in that chain only while it waits. At a ``yield`` it is a value like any other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import builtins
+import contextlib
+import gc
+import inspect
+import sys
+import weakref
+from collections import deque
+from collections.abc import Container, Iterator
+from contextvars import ContextVar
+from enum import Enum
+from types import AsyncGeneratorType, CellType, CodeType, CoroutineType, FrameType, FunctionType, GeneratorType
+from typing import Any, NoReturn
+
+from concoord_ray.protocol.tags import PACKAGE, stored
+from concoord_ray.runtime.coroutines import asyncio_private
+from concoord_ray.runtime.coroutines.compiler import AwaitSite, Program, bare_yields, program_for
+from concoord_ray.runtime.coroutines.contexts import as_users
+from concoord_ray.runtime.coroutines.generators import AsyncGenerator, Generator, UntilYield, Yield, next_or_default
+from concoord_ray.runtime.coroutines.source import YIELDS, AsyncSource, attached_source, is_imported, read_source
+from concoord_ray.runtime.coroutines.syntax import Unsupported
+from concoord_ray.runtime.methods import can_suspend
+from concoord_ray.runtime.safe_repr import identity
+
+NO_SOURCE = "has no source text, as when it was typed into an interpreter"
+NO_SOURCE_ADVICE = "Define it in a file or a notebook"
+
+
+@stored("Turn")
+class Turn(Enum):
+    """The type of ``TURN``, which a frame awaits in ``sleep(0)``: the next round of the loop."""
+
+    TURN = "turn"
+
+
+TURN = Turn.TURN
+
+
+class Definition:
+    """An async function without its closure, which is all that a coroutine tells of it."""
+
+    __slots__ = ("__weakref__", "code", "is_of_asyncio", "namespace", "program", "source")
+
+    def __init__(self, code: CodeType, namespace: dict[str, Any]) -> None:
+        self.code = code
+        #: The function's globals.
+        self.namespace = namespace
+        #: Whether the function is one of asyncio's, such as ``Condition.wait``.
+        self.is_of_asyncio = self.module.startswith("asyncio.")
+        source, program = _compiled.get(identity(code)) or self._compile()
+        self.source: AsyncSource | None = source
+        #: The compiled function. If it cannot be suspended: the reason, or None if it has no await.
+        self.program: Program | str | None = program
+
+    @staticmethod
+    def of(code: CodeType, namespace: dict[str, Any]) -> Definition:
+        """Return the definition that all frames of a function share, so that a snapshot has it once."""
+        key = identity(code), identity(namespace)
+        definition = _definitions.get(key)
+        if definition is None:
+            definition = _definitions[key] = Definition(code, namespace)
+            if definition.is_installed:
+                _kept.append(definition)
+        return definition
+
+    @property
+    def module(self) -> str:
+        """The name of the function's module."""
+        return str(self.namespace.get("__name__"))
+
+    @property
+    def is_machinery(self) -> bool:
+        """Whether the function only carries out a user's await, so that its lines would tell the user nothing."""
+        packages = "asyncio.", f"{__package__}.", f"{PACKAGE}.executor.outgoing."
+        return self.module.startswith(packages) or self.module == contextlib.__name__
+
+    @property
+    def is_installed(self) -> bool:
+        """Whether this process has imported the function. Otherwise a caller has sent it."""
+        return is_imported(self.namespace)
+
+    def _compile(self) -> tuple[AsyncSource | None, Program | str | None]:
+        """Return the values of ``source`` and ``program``, and keep them for as long as the bytecode exists."""
+        code = self.code
+        source = attached_source(code) or (read_source(code) if self.is_installed else None)
+        program: Program | str | None = None
+        if can_suspend(code) or code.co_flags & YIELDS:
+            try:
+                program = program_for(source, code) if source else f"it {NO_SOURCE}. {NO_SOURCE_ADVICE}"
+            except Unsupported as error:
+                program = f"it has {error.construct} in line {error.line}. Give the await a statement of its own"
+        _compiled[identity(code)] = source, program
+        weakref.finalize(code, _compiled.pop, identity(code)).atexit = False
+        return source, program
+
+
+#: By the identity of the bytecode, and of the globals. Equal bytecode may belong to different classes.
+_definitions: weakref.WeakValueDictionary[tuple[int, int], Definition] = weakref.WeakValueDictionary()
+_compiled: dict[int, tuple[AsyncSource | None, Program | str | None]] = {}
+#: Otherwise each ``await queue.get()`` would make its definition anew. Sent code is not kept: it ends with its objects.
+_kept: deque[Definition] = deque(maxlen=256)
+
+
+@stored("SavedValues")
+class SavedValues(dict[int, Any]):
+    """The ``$saved`` of the ``compiler``."""
+
+    __slots__ = ()
+
+    def __missing__(self, key: int) -> NoReturn:
+        raise TypeError("This statement has lost a value at an await, because that value could not be pickled.")
+
+
+@stored("Frame")
+class Frame:
+    """One execution of an async function."""
+
+    __slots__ = (
+        "_error",
+        "awaited",
+        "cells",
+        "definition",
+        "is_foreign",
+        "losses",
+        "position",
+        "refusal",
+        "saved",
+        "was_refused",
+    )
+
+    def __init__(self, definition: Definition, cells: dict[str, CellType]) -> None:
+        self.definition = definition
+        #: The function's variables, which it shares with its nested functions.
+        self.cells = cells
+        self.saved = SavedValues()
+        #: The number of the await that the frame has begun last.
+        self.position = 0
+        #: A frame, a future, ``TURN`` or a ``Yield``. None unless the frame is suspended.
+        self.awaited: Any = None
+        #: The text of a TypeError that the present await will raise, however it ends.
+        self.refusal = ""
+        #: Whether an await was refused while this frame was in its task's chain.
+        self.was_refused = False
+        #: Whether this is a frame of another version's asyncio, whose code may fail here while it cleans up.
+        self.is_foreign = False
+        #: The variables that were unbound because they could not be pickled, each with the error for its use.
+        self.losses: dict[str, str] = {}
+        self._error: BaseException | None = None
+
+    @property
+    def site(self) -> AwaitSite:
+        """The await at which the frame is suspended. A frame that has not begun needs all its variables."""
+        if not self.position:
+            source: Any = self.definition.source
+            return AwaitSite(source.line, frozenset(), frozenset(self.cells), is_cleanup=False)
+        program: Any = self.definition.program
+        site: AwaitSite = program.sites[self.position]
+        return site
+
+    @property
+    def place(self) -> str:
+        """The await at which the frame is suspended, as "Class.method at file:line"."""
+        source: Any = self.definition.source
+        return f"{source.qualname} at {source.file}:{self.site.line}"
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the frame is suspended at an await, and not at a ``yield``."""
+        return self.awaited is not None and type(self.awaited) is not Yield
+
+    @property
+    def missed_variable(self) -> str:
+        """The error for a variable that was unbound, and is needed after the present await; or else ""."""
+        missed = (name for name in self.losses if name in self.site.read_later and self.cells[name] == CellType())
+        return "" if self.site.is_cleanup else self.losses.get(next(missed, ""), "")
+
+    def variables(self) -> dict[str, Any]:
+        """Return the variables that have a value."""
+        return {name: value for name, cell in self.cells.items() for value in gc.get_referents(cell)}
+
+    def chain(self) -> Iterator[Frame]:
+        """Yield this frame, the one that it awaits, and so on."""
+        frame = self
+        while type(frame) is Frame:
+            yield frame
+            frame = frame.awaited
+
+    def run(self, error: BaseException | None = None) -> Any:
+        """Run until the function ends, or is suspended and has set ``awaited``. The last await raises ``error``."""
+        program: Any = self.definition.program
+        closure = tuple(map(self.cells.__getitem__, program.step.co_freevars))
+        step = FunctionType(program.step, self.definition.namespace, None, None, closure)
+        self._error = error
+        try:
+            return step(self, self.saved, _Support, self.position)
+        except StopIteration as stop:
+            kind = "generator" if self.definition.code.co_flags & YIELDS else "coroutine"
+            raise RuntimeError(f"{kind} raised StopIteration") from stop
+        except Exception as failure:
+            if self.is_foreign:
+                raise asyncio.CancelledError from failure
+            for name, text in self.losses.items():  # Say why a variable is unbound, if that is the failure.
+                if isinstance(failure, NameError) and repr(name) in str(failure):
+                    raise TypeError(text).with_traceback(failure.__traceback__) from None
+            raise
+        finally:
+            # A traceback may keep the frame, but not on a restored replica. All must drop a generator at one moment.
+            if self.awaited is None:
+                self.saved.clear()
+                for name in program.unshared:
+                    self.cells[name].cell_contents = None
+
+    def with_present_cells(self, function: FunctionType) -> Any:
+        """Call a nested function with the cells that the frame's comprehensions have now (``syntax.FreshCells``)."""
+        cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+        closure = tuple(self.cells[name] if "$" in name[1:] else cell for name, cell in cells)
+        return FunctionType(function.__code__, function.__globals__, None, None, closure)()
+
+    # The compiled function calls these four. They return the value of an await, unless they set ``awaited``.
+
+    def begin(self, awaitable: Any) -> Any:
+        """Begin an await."""
+        if self.losses and self.missed_variable:
+            # Its result would be lost. So it is suspended before it can take anything, and then refused.
+            if type(awaitable) is CoroutineType:
+                awaitable.close()
+            self.awaited = awaitable if asyncio.isfuture(awaitable) else TURN
+            return None
+        if type(awaitable) is CoroutineType:
+            frame = frame_for(awaitable)
+            return run_to_end(awaitable) if frame is None else self._run_inner(frame, None)
+        if asyncio.isfuture(awaitable):
+            if awaitable.done():
+                return awaitable.result()
+            self.awaited = awaitable
+            return None
+        if asyncio_private.is_bare_yield(awaitable):
+            self.awaited = TURN
+            return None
+        if type(awaitable) is UntilYield:
+            return self._run_inner(awaitable.frame, awaitable.error)
+        return self._begin_other(awaitable)
+
+    def _begin_other(self, awaitable: Any) -> Any:
+        if type(awaitable) is asyncio_private.ANEXT_WITH_DEFAULT:
+            return self.begin(resumable([awaitable]))
+        if _is_old_style_coroutine(awaitable):
+            return run_to_end(awaitable)
+        if not hasattr(type(awaitable), "__await__"):
+            raise TypeError(f"object {type(awaitable).__name__} can't be used in 'await' expression")
+        iterator = awaitable.__await__()
+        inner = asyncio_private.unwrapped(iterator)
+        return run_to_end(iterator) if inner is iterator else self.begin(inner)
+
+    def begin_yield(self, value: Any) -> None:
+        """Stop at a ``yield``."""
+        self.awaited = Yield(value)
+
+    def yield_from(self, iterator: Any) -> Any:
+        """Begin a ``yield from`` or go on with it, as in PEP 380."""
+        sent = None if self.awaited is None else self.awaited.result()
+        error = self._error
+        self.awaited = self._error = None
+        if isinstance(error, GeneratorExit) and hasattr(iterator, "close"):
+            iterator.close()
+        if error is not None and (isinstance(error, GeneratorExit) or not hasattr(iterator, "throw")):
+            raise error
+        try:
+            if error is not None:
+                self.begin_yield(iterator.throw(error))
+            else:
+                self.begin_yield(next(iterator) if sent is None else iterator.send(sent))
+        except StopIteration as end:
+            return end.value
+        return None
+
+    def resume(self) -> Any:
+        """Go on with the await at which the frame was suspended."""
+        if not self.refusal:
+            return self._resume()
+        with contextlib.suppress(asyncio.CancelledError):  # It has only made the inner frames clean up.
+            self._resume()
+        if self.awaited is None:
+            text = self.refusal
+            self.refusal = ""
+            raise TypeError(text)
+        return None
+
+    def _resume(self) -> Any:
+        awaited = self.awaited
+        error = self._error
+        self.awaited = self._error = None
+        if type(awaited) is Frame:
+            return self._run_inner(awaited, error)
+        if error is not None:
+            raise error
+        return None if awaited is TURN else awaited.result()
+
+    def _run_inner(self, frame: Frame, error: BaseException | None) -> Any:
+        result = frame.run(error)
+        if frame.is_waiting:
+            self.awaited = frame
+        return result
+
+
+def users_frame(chain: list[Frame]) -> Frame:
+    """Return the innermost frame that means something to the user, or else the innermost of all."""
+    return next((frame for frame in reversed(chain) if not frame.definition.is_machinery), chain[-1])
+
+
+def has_begun(coroutine: Any) -> bool:
+    """Return whether a coroutine has begun, or was closed."""
+    return inspect.getcoroutinestate(coroutine) != inspect.CORO_CREATED
+
+
+def frame_for(coroutine: Any) -> Frame | None:
+    """Return a frame that takes the place of a new coroutine, and close that. None if it has to run as it is."""
+    frame = _copy_of(coroutine)
+    if frame is None:
+        return None
+    if sys.version_info < (3, 11) and coroutine.cr_code is asyncio.wait.__code__:  # See ``_Support.started``.
+        frame.cells["fs"].cell_contents = _Support.started(frame.cells["fs"].cell_contents)
+    coroutine.close()
+    make_variables_resumable(frame)
+    return frame
+
+
+def _copy_of(native: Any) -> Frame | None:
+    """Return a frame that does what a new coroutine or generator would. None if its function is not compiled.
+
+    A plain generator may also have begun, if it is stopped outside of any ``for``, ``with`` and ``try``.
+    """
+    unstarted = asyncio_private.unstarted_frame(native)
+    theirs = unstarted or _stopped_frame(native)
+    if theirs is None:
+        return None
+    code = theirs.f_code
+    definition: Any = Definition.of(code, theirs.f_globals)
+    if type(definition.program) is not Program:
+        return None
+    position = 0 if unstarted else bare_yields(definition.source).get(theirs.f_lineno)
+    if position is None:
+        return None
+    cells = {}
+    if code.co_freevars:
+        cells = dict(zip(code.co_freevars, asyncio_private.closure_of(native), strict=True))
+    arguments = theirs.f_locals
+    for name in definition.program.step.co_freevars:
+        if name not in cells:
+            cells[name] = CellType(arguments[name]) if name in arguments else CellType()
+    frame = Frame(definition, cells)
+    if position:
+        frame.position = position
+        frame.awaited = Yield(None)
+    return frame
+
+
+def _stopped_frame(value: Any) -> FrameType | None:
+    """Return Python's frame of a plain generator at a ``yield``, unless nested functions share its variables."""
+    if type(value) is not GeneratorType or value.gi_running or value.gi_code.co_cellvars:
+        return None
+    return None if asyncio_private.unstarted_frame(value) else value.gi_frame
+
+
+def make_variables_resumable(frame: Frame, names: Container[str] = ()) -> None:
+    """Serve ``create_task(consume(produce()))`` in a plain method, where no compiled code has seen the generator.
+
+    The variables with these names get a frame even for a new plain generator.
+    """
+    if _REPLACED.isdisjoint(map(type, gc.get_referents(*frame.cells.values()))):
+        return
+    program: Any = frame.definition.program
+    for name, cell in frame.cells.items():
+        if holder := gc.get_referents(cell):  # An empty cell has none.
+            cell.cell_contents = None
+            is_wanted = name in program.looped or name in names
+            cell.cell_contents = resumable(holder) if is_wanted else _resumable_unless_plain(holder)
+
+
+_MANAGERS: Any = asyncio_private.GENERATOR_MANAGERS
+_REPLACED = frozenset({GeneratorType, AsyncGeneratorType, asyncio_private.ANEXT_WITH_DEFAULT, ContextVar, *_MANAGERS})
+#: The references to an item that only its list has, while ``sys.getrefcount`` looks at it.
+_SOLE_REFERENCE = 2
+
+
+def resumable(holder: list[Any]) -> Any:
+    """Return the one value in a list, with a generator on a frame in the place of a new one of Python's.
+
+    A new ``ContextVar`` is replaced too, by one that a snapshot can keep. A generator or a variable to which anything
+    but the list refers stays as it is, since it must not become two.
+    """
+    kind = type(holder[0])
+    if issubclass(kind, _MANAGERS) and "gen" in vars(holder[0]):  # OpenTelemetry has a subclass.
+        manager = holder[0]
+        manager.gen = resumable([vars(manager).pop("gen")])
+        return manager
+    if kind not in _REPLACED or kind in _MANAGERS:
+        return holder[0]
+    if kind is asyncio_private.ANEXT_WITH_DEFAULT:
+        return next_or_default(*gc.get_referents(holder[0]))
+    if sys.getrefcount(holder[0]) > _SOLE_REFERENCE or _has_own_treatment(holder[0]):
+        return holder[0]
+    if kind is ContextVar:
+        return as_users(holder[0])
+    frame = _copy_of(holder[0])
+    if frame is None:
+        return holder[0]
+    holder.clear()  # The original lets go of its arguments.
+    make_variables_resumable(frame)
+    return Generator(frame) if kind is GeneratorType else AsyncGenerator(frame)
+
+
+def _resumable_unless_plain(holder: list[Any]) -> Any:
+    """Do the same, but leave a new plain generator. One that has begun may soon be where no frame can replace it."""
+    kind = type(holder[0])
+    if kind not in _REPLACED or (kind is GeneratorType and _stopped_frame(holder[0]) is None):
+        return holder[0]
+    return resumable(holder)
+
+
+def _has_own_treatment(generator: Any) -> bool:
+    return _is_old_style_coroutine(generator) or asyncio_private.is_as_completed(generator)
+
+
+def _is_old_style_coroutine(value: Any) -> bool:
+    return type(value) is GeneratorType and bool(value.gi_code.co_flags & inspect.CO_ITERABLE_COROUTINE)
+
+
+def run_to_end(coroutine: Any) -> Any:
+    """Run a coroutine or generator that has no frame. If it has to wait, that await raises TypeError."""
+    place = _why_without_frame(coroutine)
+    try:
+        asyncio_private.forget_await(next(coroutine) if hasattr(coroutine, "__next__") else coroutine.send(None))
+    except StopIteration as end:
+        return end.value
+    with contextlib.suppress(asyncio.CancelledError, StopIteration, StopAsyncIteration, AttributeError):
+        asyncio_private.forget_await(coroutine.throw(asyncio.CancelledError()))  # Lets asyncio's classes clean up.
+        coroutine.close()
+    raise TypeError(f"This await has to wait, but a replicated method cannot be suspended in {place}.")
+
+
+def _why_without_frame(coroutine: Any) -> str:
+    if isinstance(coroutine, CoroutineType) and coroutine.cr_frame is not None:
+        code = coroutine.cr_code
+        reason = Definition.of(code, coroutine.cr_frame.f_globals).program
+        return f"{code.co_name} ({code.co_filename}:{code.co_firstlineno}), because {reason}"
+    if type(coroutine).__name__.startswith("async_generator"):
+        return "this async generator. Define it by async def in a file, and call it in the async function that uses it"
+    name = getattr(coroutine, "__qualname__", type(coroutine).__name__)
+    return f"{name}. Await only asyncio's objects and async functions"
+
+
+def function_of(coroutine: Any) -> FunctionType:
+    """Return a function that is as good as the one which has made a coroutine. That must not have begun."""
+    closure = tuple(asyncio_private.closure_of(coroutine))
+    function = FunctionType(coroutine.cr_code, coroutine.cr_frame.f_globals, None, None, closure)
+    function.__qualname__ = coroutine.__qualname__
+    return function
+
+
+def arguments_of(coroutine: Any) -> tuple[list[Any], dict[str, Any]]:
+    """Return the arguments with which its function gives the same coroutine again. It must not have begun."""
+    described = inspect.getargs(coroutine.cr_code)
+    values = coroutine.cr_frame.f_locals
+    count = coroutine.cr_code.co_argcount
+    positional = [values[name] for name in described.args[:count]]
+    keywords = {name: values[name] for name in described.args[count:]}
+    if described.varargs:
+        positional += values[described.varargs]
+    if described.varkw:
+        keywords |= values[described.varkw]
+    return positional, keywords
+
+
+class _Support:
+    """The ``$support`` of the ``compiler``: what compiled code needs, under names that no user's variable hides."""
+
+    AssertionError = builtins.AssertionError
+    BaseException = builtins.BaseException
+    StopAsyncIteration = builtins.StopAsyncIteration
+    aiter = builtins.aiter
+    iter = builtins.iter
+    next = builtins.next
+    exc_info = sys.exc_info
+    new_cell = CellType
+    resumable = staticmethod(resumable)
+    resumable_unless_plain = staticmethod(_resumable_unless_plain)
+
+    @staticmethod
+    def special(instance: Any, name: str) -> Any:
+        """Return a method such as ``__exit__``, which Python looks up in the class."""
+        if not hasattr(type(instance), name):
+            raise TypeError(f"{type(instance).__name__!r} object does not support this statement: it has no {name}")
+        member = next(vars(base)[name] for base in type(instance).__mro__ if name in vars(base))
+        return member.__get__(instance, type(instance)) if hasattr(member, "__get__") else member
+
+    @staticmethod
+    def without_ours(variables: Any) -> Any:
+        """Return a result of ``locals()`` without the variables that the compiler has added."""
+        if type(variables) is not dict or "$frame" not in variables:  # The user has another function of that name.
+            return variables
+        return {name: value for name, value in variables.items() if "$" not in name}
+
+    @staticmethod
+    def caught(at: int) -> Any:
+        """Return the exception that is being handled. If a resumption has raised it, take that off its traceback."""
+        error: Any = sys.exc_info()[1]
+        if at and error.__traceback__.tb_next is not None:
+            builtins.BaseException.with_traceback(error, error.__traceback__.tb_next)
+        return error
+
+    @staticmethod
+    def started(awaitables: Any) -> Any:
+        """Turn coroutines into tasks, in their order. asyncio would start them in the order of their addresses."""
+        if type(awaitables) not in (list, tuple, set, GeneratorType, Generator):
+            return awaitables
+        return [asyncio.ensure_future(item) if type(item) is CoroutineType else item for item in awaitables]

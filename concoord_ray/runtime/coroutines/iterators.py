@@ -1,0 +1,183 @@
+"""Replace the iterator of a suspended ``for`` loop by one that can be pickled, and goes on in the same way.
+
+Python pickles the iterator of a dict or a set as a list of the remaining items. A restored replica would then miss the
+changes that other calls make while the loop waits, and the other replicas would see them. So all replicas replace such
+an iterator at the loop's first suspension.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator
+from enum import EnumMeta
+from types import GeneratorType
+from typing import Any, Literal
+
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.begun_iterators import as_they_are
+from concoord_ray.runtime.coroutines import asyncio_private
+from concoord_ray.runtime.coroutines.frames import function_of
+from concoord_ray.runtime.safe_repr import identity
+
+#: The part of a dict's entries that an iterator yields. The items of a set count as keys.
+_View = Literal["keys", "values", "items"]
+_VIEWS: tuple[_View, ...] = "keys", "values", "items"
+_VIEW_OF_FORWARD = {type(iter(getattr({}, view)())): view for view in _VIEWS}
+_VIEW_OF_BACKWARD = {type(reversed(getattr({}, view)())): view for view in _VIEWS}
+#: All iterators of an OrderedDict have this one type, whatever their view and their direction.
+_ORDERED: type = type(iter(OrderedDict()))
+_OF_SETS: type = type(iter(set()))
+#: Python's iterators that notice a change of their container.
+_FOLLOWING = frozenset({*_VIEW_OF_FORWARD, *_VIEW_OF_BACKWARD, _ORDERED, _OF_SETS})
+#: Among these is the bytecode of the generator expressions that give the members of an enum.
+_OF_ENUMS = EnumMeta.__iter__.__code__.co_consts + EnumMeta.__reversed__.__code__.co_consts
+
+#: The iterators around other iterators, which their ``__reduce__`` gives.
+WRAPPERS = frozenset({enumerate, zip, map, filter})
+
+#: By the identity of an iterator: that iterator, so that no other one can get its address, and its replacement.
+Replacements = dict[int, tuple[Any, Any]]
+
+
+def picklable(value: Any, replacements: Replacements) -> Any:
+    """Return an iterator that can be pickled, and goes on as ``value`` would. Return any other value unchanged.
+
+    This uses the old iterator up. So all who share it, as in ``zip(keys, keys)``, must get the same new one, which is
+    noted in ``replacements``.
+    """
+    if replacements and identity(value) in replacements:
+        _, replacement = replacements[identity(value)]
+        return replacement
+    kind = type(value)
+    if kind in _FOLLOWING:
+        replacement = _following(value)
+    elif kind in WRAPPERS:
+        replacement = _rewrapped(value, replacements)
+    elif asyncio_private.is_as_completed(value):
+        replacement = _completions(value)
+    elif kind is GeneratorType and value.gi_code in _OF_ENUMS:
+        replacement = iter(list(value))
+    else:
+        return value
+    if replacement is not value:
+        replacements[identity(value)] = value, replacement
+    return replacement
+
+
+def _rewrapped(wrapper: Any, replacements: Replacements) -> Any:
+    """Return an ``enumerate``, ``zip``, ``map`` or ``filter`` around picklable iterators."""
+    make, old_parts, *state = wrapper.__reduce__()
+    new_parts = [picklable(part, replacements) for part in old_parts]
+    if all(new is old for new, old in zip(new_parts, old_parts, strict=True)):
+        return wrapper
+    wrapper = make(*as_they_are(new_parts))
+    if state:  # ``strict=True``.
+        wrapper.__setstate__(*state)
+    return wrapper
+
+
+def _completions(generator: Any) -> Iterator[Any]:
+    """Replace the generator of ``as_completed``, which yields coroutines of one function without parameters."""
+    coroutines = list(generator)
+    functions = [function_of(coroutine) for coroutine in coroutines]
+    for coroutine in coroutines:
+        coroutine.close()
+    return map(_called, functions)
+
+
+@stored("called")
+def _called(function: Callable[[], Any]) -> Any:
+    return function()
+
+
+@stored("FollowingIterator")
+class FollowingIterator:
+    """The rest of a loop over a dict or a set. Like Python's iterator, it raises if the size has changed."""
+
+    #: The text of the TypeError that the next turn raises, if the container was dropped.
+    _loss = ""
+
+    def __init__(self, container: Any, keys: list[Any], view: _View, size: int) -> None:
+        """``keys`` are those that are still to come. ``size`` is the length that the container must keep."""
+        self._container = container
+        self._size = size
+        self._keys = deque(keys)
+        self._view = view
+
+    def __iter__(self) -> FollowingIterator:
+        return self
+
+    def __next__(self) -> Any:
+        if self._loss:
+            raise TypeError(self._loss)
+        container = self._container
+        is_value_gone = self._view != "keys" and self._keys and self._keys[0] not in container
+        if len(container) != self._size or is_value_gone:
+            name = "dictionary" if isinstance(container, dict) else type(container).__name__
+            raise RuntimeError(f"{name} changed size during iteration")
+        if not self._keys:
+            raise StopIteration
+        key = self._keys.popleft()
+        if self._view == "keys":
+            return key
+        return container[key] if self._view == "values" else (key, container[key])
+
+    @property
+    def contents(self) -> object:
+        """The user's values that this iterator holds."""
+        return self._container, self._keys
+
+    def drop_contents(self, text: str) -> None:
+        """Let go of the user's values, and have the next turn raise a TypeError with this text."""
+        self._container = ()
+        self._keys.clear()
+        self._loss = text
+
+
+def _following(iterator: Any) -> Iterator[Any]:
+    """Return the replacement for one of Python's iterators over a dict or a set."""
+    # Only the garbage collector can tell what an iterator iterates over.
+    containers = [part for part in gc.get_referents(iterator) if isinstance(part, (dict, set, frozenset))]
+    if not containers:  # It is exhausted.
+        return iter(())
+    container = containers[0]
+    try:
+        keys, view = _remaining_keys(iterator, container)
+    except RuntimeError:  # The loop has changed the container already, which its next turn has to report.
+        return FollowingIterator(container, [], "keys", size=-1)
+    return FollowingIterator(container, keys, view, size=len(container))
+
+
+def _remaining_keys(iterator: Any, container: Any) -> tuple[list[Any], _View]:
+    """Use an iterator up. Return the keys that it had yet to visit, and which part of their entries it yields."""
+    kind = type(iterator)
+    if kind is _ORDERED:
+        return _remaining_ordered_keys(iterator)
+    rest = list(iterator)
+    if kind is _OF_SETS:
+        return rest, "keys"
+    n_visited = len(container) - len(rest)
+    if kind in _VIEW_OF_FORWARD:
+        return list(dict.keys(container))[n_visited:], _VIEW_OF_FORWARD[kind]
+    return list(reversed(dict.keys(container)))[n_visited:], _VIEW_OF_BACKWARD[kind]
+
+
+def _remaining_ordered_keys(iterator: Any) -> tuple[list[Any], _View]:
+    """Do the same for the iterator of an OrderedDict.
+
+    What it yields does not show its direction, since values may be equal. But it refers to the dict, to its next key
+    if there is one, and last to a tuple if it yields items.
+    """
+    keys: list[Any] = []
+    view: _View = "keys"
+    while True:
+        referents = gc.get_referents(iterator)
+        try:
+            yielded = next(iterator)
+        except StopIteration:
+            return keys, view
+        _, key, *item_tuple = referents
+        keys.append(key)
+        if yielded is not key:
+            view = "items" if item_tuple else "values"

@@ -1,0 +1,349 @@
+"""See to it that a suspended frame has only values that a snapshot can hold. Any other would cost its object.
+
+A value that is known to be harmless is replaced: a traceback by an empty one, and the iterator of a dict by one that
+can be pickled (``iterators``). Any other is unbound if the function does not seem to read it again, as a leftover
+``re.Match``. Otherwise the await is refused (``refused_awaits``). The same goes for the generators that a frame holds.
+
+The snapshot cannot do this job alone. It has to drop a value on all replicas in one slot, and is discarded until then,
+so a steady stream of calls with such values would never get one. And by then the await may have taken an item from a
+queue.
+
+So the search runs at a suspension, and has to be cheap. It looks only at the first ``_BUDGET`` parts of a value, asks
+a pickler only about types that it does not know, and is skipped if no user's frame has moved (``Task._advance``). What
+it misses is found by the snapshot, and unbound by ``unbind_unpicklable``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copyreg
+import datetime as dt
+import decimal
+import gc
+import pickle
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterator
+from contextvars import Context, ContextVar, Token
+from enum import Enum
+from functools import lru_cache, partial
+from itertools import chain, islice
+from pathlib import PurePath
+from types import (
+    BuiltinMethodType,
+    CellType,
+    CoroutineType,
+    FunctionType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+    TracebackType,
+)
+from typing import Any, NamedTuple
+
+from concoord_ray.protocol.commands import PLAIN_TYPES
+from concoord_ray.runtime.context import AlwaysPicklable, Primitive, current
+from concoord_ray.runtime.coroutines import asyncio_private, contexts
+from concoord_ray.runtime.coroutines.frames import Frame, arguments_of, has_begun, make_variables_resumable, users_frame
+from concoord_ray.runtime.coroutines.generators import FrameGenerator, Yield
+from concoord_ray.runtime.coroutines.iterators import WRAPPERS, Replacements, picklable
+from concoord_ray.runtime.coroutines.pickles import empty_traceback
+from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.runtime.stack_and_memory_limits import or_nothing
+
+#: How many parts of one value a suspension looks at.
+_BUDGET = 100
+
+#: These are state in their own right, or code, or have only plain parts.
+_TRUSTED = (
+    *(type, ModuleType, Primitive, AlwaysPicklable, asyncio.Future, asyncio.AbstractEventLoop),
+    *(asyncio.Event, asyncio.Lock, asyncio.Condition, asyncio.Semaphore, asyncio.Queue),
+    *(ContextVar, decimal.Context, decimal.Decimal, contexts.LOCAL_CONTEXT),
+    *(Enum, dt.date, dt.time, dt.timedelta, PurePath),
+)
+_is_trusted: Callable[[type], bool] = lru_cache(256)(lambda kind: kind in PLAIN_TYPES or issubclass(kind, _TRUSTED))
+_CONTAINERS = frozenset({list, tuple, set, frozenset, deque})
+_MAPPINGS = frozenset({dict, OrderedDict, defaultdict, Counter})
+_SEQUENCES: tuple[Any, ...] = [], (), range(0), reversed([]), deque(), reversed(deque())
+#: The ``__reduce__`` of these types is quick, and gives their parts.
+_REDUCED = WRAPPERS | {range, slice, reversed, partial} | {type(iter(items)) for items in _SEQUENCES}
+
+
+class RefusedAwait(NamedTuple):
+    """An await that has to raise TypeError, and the text for that."""
+
+    frame: Frame
+    text: str
+
+
+class _Loss(NamedTuple):
+    """A value of a frame that cannot be pickled."""
+
+    frame: Frame
+    #: The name of a variable, or the key of a saved value.
+    key: str | int
+    text: str
+    is_needed: bool = True
+
+    def unbind(self) -> None:
+        """Take the value from its frame."""
+        if isinstance(self.key, int):
+            self.frame.saved.pop(self.key, None)
+        else:
+            del self.frame.cells[self.key].cell_contents
+            self.frame.losses[self.key] = self.text
+
+
+def keep_values(frames: list[Frame]) -> RefusedAwait | None:
+    """Leave only picklable values in the frames of a task that was just suspended, or return why it cannot wait.
+
+    The frames of a refused await keep their values, so that a ``with`` statement can close its file.
+    """
+    _replace_iterators(frames)
+    losses: list[_Loss] = []
+    for frame in frames:
+        of_frame = _losses_of(frame, frames)
+        if of_frame:  # A plain generator is faster than a frame, so it gets one only now.
+            make_variables_resumable(frame, frame.site.read_later)
+            of_frame = _losses_of(frame, frames)
+        if (of_frame or frame.losses) and not _is_cleaning_up(frame):
+            text = next((loss.text for loss in of_frame if loss.is_needed), frame.missed_variable)
+            if text:
+                return RefusedAwait(frame, text)
+        losses += of_frame
+    for loss in losses:
+        loss.unbind()
+    return None
+
+
+def _is_cleaning_up(frame: Frame) -> bool:
+    """Return whether a frame deals with a refusal. It may then wait at the cost of its values, as to release a lock."""
+    return bool(frame.refusal) or (frame.was_refused and frame.site.is_cleanup)
+
+
+def keep_context(frames: list[Frame], context: Context) -> RefusedAwait | Context:
+    """Return the context with which a task that was just suspended will go on, or else why it cannot wait."""
+    kept = []
+    for variable, value in contexts.items_of(context):
+        text = _complaint_about_variable(users_frame(frames), variable, value)
+        if not text:
+            kept.append((variable, value))
+        elif not any(map(_is_cleaning_up, frames)):
+            return RefusedAwait(users_frame(frames), text)
+    return context if len(kept) == len(context) else contexts.context_with(kept)
+
+
+def _complaint_about_variable(frame: Frame, variable: ContextVar[Any], value: Any) -> str:
+    described = f"the context variable {variable.name!r}"
+    if not current().effects.keeps_variable(variable):
+        return (
+            f"The await in {frame.place} cannot keep {described}, since a snapshot would not find that again. Make it "
+            f"a global or an attribute of the object, or reset it before the await."
+        )
+    culprit = _unpicklable_type(_search(value).opaque)
+    return "" if culprit is None else _complaint(frame, described, culprit)
+
+
+def stopped_generators(frames: list[Frame]) -> list[Frame]:
+    """Return the frames of the generators that these frames hold at a ``yield``, perhaps through one another."""
+    found = list(frames)
+    for frame in found:  # The loop appends to it.
+        for _, value in (*_variables(frame), *frame.saved.items()):
+            found += [inner for inner in _search(value).generators if inner not in found]
+    return found[len(frames) :]
+
+
+def _replace_iterators(frames: list[Frame]) -> None:
+    """Forget the saved values of finished statements, and make the iterators of running loops picklable."""
+    replacements: Replacements = {}
+    for frame in frames:
+        for key in frame.saved.keys() - frame.site.saved:
+            del frame.saved[key]
+        for key, value in frame.saved.items():
+            if not _is_trusted(type(value)):
+                frame.saved[key] = picklable(value, replacements)
+    if not replacements:
+        return
+    # A variable may have the iterator of a loop, which is used up now: ``for key in keys: ...``, then ``next(keys)``.
+    if _replace_variables(frames, replacements):
+        # Then other tasks may have been given it too, as in ``gather(work(keys), work(keys))``.
+        call = current()
+        for task in call.effects.tasks_of(call.object_id).pending.values():
+            _replace_variables(task.frames, replacements)
+
+
+def _replace_variables(frames: list[Frame], replacements: Replacements) -> bool:
+    """Give the variables of these frames the replacements of their iterators. Return whether any had one."""
+    cells = [
+        frame.cells[name] for frame in frames for name, value in _variables(frame) if identity(value) in replacements
+    ]
+    for cell in cells:
+        cell.cell_contents = picklable(cell.cell_contents, replacements)
+    return bool(cells)
+
+
+def _losses_of(frame: Frame, holders: list[Frame]) -> list[_Loss]:
+    """Return the unpicklable values of a frame, and of the generators that it holds. Those in ``holders`` are done."""
+    values: list[tuple[str | int, Any]] = []
+    for name, value in _variables(frame):
+        if _is_trusted(type(value)):
+            continue
+        kept = _without_tracebacks(value)  # As in the arguments of ``__aexit__``.
+        frame.cells[name].cell_contents = kept
+        values.append((name, kept))
+    values += frame.saved.items()
+    losses = []
+    for key, value in values:
+        if _is_trusted(type(value)):
+            continue
+        found = _search(value)
+        is_needed = isinstance(key, int) or key in frame.site.read_later
+        if (culprit := _unpicklable_type(found.opaque)) is not None:
+            losses.append(_Loss(frame, key, _complaint(frame, _described(key), culprit), is_needed))
+        for inner in found.generators:
+            if inner not in holders:
+                _replace_iterators([*holders, inner])
+                inner_losses = _losses_of(inner, [*holders, inner])
+                losses += (loss._replace(is_needed=is_needed and loss.is_needed) for loss in inner_losses)
+    return losses
+
+
+def unbind_unpicklable(frame: Frame, is_unpicklable: Callable[[Any], bool]) -> bool:
+    """Unbind the values of a suspended frame that a snapshot has failed at. Return whether there were any."""
+    values: list[tuple[str | int, Any]] = [*_variables(frame), *frame.saved.items()]
+    keys = [key for key, value in values if is_unpicklable(value)]
+    for key in keys:
+        _Loss(frame, key, _complaint(frame, _described(key), None)).unbind()
+    return bool(keys)
+
+
+def _described(key: str | int) -> str:
+    if isinstance(key, int):
+        return "a value of this statement, or of a for or with around it,"
+    return f"the variable {key!r}"
+
+
+def _variables(frame: Frame) -> Iterator[tuple[str, Any]]:
+    """Yield the variables that are bound, and are not of the simplest types."""
+    for name, cell in frame.cells.items():
+        for value in gc.get_referents(cell):  # An empty cell has none, and ``cell_contents`` would raise.
+            if type(value) not in PLAIN_TYPES:
+                yield name, value
+
+
+def _complaint(frame: Frame, value: str, culprit: type | None) -> str:
+    part = "a value" if culprit is None else f"a {culprit.__name__}"
+    stop = "yield" if type(frame.awaited) is Yield else "await"
+    return (
+        f"The {stop} in {frame.place} cannot keep {value} since that has {part}, which cannot be pickled. A suspended "
+        f"method is part of every snapshot. Keep a list or other plain data instead, or make the value after the await."
+    )
+
+
+class _Found(NamedTuple):
+    #: The parts of which only a pickler can tell whether they can be pickled.
+    opaque: list[Any]
+    #: The frames of the generators that are in no task's chain.
+    generators: list[Frame]
+
+
+def _search(value: Any) -> _Found:
+    """Go through the first parts of a value."""
+    call = current()
+    todo = [value]
+    seen = set()
+    found = _Found([], [])
+    for part in todo:  # The loop appends to it.
+        kind = type(part)
+        if _is_trusted(kind) or identity(part) in seen:
+            continue
+        seen.add(identity(part))
+        if kind in _CONTAINERS:
+            inner = part
+        elif kind in _MAPPINGS:
+            inner = chain.from_iterable(part.items())
+        elif call.effects.is_object(call.object_id, part):
+            continue
+        elif issubclass(kind, FrameGenerator):
+            if part.frame is not None and not part.frame.is_waiting:
+                found.generators.append(part.frame)
+            continue
+        else:
+            _detach_from_thread(part)
+            inner = _parts_of(part)
+        if inner is None:
+            found.opaque.append(part)
+        else:
+            todo += islice(inner, _BUDGET - len(todo))
+    return found
+
+
+def _detach_from_thread(value: Any) -> None:
+    """Let tenacity find its progress on any thread, since a local ensemble resumes a task on any.
+
+    It has that in a ``threading.local``. ``python_types.dropped_attributes`` takes it into snapshots.
+    """
+    if str(type(value).__module__).startswith("tenacity.") and "_local" in getattr(value, "__dict__", ()):
+        vars(value)["_local"] = SimpleNamespace(**vars(vars(value)["_local"]))
+
+
+def _unpicklable_type(parts: list[Any]) -> type | None:
+    """Return the type of a part that cannot be pickled, or None if all can."""
+    if not parts:
+        return None
+    if unloadable := next(filter(_cannot_be_loaded, map(type, parts)), None):
+        return unloadable
+    if current().effects.can_snapshot(parts):  # One pickler for all: to make one takes a while.
+        return None
+    return next((type(part) for part in parts if not current().effects.can_snapshot(part)), None)
+
+
+def _is_ordinary(kind: Any) -> bool:
+    return kind.__reduce__ is object.__reduce__ and kind.__reduce_ex__ is object.__reduce_ex__
+
+
+def _cannot_be_loaded(kind: Any) -> bool:
+    """Return whether pickle writes the instances of a class, but fails to make the empty one that it would fill."""
+    has_arguments = hasattr(kind, "__getnewargs__") or hasattr(kind, "__getnewargs_ex__")
+    if has_arguments or not _is_ordinary(kind) or kind in copyreg.dispatch_table:
+        return False
+    try:
+        if kind.__new__ is object.__new__ and hasattr(kind, "__getattr__"):  # A proxy may look for its target for ever.
+            hasattr(object.__new__(kind), "__setstate__")
+    except (TypeError, LookupError, RecursionError):
+        return True
+    return False
+
+
+def _parts_of(value: Any) -> Any:
+    """Return the parts on which it depends whether a value can be pickled. None if only a pickler can tell."""
+    kind: Any = type(value)
+    if kind is CellType:
+        return gc.get_referents(value)
+    if kind is Token:
+        return () if value.old_value is Token.MISSING else (value.old_value,)
+    if kind is FunctionType:
+        return value.__closure__, value.__defaults__, value.__kwdefaults__
+    if kind in (MethodType, BuiltinMethodType):
+        return (value.__self__,)
+    if kind is CoroutineType:
+        return () if has_begun(value) else (*arguments_of(value), *asyncio_private.closure_of(value))
+    if issubclass(kind, BaseException) and kind.__reduce__ is BaseException.__reduce__:
+        return value.args, vars(value), value.__cause__
+    if _is_reduced_to_parts(kind):
+        # All that follows the function which makes the value: its arguments and its state.
+        return or_nothing(value.__reduce_ex__, pickle.HIGHEST_PROTOCOL)[1:] or None
+    return None
+
+
+@lru_cache(maxsize=256)
+def _is_reduced_to_parts(kind: type) -> bool:
+    """Return whether a value of this type can be pickled if all parts in its ``__reduce__`` can."""
+    if kind in _REDUCED:
+        return True
+    return _is_ordinary(kind) and not issubclass(kind, (list, dict)) and not _cannot_be_loaded(kind)
+
+
+def _without_tracebacks(value: Any) -> Any:
+    if type(value) is tuple and len(value) <= _BUDGET and TracebackType in map(type, value):
+        return tuple(map(_without_tracebacks, value))
+    return empty_traceback() if type(value) is TracebackType else value

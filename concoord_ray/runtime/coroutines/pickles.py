@@ -1,0 +1,229 @@
+"""Pickle what async code leaves in the replicated state, and Python cannot pickle or would tie to its own version.
+
+Only the picklers of state use these reducers. So a future or a coroutine cannot leave its object as a result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copyreg
+import functools
+import importlib
+from collections.abc import Callable
+from contextvars import Context
+from types import CellType, CodeType, CoroutineType, FunctionType, TracebackType
+from typing import Any
+
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.class_members import functions_in, nested_code
+from concoord_ray.runtime.coroutines import asyncio_private, contexts
+from concoord_ray.runtime.coroutines.compiler import compile_original
+from concoord_ray.runtime.coroutines.frames import Definition, arguments_of, has_begun
+from concoord_ray.runtime.coroutines.generators import FrameGenerator
+from concoord_ray.runtime.coroutines.loop import LOOP
+from concoord_ray.runtime.coroutines.source import AsyncSource
+
+
+def reducer_of(value: Any) -> Callable[[Any], Any] | None:
+    """Return the reducer for a function of Python's, or for all values of a class. None if they need none from here."""
+    kind = type(value)
+    if kind is FunctionType:
+        is_nested = "<locals>" in value.__qualname__
+        return _reduce_closure if is_nested and _installed_code(value.__module__, value.__qualname__) else None
+    if kind in contexts.REDUCERS:
+        return contexts.REDUCERS[kind]
+    if kind is TracebackType:
+        return _reduce_traceback
+    if kind is Definition:
+        return _reduce_definition
+    if kind is CoroutineType:
+        return _reduce_coroutine
+    if issubclass(kind, FrameGenerator):
+        return _reduce_generator
+    if issubclass(kind, asyncio.Future):
+        return _reduce_future
+    if kind in (asyncio.Queue, asyncio.LifoQueue, asyncio.PriorityQueue):
+        return _reduce_queue
+    return None
+
+
+# Futures and queues.
+
+
+def _reduce_future(future: Any) -> Any:
+    if future.get_loop() is not LOOP:
+        raise TypeError("it belongs to another event loop than that of replicated objects")
+    attributes = asyncio_private.attributes_of(future)
+    state = tuple(asyncio_private.state_of(future)), attributes
+    # A set may hash the future before it has its attributes.
+    return _new_future, (type(future), attributes.get("number")), state, None, None, _fill_future
+
+
+@stored("new_future")
+def _new_future(cls: Any, number: Any) -> Any:
+    future = asyncio.Future.__new__(cls)
+    asyncio.Future.__init__(future, loop=LOOP)
+    if number is not None:
+        future.number = number
+    return future
+
+
+@stored("fill_future")
+def _fill_future(future: Any, saved: tuple[Any, ...]) -> None:
+    """Give a new future its state and its attributes. It uses the base's methods: a task refuses ``set_result``."""
+    fields, attributes = saved
+    state = asyncio_private.FutureState(*fields)
+    asyncio_private.attributes_of(future).update(attributes)
+    if state.state == "CANCELLED":
+        asyncio.Future.cancel(future, state.cancel_message)
+    elif state.exception is not None:
+        asyncio.Future.set_exception(future, state.exception)
+        if not state.is_unretrieved:
+            asyncio.Future.exception(future)
+    elif state.state == "FINISHED":
+        asyncio.Future.set_result(future, state.result)
+    for callback, context in zip(state.callbacks, state.contexts, strict=True):  # Only a pending future has any.
+        asyncio.Future.add_done_callback(future, callback, context=Context() if context is None else context)
+
+
+def reset_future(future: Any, state: asyncio_private.FutureState) -> None:
+    """Give a future another state, even if it is done. No callback runs."""
+    asyncio.Future.__init__(future, loop=LOOP)
+    _fill_future(future, (state, {}))
+
+
+def _reduce_queue(queue: Any) -> Any:
+    return vars(copyreg)["__newobj__"], (type(queue),), vars(queue), None, None, _fill_queue
+
+
+@stored("fill_queue")
+def _fill_queue(queue: Any, attributes: dict[str, Any]) -> None:
+    """Supply the fields that this version of Python has added, as 3.13 has for ``shutdown``."""
+    vars(queue).update(vars(type(queue)()) | attributes)
+
+
+# Async functions and their coroutines.
+
+
+def _reduce_definition(definition: Definition) -> Any:
+    """Refer to a function in such a way that it keeps its code and its globals, as a stored lambda does."""
+    if definition.is_installed and definition.source is not None:
+        return _installed_definition, (definition.module, definition.source)
+    closure = tuple(CellType() for _ in definition.code.co_freevars)
+    return _sent_definition, (FunctionType(definition.code, definition.namespace, None, None, closure),)
+
+
+@stored("sent_definition")
+def _sent_definition(function: FunctionType) -> Definition:
+    return Definition.of(function.__code__, function.__globals__)
+
+
+@stored("installed_definition")
+def _installed_definition(module: str, source: AsyncSource) -> Definition:
+    """Return the installed function. If that has changed, a frame goes on with the text that it began with."""
+    namespace = vars(importlib.import_module(module))
+    code = _installed_code(module, source.qualname)
+    if code is not None:
+        definition = Definition.of(code, namespace)
+        if definition.source is not None and definition.source.text == source.text:
+            return definition
+    return Definition.of(_former_code(source), namespace)
+
+
+_former_code = functools.lru_cache(compile_original)
+
+
+def _installed_code(module: str, qualname: str) -> CodeType | None:
+    """Find the bytecode of a function, or of one that is nested in it. None if there is not exactly one."""
+    outer, _, inner = qualname.partition(".<locals>.")
+    owner: Any = importlib.import_module(module)
+    for name in outer.split("."):
+        owner = getattr(owner, name, None)
+    name = qualname.rpartition(".")[2]
+    codes = [function.__code__ for function in functions_in(owner)]
+    if inner:
+        codes = [nested for code in codes for nested in nested_code(code)]
+    codes = [code for code in codes if code.co_name == name]
+    return codes[0] if len(codes) == 1 else None
+
+
+def _reduce_generator(generator: FrameGenerator) -> Any:
+    return type(generator), (None,), vars(generator)
+
+
+def _reduce_coroutine(coroutine: Any) -> Any:
+    if has_begun(coroutine):
+        if coroutine.cr_frame is not None:
+            raise TypeError("only the event loop may run a coroutine that waits: await it, or give it to create_task")
+        return _spent_coroutine, ()
+    definition = Definition.of(coroutine.cr_code, coroutine.cr_frame.f_globals)
+    return _new_coroutine, (definition, tuple(asyncio_private.closure_of(coroutine)), *arguments_of(coroutine))
+
+
+@stored("new_coroutine")
+def _new_coroutine(definition: Definition, closure: tuple[CellType, ...], args: Any, kwargs: Any) -> Any:
+    return FunctionType(definition.code, definition.namespace, None, None, closure)(*args, **kwargs)
+
+
+@stored("spent_coroutine")
+def _spent_coroutine() -> Any:
+    coroutine = asyncio.sleep(0)
+    coroutine.close()
+    return coroutine
+
+
+# Tracebacks.
+
+
+@stored("empty_traceback")
+def empty_traceback() -> TracebackType:
+    """Return what a suspended frame keeps for a traceback. None would tell ``__aexit__`` that nothing was raised."""
+    return _EMPTY_TRACEBACK
+
+
+def _reduce_traceback(traceback: TracebackType) -> Any:
+    if traceback is not _EMPTY_TRACEBACK:
+        raise TypeError("cannot pickle 'traceback' object")
+    return empty_traceback, ()
+
+
+def _unknown() -> Any:
+    yield
+
+
+#: The frame of a new generator leads to no other frames. Its file has the same name on every node.
+_unknown.__code__ = _unknown.__code__.replace(co_filename="<before an await>", co_firstlineno=1)
+_EMPTY_TRACEBACK = TracebackType(None, _unknown().gi_frame, 0, 1)
+
+
+# The nested functions of asyncio and weakref, such as the callback of ``gather``.
+
+
+def _reduce_closure(function: FunctionType) -> Any:
+    """Reduce a nested function of Python's by its name, and not by its bytecode."""
+    module = function.__module__
+    cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+    arguments = module, function.__qualname__, function.__code__.co_argcount, cells, function.__defaults__
+    return _closure, arguments, None  # Our picklers take a mere pair for a name, and use it again.
+
+
+@stored("asyncio_closure")
+def _closure(module: str, qualname: str, n_parameters: int, cells: dict[str, CellType], defaults: Any) -> Any:
+    code = _installed_code(module, qualname)
+    if code is None or code.co_argcount != n_parameters or set(code.co_freevars) != cells.keys():
+        return Vanished
+    closure = tuple(cells[name] for name in code.co_freevars)
+    function = FunctionType(code, vars(importlib.import_module(module)), None, defaults, closure)
+    function.__qualname__ = qualname
+    return function
+
+
+@stored("Vanished")
+class Vanished:
+    """Takes the place of a function or class of asyncio that this version of Python does not have.
+
+    Only tasks refer to such things, and the upgrade to this version cancels them.
+    """
+
+    def __init__(self, *_: object, **__: object) -> None:
+        pass

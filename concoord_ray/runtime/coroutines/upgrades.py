@@ -1,0 +1,139 @@
+"""Take suspended tasks through an upgrade: each finishes with the code that it began with.
+
+An upgrade leaves each frame with its old function. That function has globals of its own from then on, with the old
+helpers and constants, and the new classes (``upgrades.class_replacement``). Only the frame refers to this code, so it
+is in snapshots for as long as the frame is. A frame moves to the new function only if that would do the same. It then
+no longer counts as older, and has the new line numbers and Ray tasks.
+
+Only another version of Python cancels tasks, because their frames of asyncio's functions cannot go on there.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import re
+from collections.abc import Callable, Iterable, Iterator
+from types import CodeType, FunctionType
+from typing import Any
+
+from concoord_ray.runtime.class_members import nested_code
+from concoord_ray.runtime.coroutines import asyncio_private
+from concoord_ray.runtime.coroutines.frames import Definition, Frame
+from concoord_ray.runtime.coroutines.kept_values import stopped_generators
+from concoord_ray.runtime.coroutines.source import OLDER, AsyncSource, attached_source
+from concoord_ray.runtime.coroutines.tasks import Task, Tasks
+
+_PRIVATE_NAME = re.compile(r"\b__\w*[^\W_]\b")
+
+
+class NewCode:
+    """The async functions that an object has after an upgrade."""
+
+    def __init__(
+        self,
+        functions: Iterable[FunctionType],
+        behaviour_of_globals: Callable[[CodeType, dict[str, Any]], object],
+        old_helper: Callable[[dict[str, Any], Any], Any],
+    ) -> None:
+        """``behaviour_of_globals`` is equal for two functions if the helpers and constants that they use are.
+
+        ``old_helper(globals, value)`` returns the old version of an edited function, and any other value as it is.
+        """
+        self._behaviour_of_globals = behaviour_of_globals
+        self._old_helper = old_helper
+        self._by_name: dict[str, list[tuple[AsyncSource, Definition]]] = {}
+        #: The result of ``_find_equal`` for each old definition. Thousands of frames may share one.
+        self._equals: dict[Definition, Definition | None] = {}
+        for function in functions:
+            for code in nested_code(function.__code__):
+                if (source := attached_source(code)) is not None:
+                    definition = Definition.of(code, function.__globals__)
+                    self._by_name.setdefault(source.name, []).append((source, definition))
+
+    def adopt(self, tasks: Tasks) -> None:
+        """Move the frames whose code is unchanged to the new functions. The others keep their old ones."""
+        tasks.may_run_older_code = False
+        for task in tasks.pending.values():
+            for frame in all_frames(task):
+                if frame.definition not in self._equals:
+                    self._equals[frame.definition] = self._find_equal(frame.definition)
+                if (equal := self._equals[frame.definition]) is not None:
+                    frame.definition = equal
+                elif OLDER in frame.definition.namespace:
+                    tasks.may_run_older_code = True
+                    # In ``helper(await other())``, the frame has looked up ``helper`` before its await.
+                    for key, value in frame.saved.items():
+                        frame.saved[key] = self._old_helper(frame.definition.namespace, value)
+
+    def _find_equal(self, old: Definition) -> Definition | None:
+        """Return the new function that does the same as an old one. None if that, or anything it uses, is edited."""
+        if old.is_installed or old.source is None:
+            return None
+        candidates = self._by_name.get(old.source.name, [])
+        # The new class may have another name. So without a namesake, a function of any class will do.
+        namesakes = [
+            (source, new)
+            for source, new in candidates
+            if (source.qualname, new.module) == (old.source.qualname, old.module)
+        ]
+        for source, new in namesakes or candidates:
+            if _meaning(source) != _meaning(old.source):
+                continue
+            behaviour = self._behaviour_of_globals(new.code, new.namespace)
+            if behaviour == self._behaviour_of_globals(old.code, old.namespace):
+                return new
+        return None
+
+
+@functools.lru_cache
+def _meaning(source: AsyncSource) -> tuple[object, ...]:
+    """Return what is equal for two functions that differ only in layout, comments, docstring and annotations."""
+    function = source.parse()
+    body = function.body[1:] if ast.get_docstring(function) is not None else function.body
+    parameters = [node.arg for node in ast.walk(function.args) if isinstance(node, ast.arg)]
+    mangling = source.class_name if _PRIVATE_NAME.search(source.text) else ""
+    return parameters, list(map(ast.dump, body)), source.free_variables, mangling
+
+
+def all_frames(task: Task) -> list[Frame]:
+    """Return the frames of a task, and those of the generators that it holds."""
+    frames = task.frames
+    return stopped_generators(frames) + frames
+
+
+def runs_older_code(task: Task) -> bool:
+    """Return whether a task is in a function that an upgrade has replaced."""
+    return any(OLDER in frame.definition.namespace for frame in task.frames)
+
+
+def cancel_for_other_python(tasks: Tasks) -> list[str]:
+    """Cancel an object's tasks, which another version of Python has suspended. Return the await of each."""
+    places = []
+    for task in list(tasks.pending.values()):
+        for frame in task.frames:
+            frame.is_foreign = frame.definition.is_of_asyncio
+        places.append(task.place)
+        task.interrupt(f"It was suspended in {task.place}, under another version of Python.")
+    return places
+
+
+def with_dependants(cancelled: Iterable[Task]) -> set[Task]:
+    """Return tasks that were just cancelled, and those that these will cancel in their next steps."""
+    found = set(cancelled)
+    todo = list(found)
+    for task in todo:  # The loop appends to it.
+        dependants = set(_dependants_of(task)) - found
+        found |= dependants
+        todo += dependants
+    return found
+
+
+def _dependants_of(task: Task) -> Iterator[Task]:
+    """Yield the tasks of a task's ``TaskGroup``s, and the one for which it waits in ``wait_for``."""
+    for frame in task.frames:
+        is_wait_for = frame.definition.is_of_asyncio and frame.definition.code.co_name == "wait_for"
+        for value in (*frame.variables().values(), *frame.saved.values()):
+            if is_wait_for and isinstance(value, Task):
+                yield value
+            yield from asyncio_private.tasks_in_group(value, task)

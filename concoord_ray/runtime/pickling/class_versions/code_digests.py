@@ -1,0 +1,93 @@
+"""Digest a piece of a user's code, or a constant or variable of it: for a class's version, and to notice a change.
+
+Snapshots store these digests, and callers send them. If a release changed one, an unedited class would count as another
+version, and an untouched global as changed by a method. So they have a fixed rule for the parts of an object, which is
+coarser than ``value_parts.parts_of``: it overlooks the ``maxlen`` of a deque, for example.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, cast
+
+from typing_extensions import override
+
+from concoord_ray.runtime.pickling.sampled_walk import SampledWalk
+from concoord_ray.runtime.pickling.value_parts import (
+    Instead,
+    TypeInfo,
+    describe_type,
+    has_slot_values,
+    is_attribute_dict,
+    name_parts,
+    split_reduction,
+)
+from concoord_ray.runtime.safe_repr import type_name
+from concoord_ray.runtime.stack_and_memory_limits import or_nothing
+
+#: For each array type, a function that returns the array's items as a flat sequence.
+_FLAT_ITEMS: dict[str, Callable[[Any], Any]] = {
+    "numpy.ndarray": lambda array: array.flat,
+    "torch.Tensor": lambda tensor: tensor.detach().flatten(),
+    # The pickles of these types include caches, which a read may have filled on one replica only.
+    "numpy.ma.MaskedArray": lambda array: array.data.flat,
+    "pandas._libs.arrays.NDArrayBacked": lambda array: array._ndarray.flat,
+}
+
+
+def digest(value: Any, *, budget: int, seed: int, instead: Instead = lambda _: None) -> bytes:
+    """Return a 16-byte hash of a value, or of a sample of it. ``sampled_walk`` explains the budget and the seed.
+
+    Classes, functions and modules count by their names. ``instead`` may return the values to digest in place of an
+    object; for a class that is one value, its name. Raises MemoryError if this process has no memory left.
+    """
+
+    def describe(cls: type) -> TypeInfo:
+        (name,) = instead(cls) or (type_name(cls),)
+        return describe_type(cls, str(name))
+
+    return _CodeWalk(seed, describe, instead).digest(value, budget)
+
+
+class _CodeWalk(SampledWalk):
+    @override
+    def _parts(self, value: Any, info: TypeInfo, budget: int) -> list[Any]:
+        if info.pickled_by in _FLAT_ITEMS:  # Only these parts depend on the budget.
+            return self._parts_or_nothing(value, info, budget)
+        return self._once(self._parts_or_nothing, value, info, budget)
+
+    def _parts_or_nothing(self, value: Any, info: TypeInfo, budget: int) -> list[Any]:
+        return cast("list[Any]", or_nothing(self._read_parts, value, info, budget))
+
+    def _read_parts(self, value: Any, info: TypeInfo, budget: int) -> list[Any]:
+        if issubclass(type(value), type):
+            return [type_name(value)]
+        name = name_parts(value)
+        if name is not None:
+            return name
+        if info.pickled_by in _FLAT_ITEMS:
+            items = _FLAT_ITEMS[info.pickled_by](value)
+            sample = self._sample(len(items), budget, lambda start, stop: items[start:stop].tolist())
+            return [str(value.dtype), *value.shape, sample]
+        if info.container is not None:
+            get_state = getattr(type(value), "__getstate__", vars)  # Python 3.10 has no object.__getstate__.
+            return _state_parts(get_state(value), info)
+
+        reduced = info.reduce(value)
+        if isinstance(reduced, str):  # The name of a global.
+            return [reduced]
+        arguments, state, *iterators = split_reduction(reduced)
+        return [*arguments, *_state_parts(state, info), *(list(items) for items in iterators if items is not None)]
+
+
+def _state_parts(state: Any, info: TypeInfo) -> list[Any]:
+    """Return the names in a pickled state, sorted and as one text, and then their values."""
+    if state is None:
+        return []
+    if has_slot_values(state):
+        in_dict, in_slots = state
+        return _state_parts(in_dict, info) + _state_parts(in_slots, info)
+    if not is_attribute_dict(state):
+        return [state]
+    names = sorted(state.keys() - info.cached)
+    return [" ".join(names), *map(state.__getitem__, names)] if names else []

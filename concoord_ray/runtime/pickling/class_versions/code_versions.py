@@ -1,0 +1,575 @@
+"""Give a class that is sent by value (``sent_by_value``) a version that is the same whichever process sends it.
+
+One class in the source becomes many class objects. A new class object is created whenever a process imports the module,
+runs the script or reruns the notebook cell, and Ray makes further copies for its workers. All these class objects have
+the same ``Version``. The version is a hash of the class's bytecode and constants, and of all other code that the class
+uses and that is sent by value too. So editing a class, or a helper function that it calls, makes a new version.
+
+To be equal in all those processes, the hash leaves out line numbers, file names, docstrings, annotations of functions,
+and the name of the function in which a class was defined. Replicas treat two classes that are otherwise equal as one,
+for example two ``namedtuple("Point", "x y")`` of the same module.
+
+A class that an annotation refers to does count as used. It is sent with the function, so the replicas keep it as a part
+of the code, and only a new version can replace it.
+"""
+
+from __future__ import annotations
+
+import abc
+import dataclasses
+import dis
+import enum
+import functools
+import hashlib
+import sys
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from types import (
+    CellType,
+    CodeType,
+    FunctionType,
+    GetSetDescriptorType,
+    MappingProxyType,
+    MemberDescriptorType,
+    ModuleType,
+)
+from typing import Any, NamedTuple, TypeVar
+from weakref import WeakKeyDictionary
+
+from concoord_ray.protocol.lineage import lineage_of
+from concoord_ray.protocol.tags import PACKAGE
+from concoord_ray.runtime.class_members import nested_code, without_additions
+from concoord_ray.runtime.coroutines.contexts import default_of
+from concoord_ray.runtime.pickling.class_versions.bytecode import changed_by, imported_by, variables_of
+from concoord_ray.runtime.pickling.class_versions.class_names import full_name_of, name_of
+from concoord_ray.runtime.pickling.class_versions.code_digests import digest
+from concoord_ray.runtime.pickling.class_versions.pydantic_models import (
+    as_written,
+    declarations_of,
+    has_schema,
+    is_adapter,
+    is_model,
+)
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
+from concoord_ray.runtime.pickling.cloudpickle_private import global_names
+from concoord_ray.runtime.pickling.ray_types.ray_tasks import (
+    RemoteTask,
+    is_actor_class,
+    is_task_of_ray,
+    task_behind,
+    task_parts,
+)
+from concoord_ray.runtime.pickling.references import Reference
+from concoord_ray.runtime.pickling.tracebacks import own_constants
+from concoord_ray.runtime.pickling.value_parts import PLAIN
+from concoord_ray.runtime.safe_repr import annotations_of, identity
+
+#: The class of a function with ``functools.lru_cache``.
+LruCache: type = type(functools.lru_cache(len))
+_dispatcher: Any = functools.singledispatch(len)
+
+#: The hash of one class attribute, or of one global of a function, looks at no more than this many values.
+_BUDGET = 20_000
+
+#: The attributes with double underscores that are part of a class's version although they are not methods.
+_DATA = frozenset({"__annotations__", "__dataclass_fields__", "__match_args__", "__orig_bases__", "__slots__"})
+#: Whether Python evaluates annotations only when they are read. It then keeps them in a class under these names.
+HAS_LAZY_ANNOTATIONS = sys.version_info >= (3, 14)
+OF_ANNOTATIONS = frozenset({"__annotations__", "__annotations_cache__", "__annotate_func__"})
+#: The flag that a function has from Python 3.14 on if its first constant is a docstring.
+_HAS_DOCSTRING = 1 << 26
+
+#: For each module that is sent by value, the names of the attributes that code uses. ``_used_content`` adds to them
+#: whenever the version of a class is computed, and ``used_part`` sends only these attributes.
+_used_names: WeakKeyDictionary[ModuleType, set[str]] = WeakKeyDictionary()
+
+#: The attributes that importing gives to a module. They are never sent.
+_OF_IMPORT = frozenset({"__builtins__", "__cached__", "__loader__", "__spec__"})
+
+
+def is_dispatcher(function: FunctionType) -> bool:
+    """Return whether a function was made by ``functools.singledispatch``."""
+    return function.__code__ is _dispatcher.__code__
+
+
+class Version(NamedTuple):
+    """Identifies a class and its code. It is equal in every process that has the same code."""
+
+    id: bytes
+    #: "module:Outer.Inner". Empty if the class cannot be found under that name, as when a function has defined it.
+    full_name: str
+    #: (full name, id) of each class that this class uses.
+    uses: tuple[tuple[str, bytes], ...] = ()
+    #: See ``fields_of``.
+    fields: tuple[str, ...] = ()
+
+
+class _KnownVersion(NamedTuple):
+    version: Version
+    #: The ``_method_identities`` that the class had when its version was computed. None for a class that was
+    #: unpickled, since its version never changes.
+    methods: tuple[int, ...] | None
+
+
+_versions: WeakKeyDictionary[Any, _KnownVersion] = WeakKeyDictionary()
+
+
+def version_of(code: Any) -> Version:
+    """Return the version of a class or TypeVar that is sent by value."""
+    known = _versions.get(code)
+    if known is None or known.methods not in (None, _method_identities(code)):
+        read_again(code)
+        known = _versions[code]
+    return known.version
+
+
+def read_again(code: Any) -> None:
+    """Compute the version of a class again. ``version_of`` does so only if one of its methods was replaced."""
+    _versions.pop(code, None)
+    _compute_versions(code)
+
+
+def set_version(code: Any, version: Version) -> None:
+    """Record the version of an unpickled class. The version stays the same even if this process changes the class."""
+    _versions[code] = _KnownVersion(version, methods=None)
+
+
+def sent_version(code: Any) -> Version | None:
+    """Return the version of a class that was unpickled, or None if this process defined the class itself."""
+    known = _versions.get(code)
+    return known.version if known is not None and known.methods is None else None
+
+
+def _method_identities(code: Any) -> tuple[int, ...]:
+    """Return the identity of each method of a class, by which ``version_of`` notices that a method was replaced.
+
+    Other attributes are left out, since they may change all the time, as counters do.
+    """
+    return tuple(
+        identity(member) for member in getattr(code, "__dict__", {}).values() if identity(type(member)) in _CODE
+    )
+
+
+def _compute_versions(root: Any) -> None:
+    """Compute the versions of a class and of all classes that it uses. A class keeps a version that it already has."""
+    graph = _Graph(root, follows_annotations=True)
+    classes = {index: vertex for index, vertex in enumerate(graph.vertices) if type(vertex) is not FunctionType}
+    ids = {index: _versions[cls].version.id for index, cls in classes.items() if cls in _versions}
+    ids |= {index: graph.id_of(index) for index in classes if index not in ids}
+    full_names = {index: full_name_of(cls) for index, cls in classes.items()}
+    # Classes that reach one another share one tuple, which a pickle then has only once.
+    uses_by_reach: dict[int, tuple[tuple[str, bytes], ...]] = {}
+    for index, cls in classes.items():
+        if cls in _versions:
+            continue
+        reach = graph.reach[index]
+        if reach not in uses_by_reach:
+            used = (other for other in classes if full_names[other] and reach >> other & 1)
+            uses_by_reach[reach] = tuple(sorted((full_names[other], ids[other]) for other in used))
+        version = Version(ids[index], full_names[index], uses_by_reach[reach], fields_of(cls))
+        _versions[cls] = _KnownVersion(version, _method_identities(cls))
+
+
+def fields_of(cls: Any) -> tuple[str, ...]:
+    """Return the names of the attributes that make up a value of a class.
+
+    These are the fields of a named tuple or a model, the names in ``__slots__``, or the attributes that the class's own
+    ``__eq__`` is likely to compare. A class without ``__slots__`` that compares by identity has no fields.
+    """
+    if not issubclass(type(cls), type) or issubclass(cls, enum.Enum):
+        return ()
+    if is_model(cls):
+        return tuple(cls.model_fields)
+    if issubclass(cls, tuple):
+        return tuple(getattr(cls, "_fields", ()))
+    members: dict[str, Any] = {}
+    for base in reversed(cls.__mro__):
+        members.update(without_additions(vars(base)))
+    slots = _slots_among(members)
+    compares_by_value = type(members["__eq__"]) is FunctionType
+    if "__dataclass_fields__" in members and (slots or compares_by_value):
+        return tuple(field.name for field in dataclasses.fields(cls))
+    if compares_by_value and members.get("__match_args__"):  # attrs declares its fields so.
+        return tuple(members["__match_args__"])
+    if compares_by_value and not slots:
+        return _attributes_assigned_by(members["__init__"])
+    return slots
+
+
+def complete_model(cls: Any) -> None:
+    """Have pydantic finish a model or dataclass that names a class which is defined later, or that has ``defer_build``.
+
+    pydantic would do that at the first use, and look for the names in the class's module, which replicas do not have.
+    """
+    if not has_schema(cls) or sent_version(cls) is not None:
+        return
+    if is_model(cls):
+        cls.model_rebuild(raise_errors=False)
+    elif "__pydantic_fields__" in vars(cls):
+        sys.modules["pydantic.dataclasses"].rebuild_dataclass(cls, raise_errors=False)
+
+
+def _slots_among(members: dict[str, Any]) -> tuple[str, ...]:
+    slots = (name for name, member in members.items() if type(member) is MemberDescriptorType)
+    return tuple(sorted(name for name in slots if not name.startswith("__")))
+
+
+def _attributes_assigned_by(function: Any) -> tuple[str, ...]:
+    if type(function) is not FunctionType:
+        return ()
+    return tuple(sorted({step.argval for step in dis.get_instructions(function) if step.opname == "STORE_ATTR"}))
+
+
+class _Graph:
+    """The classes and functions that one class uses, directly or indirectly, and that are sent by value.
+
+    Each of them is a *vertex*, and has a *token*: the hash of its own content, in which other vertices appear only by
+    name. A version is computed from the set of all tokens that a class reaches. So it does not depend on the order in
+    which the vertices were found, nor on how many copies of a function Ray has made.
+    """
+
+    def __init__(self, root: Any, *, is_task: bool = False, follows_annotations: bool = False) -> None:
+        """A Ray task counts for the version, but is no vertex: replicas do not run it. It has a graph of its own.
+
+        Only a version ``follows_annotations``. The replicas may never run the code of a class that is merely named
+        there, so the checks of code must not refuse it.
+        """
+        self._is_task = is_task
+        self.vertices = [root]
+        self.tokens: list[bytes] = []
+        #: For each vertex, the vertices that it reaches, as the bits of an int.
+        self.reach: list[int] = []
+        #: The modules that the vertices refer to by name, because they are not sent by value.
+        self.installed: set[str] = set()
+        #: Whether the vertex that is being hashed is a model of pydantic, or has led to a ``TypeAdapter``.
+        self._uses_pydantic = False
+        indexes = {identity(root): 0}
+        successors: list[list[int]] = []
+        for vertex in self.vertices:  # The loop appends to it.
+            met: dict[int, Any] = {}
+            instead = functools.partial(self._instead, met)
+            content = _content_of(vertex)
+            self._uses_pydantic = has_schema(vertex)
+            if self._uses_pydantic:
+                complete_model(vertex)  # Only then do quoted annotations have their classes.
+                content += declarations_of(vertex)
+            parts = [digest(part, budget=_BUDGET, seed=0, instead=instead) for part in content]
+            if follows_annotations and type(vertex) is FunctionType:
+                met |= self._annotated_classes(vertex)
+            self.tokens.append(b"".join(parts))
+            for key, successor in met.items():
+                if key not in indexes:
+                    indexes[key] = len(self.vertices)
+                    self.vertices.append(successor)
+            successors.append([indexes[key] for key in met])
+            self.reach.append(1 << len(self.reach))  # So far only itself.
+        while self._extend_reach(successors):
+            pass
+
+    def _instead(self, met: dict[int, Any], value: Any) -> list[Any] | None:
+        """Return the values to hash in place of ``value``, or None to hash the value itself.
+
+        A class or function that is sent by value is represented by its name, and is added to ``met``.
+        """
+        kind = type(value)
+        if kind is FunctionType and (task := task_behind(value)) is not None:
+            return [task]
+        if issubclass(kind, type) and is_actor_class(value):  # Ray derives this type from the user's class.
+            return [value.__name__]
+        if kind is FunctionType or issubclass(kind, (type, TypeVar)):
+            if not goes_by_value(value):
+                self.installed.add(value.__module__ or "")
+                return None
+            met[identity(value)] = value
+            return [name_of(value)]
+        if issubclass(kind, Reference):
+            ensemble, target = value.concoord_reference()
+            return [lineage_of(ensemble), target]
+        if is_task_of_ray(kind):
+            function, options = task_parts(value)
+            is_code = type(function) is FunctionType or (isinstance(function, type) and goes_by_value(function))
+            if self._is_task or not is_code:
+                return [function, options]
+            return [sorted(_Graph(function, is_task=True).reached_by(0)), options]
+        if is_adapter(kind):
+            self._uses_pydantic = True
+        if self._uses_pydantic and (written := as_written(value)) is not None:
+            return written
+        if kind is ModuleType and not goes_by_value(value):
+            self.installed.add(value.__name__)
+        read_parts = _PARTS.get(identity(kind))
+        return None if read_parts is None else read_parts(value)
+
+    def _annotated_classes(self, function: FunctionType) -> dict[int, Any]:
+        """Return the classes in a function's annotations that are sent by value, by their identities."""
+        met: dict[int, Any] = {}
+        if annotations := list(annotations_of(function).values()):
+            digest(annotations, budget=_BUDGET, seed=0, instead=functools.partial(self._instead, met))
+        return {key: code for key, code in met.items() if issubclass(type(code), type)}
+
+    def _extend_reach(self, successors: list[list[int]]) -> bool:
+        """Add to each vertex's ``reach`` that of its successors. Return whether anything changed."""
+        before = self.reach.copy()
+        for index in reversed(range(len(successors))):
+            for successor in successors[index]:
+                self.reach[index] |= self.reach[successor]
+        return self.reach != before
+
+    def id_of(self, index: int) -> bytes:
+        """Return the ``Version.id`` of a vertex. Its own token comes first, since others may reach the same set."""
+        tokens = [self.tokens[index], *sorted(self.reached_by(index))]
+        return hashlib.blake2b(b"".join(tokens), digest_size=16).digest()
+
+    def reached_by(self, index: int) -> set[bytes]:
+        """Return the tokens of all vertices that the vertex ``index`` reaches, including its own."""
+        lowest_bit_first = f"{self.reach[index]:b}"[::-1]
+        return {token for token, bit in zip(self.tokens, lowest_bit_first, strict=False) if bit == "1"}
+
+
+def function_version(function: FunctionType) -> bytes:
+    """Return a hash of a function, and of all the code that it uses and that is sent by value."""
+    tokens = sorted(_Graph(function).reached_by(0))
+    return hashlib.blake2b(b"".join(tokens)).digest()[:16]
+
+
+def behaviour_of(root: Any) -> frozenset[bytes]:
+    """Return what is equal for two values on a replica if they are equal, and so are all functions that they reach.
+
+    Unlike a version, this covers the present values of variables. Classes and Ray's tasks count by their names alone,
+    since an upgrade replaces them for old code too.
+    """
+    todo = [[root]]
+    seen = set()
+
+    def instead(value: Any) -> list[Any] | None:
+        kind = type(value)
+        if issubclass(kind, RemoteTask):
+            return [value.name]
+        if kind in (FunctionType, ModuleType) and goes_by_value(value):
+            if identity(value) not in seen:
+                seen.add(identity(value))
+                todo.append(_behaviour_parts(value))
+            return [value.__name__.rpartition(".")[2]]
+        if issubclass(kind, type):
+            return [value.__qualname__]
+        read_parts = _PARTS.get(identity(kind))
+        return None if read_parts is None else read_parts(value)
+
+    # ``instead`` appends to the list.
+    return frozenset(
+        b"".join(digest(part, budget=_BUDGET, seed=0, instead=instead) for part in parts) for parts in todo
+    )
+
+
+def behaviour_of_globals(code: CodeType, namespace: dict[str, Any]) -> dict[str, frozenset[bytes]]:
+    """Return the ``behaviour_of`` each global that bytecode uses."""
+    return {name: behaviour_of(value) for name, value in _used_globals(code, namespace).items()}
+
+
+def _behaviour_parts(code: Any) -> list[Any]:
+    if type(code) is ModuleType:
+        return sorted((name, value) for name, value in vars(code).items() if not name.startswith("__"))
+    if is_dispatcher(code):
+        return [dict(code.registry)]
+    variables = variables_of(code)
+    return [code.__code__, variables.bound, *_used_globals(code.__code__, code.__globals__).items()]
+
+
+def _used_globals(code: CodeType, namespace: dict[str, Any]) -> dict[str, Any]:
+    """Return the globals that bytecode uses. A module that is sent by value becomes the attributes that it names."""
+    names = {name for inner in nested_code(code) for name in inner.co_names}
+
+    def used(value: Any, inside: tuple[int, ...]) -> Any:
+        if type(value) is not ModuleType or not goes_by_value(value):
+            return value
+        attributes = () if identity(value) in inside else sorted(names & vars(value).keys())
+        return [(name, used(vars(value)[name], (*inside, identity(value)))) for name in attributes]
+
+    return {name: used(namespace[name], ()) for name in sorted(global_names(code)) if name in namespace}
+
+
+def sent_functions(cls: type) -> list[FunctionType]:
+    """Return all functions that are sent by value with a class."""
+    return [vertex for vertex in _Graph(cls).vertices if type(vertex) is FunctionType]
+
+
+def required_packages(cls: type) -> set[str]:
+    """Return the top-level packages that replicas must import to run a class, except this one."""
+    modules = {cls.__module__}
+    if goes_by_value(cls):
+        graph = _Graph(cls)
+        functions = (vertex for vertex in graph.vertices if type(vertex) is FunctionType)
+        modules = graph.installed.union(*(imported_by(function.__code__) for function in functions))
+    return {module.partition(".")[0] for module in modules} - {PACKAGE, ""}
+
+
+def code_used_by(code: Any) -> list[Any]:
+    """Return a class or function, and all classes and functions that it uses and that are sent by value."""
+    return _Graph(code).vertices
+
+
+# The parts of a class or function that are hashed for its version.
+
+
+def _content_of(vertex: Any) -> list[Any]:
+    """Return the values that make up a function, a TypeVar or a class."""
+    if type(vertex) is FunctionType:
+        return [vertex.__qualname__, *_function_content(vertex)]
+    if issubclass(type(vertex), TypeVar):
+        variance = vertex.__covariant__, vertex.__contravariant__
+        return [name_of(vertex), vertex.__bound__, vertex.__constraints__, *variance]
+    members = _counted_members(vertex)
+    # A class attribute that a method changes is a counter or a registry, so only its type counts.
+    changed = {name for member in members.values() for code in codes_in(member) for name in changed_by(code)}
+    for name in changed & members.keys():
+        if identity(type(members[name])) not in _CODE:
+            members[name] = type(members[name])
+    names = sorted(members)
+    return [name_of(vertex), type(vertex), vertex.__bases__, names, *map(members.__getitem__, names)]
+
+
+def _counted_members(cls: Any) -> dict[str, Any]:
+    """Return the attributes of a class that count for its version. Its copies in other processes have the same."""
+    written = without_additions(vars(cls))
+    members = {name: member for name, member in written.items() if _is_content(cls, name, member)}
+    if HAS_LAZY_ANNOTATIONS:
+        members = {name: member for name, member in members.items() if name not in OF_ANNOTATIONS}
+        # Ray's copy of a class lacks annotations that nobody has read. A metaclass, such as pydantic's, has read them.
+        if type(cls) not in (type, abc.ABCMeta, enum.EnumMeta):
+            members["__annotations__"] = annotations_of(cls)
+    if issubclass(cls, enum.Enum):
+        constants = cls.__members__
+        members = {name: member for name, member in members.items() if name not in constants and not _is_sunder(name)}
+        members[""] = [(name, constant._value_) for name, constant in constants.items()]
+    return members
+
+
+def _is_content(cls: type, name: str, member: Any) -> bool:
+    """Return whether an attribute of a class counts for its version. Bookkeeping by Python or a library does not."""
+    if name.startswith("__") and name.endswith("__") and identity(type(member)) not in _CODE:
+        return name in _DATA and bool(member)  # Python makes empty annotations when they are read.
+    if type(member) in (MemberDescriptorType, GetSetDescriptorType) or name == "_abc_impl":
+        return False
+    inherited = [vars(base)[name] for base in cls.__bases__ if name in vars(base)]
+    # Ray's copy of a class omits an attribute that only repeats that of a base.
+    return not any(other is member or _is_same_constant(other, member) for other in inherited)
+
+
+def _is_same_constant(first: Any, second: Any) -> bool:
+    return identity(type(first)) in PLAIN and type(first) is type(second) and repr(first) == repr(second)
+
+
+def _is_sunder(name: str) -> bool:
+    """Return whether a name belongs to the machinery of Enum, which differs between a class and its copy."""
+    return name[:1] == name[-1:] == "_" and name[1:2] != "_" and name != "_missing_"
+
+
+def _function_content(function: FunctionType) -> list[Any]:
+    """Return a function's bytecode, defaults, closure, attributes and globals."""
+    if is_dispatcher(function):
+        return [dict(function.registry)]  # type: ignore[attr-defined]
+    code = function.__code__
+    variables = variables_of(function)
+    names = [name for inner in nested_code(code) for name in inner.co_names]
+    changed = set(changed_by(code))
+    # A global that the function changes is a counter or a cache, so only its type counts.
+    used = {
+        name: type(value) if name in changed else _used_content(value, names)
+        for name, value in variables.globals.items()
+    }
+    return [code, variables.bound, sorted(vars(function).items()), *used.items()]
+
+
+def codes_in(member: Any) -> Iterator[CodeType]:
+    """Yield the bytecode of a function, or of the functions in a property, a class method or the like."""
+    parts = _PARTS.get(identity(type(member)), lambda function: [function])(member)
+    return (part.__code__ for part in parts if type(part) is FunctionType)
+
+
+def _used_content(value: Any, names: list[str], inside: tuple[int, ...] = ()) -> Any:
+    """Return the value to hash for a global that a function uses.
+
+    For a module that is sent by value, the result has only the module's attributes that appear in ``names``.
+    """
+    if type(value) is not ModuleType or not goes_by_value(value):
+        return value
+    if identity(value) in inside:  # Modules may import one another.
+        return value.__name__
+    attributes = [name for name in dict.fromkeys(names) if name in vars(value)]
+    _used_names.setdefault(value, set()).update(attributes)
+    return [(name, _used_content(vars(value)[name], names, (*inside, identity(value)))) for name in attributes]
+
+
+def used_part(module: ModuleType) -> dict[str, Any]:
+    """Return those attributes of ``module`` that are used by the code that is being sent.
+
+    The other attributes are left out, because they may be unpicklable, such as a lock.
+    """
+    names = _used_names.get(module, vars(module).keys())
+    return {name: value for name, value in vars(module).items() if name in names and name not in _OF_IMPORT}
+
+
+def _bytecode_parts(code: CodeType) -> list[Any]:
+    """Return all of a code object but its file, its line numbers and its docstring."""
+    steps = code.co_code
+    consts = own_constants(code)
+    if PYTHON >= (3, 14):  # A docstring shifts the numbers of the other constants, so these count in the order of use.
+        used = list(dis.get_instructions(code))
+        steps = repr([(step.opcode, 0 if step.opcode in dis.hasconst else step.arg) for step in used]).encode()
+        consts = tuple(step.argval for step in used if step.opcode in dis.hasconst)
+    elif consts and type(consts[0]) is str and not code.co_name.startswith("<"):
+        consts = (None, *consts[1:])  # The docstring.
+    return [
+        code.co_name,
+        code.co_argcount,
+        code.co_posonlyargcount,
+        code.co_kwonlyargcount,
+        code.co_flags & ~_HAS_DOCSTRING,
+        steps,
+        consts,
+        code.co_names,
+        code.co_varnames,
+        code.co_freevars,
+        code.co_cellvars,
+        getattr(code, "co_exceptiontable", b""),
+    ]
+
+
+def _cell_parts(cell: CellType) -> list[Any]:
+    try:
+        return [cell.cell_contents]
+    except ValueError:  # Empty.
+        return []
+
+
+#: How to read the pieces of code that plain pickle refuses, or would write by name.
+_PARTS_OF: dict[Any, Callable[[Any], list[Any]]] = {
+    CodeType: _bytecode_parts,
+    CellType: _cell_parts,
+    ContextVar: default_of,
+    LruCache: lambda cached: [cached.__wrapped__, cached.cache_parameters()],
+    MappingProxyType: lambda proxy: [dict(proxy)],
+    property: lambda member: [member.fget, member.fset, member.fdel],
+    classmethod: lambda method: [method.__func__],
+    staticmethod: lambda method: [method.__func__],
+}
+_PARTS = {identity(kind): parts for kind, parts in _PARTS_OF.items()}
+#: The types of a class's methods, by identity.
+_CODE = frozenset({identity(FunctionType), identity(property), identity(classmethod), identity(staticmethod)})
+
+
+PYTHON = sys.version_info[:2]
+
+
+class OtherPython(LookupError):
+    """Raised when stored code cannot be loaded because another version of Python has compiled it.
+
+    For a class, ``full_name`` is its "module:Class".
+    """
+
+    def __init__(self, described: str, python: tuple[int, ...], full_name: str = "") -> None:
+        super().__init__(
+            f"the code of {described} is for Python {python[0]}.{python[1]}, and this is {PYTHON[0]}.{PYTHON[1]}: "
+            f"give the object its class again, with concoord.upgrade, in a process that has imported that code"
+        )
+        self.full_name = full_name

@@ -1,0 +1,83 @@
+"""Decide which code is sent by value, with its bytecode, and which is sent by name.
+
+An ensemble outlives its drivers, so it cannot import modules that only they have. Code is therefore sent by value if it
+is not installed, or belongs to the package of a replicated class. The decision is made for a whole top-level package.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+import sysconfig
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import cloudpickle
+
+from concoord_ray.protocol.tags import PACKAGE
+from concoord_ray.runtime.pickling.class_versions.pinned_packages import NEVER_SENT, pinned
+from concoord_ray.runtime.pickling.cloudpickle_private import pickles_by_value
+
+_INSTALLED = tuple({sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")})
+#: Folders of installed packages, in every Python installation and every home directory.
+_SITES = frozenset({"site-packages", "dist-packages"})
+#: The answers of ``ship_by_value`` so far, by top-level package.
+_by_value: dict[str, bool] = {"__main__": True, **dict.fromkeys(NEVER_SENT, False)}
+
+
+def ship_by_value(package: str) -> bool:
+    """Return whether a top-level package is sent by value, and if so, register it with cloudpickle.
+
+    A package is sent by value if it is not installed, or if ``pin`` was called for it.
+    """
+    answer = _by_value.get(package)
+    # A package may be pinned after it was found to be installed.
+    if answer is None or (not answer and package in pinned):
+        module = sys.modules.get(package)
+        if module is None:
+            return False
+        # A namespace package has only folders, and a builtin module has neither.
+        file = getattr(module, "__file__", None) or next(iter(getattr(module, "__path__", ())), None)
+        _by_value[package] = file is not None and (package in pinned or not is_installed(file))
+        if _by_value[package]:
+            cloudpickle.register_pickle_by_value(module)
+    return _by_value[package]
+
+
+def is_installed(file: str) -> bool:
+    """Return whether a file belongs to Python or to an installed package, in whichever folder it was installed."""
+    path = Path(file)
+    if not _SITES.isdisjoint(path.parts) or any(path.is_relative_to(folder) for folder in _INSTALLED):
+        return True
+    return any(part.name in _installed_in(part.parent) for part in (path, *path.parents))
+
+
+@functools.cache
+def _installed_in(folder: Path) -> frozenset[str]:
+    """Return the files and folders that installers have put into a folder, as ``pip install --target`` does."""
+    records = (record.read_text("utf-8", "replace") for record in folder.glob("*.dist-info/RECORD"))
+    return frozenset(line.partition(",")[0].partition("/")[0] for record in records for line in record.splitlines())
+
+
+def is_compiled(module: Any) -> bool:
+    """Return whether a module is an extension module inside a package that is sent by value.
+
+    Such a module cannot be pickled, so it is sent by name.
+    """
+    if not isinstance(module, str) or not _by_value.get(module.partition(".")[0]):
+        return False
+    return str(getattr(sys.modules.get(module), "__file__", "")).endswith((".so", ".pyd"))
+
+
+def goes_by_value(code: Any) -> bool:
+    """Return whether a class, function, module, TypeVar, or function with a cache is pickled by value."""
+    module = code.__name__ if isinstance(code, ModuleType) else getattr(code, "__module__", None)
+    if isinstance(module, str):
+        ship_by_value(module.partition(".")[0])
+        # Executors never import ``api.shipped``.
+        if module in ("builtins", f"{PACKAGE}.api.shipped") or is_compiled(module):
+            return False
+        if isinstance(code, ModuleType) and code.__spec__ is None and sys.modules.get(module) is not code:
+            return True  # It was unpickled, and is not this process's own module of that name.
+    return pickles_by_value(code)

@@ -1,0 +1,320 @@
+"""Take apart the arrays, tables and tensors of NumPy, pandas, pyarrow, polars and PyTorch, in order to hash them.
+
+The pickles of these values show how they lie in memory: strides, blocks, chunks, padding, whatever is under a missing
+item, and caches. All that differs between equal values, and may change in a snapshot or by a mere read. Their texts and
+``tolist`` leave things out. So each reader here returns a value's type of item, its shape or labels, and its items.
+
+A reader's cost does not depend on the size of its value, since the items stay where they are until ``Items.cut`` asks
+for some. This module imports none of those packages: a process that has such a value has imported its package.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import math
+import sys
+from collections.abc import Callable
+from typing import Any, NamedTuple, cast
+
+from concoord_ray.runtime.pickling.class_versions.code_versions import LruCache
+from concoord_ray.runtime.pickling.function_caches import CommandCache
+from concoord_ray.runtime.pickling.value_parts import Hash, Reader
+from concoord_ray.runtime.safe_repr import type_name
+
+#: How many items cost one unit of a digest's budget: numbers that are hashed in bulk, and the columns of a table.
+_NUMBERS = 64.0
+_COLUMNS = 1 / 32
+_PICKLING_METHODS = frozenset({"__reduce__", "__reduce_ex__", "__getstate__"})
+
+
+class Items(NamedTuple):
+    """A sequence that may be too long to read whole."""
+
+    size: int
+    #: Returns a value that stands for the items between two indexes. Numbers stand there as the hash of their memory.
+    cut: Callable[[int, int, Hash], Any]
+    #: How many items cost one unit of a digest's budget.
+    per_unit: float = 1.0
+
+
+def counts_as(cls: type) -> type:
+    """Return the class that stands for a value's class. That is another only if ``cls`` is a mere way to store it."""
+    name = type_name(cls)
+    if name.startswith("pandas.") and name.endswith(".RangeIndex"):
+        return cls.__mro__[1]
+    if name.startswith("numpy.") and issubclass(cls, number := sys.modules["numpy"].number):
+        return cast(type, number)  # Its dtype says which. A pickle turns a ``longlong`` into an ``int64``.
+    return LruCache if cls is CommandCache else cls  # A pickle turns the one into the other.
+
+
+def reader_of(cls: type, readers: dict[str, Reader]) -> Reader | None:
+    """Return the reader for a class or its nearest base. None if it has none, or a user's subclass pickles itself."""
+    pickling_packages: set[str] = set()
+    for base in counts_as(cls).__mro__:
+        package, _, in_package = type_name(base).partition(".")
+        key = f"{package}.{in_package.rpartition('.')[2]}" if in_package else f"builtins.{package}"
+        if key in readers:
+            return readers[key] if pickling_packages <= {package} else None
+        if not _PICKLING_METHODS.isdisjoint(vars(base)):
+            pickling_packages.add(package)
+    return None
+
+
+def _buffer(value: Any) -> list[Any]:
+    """Read a ``bytearray`` or an ``array.array``, whose pickle would be a copy of it all."""
+
+    def cut(start: int, stop: int, hash_of: Hash) -> bytes:
+        with memoryview(value) as memory:
+            return hash_of(memory[start:stop])
+
+    return [getattr(value, "typecode", ""), Items(len(value), cut, _NUMBERS), getattr(value, "__dict__", None)]
+
+
+# NumPy.
+
+
+def _array(value: Any) -> list[Any]:
+    """Read an array or a scalar, with the attributes of a user's subclass."""
+    plain = sys.modules["numpy"].asarray(value)
+    own = None if type(value).__module__.startswith("numpy") else getattr(value, "__dict__", None)
+    items = plain.reshape(-1) if plain.flags.c_contiguous else plain.flat  # A slice of ``flat`` is slow.
+    return [*_array_contents(plain.dtype, plain.shape, lambda start, stop: items[start:stop]), own or None]
+
+
+def _masked_array(value: Any) -> list[Any]:
+    """Read a masked array, with zeros in place of whatever lies under the mask."""
+    numpy = sys.modules["numpy"]
+    data = numpy.asarray(value.data)
+    mask = numpy.broadcast_to(numpy.ma.getmask(value), value.shape)
+
+    def cut_visible(start: int, stop: int) -> Any:
+        return numpy.ma.array(data.flat[start:stop], mask=mask.flat[start:stop]).filled(numpy.zeros((), data.dtype))
+
+    is_constant = value is numpy.ma.masked  # It has no fill value.
+    fill = None if is_constant else numpy.asarray(value.fill_value).astype(data.dtype)
+    return [*_array_contents(data.dtype, data.shape, cut_visible), fill, mask]
+
+
+def _array_contents(dtype: Any, shape: tuple[int, ...], cut: Callable[[int, int], Any]) -> list[Any]:
+    """Return the contents of an array. ``cut`` returns the items between two indexes, in C order."""
+    is_read_one_by_one = dtype.hasobject or dtype.char in "gG"  # The latter are long doubles.
+    per_unit = 1.0 if is_read_one_by_one else _NUMBERS * 8 / max(8, dtype.itemsize)
+    items = Items(math.prod(shape), lambda start, stop, hash_of: _numpy_items(cut(start, stop), hash_of), per_unit)
+    return [repr(shape), _numpy_type(dtype), items]
+
+
+def _numpy_type(dtype: Any) -> Any:
+    """Describe a dtype without its byte order and its padding."""
+    if dtype.names is not None:
+        return [[name, repr(dtype[name].shape), _numpy_type(dtype[name].base)] for name in dtype.names]
+    return dtype.str[1:] if dtype.kind in "biufcmMSUVO" else dtype
+
+
+def _numpy_items(items: Any, hash_of: Hash) -> Any:
+    """Return a value that stands for a flat array, whatever its byte order and padding."""
+    numpy = sys.modules["numpy"]
+    dtype = items.dtype
+    if dtype.names is not None:
+        return [_numpy_items(items[name].flatten(), hash_of) for name in dtype.names]
+    if dtype.hasobject:
+        return items.tolist()
+    if dtype.char in "gG":  # A long double has padding.
+        return [numpy.format_float_scientific(number) for number in (*items.real, *items.imag)]
+    items = numpy.ascontiguousarray(items, dtype.newbyteorder("="))
+    if dtype.kind == "f" and (is_nan := numpy.isnan(items)).any():
+        items = items.copy()
+        items[is_nan] = numpy.nan  # The NaN that a division gives has another sign.
+    return hash_of(items.view("u1") if dtype.itemsize else b"")
+
+
+# PyTorch.
+
+
+def _tensor(value: Any) -> list[Any]:
+    """Read a tensor. Its ``grad`` is left out, as it is in an argument's pickle."""
+    about = [str(value.dtype), str(value.layout), str(value.device), value.requires_grad, vars(value) or None]
+    torch = sys.modules["torch"]
+    tensor = value.detach()
+    if tensor.is_nested:
+        return [*about, *tensor.unbind()]
+    about.append(repr(tuple(tensor.shape)))
+    if tensor.is_meta:
+        return about
+    if tensor.is_quantized:
+        return [*about, tensor.int_repr(), tensor.dequantize()]
+    if tensor.layout != torch.strided:
+        entries = tensor.to_sparse().coalesce()
+        return [*about, entries.indices(), entries.values()]
+
+    def cut(start: int, stop: int, hash_of: Hash) -> bytes:
+        if tensor.is_contiguous() or stop - start == tensor.numel():
+            part = tensor.reshape(-1)[start:stop]
+        else:  # Flattening would copy it all.
+            part = tensor[_unravelled(torch.arange(start, stop), tensor.shape)]
+        copy = torch.empty(stop - start, dtype=tensor.dtype, device="cpu").copy_(part)
+        return hash_of((ctypes.c_ubyte * copy.nbytes).from_address(copy.data_ptr()))
+
+    return [*about, Items(tensor.numel(), cut, _NUMBERS)]
+
+
+def _optimizer(value: Any) -> list[Any]:
+    """Read an optimizer, with the default that its ``__setstate__`` adds if it is missing."""
+    return [{"differentiable": False, **value.defaults}, value.state, value.param_groups]
+
+
+def _unravelled(indexes: Any, shape: tuple[int, ...]) -> tuple[Any, ...]:
+    """Return the coordinates of items, given their indexes in C order."""
+    return tuple(indexes // math.prod(shape[axis + 1 :]) % size for axis, size in enumerate(shape))
+
+
+# pandas.
+
+
+def _frame(value: Any) -> list[Any]:
+    def columns(start: int, stop: int, _: Hash) -> list[Any]:
+        return [value.iloc[:, position].array for position in range(start, stop)]
+
+    return [*_about_table(value), value.columns, value.index, Items(value.shape[1], columns, _COLUMNS)]
+
+
+def _series(value: Any) -> list[Any]:
+    return [*_about_table(value), value.name, value.index, value.array]
+
+
+def _about_table(value: Any) -> list[Any]:
+    """Return what a table has besides labels and items. ``_metadata`` is how a subclass declares its attributes."""
+    own = [getattr(value, name, None) for name in value._metadata]
+    return [value.attrs or None, value.flags.allows_duplicate_labels, *own]
+
+
+def _index(value: Any) -> list[Any]:
+    def labels(start: int, stop: int, _: Hash) -> list[Any]:
+        part = value[start:stop]  # First, since a range or a MultiIndex does not store its labels one by one.
+        return [part.get_level_values(level).array for level in range(part.nlevels)]
+
+    return [list(value.names), getattr(value, "freq", None), Items(len(value), labels, _NUMBERS)]
+
+
+def _column(value: Any) -> list[Any]:
+    """Read any ``ExtensionArray``, which is what a column of a table is."""
+    pandas = sys.modules["pandas"]
+    numpy = sys.modules["numpy"]
+    dtype = value.dtype
+    if type(value) is pandas.arrays.NumpyExtensionArray:
+        return [numpy.asarray(value)]
+    if isinstance(value, pandas.Categorical):
+        return [dtype, value.codes]
+    if isinstance(dtype, pandas.ArrowDtype):
+        return [value.__arrow_array__()]
+    if hasattr(type(value), "asi8"):  # Times, durations and periods.
+        return [dtype, value.asi8]
+    numbers = getattr(dtype, "numpy_dtype", None)
+
+    def cut(start: int, stop: int, _: Hash) -> list[Any]:
+        part = value[start:stop]
+        is_missing = numpy.asarray(part.isna())
+        present = part[~is_missing]
+        return [is_missing, present.to_numpy(object if numbers is None else numbers)]
+
+    return [dtype, Items(len(value), cut, 1.0 if numbers is None else _NUMBERS)]
+
+
+def _column_type(dtype: Any) -> list[Any]:
+    """Read an ``ExtensionDtype``, whose ``_metadata`` names the attributes that define it."""
+    return [getattr(dtype, name) for name in dtype._metadata]
+
+
+# pyarrow.
+
+
+def _arrow_table(value: Any) -> list[Any]:
+    def columns(start: int, stop: int, _: Hash) -> list[Any]:
+        return [value.column(position) for position in range(start, stop)]
+
+    return [value.schema, value.num_rows, Items(value.num_columns, columns, _COLUMNS)]
+
+
+def _arrow_array(value: Any) -> list[Any]:
+    per_unit = _NUMBERS if sys.modules["pyarrow"].types.is_primitive(value.type) else 1.0
+    items = Items(len(value), lambda start, stop, hash_of: _arrow_items(value[start:stop], hash_of), per_unit)
+    return [value.type, items]
+
+
+def _arrow_items(part: Any, hash_of: Hash) -> list[Any]:
+    """Return the values that stand for a slice of a column, however it is divided into chunks."""
+    arrow = sys.modules["pyarrow"]
+    kind = part.type
+    types = arrow.types
+    if isinstance(part, arrow.ChunkedArray):
+        part = part.chunk(0) if part.num_chunks == 1 else part.combine_chunks()
+    if isinstance(kind, arrow.BaseExtensionType):
+        return [part.storage]
+    if types.is_dictionary(kind):
+        return [part.dictionary, part.indices]
+    if types.is_union(kind) or types.is_run_end_encoded(kind):
+        return [[getattr(scalar, "type_code", None), scalar.value] for scalar in part]
+    if types.is_map(kind):
+        return [scalar.values for scalar in part]
+    if not (types.is_nested(kind) or types.is_primitive(kind)) or types.is_null(kind):
+        return list(part.to_pylist())  # Texts, bytes and decimals, which Python has exact types for.
+    # The memory under a missing item may hold anything, so only the items that are present count.
+    is_valid = part.is_valid().to_numpy(zero_copy_only=False)
+    present = part.drop_null() if part.null_count else part
+    return [is_valid, *_arrow_present_items(present, kind, hash_of)]
+
+
+def _arrow_present_items(present: Any, kind: Any, hash_of: Hash) -> list[Any]:
+    """Return the values that stand for a column of structs, lists or numbers in which no item is missing."""
+    types = sys.modules["pyarrow"].types
+    if types.is_struct(kind):
+        return list(present.flatten())
+    if types.is_nested(kind):
+        return [present.value_lengths(), present.flatten()]
+    if types.is_boolean(kind):
+        return [present.to_numpy(zero_copy_only=False)]
+    if not len(present):
+        return [0]
+    width_bytes = kind.bit_width // 8
+    _validity, numbers = present.buffers()
+    return [hash_of(numbers.slice(present.offset * width_bytes, len(present) * width_bytes))]
+
+
+# polars.
+
+
+def _polars_frame(value: Any) -> list[Any]:
+    return [Items(value.width, lambda start, stop, _: value.get_columns()[start:stop], _COLUMNS)]
+
+
+def _polars_series(value: Any) -> list[Any]:
+    def cut(start: int, stop: int, _: Hash) -> Any:
+        part = value.slice(start, stop - start)
+        return (part.to_physical() if part.dtype.is_temporal() else part).to_list()  # Numbers are quicker to read.
+
+    return [value.name, Items(len(value), cut)]
+
+
+#: The reader for each class and its subclasses, by the package and the name of the class. Versions of a package
+#: keep their classes in different modules.
+READERS: dict[str, Reader] = {
+    "functools._lru_cache_wrapper": lambda cached: [cached.__wrapped__],
+    "builtins.bytearray": _buffer,
+    "array.array": _buffer,
+    "numpy.ndarray": _array,
+    "numpy.generic": _array,
+    "numpy.MaskedArray": _masked_array,
+    "torch.Tensor": _tensor,
+    "torch.Optimizer": _optimizer,
+    "pandas.DataFrame": _frame,
+    "pandas.Series": _series,
+    "pandas.Index": _index,
+    "pandas.ExtensionArray": _column,
+    "pandas.ExtensionDtype": _column_type,
+    "pyarrow.Table": _arrow_table,
+    "pyarrow.RecordBatch": _arrow_table,
+    "pyarrow.Array": _arrow_array,
+    "pyarrow.ChunkedArray": _arrow_array,
+    "pyarrow.Scalar": lambda value: [sys.modules["pyarrow"].array([value], value.type)],
+}
+#: The readers for states and results. Fingerprints are stored, so they go on reading polars by its pickles.
+REPLICA_READERS = {**READERS, "polars.DataFrame": _polars_frame, "polars.Series": _polars_series}

@@ -1,0 +1,208 @@
+"""A constructor's arguments as texts, by which a later process can tell whether it asks for the same object.
+
+A short plain value, or a handle, is its repr. The repr of anything else may hide a difference, or differ between equal
+values, so it is only shown, and followed by a hash that is compared.
+
+The text of a large configuration is cut, and may not show where it differs. So its first *fields* have texts too, under
+names such as ``config.retries`` or ``options['rate']``. Only the warning uses them, once a hash has shown a difference.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+import re
+from collections import deque
+from collections.abc import Callable
+from enum import Enum
+from itertools import islice
+from types import CodeType
+from typing import Any
+
+from typing_extensions import override
+
+from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
+from concoord_ray.runtime.brief_repr import BriefRepr, has_repr, shown_attributes
+from concoord_ray.runtime.class_members import once_if_shipped
+from concoord_ray.runtime.context import executing
+from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
+from concoord_ray.runtime.pickling.ray_types.actor_handles import is_actor_handle
+from concoord_ray.runtime.pickling.ray_types.ray_refs import ReplicatedRef, is_ref_of_ray
+from concoord_ray.runtime.pickling.ray_types.ray_tasks import is_task_of_ray, task_parts
+from concoord_ray.runtime.pickling.tracebacks import own_constants
+from concoord_ray.runtime.safe_repr import ADDRESS, read_signature
+
+_LONGEST_TEXT = 80
+#: Every handle of the object carries the texts, so only this many fields of an argument are looked at.
+_MOST_FIELDS = 64
+#: The name of an empty text which says that an argument has more fields. One that is missing may then be among those.
+_INCOMPLETE = "{}..."
+#: The packages whose values count as one field.
+_OF_SIMPLE_VALUES = ("datetime", "decimal", "pathlib", "uuid")
+#: A comparison leaves out all before a hash, and the end of a whole float.
+_NOT_COMPARED = re.compile(r"^.* (?=\(hash \w+\)$)|\.0$", re.DOTALL)
+
+#: Returns the description of a handle's object, or of a replicated object; None for any other value.
+InfoOf = Callable[[Any], "ObjectInfo | None"]
+
+
+def argument_texts(cls: type, args: tuple[Any, ...], kwargs: dict[str, Any], info_of: InfoOf) -> dict[str, str]:
+    """Return the texts of the arguments that are given, by parameter name. One that cannot be read is left out."""
+    if not args and not kwargs:
+        return {}
+    try:
+        given = dict(read_signature(cls).bind(*args, **kwargs).arguments)
+    except (TypeError, ValueError):  # The class has no signature, or its constructor will refuse the arguments.
+        given = {"args": args, "kwargs": kwargs}
+    return _texts_with_fields(given, info_of)
+
+
+def with_default_texts(cls: type, texts: dict[str, str]) -> dict[str, str]:
+    """Return the texts of the given arguments, and of the defaults for the other parameters."""
+    defaults = default_texts(cls)
+    # A given argument need not have the fields of its default.
+    return {name: text for name, text in defaults.items() if _parameter_of(name) not in texts or name in texts} | texts
+
+
+@once_if_shipped
+def default_texts(cls: type) -> dict[str, str]:
+    """Return the texts of the values that the constructor's parameters have if no argument is given."""
+    try:
+        bound = read_signature(cls).bind_partial()
+    except (TypeError, ValueError):
+        return {}
+    bound.apply_defaults()
+    return _texts_with_fields(bound.arguments, lambda _: None)
+
+
+def texts_differ(stored: str, text: str) -> bool:
+    """Return whether two texts are of different values."""
+    return _NOT_COMPARED.sub("", stored) != _NOT_COMPARED.sub("", text)
+
+
+def is_field(name: str) -> bool:
+    """Return whether the text with this name is of a part of an argument, and not of a whole one."""
+    return name != _parameter_of(name)
+
+
+def differing_fields(parameter: str, stored: dict[str, str], texts: dict[str, str]) -> list[str]:
+    """Return the names of the fields in which an argument differs, as far as the texts tell. One side may lack them."""
+    theirs, ours = (
+        [name for name in side if is_field(name) and _parameter_of(name) == parameter] for side in (stored, texts)
+    )
+    changed = [name for name in ours if name in stored and texts_differ(stored[name], texts[name])]
+    if changed or not (theirs and ours) or _INCOMPLETE.format(parameter) in (*theirs, *ours):
+        return changed
+    return [name for name in (*theirs, *ours) if (name in stored) != (name in texts)]
+
+
+def _parameter_of(name: str) -> str:
+    return re.split(r"[.\[]", name, maxsplit=1)[0]
+
+
+def _texts_with_fields(values: dict[str, Any], info_of: InfoOf) -> dict[str, str]:
+    """Return the texts of arguments, and those of the fields of each argument that is not shown whole."""
+    texts = _texts(values, info_of)
+    for name, text in list(texts.items()):
+        is_shown_whole = "..." not in text and "<" not in text and len(text) < _LONGEST_TEXT
+        if not is_shown_whole and (fields := _fields_of(name, values[name], info_of)):
+            texts |= _field_texts(name, fields, info_of)
+    return texts
+
+
+def _field_texts(parameter: str, fields: dict[str, Any], info_of: InfoOf) -> dict[str, str]:
+    """Return the texts of an argument's fields, and of theirs in turn. The outer ones come first."""
+    leaves = {}
+    todo = deque(fields.items())
+    for _ in range(_MOST_FIELDS):
+        if not todo:
+            break
+        name, value = todo.popleft()
+        if inner := _fields_of(name, value, info_of):
+            todo += inner.items()
+        elif _is_simple(value) or info_of(value) is not None:
+            leaves[name] = value
+    return _texts(leaves, info_of) | ({_INCOMPLETE.format(parameter): ""} if todo else {})
+
+
+def _fields_of(name: str, value: Any, info_of: InfoOf) -> dict[str, Any]:
+    """Return the first items of a dict or list, or the public attributes of a record, by their names under ``name``."""
+    if _normalized(info_of, value) is not value:  # A handle, or a value of Ray.
+        return {}
+    most = _MOST_FIELDS + 1
+    if isinstance(value, dict):
+        items = islice(value.items(), most)
+        return {f"{name}[{key!r}]": item for key, item in items if _is_short_key(key)}
+    if isinstance(value, tuple) and hasattr(value, "_fields"):
+        return {f"{name}.{key}": item for key, item in zip(value._fields, value, strict=False)}
+    if isinstance(value, (list, tuple)):
+        return {f"{name}[{index}]": item for index, item in enumerate(islice(value, most))}
+    kind = type(value)
+    is_record = dataclasses.is_dataclass(kind) or hasattr(kind, "model_dump") or kind.__name__.endswith("Namespace")
+    if is_record or not has_repr(value):
+        attributes = islice(shown_attributes(value).items(), most)
+        return {f"{name}.{key}": item for key, item in attributes if not str(key).startswith("_")}
+    return {}
+
+
+def _is_simple(value: Any) -> bool:
+    """Return whether a value has no parts. Hashing any other field could repeat the work for the whole argument."""
+    is_empty = type(value) in (dict, list, tuple) and not value
+    package = str(type(value).__module__).partition(".")[0]
+    return is_empty or type(value) in PLAIN_TYPES or isinstance(value, Enum) or package in _OF_SIMPLE_VALUES
+
+
+def _is_short_key(key: Any) -> bool:
+    return len(key) <= _LONGEST_TEXT if type(key) is str else type(key) is int and key.bit_length() <= 64
+
+
+def _texts(values: dict[str, Any], info_of: InfoOf) -> dict[str, str]:
+    texts = {}
+    for name, value in values.items():
+        if (info := info_of(value)) is not None:
+            texts[name] = _handle_text(info)
+        elif type(value) in PLAIN_TYPES and len(text := repr(value)) <= _LONGEST_TEXT:
+            texts[name] = text
+        else:
+            with contextlib.suppress(NoFingerprint):
+                digest = _hash_of(value, info_of)
+                texts[name] = f"{_ArgumentRepr().repr(value)[:_LONGEST_TEXT]} (hash {digest})"
+    return texts
+
+
+def _handle_text(info: ObjectInfo) -> str:
+    return f"<concoord handle {info.class_name} {f'#{info.object_id}' if info.name is None else repr(info.name)}>"
+
+
+class _ArgumentRepr(BriefRepr):
+    """On a replica, shows an object by its class: its repr may be another on the other replicas."""
+
+    @override
+    def repr_instance(self, x: Any, level: int) -> str:
+        is_shown = executing() is None or type(x) in PLAIN_TYPES
+        return ADDRESS.sub("", super().repr_instance(x, level)) if is_shown else f"<{type(x).__name__}>"
+
+
+def _hash_of(value: Any, info_of: InfoOf) -> str:
+    hasher = ExactHasher(_bare_name, normalize=functools.partial(_normalized, info_of))
+    return hasher.hashed([value])[-6:].hex()
+
+
+def _bare_name(cls: type) -> str:
+    """Return a class's name without its module, which is ``__main__`` in a script and another in its tasks."""
+    return qualified_name(cls).rpartition(".")[2]
+
+
+def _normalized(info_of: InfoOf, value: Any) -> Any:
+    """Return the value to hash for a part of an argument: a text for a handle, and 5 for 5.0."""
+    info = info_of(value)
+    if info is not None:
+        return _handle_text(info)
+    if is_task_of_ray(type(value)):
+        return task_parts(value)
+    if is_actor_handle(type(value)) or is_ref_of_ray(type(value)) or issubclass(type(value), ReplicatedRef):
+        return repr(value)
+    if type(value) is CodeType:  # A function that was sent to the replicas carries its source lines.
+        return value.replace(co_consts=own_constants(value))
+    return int(value) if type(value) is float and value.is_integer() else value

@@ -1,0 +1,287 @@
+"""Hash all of a call's arguments, to tell whether a later call has equal ones.
+
+Idempotency keys store these hashes, and so do objects for their constructors (``constructor_arguments``). Callers of
+different releases compare them, so they must never change.
+"""
+
+from __future__ import annotations
+
+import copy
+import dis
+import enum
+from collections.abc import Callable, Iterator
+from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
+from types import CodeType, FunctionType
+from typing import Any, cast
+
+import cloudpickle
+
+from concoord_ray.protocol.commands import encode_plain
+from concoord_ray.runtime.class_members import nested_code
+from concoord_ray.runtime.pickling.class_versions.class_names import name_of
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
+from concoord_ray.runtime.pickling.digests.array_and_table_parts import READERS, Items, counts_as, reader_of
+from concoord_ray.runtime.pickling.sampled_walk import hash_tokens
+from concoord_ray.runtime.pickling.value_parts import (
+    MAX_DEPTH,
+    PLAIN,
+    TOKEN_MARK,
+    Instead,
+    LongTexts,
+    TypeInfo,
+    TypeInfos,
+    cycle_token,
+    describe_type,
+    is_iterator,
+    is_long_text,
+    items_between,
+    parts_of,
+    plain_token,
+    strong_hash_of,
+)
+from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory, or_nothing
+
+#: The hash of an object in a cycle depends on the path within the cycle, so it is read once for each such path. The
+#: paths through a clique are countless, so the hasher gives up after this many repeated visits.
+_MAX_REPEATS = 200_000
+#: It also gives up once those visits have read this many items.
+_MAX_REPEATED_ITEMS = 5_000_000
+#: Where pydantic 2 and 1 note which fields were given.
+_FIELDS_SET = frozenset({"__pydantic_fields_set__", "__fields_set__"})
+_UNROUNDED = Context(MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX, traps=[])
+#: The classes that JSON carries as texts, each with its reader. The text of a time has its offset, and not the class
+#: of its zone.
+_JSON_READERS: dict[str, Callable[[Any], list[Any]]] = {
+    "datetime.datetime": lambda moment: [str(moment)],
+    "datetime.time": lambda moment: [str(moment)],
+    "uuid.UUID": lambda uuid: [str(uuid)],
+    "decimal.Decimal": lambda number: [tuple(Decimal.normalize(number, _UNROUNDED).as_tuple())],
+}
+#: By identity: a container in the fields of a model, and what ``_as_in_json`` has made of it.
+_JsonForms = dict[int, tuple[Any, Any]]
+
+
+class NoFingerprint(ValueError):
+    """A value is nested too deeply, has too many cycles, or has a part that cannot be read."""
+
+
+def fingerprint(value: Any, instead: Instead) -> bytes:
+    """Return the hash of a call's arguments for an idempotency key. Raises NoFingerprint.
+
+    ``instead`` may return the values to hash in place of an object; for a class that is one value, its name.
+    """
+
+    def name_class(cls: type) -> str:
+        (name,) = instead(cls) or (cls.__name__,)
+        return qualified_name(cls) if name == cls.__name__ else str(name)
+
+    return ExactHasher(name_class, instead=instead, ignores_json_trip=True).hashed([value])
+
+
+def qualified_name(cls: type) -> str:
+    """Return "module.Outer.Inner" for a class, which is the same in every process of a program."""
+    module = str(cls.__module__).replace("__mp_main__", "__main__")  # A script has that name in multiprocessing.
+    in_module = name_of(cls).partition(":")[2] if goes_by_value(cls) else cls.__qualname__
+    return f"{module}.{in_module}"
+
+
+class ExactHasher:
+    """Hashes all of a value, however large. The order of a dict's items does not count, as for ``==``."""
+
+    def __init__(
+        self,
+        name_class: Callable[[type], str],
+        *,
+        instead: Instead | None = None,
+        normalize: Callable[[Any], Any] | None = None,
+        ignores_json_trip: bool = False,
+    ) -> None:
+        """``name_class`` returns the name that stands for a class.
+
+        ``normalize`` may replace each value, at any depth. ``instead`` may replace the parts of an object, whose class
+        still counts. With ``ignores_json_trip`` a request equals the one that a retry has read back from its JSON.
+        """
+        self._name_class = name_class
+        self._instead = instead
+        self._normalize = normalize
+        self._ignores_json_trip = ignores_json_trip
+        self._types = TypeInfos(self._describe)
+        #: The nesting level of each object that is being read, by identity.
+        self._open: dict[int, int] = {}
+        #: (object, hash) for each object that was read, by its identity. The hash is None if the object leads to a
+        #: cycle, since it then depends on the path. The object is stored so that its identity cannot be reused.
+        self._visited: dict[int, tuple[Any, bytes | None]] = {}
+        #: The hashes of those among the latter that were read without leading back to an object that was open. Such a
+        #: hash holds again while no object is being read a second time, since no part of its cycles is open then.
+        self._closed: dict[int, bytes] = {}
+        self._n_open_repeats = 0
+        #: The lowest nesting level to which the object that is being read has led back.
+        self._lowest_level = MAX_DEPTH
+        self._json_forms: _JsonForms = {}
+        self._n_cycles = 0
+        self._n_repeats = 0
+        self._n_repeated_items = 0
+        self._texts = LongTexts(strong_hash_of)
+
+    def hashed(self, value: Any) -> bytes:
+        """Return the hash of a value, or its encoding if it is short and plain. Raises NoFingerprint."""
+        if self._normalize is not None:
+            value = self._normalize(value)
+        if identity(type(value)) in PLAIN:
+            return cast("bytes", self._texts.shortened(value)) if is_long_text(value) else plain_token(value)
+        key = identity(value)
+        if key in self._visited:
+            _, known_hash = self._visited[key]
+            if known_hash is not None:
+                return known_hash
+            if key in self._closed and not self._n_open_repeats:
+                self._n_cycles += 1
+                return self._closed[key]
+            self._n_repeats += 1
+        if self._n_repeats > _MAX_REPEATS or self._n_repeated_items > _MAX_REPEATED_ITEMS:
+            raise NoFingerprint("they have too many cycles")
+        depth = len(self._open)
+        if depth == MAX_DEPTH:
+            raise NoFingerprint(f"they are nested about {MAX_DEPTH} levels deep, or more")
+
+        if key in self._open:
+            self._n_cycles += 1
+            self._lowest_level = min(self._lowest_level, self._open[key])
+            return _joined([cycle_token(depth - self._open[key])])
+
+        cycles_before = self._n_cycles
+        lowest_before = self._lowest_level
+        is_repeat = key in self._visited
+        self._open[key] = self._lowest_level = depth
+        self._n_open_repeats += is_repeat
+        tokens = self._tokens(value)
+        self._n_open_repeats -= is_repeat
+        self._n_repeated_items += len(tokens) if is_repeat else 0
+        del self._open[key]
+
+        value_hash = _joined(tokens)
+        has_cycles = self._n_cycles > cycles_before
+        self._visited[key] = value, None if has_cycles else value_hash
+        if has_cycles and self._lowest_level == depth:
+            self._closed[key] = value_hash
+        self._lowest_level = min(self._lowest_level, lowest_before)
+        return value_hash
+
+    def _tokens(self, value: Any) -> list[bytes]:
+        """Return the bytes for an object's class, its parts and its items."""
+        info = self._types.of(type(value))
+        if self._instead is not None and not isinstance(value, type):
+            replacement = self._instead(value)
+            if replacement is not None:
+                return [info.token, *self._item_tokens(list, replacement)]
+        tokens = [info.token]
+        if not info.has_only_items:
+            tokens += self._item_tokens(list, self._parts(value, info))
+        if info.container is not None:
+            tokens += self._item_tokens(info.container, value)
+        return tokens
+
+    def _item_tokens(self, container: Any, value: Any) -> list[bytes]:
+        """Return the number of a container's items, and their hashes. ``container`` is its ``TypeInfo.container``."""
+        if container is set or container is frozenset:
+            hashes = sorted(map(self.hashed, container.__iter__(value)))
+        elif container is dict:
+            hashes = sorted(self.hashed(key) + self.hashed(item) for key, item in dict.items(value))
+        else:
+            hashes = list(map(self.hashed, items_between(container, value, 0, container.__len__(value))))
+        return [encode_plain(len(hashes)), *hashes]
+
+    def _parts(self, value: Any, info: TypeInfo) -> list[Any]:
+        """Return ``parts_of`` an object, with all items of an array, and with the code of an anonymous function."""
+        cls = type(value)
+        try:
+            if issubclass(cls, type):
+                return [self._name_class(counts_as(value)), value.__name__]
+            if cls is CodeType:
+                parameters = value.co_varnames[: value.co_argcount + value.co_kwonlyargcount]
+                return [value.co_code, value.co_consts, value.co_names, value.co_argcount, parameters]
+            parts = parts_of(value, info, self._select_attributes)
+            if cls is FunctionType and not _is_known_by_name(value):
+                parts += _code_and_variables(value)
+            return [
+                [part.size, part.cut(0, part.size, strong_hash_of)] if type(part) is Items else part for part in parts
+            ]
+        except Exception as error:  # User code may raise anything.
+            if is_out_of_memory(error):
+                raise
+            raise NoFingerprint(f"reading a {type_name(cls)} has raised {summary_of(error)}") from error
+
+    def _describe(self, cls: type) -> TypeInfo:
+        read = reader_of(cls, READERS)
+        if self._ignores_json_trip:
+            read = _JSON_READERS.get(type_name(cls), read)
+        info = describe_type(cls, self._name_class(counts_as(cls)), read)
+
+        def reduce(value: Any) -> Any:
+            """Read all that is sent: the items of an iterator, and what needs cloudpickle, like ``dict.keys()``."""
+            if is_iterator(cls):
+                return value.__reduce__()
+            return cloudpickle.Pickler.dispatch_table.get(cls, info.reduce)(value)
+
+        return info._replace(reduce=reduce)
+
+    def _select_attributes(self, value: Any, info: TypeInfo, attributes: dict[str, Any]) -> dict[str, Any]:
+        is_model = not _FIELDS_SET.isdisjoint(attributes) and type(attributes.get("__dict__")) is dict
+        if is_model and self._ignores_json_trip:
+            # A model that was read from JSON has been given all its fields, also those that were at their defaults.
+            attributes = {name: attribute for name, attribute in attributes.items() if name not in _FIELDS_SET}
+            attributes["__dict__"] = _as_in_json(attributes["__dict__"], self._json_forms)
+        return {
+            name: attribute
+            for name, attribute in list(attributes.items())
+            if not (name in info.cached and self._is_mere_cache(value, name, attribute))
+        }
+
+    def _is_mere_cache(self, value: Any, name: str, stored: Any) -> bool:
+        """Return whether a cached property gives its stored value again. If not, that was assigned, or changed."""
+        compute = getattr(getattr(type(value), name, None), "func", None)
+        if compute is None:  # The hash that attrs stores.
+            return True
+        return self.hashed([stored]) == self.hashed(or_nothing(lambda: [compute(copy.copy(value))]))
+
+
+def _joined(tokens: list[bytes]) -> bytes:
+    return TOKEN_MARK + b"#" + hash_tokens(tokens)
+
+
+def _as_in_json(value: Any, known: _JsonForms) -> Any:
+    """Return a model's fields with 1 for 1.0 and "a" for ``Kind.A``: pydantic validates JSON, but not defaults."""
+    if type(value) in (dict, list, tuple):
+        if identity(value) not in known:
+            known[identity(value)] = value, value  # This ends a cycle.
+            if type(value) is dict:
+                known[identity(value)] = value, {key: _as_in_json(item, known) for key, item in value.items()}
+            else:
+                known[identity(value)] = value, type(value)([_as_in_json(item, known) for item in value])
+        _, converted = known[identity(value)]
+        return converted
+    if isinstance(value, enum.Enum) and isinstance(value, (str, int)):
+        return value._value_
+    return int(value) if type(value) is float and value.is_integer() else value
+
+
+def _is_known_by_name(function: FunctionType) -> bool:
+    """Return False for a lambda or a local function, and for a wrapper that has taken the name of what it wraps."""
+    if "<" in function.__qualname__:
+        return False
+    return not (function.__closure__ and goes_by_value(function))
+
+
+def _code_and_variables(function: FunctionType) -> list[Any]:
+    """Return a function's code, and all values that are sent with it."""
+    namespace = function.__globals__ if goes_by_value(function) else {}
+    used = {name: namespace[name] for name in _loaded_globals(function.__code__) if name in namespace}
+    return [function.__code__, function.__defaults__, function.__kwdefaults__, function.__closure__, used]
+
+
+def _loaded_globals(code: CodeType) -> Iterator[str]:
+    for inner in nested_code(code):
+        for step in dis.get_instructions(inner):
+            if step.opname in ("LOAD_GLOBAL", "LOAD_NAME"):
+                yield step.argval

@@ -1,0 +1,383 @@
+"""Hash the result of a call, so that a replica can find out whether it has answered as the leader did.
+
+The hash goes into the log, and a replay may compare it years later, with other versions of libraries. An object is
+suspect if equal results get different hashes. So neither the order of a dict counts, nor the module of a class, nor the
+private attributes of a library's object, which are often caches.
+
+Large results are mostly **tables**: many rows of one shape. These are read by **columns**, so that Python code runs for
+each column, and only C code for each row. ``[{"id": 7, "tags": ["a"]}, {"id": 8, "tags": ["b", "c"]}]`` becomes the
+keys, the column ``[7, 8]``, the lengths ``[1, 2]``, and the column ``["a", "b", "c"]``.
+
+A shared part is in a column once for each path that leads to it, and there may be countless paths. So the columns of a
+table have a bounded size. What does not fit is hashed value by value, which reads a shared part only once. That choice
+depends on the values alone, and not on which of them are shared.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import re
+import sys
+import zlib
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain, compress
+from operator import attrgetter, iconcat, itemgetter, length_hint
+from typing import Any, NamedTuple
+
+from concoord_ray.protocol.commands import PLAIN_TYPES
+from concoord_ray.runtime.pickling.class_versions.pydantic_models import pickles_as_model
+from concoord_ray.runtime.pickling.digests.array_and_table_parts import Items, counts_as
+from concoord_ray.runtime.pickling.digests.state_digests import describe_on_replica, encode_plain_tree
+from concoord_ray.runtime.pickling.value_parts import (
+    SHORT_ROW,
+    SHORT_TEXT,
+    LongTexts,
+    TypeInfo,
+    TypeInfos,
+    checksum_of,
+    parts_of,
+    without_caches,
+)
+from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.runtime.stack_and_memory_limits import or_nothing
+
+#: The parts of a result count down to this depth.
+_RESULT_DEPTH = 24
+#: Of more objects than this that have to be read one by one, only so many count, since each costs microseconds.
+_RESULT_ITEMS = 10_000
+#: A larger set or dict counts by its length, unless its keys are strings or integers: it has no order to sample by.
+_RESULT_ENTRIES = 100_000
+#: A result that takes more work than this, some seconds, is not compared. A value that is read in bulk costs one unit.
+_MOST_WORK = 20_000_000
+_WORK_PER_CALL = 20
+_BYTES_PER_WORK = 128
+#: So many plain values are encoded at once.
+_PIECE_VALUES = 4096
+_PRIVATE_NAME = re.compile(r"_[^_]")
+#: Fewer values than this are no table, and neither are values of more classes than this.
+_FEWEST_ROWS = 4
+_MOST_CLASSES = 8
+#: Fewer values than this, of which some are plain, are most likely the fields of a single row.
+_FEWEST_MIXED_ROWS = 16
+#: All columns of a table together have at most this many values for each of its rows.
+_VALUES_PER_ROW = 128
+_MODEL_PARTS = attrgetter("__pydantic_extra__"), attrgetter("__pydantic_private__")
+
+
+class _Split(NamedTuple):
+    """A column that was taken apart."""
+
+    #: Plain values that tell how the new columns make up the old one.
+    shape: Any
+    columns: list[Sequence[Any]]
+
+
+#: Takes apart a column of one kind of value. Returns None if it cannot, or if they have more than so many parts.
+_Splitter = Callable[[Sequence[Any], int], "_Split | None"]
+
+
+class ResultHasher:
+    """Hashes one result.
+
+    A result is read as a tree that ends at ``_RESULT_DEPTH``, so cycles and shared parts make no difference. Outside of
+    columns, each part is read once for each depth at which it occurs.
+    """
+
+    def __init__(self, seed: int, replicated: Iterable[Any]) -> None:
+        """``replicated`` are the objects that reach the caller as handles, so that their state does not count."""
+        #: The versions of the packages whose pickles were read. With other versions, equal values may look different.
+        self.versions: dict[str, str] = {}
+        self._seed = seed
+        self._replicated_identities = set(map(identity, replicated))
+        self._types = TypeInfos(lambda cls: describe_on_replica(cls, counts_as(cls).__name__))
+        #: The answers of ``_package_versions``, by the identity of the class.
+        self._versions_by_class: dict[int, dict[str, str]] = {}
+        #: By identity and depth: a part, which is kept so that its identity is not used again, and its hash.
+        self._hashes: dict[tuple[int, int], tuple[Any, bytes]] = {}
+        #: By identity: an object, kept for the same reason, and its parts.
+        self._parts: dict[int, tuple[Any, list[Any]]] = {}
+        self._texts = LongTexts(checksum_of)
+        self._work = 0
+
+    def hashed(self, value: Any, depth: int = 0) -> bytes:
+        """Return the hash of a value that is at this depth in the result."""
+        self._work += _WORK_PER_CALL
+        if self._work > _MOST_WORK:
+            return b""
+        if type(value) in PLAIN_TYPES:
+            return encode_plain_tree(self._texts.shortened(value))
+        if type(value) is Items:
+            self._work += int(value.size / value.per_unit)
+            return self.hashed([value.size, or_nothing(value.cut, 0, value.size, checksum_of)], depth)
+        key = identity(value), depth
+        if key not in self._hashes:
+            info = self._types.of(type(value))
+            contents = or_nothing(self._contents, value, info, depth + 1) if depth < _RESULT_DEPTH else []
+            self._hashes[key] = value, b"%b%d" % (info.token, zlib.crc32(encode_plain_tree(contents)))
+        _, value_hash = self._hashes[key]
+        return value_hash if self._work <= _MOST_WORK else b""  # Where the work ends depends on the order of sets.
+
+    def _contents(self, value: Any, info: TypeInfo, depth: int) -> Any:
+        """Return the parts of an object, and then its items, as plain values and hashes."""
+        cls = type(value)
+        if cls is list or cls is tuple:
+            return [self._in_order(value, depth)]
+        if cls is dict:
+            return [[], *self._unordered(value, depth)]
+        if identity(value) in self._replicated_identities:
+            return []
+        parts = self._in_order(self._parts_of(value), depth)
+        self._record_versions(cls, info)
+        if info.container is None:
+            return parts
+        if info.container is OrderedDict:
+            return [parts, self._in_order(list(value.items()), depth)]
+        if info.container in (list, tuple, deque):
+            return [parts, self._in_order(list(value), depth)]
+        return [parts, *self._unordered(value, depth)]
+
+    def _unordered(self, value: Any, depth: int) -> list[Any]:
+        """Return the entries of a dict or set as plain values and hashes, sorted."""
+        is_dict = issubclass(type(value), dict)
+        entries = dict.items(value) if is_dict else value
+        self._work += len(entries)
+        if not _are_sortable(dict.keys(value) if is_dict else value):
+            if len(entries) > _RESULT_ENTRIES:
+                return [len(entries)]
+            return [sorted(self.hashed(entry, depth) for entry in entries)]
+        if not is_dict:
+            return [self._in_order(sorted(entries), depth)]
+        keys = sorted(dict.keys(value))
+        values = list(map(dict.get.__get__(value), keys))
+        return [self._in_order(keys, depth), self._in_order(values, depth)]
+
+    def _in_order(self, items: Sequence[Any], depth: int) -> list[Any]:
+        """Return items as plain values and hashes: column by column, as far as they are a table."""
+        if len(items) < _FEWEST_ROWS:
+            return [self.hashed(item, depth) for item in items]
+        contents: list[Any] = []
+        room = _VALUES_PER_ROW * len(items)
+        columns = deque([(items, depth)])
+        while columns and self._work <= _MOST_WORK:
+            column, depth = columns.popleft()
+            self._work += _WORK_PER_CALL + len(column)
+            types = set(map(type, column))
+            fewest = _FEWEST_ROWS if types.isdisjoint(PLAIN_TYPES) else _FEWEST_MIXED_ROWS
+            may_split = len(column) >= fewest and depth < _RESULT_DEPTH
+            if types <= PLAIN_TYPES:
+                contents.append(self._checksum_of_plain(column, types))
+            elif may_split and (split := self._split(column, types, min(room, _MOST_WORK))):
+                contents.append([split.shape, len(split.columns)])
+                room -= sum(map(len, split.columns))
+                columns.extend((inner, depth + 1) for inner in split.columns)
+            else:
+                contents.append([len(column), self._each_hashed(self._sample(column), depth)])
+        return contents
+
+    def _checksum_of_plain(self, column: Sequence[Any], types: set[type]) -> int:
+        """Hash plain values piece by piece. If they share texts, all their bytes together may not fit into memory."""
+        checksum = 0
+        for start in range(0, len(column), _PIECE_VALUES):
+            piece = column[start : start + _PIECE_VALUES]
+            encoded = encode_plain_tree(piece if _are_short(piece, types) else list(map(self._texts.shortened, piece)))
+            checksum = zlib.crc32(encoded, checksum)
+            self._work += len(encoded) // _BYTES_PER_WORK
+            if self._work > _MOST_WORK:
+                break
+        return checksum
+
+    def _each_hashed(self, values: Sequence[Any], depth: int) -> bytes:
+        """Hash values one by one. A value that occurs again costs no Python call."""
+        identities = list(map(identity, values))
+        distinct = dict(zip(identities, values, strict=True))
+        hashes = {key: self.hashed(value, depth) for key, value in distinct.items()}
+        return checksum_of(encode_plain_tree(list(map(hashes.__getitem__, identities))))
+
+    def _sample(self, column: Sequence[Any]) -> Sequence[Any]:
+        step = 1 + (len(column) - 1) // _RESULT_ITEMS
+        return column[self._seed % step :: step]
+
+    # Taking a column apart.
+
+    def _split(self, column: Sequence[Any], types: set[type], room: int) -> _Split | None:
+        """Return the parts of the values in a column, or first a column for each class. None if they are no table."""
+        # Classes go by their names. One replica may have two copies of a class, where another has one.
+        kinds = {cls: self._kind_of(cls) for cls in types}
+        if len(set(kinds.values())) > 1:
+            return _split_by_kind(column, kinds) if len(column) <= room else None
+        token, splitter = kinds[type(column[0])]
+        split = splitter(column, room) if splitter else None
+        return split and _Split([token, split.shape], split.columns)
+
+    def _kind_of(self, cls: type) -> tuple[bytes, _Splitter | None]:
+        """Return the name of a class, and the function that takes a column of its instances apart, if there is one."""
+        if cls in PLAIN_TYPES:
+            return b"", None
+        info = self._types.of(cls)
+        if info.has_only_items:
+            return info.token, _BUILTIN_SPLITTERS[cls]
+        if cls.__module__ == "numpy" and issubclass(cls, (sys.modules["numpy"].number, sys.modules["numpy"].bool_)):
+            return info.token, _split_numpy_scalars
+        if cls is Items or info.read is not None:
+            return info.token, None
+        self._record_versions(cls, info)
+        if info.container is not None:
+            is_named_tuple = info.container is tuple and hasattr(cls, "_fields")
+            return info.token, _split_tuples if is_named_tuple else None
+        if pickles_as_model(cls):
+            return info.token, self._split_models
+        return info.token, self._split_instances if info.has_only_dict else self._split_objects
+
+    def _split_instances(self, column: Sequence[Any], room: int) -> _Split | None:
+        """Take apart objects by their ``__dict__``."""
+        if not self._replicated_identities.isdisjoint(map(identity, column)):
+            return None
+        rows: list[Any] = list(map(vars, column))
+        self._work += sum(map(len, rows))
+        if self._work > _MOST_WORK:
+            return None
+        names = dict.fromkeys(set().union(*rows))
+        counted = self._select_attributes(column[0], self._types.of(type(column[0])), names)
+        if len(counted) < len(names):
+            rows = [{name: row[name] for name in row if name in counted} for row in rows]
+        return _split_dicts(rows, room)
+
+    def _split_models(self, column: Sequence[Any], room: int) -> _Split | None:
+        split = self._split_instances(column, room)
+        if split is not None:
+            split.columns.extend(list(map(part_of, column)) for part_of in _MODEL_PARTS)
+        return split
+
+    def _split_objects(self, column: Sequence[Any], room: int) -> _Split | None:
+        """Take apart objects that have a say in how they are pickled, such as dates. Python code runs for each."""
+        if not self._replicated_identities.isdisjoint(map(identity, column)):
+            return None
+        return _split_tuples(list(map(self._parts_of, self._sample(column))), room)
+
+    # Taking one object apart.
+
+    def _parts_of(self, value: Any) -> list[Any]:
+        """Return the parts of an object. They are read once, since its ``__getstate__`` may take long."""
+        key = identity(value)
+        if key not in self._parts:
+            self._work += _WORK_PER_CALL
+            self._parts[key] = value, or_nothing(parts_of, value, self._types.of(type(value)), self._select_attributes)
+        _, parts = self._parts[key]
+        return parts
+
+    def _select_attributes(self, value: Any, info: TypeInfo, attributes: dict[str, Any]) -> dict[str, Any]:
+        """Leave out cached properties, and the private attributes of an object of a library that has a version."""
+        attributes = without_caches(value, info, attributes)
+        versions = self._versions_of(type(value))
+        if any(version for package, version in versions.items() if package != "python"):
+            return {name: attribute for name, attribute in attributes.items() if not _PRIVATE_NAME.match(name)}
+        return attributes
+
+    def _record_versions(self, cls: type, info: TypeInfo) -> None:
+        versions = self._versions_of(cls)
+        if info.read is None:
+            self.versions.update(versions)
+        elif "pandas" in versions:  # A reader hides the pickle, but major versions keep texts and times in other types.
+            self.versions["pandas major"] = versions["pandas"].partition(".")[0]
+
+    def _versions_of(self, cls: type) -> dict[str, str]:
+        key = identity(cls)
+        if key not in self._versions_by_class:
+            self._versions_by_class[key] = _package_versions(cls)
+        return self._versions_by_class[key]
+
+
+def _split_by_kind(column: Sequence[Any], kinds: dict[type, Any]) -> _Split | None:
+    """Return a column for each kind of value, in the order in which they first occur."""
+    types = list(map(type, column))
+    numbers: dict[Any, int] = {}
+    number_by_type = {cls: numbers.setdefault(kinds[cls], len(numbers)) for cls in dict.fromkeys(types)}
+    if len(numbers) > _MOST_CLASSES:
+        return None
+    shape = list(map(number_by_type.__getitem__, types))
+    return _Split(shape, [list(compress(column, map(number.__eq__, shape))) for number in numbers.values()])
+
+
+def _split_lists(rows: Sequence[Any], room: int) -> _Split | None:
+    """Return one column with the items of all rows."""
+    lengths = list(map(len, rows))
+    return _Split(lengths, [_joined(rows)]) if sum(lengths) <= room else None
+
+
+def _split_tuples(rows: Sequence[Any], room: int) -> _Split | None:
+    """Return a column for each position if the rows are short and equally long, and else one with all their items."""
+    width = len(rows[0])
+    if width > SHORT_ROW or width * len(rows) > room or set(map(len, rows)) != {width}:
+        return _split_lists(rows, room)
+    items = _joined(rows)
+    return _Split(len(rows), [items[position::width] for position in range(width)])
+
+
+def _split_sets(rows: Sequence[Any], room: int) -> _Split | None:
+    if sum(map(len, rows)) > room or not _are_sortable(_joined(rows)):
+        return None
+    return _split_lists(list(map(sorted, rows)), room)
+
+
+def _split_dicts(rows: Sequence[Any], room: int) -> _Split | None:
+    """Return a column for each key if all rows have the same, and else one with all keys and one with all values."""
+    lengths = list(map(len, rows))
+    if sum(lengths) > room:
+        return None
+    if lengths.count(lengths[0]) == len(rows) and _are_sortable(rows[0]):
+        keys = sorted(rows[0])
+        with contextlib.suppress(KeyError):
+            return _Split(len(rows), [keys, *(list(map(itemgetter(key), rows)) for key in keys)])
+    if not _are_sortable(_joined(rows)):
+        return None
+    entries = _joined(chain.from_iterable(map(sorted, map(dict.items, rows))))
+    return _Split(lengths, [entries[::2], entries[1::2]])
+
+
+def _split_numpy_scalars(column: Sequence[Any], _room: int) -> _Split | None:
+    """Return one array in place of scalars of one type. Each would cost as much as a whole array."""
+    if len({dtype.str for dtype in set(map(attrgetter("dtype"), column))}) > 1:
+        return None
+    return _Split(len(column), [[sys.modules["numpy"].array(column)]])
+
+
+_BUILTIN_SPLITTERS: dict[type, _Splitter] = {
+    list: _split_lists,
+    tuple: _split_tuples,
+    set: _split_sets,
+    frozenset: _split_sets,
+    dict: _split_dicts,
+}
+
+
+def _joined(rows: Iterable[Iterable[Any]]) -> list[Any]:
+    """Return the items of all rows. ``chain`` would take twice as long, since it makes an iterator for each."""
+    return functools.reduce(iconcat, rows, [])
+
+
+def _are_sortable(keys: Iterable[Any]) -> bool:
+    return set(map(type, keys)) in (set(), {str}, {int})
+
+
+def _are_short(plain: Sequence[Any], types: set[Any]) -> bool:
+    """Return whether the texts among plain values are short on average."""
+    if types.isdisjoint((str, bytes)):
+        return True
+    return sum(map(len if len(types) == 1 else length_hint, plain)) <= SHORT_TEXT * len(plain)
+
+
+def _package_versions(cls: type) -> dict[str, str]:
+    """Return the versions of the packages that define a class and its bases. The standard library is "python".
+
+    A version is empty if the package has none, or is not imported here, as when its class has come by value.
+    """
+    versions = {}
+    for package in {str(base.__module__).partition(".")[0] for base in cls.__mro__[:-1]}:
+        if package in sys.stdlib_module_names:
+            versions["python"] = str(sys.version_info.minor)
+        else:
+            version = getattr(sys.modules.get(package), "__version__", "")
+            versions[package] = version if type(version) is str else ""
+    return dict(sorted(versions.items()))

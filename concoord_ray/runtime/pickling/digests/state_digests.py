@@ -1,0 +1,405 @@
+"""Digest the state of a replicated object, so that replicas can find out whether they differ.
+
+A ``Sampler`` reads a bounded sample, for the regular comparisons. ``digest_graph`` reads everything, to examine an
+object that has answered differently. Both take objects apart by ``value_parts``, and count as equal what
+``sampled_walk`` does. Only replicas of one release compare these digests, so a new release may change them.
+"""
+
+from __future__ import annotations
+
+import marshal
+import math
+import re
+import zlib
+from collections import OrderedDict
+from collections.abc import Iterator, Sequence
+from itertools import chain, islice
+from types import FunctionType, GetSetDescriptorType, MethodDescriptorType
+from typing import Any, NamedTuple, cast
+
+import msgspec
+from typing_extensions import override
+
+from concoord_ray.runtime.context import CallContext
+from concoord_ray.runtime.pickling.digests.array_and_table_parts import REPLICA_READERS, Items, counts_as, reader_of
+from concoord_ray.runtime.pickling.garbage_collector import without_collections
+from concoord_ray.runtime.pickling.paths import attributes_of
+from concoord_ray.runtime.pickling.sampled_walk import SampledWalk, can_read_in_order, hash_tokens, spread
+from concoord_ray.runtime.pickling.value_parts import (
+    PLAIN,
+    SHORT_ROW,
+    LongTexts,
+    TypeInfo,
+    TypeInfos,
+    are_short_and_plain,
+    checksum_of,
+    describe_type,
+    is_attribute_dict,
+    parts_of,
+    without_caches,
+)
+from concoord_ray.runtime.safe_repr import identity, type_name
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory, or_nothing
+
+#: The budget that is logged with the result of ``digest_graph``. Only digests with equal budgets are compared.
+WHOLE = 1 << 60
+#: The fixed cost of reading items of an array, however few, in units of the budget.
+_CUT_COST = 16
+#: The look at the ends of a large state covers this many of the last items of each container.
+_LAST_ITEMS = 32
+#: To name the attribute that differs, this many parts of an object get a checksum of this size each.
+_MOST_CHECKSUMS = 40
+_CHECKSUM_BYTES = 2
+#: The size of a digest, which the checksums follow.
+_DIGEST_BYTES = 16
+#: ``digest_graph`` gives up after this much work, which takes some seconds. A plain value costs one unit.
+_MOST_WORK = 20_000_000
+_WORK_PER_NODE = 20
+#: The digest of a node that leads to a cycle covers what is at most this many references away.
+_MOST_ROUNDS = 8
+#: Matches the names of decorators by which libraries make their own cached properties, as PyTorch's ``lazy_property``.
+_LAZY_PROPERTY = re.compile(r"(cached|lazy)_?property$", re.IGNORECASE)
+#: The types of most members of a class, by identity. Skipping them saves matching hundreds of names for a tensor.
+_USUAL_MEMBERS = PLAIN.union(map(identity, (FunctionType, MethodDescriptorType, GetSetDescriptorType, dict, tuple)))
+
+_encode_sorted = msgspec.msgpack.Encoder(order="sorted").encode
+
+
+def describe_on_replica(cls: type, name: str) -> TypeInfo:
+    """Return the ``TypeInfo`` of a class, such that neither a snapshot nor a read changes the parts of an instance."""
+    name = name.replace("LongLongDType", "Int64DType")  # A snapshot turns the one of NumPy's dtypes into the other.
+    info = describe_type(cls, name, reader_of(cls, REPLICA_READERS))
+    lazy_names = {
+        attribute
+        for base in cls.__mro__[:-1]
+        for attribute, member in vars(base).items()
+        if identity(type(member)) not in _USUAL_MEMBERS and _LAZY_PROPERTY.search(type_name(type(member)))
+    }
+    return info._replace(cached=info.cached | lazy_names) if lazy_names else info
+
+
+def _describe(cls: type) -> TypeInfo:
+    return describe_on_replica(cls, type_name(counts_as(cls)))
+
+
+def _parts_in_state(value: Any, info: TypeInfo) -> list[Any]:
+    """Return ``parts_of`` an object, or an empty list if it cannot be pickled."""
+    if type(value) is CallContext:  # It leads to the whole state machine, which a snapshot only refers to.
+        return [value.session, value.seq]
+    return cast("list[Any]", or_nothing(parts_of, value, info))
+
+
+class Sampler(SampledWalk):
+    """Digests samples of values. The seed chooses the samples, and must be the same on all replicas."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed, _describe)
+        self._looks_at_ends = False
+        #: The budget that the last ``digest_of_state`` has spent on arrays, of which a whole window is one token.
+        self._spent_on_arrays = 0
+        #: The identity and the checksum of each part that the last ``digest_of_state`` has read of its object itself.
+        self._own_parts: list[tuple[int, int]] = []
+        self._texts = LongTexts(checksum_of)
+
+    @property
+    def n_values(self) -> int:
+        """How much work the last ``digest_of_state`` was, as a number of values."""
+        return max(len(self.tokens), self._spent_on_arrays)
+
+    def digest_of_state(self, instance: Any, budget: int) -> bytes:
+        """Return ``digest``, but spend the budget a second time on a large object: on the ends of all its containers.
+
+        That is where a call usually adds something, and a random sample of a large container would miss it.
+        """
+        self._spent_on_arrays = 0
+        self._own_parts = []
+        used = self._walk(instance, budget)
+        is_large = 2 * used >= budget
+        if is_large:
+            sample = self.tokens
+            self._looks_at_ends = True
+            self._walk(instance, budget)
+            self._looks_at_ends = False
+            self.tokens = sample + self.tokens
+        return hash_tokens(self.tokens)
+
+    def attribute_checksums(self, instance: Any) -> tuple[bytes, tuple[str, ...]]:
+        """Return the checksums of the parts of the object that ``digest_of_state`` has just read, and their names.
+
+        A name is empty for a part that is no attribute, such as one that ``__getstate__`` has made.
+        """
+        names: dict[int, str] = {}
+        for accessor, value in attributes_of(instance):
+            known = names.get(identity(value))  # Two attributes may have one value, such as the same small number.
+            names[identity(value)] = f"{known} or self{accessor}" if known else f"self{accessor}"
+        checksums = b"".join(checksum.to_bytes(4, "big")[:_CHECKSUM_BYTES] for _, checksum in self._own_parts)
+        return checksums, tuple(names.get(part, "") for part, _ in self._own_parts)
+
+    @override
+    def _parts(self, value: Any, info: TypeInfo, budget: int) -> list[Any]:
+        return self._once(_parts_in_state, value, info) if budget else []
+
+    @override
+    def _member_tokens(self, members: list[Any]) -> list[bytes]:
+        if not are_short_and_plain(members):
+            members = list(map(self._texts.shortened, members))
+        return super()._member_tokens(members)
+
+    @override
+    def _add(self, value: Any, budget: int) -> int:
+        if type(value) is Items:
+            return self._add_window(value, budget)
+        is_own_part = len(self._open) == 1
+        if not is_own_part or len(self._own_parts) == _MOST_CHECKSUMS:
+            return super()._add(value, budget)
+        first_token = len(self.tokens)
+        used = super()._add(value, budget)
+        self._own_parts.append((identity(value), zlib.crc32(b"".join(self.tokens[first_token:]))))
+        return used
+
+    def _add_window(self, items: Items, budget: int) -> int:
+        """Add as many consecutive items of an array or a table as the budget allows."""
+        self.tokens.append(b"%d:" % items.size)
+        count = min(items.size, math.ceil(budget * items.per_unit))
+        if items.per_unit > 1:
+            self._spent_on_arrays += int(count / items.per_unit)
+        last_start = items.size - count
+        if self._looks_at_ends:
+            start = last_start
+        else:
+            # The window may be drawn over an end, and is then moved inside. So the first and last items are seen as
+            # often as the others.
+            drawn = spread(self._seed, len(self.tokens), items.size + count) - count
+            start = max(0, min(drawn, last_start))
+        used = self._add(or_nothing(items.cut, start, start + count, checksum_of), budget) if budget > 1 else 1
+        return min(budget, max(used + _CUT_COST, math.ceil(count / items.per_unit)))
+
+    @override
+    def _add_items(self, container: Any, value: Any, budget: int) -> int:
+        last_items = _last_items(container, value) if self._looks_at_ends else None
+        if last_items is None:
+            return super()._add_items(container, value, budget)
+        left = budget
+        # The objects share the budget equally. A plain value may take as much as one more object would.
+        n_objects_left = sum(identity(type(item)) not in PLAIN for item in last_items)
+        for item in last_items:
+            if not left:
+                break
+            if identity(type(item)) in PLAIN:
+                share = left // (n_objects_left + 1)
+            else:
+                share = left // n_objects_left
+                n_objects_left -= 1
+            left -= self._add(item, max(1, share))
+        return budget - left
+
+
+def find_other_attribute(own: bytes, leaders: bytes, names: Sequence[str]) -> str:
+    """Return the name of an attribute that differs, given two digests with their checksums. It is empty if unknown.
+
+    Only the first one counts: it changes the budgets and the samples of all that follow.
+    """
+    if len(own) != len(leaders):  # The objects have other attributes, so their checksums do not correspond.
+        return ""
+    for index, name in enumerate(names):
+        start = _DIGEST_BYTES + index * _CHECKSUM_BYTES
+        if own[start : start + _CHECKSUM_BYTES] != leaders[start : start + _CHECKSUM_BYTES]:
+            return name
+    return ""
+
+
+def _last_items(container: Any, value: Any) -> list[Any] | None:
+    """Return the last items of a container, the newest first. None for a set, which has no order."""
+    if container in (set, frozenset, OrderedDict):  # A snapshot changes the order of the dict inside an OrderedDict.
+        return None
+    if container is dict:
+        return list(chain.from_iterable(islice(reversed(dict.items(value)), _LAST_ITEMS)))
+    if container is tuple:
+        return list(reversed(tuple.__getitem__(value, slice(-_LAST_ITEMS, None))))
+    return list(islice(container.__reversed__(value), _LAST_ITEMS))
+
+
+@without_collections()
+def digest_graph(value: Any) -> bytes | None:
+    """Return 16 bytes for all of a value, or None if it is too large. Raises MemoryError if no memory is left."""
+    try:
+        return _WholeHasher().digest(value)
+    except _TooMuchWork:
+        return None
+    except BaseException as error:  # A user's metaclass raised.
+        if is_out_of_memory(error):
+            raise
+        return hash_tokens([type_name(type(error)).encode()])
+
+
+class _TooMuchWork(Exception):
+    pass
+
+
+class _GraphNode(NamedTuple):
+    """A value that is not plain, as a node of a graph."""
+
+    #: The hash of its class and its plain contents.
+    label: bytes
+    #: The other nodes that it refers to: in order, and as the members of a set.
+    ordered: list[Any]
+    unordered: list[Any]
+
+
+class _WholeHasher:
+    """Digests one value, and reads each object in it once, however many paths lead there.
+
+    A node's digest is that of its label and of its children's digests, as in a Merkle tree. Nodes that lead to a cycle
+    get theirs by colour refinement, as in the test of Weisfeiler and Leman. Neither depends on the order of the walk,
+    which follows that of sets, nor on whether equal values are shared.
+    """
+
+    def __init__(self) -> None:
+        self._types = TypeInfos(_describe)
+        self._texts = LongTexts(checksum_of)
+        #: All values that were read. They are kept so that their identities are not used again.
+        self._read_values: list[Any] = []
+        #: By identity: the digest of each node, which is at first its label.
+        self._digests: dict[int, bytes] = {}
+        #: By identity: the nodes that are being walked, and those that lead to a cycle.
+        self._unsettled: dict[int, _GraphNode] = {}
+        self._work = 0
+
+    def digest(self, value: Any) -> bytes:
+        root = [value]
+        path = [self._enter(root)]
+        while path:
+            key, children = path[-1]
+            for child in children:
+                if identity(child) not in self._digests:
+                    path.append(self._enter(child))
+                    break
+            else:
+                path.pop()
+                self._leave(key)
+        in_cycles = self._refine()
+        return hash_tokens([self._digests[identity(root)], *sorted(in_cycles)])
+
+    def _enter(self, value: Any) -> tuple[int, Iterator[Any]]:
+        """Read a value, and return its identity and its children."""
+        key = identity(value)
+        node = self._read(value)
+        self._read_values.append(value)
+        self._digests[key] = node.label
+        self._unsettled[key] = node
+        return key, chain(node.ordered, node.unordered)
+
+    def _leave(self, key: int) -> None:
+        """Give a node its final digest, unless it leads to a cycle."""
+        node = self._unsettled[key]
+        children = node.ordered + node.unordered
+        if self._unsettled.keys().isdisjoint(map(identity, children)):
+            del self._unsettled[key]
+            if children:
+                self._digests[key] = self._combine(node)
+
+    def _refine(self) -> set[bytes]:
+        """Digest the nodes that lead to a cycle until that tells no more of them apart. Return their digests."""
+        distinct: set[bytes] = set()
+        for _ in range(_MOST_ROUNDS):
+            refined = {key: self._combine(node) for key, node in self._unsettled.items()}
+            self._digests.update(refined)
+            n_before = len(distinct)
+            distinct = set(refined.values())
+            if len(distinct) == n_before:
+                break
+        return distinct
+
+    def _combine(self, node: _GraphNode) -> bytes:
+        self._spend(_WORK_PER_NODE // 4 + len(node.ordered) + len(node.unordered))
+        digest_of = self._digests.__getitem__
+        members = sorted(map(digest_of, map(identity, node.unordered)))
+        return hash_tokens([node.label, *map(digest_of, map(identity, node.ordered)), *members])
+
+    def _spend(self, work: int) -> None:
+        self._work += work
+        if self._work > _MOST_WORK:
+            raise _TooMuchWork
+
+    # Reading one node.
+
+    def _read(self, value: Any) -> _GraphNode:
+        self._spend(_WORK_PER_NODE)
+        if type(value) is Items:
+            self._spend(int(value.size / value.per_unit))
+            value = [value.size, or_nothing(value.cut, 0, value.size, checksum_of)]
+        info = self._types.of(type(value))
+        ordered: list[Any] = []
+        unordered: list[Any] = []
+        contents = [] if info.has_only_items else [self._split(self._parts(value, info), ordered)]
+        container = info.container
+        if container is set or container is frozenset:
+            contents.append(self._split_members(list(container.__iter__(value)), unordered))
+        elif container is OrderedDict and not can_read_in_order(value):
+            contents.append(self._split_members(list(dict.items(value)), unordered))
+        elif container is dict or container is OrderedDict:
+            contents.append(self._split(list(container.keys(value)), ordered))
+            contents.append(self._split(list(container.values(value)), ordered))
+        elif container is not None:
+            contents.append(self._split(list(container.__iter__(value)), ordered))
+        return _GraphNode(hash_tokens([info.token, encode_plain_tree(contents)]), ordered, unordered)
+
+    def _parts(self, value: Any, info: TypeInfo) -> list[Any]:
+        if not (info.has_only_dict and is_attribute_dict(vars(value))):
+            return _parts_in_state(value, info)
+        attributes = without_caches(value, info, vars(value))
+        return list(chain.from_iterable(sorted(attributes.items())))
+
+    def _split(self, values: list[Any], children: list[Any]) -> list[Any]:
+        """Return the plain contents of these values, with ``()`` for each one that is added to ``children`` instead."""
+        self._spend(len(values))
+        if are_short_and_plain(values):
+            return values
+        if len(values) > SHORT_ROW and (rows := self._encode_rows(values)) is not None:
+            return rows
+        plain = []
+        for value in values:
+            if identity(type(value)) in PLAIN:
+                plain.append(self._texts.shortened(value))
+            else:
+                plain.append(())
+                children.append(value)
+        return plain
+
+    def _split_members(self, members: list[Any], children: list[Any]) -> list[bytes]:
+        return sorted(map(encode_plain_tree, self._split(members, children)))
+
+    def _encode_rows(self, items: list[Any]) -> list[bytes] | None:
+        """Encode tuples, lists, or ordinary objects of one class in bulk, if each has only a few plain values.
+
+        Return None for any other items. Large states mostly consist of such rows, and calls wait while they are read.
+        """
+        cls = type(items[0])
+        if len(set(map(identity, map(type, items)))) > 1:
+            return None
+        info = self._types.of(cls)
+        if cls is tuple or cls is list:
+            rows = items
+        elif info.has_only_dict:
+            rows = [without_caches(item, info, vars(item)) for item in items]
+        else:
+            return None
+        if max(map(len, rows)) > SHORT_ROW:
+            return None
+        self._spend(sum(map(len, rows)))
+        fields = list(chain.from_iterable(rows if rows is items else map(dict.values, rows)))
+        if not are_short_and_plain(fields):
+            return None
+        try:
+            return list(map(info.token.__add__, map(_encode_sorted, rows)))
+        except (OverflowError, UnicodeEncodeError, TypeError):  # A huge int, a surrogate, or a name that is no string.
+            return None
+
+
+def encode_plain_tree(plain: Any) -> bytes:
+    """Return the bytes to hash for a plain value, for nested lists of them, or for one dict of them by name."""
+    try:
+        return _encode_sorted(plain)
+    except (OverflowError, UnicodeEncodeError):  # MessagePack cannot express a huge int, nor a lone surrogate.
+        in_order = sorted(plain.items()) if type(plain) is dict else plain
+        return marshal.dumps(in_order, 2)  # Later versions of this format show which parts are shared.

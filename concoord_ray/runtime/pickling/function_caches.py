@@ -1,0 +1,253 @@
+"""Replacements for the caches and dispatchers of ``functools`` in replicated code.
+
+Python's own cannot be pickled, and would make replicas differ: one that was just restored has an empty cache, and one
+that has answered a read has a fuller one. Nor can the results be left out, since a cached function may make a key, or a
+dict that calls fill. So they are replicated state, and a read that has to store one is executed again as a command.
+"""
+
+from __future__ import annotations
+
+import functools
+import gc
+import warnings
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from itertools import chain, islice
+from types import (
+    FunctionType,
+    MethodType,
+)
+from typing import Any
+
+from concoord_ray.protocol.commands import PLAIN_TYPES
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.context import CallContext, current, executing
+from concoord_ray.runtime.pickling.class_versions.code_versions import LruCache, codes_in, function_version
+from concoord_ray.runtime.read_only_effects import ReadOnlyEffects
+
+_MISSING = object()
+#: The entry in place of a result that no snapshot could hold.
+_UNSTORABLE = NotImplemented
+#: The ``CommandCache.version`` of a cache around another callable than a plain function.
+_UNVERSIONED = b""
+
+
+class CommandCache:
+    """``functools.lru_cache`` with results that commands store in the replicated state.
+
+    Results for plain arguments are in ``entries``, and all objects of a class share them, as they share a global. Other
+    arguments, such as ``self``, may be the state of an object. Their results are in the ``Record.caches`` of the object
+    that was called. A result that no snapshot could hold is remembered only until the end of its command. If that
+    shows only later, ``snapshots.cache_sweep`` drops it.
+    """
+
+    #: A hash of the function and of all that it uses, so that an upgrade keeps the results unless that was edited. It
+    #: is None for a cache that a method has made.
+    version: bytes | None = _UNVERSIONED
+    #: How often ``cache_clear`` was called. Each object forgets its results when it next finds another number here.
+    clears = 0
+    #: Whether a sweep has dropped a result. The cache then stores no new ones, or it might fail every snapshot.
+    was_swept = False
+    __wrapped__: Callable[..., Any]
+
+    def __init__(self, function: Callable[..., Any], maxsize: int | None = 128, *, typed: bool = False) -> None:
+        functools.update_wrapper(self, function)
+        self._parameters = maxsize, typed
+        self.entries: OrderedDict[Any, Any] = OrderedDict()
+        self._cached: Any = None
+        self._command: CallContext | None = None
+
+    def __reduce__(self) -> Any:
+        """Leave out what ``reduce_cache`` adds: it is no part of the version of a class."""
+        state = {name: value for name, value in vars(self).items() if name not in ("entries", "version", "clears")}
+        return _new_cache, (), {**state, "_cached": None, "_command": None}
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Return the function's result, from the cache if it is there."""
+        call = executing()
+        is_shared = _is_plain((*args, *kwargs.values()))
+        # An object keeps its results under the cache's version, so a cache without one can keep only shared results.
+        if call is None or (self.version == _UNVERSIONED and not is_shared):
+            return self._temporary_cache()(*args, **kwargs)
+        maxsize, typed = self._parameters
+        key = _make_key(args, kwargs, typed=typed)
+        entries = self.entries if is_shared or self.version is None else self._entries_of_object(call)
+        result = entries.get(key, _MISSING)
+        if result is _UNSTORABLE:
+            return self._temporary_cache()(*args, **kwargs)
+        if result is not _MISSING:
+            if call.effects.is_in_log:  # A read runs on one replica, and must not change which entry is evicted next.
+                entries.move_to_end(key)
+            return result
+        if self.was_swept or not call.effects.may_store():
+            return self._temporary_cache()(*args, **kwargs)
+
+        result = self.__wrapped__(*args, **kwargs)
+        if is_shared and type(result) in PLAIN_TYPES:
+            entries[key] = result
+        else:
+            self._store_if_picklable(call, entries, key, result)
+        _evict_oldest(entries, maxsize)
+        return result
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        return self if instance is None else MethodType(self, instance)
+
+    def _entries_of_object(self, call: CallContext) -> OrderedDict[Any, Any]:
+        """Return the results that the called object keeps. They start anew if ``cache_clear`` was called since."""
+        caches = call.effects.caches(call.object_id)
+        if caches.get((self.version, "clears"), 0) != self.clears:
+            if not call.effects.may_store():
+                return OrderedDict()
+            caches[self.version] = OrderedDict()
+            caches[self.version, "clears"] = self.clears
+        entries: OrderedDict[Any, Any] = caches.setdefault(self.version, OrderedDict())
+        return entries
+
+    def _temporary_cache(self) -> Any:
+        """Return an ``lru_cache`` of the function that lasts for the executing call, and is no part of the state."""
+        command = executing()
+        if self._cached is None or command is not self._command:
+            self._cached = functools.lru_cache(*self._parameters)(self.__wrapped__)
+            self._command = command
+        return self._cached
+
+    def _store_if_picklable(self, call: CallContext, entries: OrderedDict[Any, Any], key: Any, result: Any) -> None:
+        """Store a result. If no snapshot could hold it, warn, and store a mark so that it is not tried again."""
+        if not call.effects.can_snapshot(key):
+            return
+        if call.effects.can_snapshot(result):
+            entries[key] = result
+            return
+        text = (
+            f"This function has a cache, but runs again in every call, since its {type(result).__name__} cannot be "
+            f"pickled. If the result has to stay the same, cache picklable values from which to make it."
+        )
+        code = next(codes_in(self.__wrapped__), None)
+        if code is not None:
+            warnings.warn_explicit(text, RuntimeWarning, code.co_filename, code.co_firstlineno)
+        entries[key] = _UNSTORABLE
+
+    def cache_info(self) -> Any:
+        """Return the size of the cache. Hits and misses are not counted, since most reads run on one replica only."""
+        text = "cache_info() counts no hits or misses of earlier calls on a replica. Count them in an attribute."
+        warnings.warn(text, RuntimeWarning, stacklevel=2)
+        info = self._temporary_cache().cache_info()
+        call = executing()
+        n_of_object = 0 if call is None else len(self._entries_of_object(call))
+        return info._replace(currsize=info.currsize + len(self.entries) + n_of_object)
+
+    def cache_parameters(self) -> dict[str, Any]:
+        """Return the arguments that were given to ``lru_cache``."""
+        maxsize, typed = self._parameters
+        return {"maxsize": maxsize, "typed": typed}
+
+    def cache_clear(self) -> None:
+        """Forget the shared results, and those of all objects."""
+        self._cached = None
+        if (call := executing()) is not None and call.effects.may_store():
+            self.entries.clear()
+            if self.version is not None:  # Otherwise objects keep no results of their own.
+                self.clears += 1
+            self._entries_of_object(call).clear()
+
+
+def _make_key(args: tuple[Any, ...], kwargs: dict[str, Any], *, typed: bool) -> Any:
+    """Return the key for a call's arguments as functools makes it, so that its entries can be taken over."""
+    key = (*args, ..., *chain.from_iterable(kwargs.items())) if kwargs else args
+    if typed:
+        return key + tuple(map(type, (*args, *kwargs.values())))
+    return key[0] if len(key) == 1 and type(key[0]) in (int, str) else key
+
+
+def _evict_oldest(entries: OrderedDict[Any, Any], maxsize: int | None) -> None:
+    while maxsize is not None and len(entries) > maxsize:
+        entries.popitem(last=False)
+
+
+def _is_plain(key: Any) -> bool:
+    return all(map(_is_plain, key)) if type(key) is tuple else type(key) in PLAIN_TYPES or key is ...
+
+
+@stored("new_cache")
+def _new_cache() -> CommandCache:
+    cache = CommandCache.__new__(CommandCache)
+    cache.entries = OrderedDict()
+    return cache
+
+
+@stored("StateProperty")
+class StateProperty(functools.cached_property[Any]):
+    """A ``functools.cached_property`` whose value is part of the state, so that only commands store it."""
+
+    def __reduce__(self) -> Any:
+        return StateProperty, (self.func,), {"attrname": self.attrname}
+
+    def __get__(self, instance: Any, owner: type | None = None) -> Any:
+        call = executing()
+        is_read = instance is not None and call is not None and isinstance(call.effects, ReadOnlyEffects)
+        if is_read and not current().effects.may_store():
+            return self.func(instance)
+        return super().__get__(instance, owner)
+
+
+def make_replicable(member: Any) -> Any:
+    """Return our replacement for an ``lru_cache`` or a ``cached_property``. Return any other value unchanged."""
+    kind = type(member)
+    if kind is LruCache:
+        return CommandCache(member.__wrapped__, **member.cache_parameters())
+    if kind is functools.cached_property:
+        replacement = StateProperty(member.func)
+        replacement.attrname = member.attrname
+        return replacement
+    return member
+
+
+def reduce_cache(given: Any, *, is_state: bool) -> Any:
+    """Return the ``__reduce__`` tuple for an ``lru_cache`` or a ``CommandCache``. Only state keeps its results."""
+    cache = make_replicable(given)
+    make, args, state = cache.__reduce__()
+    if is_state:
+        # Python's own cache is in the state only if a method has made it.
+        state["version"] = cache.version if cache is given else None
+        state["clears"] = cache.clears
+        state["entries"] = cache.entries if cache is given else OrderedDict(_entries_of(given))
+    elif type(cache.__wrapped__) is FunctionType:
+        state["version"] = function_version(cache.__wrapped__)
+    return make, args, state
+
+
+def _entries_of(cache: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield the keys and results of Python's own ``lru_cache``, which shows them only to the garbage collector.
+
+    If it has a ``maxsize``, it refers to each key and then its result, the oldest first. Else they are in its dict.
+    """
+    referents = gc.get_referents(cache)
+    entries = next(part for part in reversed(referents) if type(part) is dict and part is not vars(cache))
+    if cache.cache_parameters()["maxsize"] is not None:
+        # It also refers to its own class, and to that of the links in its list.
+        referents = [part for part in referents if not (type(part) is type and part.__name__.startswith("_lru_"))]
+        pairs = zip(referents[::2], referents[1::2], strict=False)
+        entries = dict(islice(pairs, len(entries)))
+    for key, result in entries.items():
+        if type(key) is tuple:  # functools puts a bare ``object()`` before the keywords, and ``CommandCache`` ``...``.
+            yield tuple(... if type(part) is object else part for part in key), result
+        else:
+            yield key, result
+
+
+def reduce_dispatcher(function: Any) -> tuple[Any, ...]:
+    """Return the ``__reduce__`` tuple for a function made by ``functools.singledispatch``, without its cache."""
+    return _new_dispatcher, (), dict(function.registry), None, None, _fill_dispatcher
+
+
+@stored("new_dispatcher")
+def _new_dispatcher() -> Any:
+    return functools.singledispatch(len)  # Replaced by ``_fill_dispatcher``.
+
+
+@stored("fill_dispatcher")
+def _fill_dispatcher(dispatcher: Any, registry: dict[type, Callable[..., Any]]) -> None:
+    for cls, function in registry.items():
+        dispatcher.register(cls, function)
+    functools.update_wrapper(dispatcher, registry[object])

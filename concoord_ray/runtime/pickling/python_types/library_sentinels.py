@@ -1,0 +1,165 @@
+"""Pickle what a library keeps in a global or a class by its place, so that ``value is MISSING`` holds after a snapshot.
+
+- **An ``object()``** has nothing but its place.
+- **An instance of one of the library's classes** is written with its attributes too. It comes back as the library's
+  own if that is equal, and else as a copy. So a method that has changed it loses nothing that it can reach by ``self``.
+- **A ``ContextVar``** is also looked for inside the library's instances and dicts (``context_variables``).
+
+The sentinels of code that is sent by value get their names in ``values``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib
+import pickle
+import sys
+from collections import deque
+from collections.abc import Callable, Iterator
+from types import BuiltinFunctionType, FunctionType, MethodDescriptorType, ModuleType
+from typing import Any
+
+from concoord_ray.protocol.tags import PACKAGE, stored
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value
+from concoord_ray.runtime.pickling.digests.fingerprints import NoFingerprint, fingerprint
+from concoord_ray.runtime.pickling.python_types.corrections import dict_getter
+from concoord_ray.runtime.pickling.python_types.dropped_attributes import fill
+from concoord_ray.runtime.pickling.value_parts import PLAIN
+from concoord_ray.runtime.safe_repr import identity
+
+#: The name of a module, and then those of a global and of the attributes or keys that lead on from there.
+Path = tuple[str, ...]
+#: The values that a search has found, each with its path, by identity.
+_Found = dict[int, tuple[Any, Path]]
+#: A search does not look into a larger dict, which is a table of data.
+_MOST_KEYS = 1000
+_CODE = FunctionType, BuiltinFunctionType, MethodDescriptorType, ModuleType, classmethod, staticmethod, property
+_SKIPPED = PLAIN | set(map(identity, (*_CODE, tuple)))
+
+
+def reduce_object(sentinel: object) -> Any:
+    """Return the reduction of an ``object()``, or NotImplemented if no library has it."""
+    return _reduce(_sentinels(len(sys.modules)), sentinel)
+
+
+def reducer_of(kind: Any) -> Callable[[Any], Any] | None:
+    """Return the reducer for a class of which its library has an instance. None for other classes.
+
+    The reducer returns NotImplemented for the other instances.
+    """
+    is_ordinary = kind.__reduce__ is object.__reduce__ and kind.__reduce_ex__ is object.__reduce_ex__
+    package = str(kind.__module__).partition(".")[0]
+    if not is_ordinary or package in ("builtins", PACKAGE) or issubclass(kind, (list, dict, deque)):
+        return None
+    found = _instances(package, len(sys.modules)).get(identity(kind))
+    return None if found is None else functools.partial(_reduce, found)
+
+
+def _reduce(found: _Found, value: Any) -> Any:
+    _, path = found.get(identity(value), (None, ()))
+    if not path or value_at(path) is not value or (digest := _digest(value)) is None:
+        return NotImplemented
+    make, args, state, *_ = value.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    return _library_value, (path, digest, make, args), (path, state), None, None, _fill_copy
+
+
+def _digest(value: Any) -> bytes | None:
+    try:
+        return fingerprint(value, lambda _: None)
+    except NoFingerprint:
+        return None
+
+
+@stored("library_value")
+def _library_value(path: Path, digest: bytes, make: Callable[..., Any], args: tuple[Any, ...]) -> Any:
+    """Return the library's value; or an empty copy if that is another by now, or this version of it has none."""
+    value = value_at(path)
+    return value if value is not None and _digest(value) == digest else make(*args)
+
+
+@stored("fill_library_copy")
+def _fill_copy(value: Any, saved: tuple[Path, Any]) -> None:
+    path, state = saved
+    if state is not None and value_at(path) is not value:
+        getattr(type(value), "__setstate__", fill)(value, state)
+
+
+# Searching. An import makes a result stale.
+
+
+@functools.lru_cache(maxsize=1)
+def _sentinels(_n_modules: int) -> _Found:
+    found: _Found = {}
+    for value, path in search(lambda kind: kind is object):
+        found.setdefault(identity(value), (value, path))
+    return found
+
+
+@functools.lru_cache(maxsize=64)
+def _instances(package: str, _n_modules: int) -> dict[int, _Found]:
+    """Return the instances of a package's classes that it keeps, by the identity of their class."""
+    by_class: dict[int, _Found] = {}
+    for value, path in search(lambda kind: str(kind.__module__).partition(".")[0] == package, package=package):
+        by_class.setdefault(identity(type(value)), {}).setdefault(identity(value), (value, path))
+    return by_class
+
+
+def search(is_wanted: Callable[[type], bool], *, package: str = "", levels: int = 0) -> Iterator[tuple[Any, Path]]:
+    """Yield the globals and class attributes of a wanted type with their paths: those of one library, or else of all.
+
+    Then yield those that are in attributes and dicts, down to so many levels.
+    """
+    modules: list[tuple[Any, Path]] = [
+        (module, (name,))
+        for name, module in list(sys.modules.items())  # A module comes before those that import from it.
+        if package in ("", name.partition(".")[0]) and type(module) is ModuleType  # A lazy one would begin to import.
+    ]
+    level = _inside(modules)
+    level += _inside([(cls, path) for cls, path in level if issubclass(type(cls), type) and cls.__module__ == path[0]])
+    found = level.copy()
+    for _ in range(levels):
+        level = _inside([(value, path) for value, path in level if not issubclass(type(value), type)], _MOST_KEYS)
+        found += level
+    return ((value, path) for value, path in found if is_wanted(type(value)) and _is_library(sys.modules.get(path[0])))
+
+
+def _inside(holders: list[tuple[Any, Path]], most_keys: int = sys.maxsize) -> list[tuple[Any, Path]]:
+    """Return what these have in them, without code and plain values."""
+    inside: list[tuple[Any, Path]] = []
+    seen = set()
+    for holder, path in holders:
+        if identity(holder) not in seen and len(members := _members_of(holder)) <= most_keys:
+            seen.add(identity(holder))
+            for key, value in members.copy().items():
+                if identity(type(value)) not in _SKIPPED and type(key) is str and not key.endswith("__"):
+                    inside.append((value, (*path, key)))
+    return inside
+
+
+def _is_library(module: ModuleType | None) -> bool:
+    if module is None or module is sys.modules.get("__main__"):  # The script may have other names too.
+        return False
+    return module.__name__.partition(".")[0] != PACKAGE and not goes_by_value(module)
+
+
+def _members_of(holder: Any) -> Any:
+    """Return the attributes of a module, a class or an instance, or the items of a dict. No code of theirs runs."""
+    kind: Any = type(holder)
+    if holder is functools and type(make_key := vars(holder).get("_make_key")) is FunctionType:
+        # This is the mark that it puts into the keys of caches.
+        return vars(holder) | dict(("<keywords>", *mark) for mark in make_key.__defaults__ or () if type(mark) is tuple)
+    if kind is dict or kind is ModuleType or issubclass(kind, type):
+        return holder if kind is dict else vars(holder)
+    dict_of = dict_getter(kind) if kind.__dictoffset__ else None
+    return {} if dict_of is None else dict_of(holder)
+
+
+def value_at(path: Path) -> Any:
+    """Return the value at a path, or None if there is none."""
+    with contextlib.suppress(ImportError):
+        value: Any = importlib.import_module(path[0])
+        for key in path[1:]:
+            value = _members_of(value).get(key)
+        return value
+    return None

@@ -1,0 +1,204 @@
+"""Handles of Ray actors as values.
+
+The executor is not connected to Ray. So a handle travels and is stored as an ``ActorHandle`` of this module, which has
+Ray's bytes and never looks into them. A caller turns it into a handle of Ray again when it reads a result. If that is
+impossible, as for an actor of another cluster, the caller keeps the ``ActorHandle``, and only its calls fail.
+
+A stored handle does not keep its actor alive, and neither does the handle that a caller reads back. The
+exception is the stored handle of an actor that a method has created: an ``OwnedHandle``.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from concoord_ray.protocol.outgoing import KILL, SentRef
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.context import AlwaysPicklable, current, executing
+from concoord_ray.runtime.pickling.ray_types.ray_tasks import WithOptions
+
+NOT_BY_RAY_CLIENT = "Through Ray Client, an actor's handle cannot be stored, nor a stored one called. Use a task."
+#: The beginnings of the names that libraries look up to learn what a value is, and of Ray's own attributes.
+_NOT_METHODS = ("__", "_ray_", "_ipython_", "_repr_", "_asyncio_")
+#: Python looks up these methods only in a class, so code that asks a handle for one wants to call the actor.
+_SPECIAL_METHODS = frozenset(
+    f"__{name}__"
+    for name in (
+        *("ray_ready", "ray_call", "ray_terminate", "call"),
+        *("len", "contains", "getitem", "setitem", "delitem", "next"),
+    )
+)
+
+
+class RayFunctions(NamedTuple):
+    """The functions of ``ray_private.actor_handles``, which this module must not import."""
+
+    fields_of: Callable[[Any], tuple[bytes, str, str, bytes]]
+    handle_of: Callable[[str, bytes], Any]
+    failed_call: Callable[[str], Any]
+
+
+#: ``caller.handle`` sets this.
+of_ray: RayFunctions | None = None
+
+
+@stored("ActorHandle")
+class ActorHandle(AlwaysPicklable):
+    """Stands for the handle of a Ray actor. Like that, it is compared and hashed by the actor's id."""
+
+    __slots__ = ("_actor_id", "_fields")  # Any public name may be a method of the actor.
+
+    def __init__(self, actor_id: bytes, class_name: str, cluster: str, data: bytes) -> None:
+        self._actor_id = actor_id
+        self._fields = actor_id, class_name, cluster, data
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return ActorHandle, self._fields
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        """Let ``isinstance(handle, ray.actor.ActorHandle)`` be true in a method. A caller's Ray must not be fooled."""
+        module = None if executing() is None else sys.modules.get("ray.actor")
+        return getattr(module, "ActorHandle", type(self))
+
+    def __repr__(self) -> str:
+        _, class_name, _, _ = self._fields
+        return f"Actor({class_name}, {self._actor_id.hex()})"
+
+    def __eq__(self, other: object) -> bool:
+        return type(other) is type(self) and other._actor_id == self._actor_id
+
+    def __hash__(self) -> int:
+        return int.from_bytes(self._actor_id, "big")  # The same in every process.
+
+    def __getattr__(self, name: str) -> ActorMethod:
+        if not is_method_name(name):
+            raise AttributeError(f"{name} of an actor's handle can be used only in the caller")
+        return ActorMethod(self, name)
+
+    def concoord_kill(self, *, no_restart: bool) -> None:
+        """Do ``ray.kill`` in a replicated method."""
+        current().effects.call_ray(ActorMethod(self, KILL), (), {"no_restart": no_restart}, {})
+
+
+class OwnedHandle(ActorHandle):
+    """The base of ``outgoing.actors.CreatedActor``, by which the picklers and the outbox know it."""
+
+    __slots__ = ()
+
+    def concoord_reduce(self, *, is_state: bool) -> tuple[Any, ...]:
+        """Return how to pickle the handle, as a part of the state or for a caller."""
+        raise NotImplementedError
+
+    def concoord_to_send(self) -> SentRef:
+        """Return the ref of Ray's handle, as a dispatcher needs it."""
+        raise NotImplementedError
+
+    def concoord_is_killed(self) -> bool:
+        """Return whether a method has given the actor to ``ray.kill``."""
+        raise NotImplementedError
+
+
+class AwaitedActor:
+    """A caller's handle for an actor that a method has only just created. Its first use waits for Ray's handle.
+
+    The unpickling cannot wait, since it may run on the thread of Ray's that would have to bring the answer.
+    """
+
+    __slots__ = ("_awaited",)  # Any public name may be a method of the actor.
+
+    def __init__(self, class_name: str, ref: Any) -> None:
+        self._awaited = [class_name, ref, None]
+
+    def concoord_handle(self) -> Any:
+        """Return Ray's handle, or a stand-in whose calls fail if the actor was not created."""
+        class_name, ref, handle = self._awaited
+        if handle is None:
+            outcome = ref.future()
+            handle = self._awaited[2] = outcome.result() if outcome.exception() is None else dead_actor(class_name)
+        return handle
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> Any:
+        """Let ``isinstance(handle, ray.actor.ActorHandle)`` be true, as ``ray.kill`` demands."""
+        return sys.modules["ray.actor"].ActorHandle
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.concoord_handle(), name)
+
+    def __repr__(self) -> str:
+        return repr(self.concoord_handle())
+
+    def __eq__(self, other: object) -> bool:
+        return bool(self.concoord_handle() == (other.concoord_handle() if type(other) is AwaitedActor else other))
+
+    def __hash__(self) -> int:
+        return hash(self.concoord_handle())
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return next, (iter([self.concoord_handle()]),)
+
+
+@stored("awaited_actor")
+def awaited_actor(class_name: str, ref: Any) -> AwaitedActor:
+    """Return a caller's handle for the ref of Ray's handle."""
+    return AwaitedActor(class_name, ref)
+
+
+def dead_actor(class_name: str) -> ActorHandle:
+    """Return a handle for an actor that was not created. It is of no cluster, so its calls fail."""
+    return ActorHandle(b"", class_name, "", b"")
+
+
+def is_method_name(name: str) -> bool:
+    """Return whether code that asks a handle for this attribute wants to call the actor."""
+    return not name.startswith(_NOT_METHODS) or name in _SPECIAL_METHODS
+
+
+class ActorMethod(NamedTuple):
+    """A method of an ``ActorHandle``."""
+
+    actor: ActorHandle
+    name: str
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, tuple(self)
+
+    def options(self, **options: Any) -> ActorMethod | WithOptions:
+        """Return the method with Ray's options."""
+        return self if executing() is None else WithOptions(self, options)
+
+    def remote(self, /, *args: Any, **kwargs: Any) -> Any:
+        """In a replicated method, make an outgoing call. In a caller, fail as the call of a dead actor does."""
+        if (call := executing()) is not None:
+            return call.effects.call_ray(self, args, kwargs, {})
+        if of_ray is None:
+            raise RuntimeError(f"{self.name} of {self.actor!r} cannot be called here, in a process without Ray.")
+        return of_ray.failed_call(f"{self.actor!r} has ended with its job, or is not in this process's Ray cluster.")
+
+    def __call__(self, *_: Any, **__: Any) -> Any:
+        """Raise TypeError, as Ray does."""
+        raise TypeError(f"The method of an actor cannot be called directly. Write actor.{self.name}.remote().")
+
+
+def is_actor_handle(kind: type) -> bool:
+    """Return whether a class is that of Ray's handles, or ours. The ``repr`` of either identifies the actor."""
+    return issubclass(kind, (ActorHandle, AwaitedActor)) or (
+        kind.__name__ == "ActorHandle" and kind.__module__ == "ray.actor"
+    )
+
+
+def reduce_of_ray(obj: Any) -> Any:
+    """Return how to pickle an ``ActorHandle`` or an ``ActorMethod`` of Ray."""
+    if not is_actor_handle(type(obj)):
+        state = obj.__getstate__()
+        return getattr, (state["actor"], state["method_name"])
+    return NotImplemented if of_ray is None else (ActorHandle, of_ray.fields_of(obj))
+
+
+def for_caller(actor_id: bytes, class_name: str, cluster: str, data: bytes) -> Any:
+    """Return Ray's handle for the fields of an ``ActorHandle``, or that itself if this process cannot call it."""
+    rays_handle = None if of_ray is None else of_ray.handle_of(cluster, data)
+    return ActorHandle(actor_id, class_name, cluster, data) if rays_handle is None else rays_handle

@@ -1,0 +1,182 @@
+"""Ray's remote functions, and the classes of its actors, as values.
+
+A task is not the code of the class that calls it. So it travels and is stored as a ``RemoteTask``, which has the bytes
+that Ray's own pickler has made of the function. Only a dispatcher unpickles them, so replicas import none of the task's
+libraries. Like Ray, those bytes name the modules that a task uses, and its job's environment has to supply them.
+The same goes for the class of an actor, which counts as a kind of task here.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+from collections.abc import Callable
+from typing import Any, NamedTuple, NoReturn
+
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.context import AlwaysPicklable, current, executing
+
+
+class TaskFunctions(NamedTuple):
+    """The functions of ``ray_private.remote_functions``, which this module must not import."""
+
+    #: Returns the plain function of a task of Ray's, and its options.
+    parts_of: Callable[[Any], tuple[Any, dict[str, Any]]]
+    #: These two turn such a task into bytes, and back.
+    dumps: Callable[[Any], bytes]
+    loads: Callable[[bytes], Any]
+
+
+#: ``caller.handle`` sets this.
+of_ray: TaskFunctions | None = None
+
+
+@stored("RemoteTask")
+class RemoteTask(AlwaysPicklable):
+    """Stands for a function with ``@ray.remote``."""
+
+    __slots__ = ("code", "digest", "name", "num_returns")
+
+    def __init__(self, name: str, code: bytes, num_returns: int | str) -> None:
+        self.name = name
+        self.code = code
+        self.num_returns = num_returns
+        self.digest = hashlib.blake2b(code, digest_size=12).digest()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return RemoteTask, (self.name, self.code, self.num_returns)
+
+    def __repr__(self) -> str:
+        return f"<Ray task {self.name}>"
+
+    def __call__(self, *_: Any, **__: Any) -> NoReturn:
+        """Raise TypeError, as Ray does."""
+        raise TypeError(f"{self.name} is a Ray task, and cannot be called directly. Write {self.name}.remote().")
+
+    def options(self, **options: Any) -> WithOptions:
+        """Return the task with Ray's options. Ray checks them when it gets a call."""
+        return WithOptions(self, options)
+
+    def remote(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Make an outgoing call, and return its ref."""
+        return current().effects.call_ray(self, args, kwargs, {})
+
+
+@stored("RemoteClass")
+class RemoteClass(RemoteTask):
+    """Stands for a class with ``@ray.remote``. Its ``remote`` creates an actor, and returns the handle."""
+
+    __slots__ = ("sharing",)
+
+    def __init__(self, name: str, code: bytes, sharing: dict[str, Any]) -> None:
+        super().__init__(name, code, 1)
+        #: Those of its own options by which an actor would belong to others too.
+        self.sharing = sharing
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return RemoteClass, (self.name, self.code, self.sharing)
+
+    def __repr__(self) -> str:
+        return f"<Ray actor class {self.name}>"
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(
+            f"In a replicated method, the class of an actor has only remote and options, and not {name}. Define its "
+            f"constants and static methods outside of it."
+        )
+
+    def __call__(self, *_: Any, **__: Any) -> NoReturn:
+        """Raise TypeError, as Ray does."""
+        raise TypeError(f"{self.name} is the class of an actor, and cannot be called. Write {self.name}.remote().")
+
+
+@stored("WithOptions")
+class WithOptions(NamedTuple):
+    """A ``RemoteTask`` or the method of an actor, after ``.options()``."""
+
+    target: Any
+    chosen: dict[str, Any]
+
+    def remote(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Make an outgoing call, and return its ref."""
+        return current().effects.call_ray(self.target, args, kwargs, self.chosen)
+
+
+def is_task_of_ray(kind: type) -> bool:
+    """Return whether this is the type of a function or a class with ``@ray.remote``, or of its ``.options()``."""
+    is_function = kind.__name__ in ("RemoteFunction", "FuncWrapper") and kind.__module__ == "ray.remote_function"
+    return (is_function or is_actor_class(kind)) and of_ray is not None
+
+
+def is_actor_class(kind: type) -> bool:
+    """Return whether this is the type of a class with ``@ray.remote``, or of its ``.options()``."""
+    if kind.__name__.startswith("ActorClass("):  # Ray makes a type for each class, in that class's module.
+        return kind.__mro__[1].__module__ == "ray.actor"
+    return kind.__name__ == "ActorOptionWrapper" and kind.__module__ == "ray.actor"
+
+
+def task_behind(function: Any) -> Any:
+    """Return the task of Ray's whose ``.remote`` this function is, or None. Ray makes that a closure."""
+    cells = function.__closure__ if function.__globals__.get("__name__") == "ray.remote_function" else None
+    return next((cell.cell_contents for cell in cells or () if is_task_of_ray(type(cell.cell_contents))), None)
+
+
+def task_parts(task: Any) -> tuple[Any, dict[str, Any]]:
+    """Return the plain function of a task of Ray's, and its options."""
+    assert of_ray is not None
+    return of_ray.parts_of(task)
+
+
+def reduce_task(task: Any) -> Any:
+    """Return how to pickle a task of Ray's."""
+    assert of_ray is not None
+    function, options = of_ray.parts_of(task)
+    if isinstance(function, type):
+        sharing = {name: options[name] for name in ("lifetime", "get_if_exists") if name in options}
+        return RemoteClass, (function.__name__, of_ray.dumps(task), sharing)
+    num_returns = options.get("num_returns")
+    if num_returns is None:
+        is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+        num_returns = "streaming" if is_generator else 1
+    return RemoteTask, (function.__name__, of_ray.dumps(task), num_returns)
+
+
+def task_for_caller(name: str, code: bytes, num_returns: int | str) -> Any:
+    """Return Ray's task for the fields of a ``RemoteTask``, or that itself in a process without Ray."""
+    return RemoteTask(name, code, num_returns) if of_ray is None else of_ray.loads(code)
+
+
+def class_for_caller(name: str, code: bytes, sharing: dict[str, Any]) -> Any:
+    """Return Ray's class for the fields of a ``RemoteClass``, or that itself in a process without Ray."""
+    return RemoteClass(name, code, sharing) if of_ray is None else of_ray.loads(code)
+
+
+def stand_in_for(function: Any) -> Any:
+    """Return our function for ``ray.cancel`` or ``ray.kill``, or else None. Pickle would copy those two."""
+    stand_in = _STAND_INS.get(function.__name__)
+    return stand_in if stand_in is not None and str(function.__module__).startswith("ray._") else None
+
+
+@stored("cancel_call")
+def cancel_call(ray_waitable: Any, **keywords: bool) -> None:
+    """Stand for ``ray.cancel`` in a method, and for the ``cancel`` of ``from ray import cancel`` anywhere."""
+    if executing() is None:
+        __import__("ray").cancel(ray_waitable, **keywords)
+    elif hasattr(type(ray_waitable), "cancel_call"):
+        ray_waitable.cancel_call(**keywords)
+    else:
+        raise TypeError(f"ray.cancel takes the ref of a call, and not a {type(ray_waitable).__name__}.")
+
+
+@stored("kill_actor")
+def kill_actor(actor: Any, *, no_restart: bool = True) -> None:
+    """Stand for ``ray.kill`` in a method, and for the ``kill`` of ``from ray import kill`` anywhere."""
+    if executing() is None:
+        __import__("ray").kill(actor, no_restart=no_restart)
+    elif hasattr(type(actor), "concoord_kill"):
+        actor.concoord_kill(no_restart=bool(no_restart))
+    else:
+        raise TypeError(f"In a replicated method, ray.kill takes an actor's handle, and not a {type(actor).__name__}.")
+
+
+_STAND_INS = {"cancel": cancel_call, "kill": kill_actor}

@@ -1,0 +1,234 @@
+"""Hash a value with a bounded amount of work: all of a small value, and a sample of a large one.
+
+A *budget* limits the work. Each value costs one unit, and so do every 64 characters of a text. A container that exceeds
+the budget contributes its size, and as many consecutive items as the budget allows. A *seed* chooses where these begin.
+
+Equal values have equal digests in every process, given the same budget and seed:
+
+- The order of sequences and dicts matters. The order of sets and attributes does not. Floats are compared bit by bit.
+- An object whose pickling raises, such as a lock, contributes only its type.
+- It does not matter whether two references lead to one object or to equal copies. A replica that executed the log may
+  share a constant between its code and its state, where a replica restored from a snapshot has a copy.
+
+``code_digests`` and ``state_digests`` use this walk. The digests of the former are stored, so the tokens, their order
+and the division of the budget must never change.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
+from typing import Any, TypeVar
+
+from concoord_ray.protocol.commands import encode_plain
+from concoord_ray.runtime.pickling.value_parts import (
+    MAX_DEPTH,
+    PLAIN,
+    REACH,
+    Instead,
+    TypeInfo,
+    TypeInfos,
+    are_plain,
+    cycle_token,
+    items_between,
+    plain_token,
+    strong_hash_of,
+)
+from concoord_ray.runtime.safe_repr import identity, type_name
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
+
+#: The number of characters of a text that cost one unit of the budget.
+_CHARACTERS_PER_UNIT = 64
+#: A set has no order, so it cannot be sampled. It is digested whole if it fits into the remaining budget, and otherwise
+#: contributes only its size. A set of plain values may exceed the budget by this factor.
+_SET_FACTOR = 16
+_NUMBERS = frozenset(map(identity, (int, float, bool, type(None))))
+_TEXTS = frozenset(map(identity, (str, bytes)))
+
+_T = TypeVar("_T")
+
+
+class SampledWalk:
+    """Walks over a value as a tree, and collects the *tokens*: the byte strings that are hashed to make the digest.
+
+    A subclass says what the parts of an object are. Each ``_add`` method appends to ``tokens``, and returns how much of
+    its budget it has used.
+    """
+
+    def __init__(self, seed: int, describe: Callable[[type], TypeInfo], instead: Instead | None = None) -> None:
+        self.tokens: list[bytes] = []
+        self._seed = seed
+        self._types = TypeInfos(describe)
+        self._instead = instead
+        #: The nesting level of each object that is being walked, by identity.
+        self._open: dict[int, int] = {}
+        #: For ``_once``, by function and identity: a value, which keeps its identity in use, and the result.
+        self._results: dict[tuple[Any, int], tuple[Any, Any]] = {}
+
+    def digest(self, value: Any, budget: int) -> bytes:
+        """Return 16 bytes for a value, or for a sample of it. Raises MemoryError if this process has no memory left."""
+        self._walk(value, budget)
+        return hash_tokens(self.tokens)
+
+    def _parts(self, value: Any, info: TypeInfo, budget: int) -> list[Any]:
+        """Return the values that an object consists of, except for a container's items. Empty if reading them fails."""
+        raise NotImplementedError
+
+    def _once(self, read: Callable[..., _T], value: Any, *more: Any) -> _T:
+        """Return ``read(value, *more)``, called once in a walk: the budget does not cover what that may cost."""
+        key = read, identity(value)
+        if key not in self._results:
+            self._results[key] = value, read(value, *more)
+        result: _T = self._results[key][1]
+        return result
+
+    def _walk(self, value: Any, budget: int) -> int:
+        """Replace ``tokens`` by those of a value, and return how much of the budget that has used."""
+        self.tokens = []
+        self._open = {}
+        try:
+            return self._add(value, max(1, budget))
+        except BaseException as error:  # A user's metaclass raised. The tokens so far may depend on the order of a set.
+            if is_out_of_memory(error):
+                raise
+            self.tokens = [encode_plain(type_name(type(error)))]
+            return 0
+        finally:
+            self._results.clear()
+
+    def _add(self, value: Any, budget: int) -> int:
+        """Add any value. ``budget`` must be at least 1, and is never exceeded."""
+        if identity(type(value)) in PLAIN:
+            return self._add_plain(value, budget)
+        key = identity(value)
+        depth = len(self._open)
+        if key in self._open:
+            self.tokens.append(cycle_token(depth - self._open[key]))
+            return 1
+        info = self._types.of(type(value))
+        self.tokens.append(info.token)
+        if depth == MAX_DEPTH:
+            return 1
+
+        self._open[key] = depth
+        left = budget - 1
+        replacement = None if self._instead is None else self._instead(value)
+        if replacement is not None:
+            left -= self._add_items(list, replacement, left)
+        elif info.has_only_items:
+            left -= self._add_items(info.container, value, left)
+        elif info.container is None:
+            left -= self._add_items(list, self._parts(value, info, left), left)
+        else:  # The attributes get at most half, so that they cannot crowd out the items.
+            left -= self._add_items(list, self._parts(value, info, left), left // 2)
+            left -= self._add_items(info.container, value, left)
+        del self._open[key]
+        return budget - left
+
+    def _add_plain(self, value: Any, budget: int) -> int:
+        cost = 1
+        if identity(type(value)) in _TEXTS and len(value) > _CHARACTERS_PER_UNIT:
+            cost = min(budget, 1 + len(value) // _CHARACTERS_PER_UNIT)
+            affordable = cost * _CHARACTERS_PER_UNIT
+            if len(value) > affordable:
+                text = value
+                self.tokens.append(encode_plain(len(text)))
+                value = self._sample(len(text), affordable, lambda start, stop: text[start:stop])
+        self.tokens.append(plain_token(value))
+        return cost
+
+    def _add_items(self, container: Any, value: Any, budget: int) -> int:
+        """Add the size of a container, and a sample of its items. ``container`` is its ``TypeInfo.container``."""
+        size = container.__len__(value)
+        if container is set or container is frozenset:
+            return self._add_unordered(container, value, budget)
+        if container is OrderedDict and (size > _SET_FACTOR * budget or not self._once(can_read_in_order, value)):
+            return self._add_unordered(container, value, budget)
+
+        self.tokens.append(encode_plain(size))
+        reach = size if container is list or container is tuple else min(size, max(budget, REACH))
+        # The slice is for dicts, which give two values for each index.
+        items = self._sample(reach, budget, functools.partial(items_between, container, value))[:budget]
+        if _NUMBERS.issuperset(map(identity, map(type, items))):
+            self.tokens += map(plain_token, items)
+            return len(items)
+        left = budget
+        n_later = len(items)
+        for item in items:
+            if not left:
+                break
+            n_later -= 1
+            # One unit is kept for each later item, so that no item is left out if the budget suffices for all.
+            left -= self._add(item, max(1, left // 2, left - n_later))
+        return budget - left
+
+    def _add_unordered(self, container: Any, value: Any, budget: int) -> int:
+        """Add values whose order may differ between processes. Each gets an equal budget, and the tokens are sorted."""
+        size: int = container.__len__(value)
+        self.tokens.append(encode_plain(size))
+        if size > _SET_FACTOR * budget:
+            return 0
+        members, plain_tokens = self._once(self._read_members, value, container)
+        if plain_tokens is not None:
+            self.tokens += plain_tokens
+            return min(size, budget)
+        if size > budget:
+            return 0
+        start = len(self.tokens)
+        cost = 0
+        member_tokens = []
+        for member in members:
+            cost += self._add(member, budget // size)
+            member_tokens.append(b"".join(self.tokens[start:]))
+            del self.tokens[start:]
+        self.tokens += sorted(member_tokens)
+        return cost
+
+    def _read_members(self, value: Any, container: Any) -> tuple[list[Any], list[bytes] | None]:
+        """Return the members of a set or the pairs of a dict, and their tokens if all are plain."""
+        members = list(dict.items(value) if container is OrderedDict else container.__iter__(value))
+        return members, self._member_tokens(members) if are_plain(members) else None
+
+    def _member_tokens(self, members: list[Any]) -> list[bytes]:
+        return sorted(map(plain_token, members))
+
+    def _sample(self, size: int, count: int, cut: Callable[[int, int], Any]) -> Any:
+        """Return up to ``count`` consecutive items out of ``size``, wrapping around. The seed chooses the start."""
+        start = spread(self._seed, len(self.tokens), size)
+        n_wrapped = max(0, min(start, start + count - size))
+        return cut(start, start + count) + cut(0, n_wrapped)
+
+
+def can_read_in_order(ordered: OrderedDict[Any, Any]) -> bool:
+    """Return whether all keys are plain values or tuples of them.
+
+    Iterating over an ``OrderedDict`` hashes its keys, so other keys would run a user's ``__hash__``.
+    """
+    return are_plain(chain.from_iterable(key if type(key) is tuple else (key,) for key in dict.keys(ordered)))
+
+
+def hash_tokens(tokens: Iterable[bytes]) -> bytes:
+    """Return the digest of tokens: 16 bytes."""
+    return strong_hash_of(b"".join(tokens))
+
+
+def spread(seed: int, salt: int, size: int) -> int:
+    """Return a pseudo-random index below ``size``, by SplitMix64. Evenly spaced seeds cover all indexes evenly."""
+    mixed = (seed * 0x9E3779B97F4A7C15 + salt * 0xD1B54A32D192ED03) & 0xFFFFFFFFFFFFFFFF
+    mixed = ((mixed ^ (mixed >> 30)) * 0xBF58476D1CE4E5B9) & 0xFFFFFFFFFFFFFFFF
+    mixed = ((mixed ^ (mixed >> 27)) * 0x94D049BB133111EB) & 0xFFFFFFFFFFFFFFFF
+    return ((mixed ^ (mixed >> 31)) * size) >> 64
+
+
+def in_turn(objects: Sequence[_T], seed: int, limit: int) -> list[_T]:
+    """Return at most ``limit`` of the objects.
+
+    Different seeds select different objects, so every object is selected before long.
+    """
+    if len(objects) <= limit:
+        return list(objects)
+    start = spread(seed, 0, len(objects))
+    n_wrapped = max(0, start + limit - len(objects))
+    return [*objects[start : start + limit], *objects[:n_wrapped]]

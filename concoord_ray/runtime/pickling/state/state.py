@@ -1,0 +1,237 @@
+"""Pickle replicated state, for snapshots and copies. ``trial_pickling`` finds the attribute at fault if that fails.
+
+As with every pickle, a snapshot loses the traceback of an exception. A user's ``__getstate__`` must change
+nothing, since not every replica takes snapshots.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import pickle
+import sys
+import traceback
+import weakref
+from collections import deque
+from collections.abc import Callable
+from types import FunctionType
+from typing import Any
+
+from typing_extensions import override
+
+from concoord_ray.protocol.commands import ObjectInfo
+from concoord_ray.runtime import coroutines
+from concoord_ray.runtime.class_members import is_added_method
+from concoord_ray.runtime.coroutines.source import OLDER, is_imported, needs_source
+from concoord_ray.runtime.hash_numbers import are_numbers_in_use, number_of, with_number
+from concoord_ray.runtime.pickling.class_versions.code_versions import Version, fields_of, sent_version
+from concoord_ray.runtime.pickling.cloudpickle_private import REDUCERS, add_global, copies_function, with_bytecode
+from concoord_ray.runtime.pickling.paths import came_by_value
+from concoord_ray.runtime.pickling.python_types import library_sentinels, thread_locks, weak_references
+from concoord_ray.runtime.pickling.python_types.aliasing import Memories, reducers
+from concoord_ray.runtime.pickling.tracebacks import with_source
+from concoord_ray.runtime.pickling.values.values import CodePickler
+from concoord_ray.runtime.safe_repr import summary_of
+
+#: The methods that unpickling may call on any object.
+_RESTORING = (
+    "__getattr__",
+    "__getattribute__",
+    "__hash__",
+    "__new__",
+    "__reduce__",
+    "__reduce_ex__",
+    "__setattr__",
+    "__setstate__",
+)
+#: The methods that unpickling calls to fill a container.
+_FILLING = ("__setitem__", "append", "extend")
+#: The methods that unpickling calls if it creates an object by calling its class.
+_CALLED = ("__init__", "__call__", "__prepare__")
+PYTHON_METHODS = (FunctionType, classmethod, staticmethod)
+_KNOWN_PACKAGES = frozenset({*sys.stdlib_module_names, "cloudpickle", "msgspec", __name__.partition(".")[0]})
+
+
+class StatePickler(CodePickler):
+    """Pickles replicated state. It is fast enough for a million objects, and preserves the sharing of memory."""
+
+    _is_state = True
+
+    def __init__(self, file: Any) -> None:
+        # A plain dict is searched by C code. cloudpickle's ChainMap would run Python code for every object.
+        self.dispatch_table = {**copyreg.dispatch_table, **REDUCERS, **reducers(), **thread_locks.STATE_REDUCERS}
+        del self.dispatch_table[weakref.WeakSet]  # ``weak_references`` has a better reducer.
+        self._memories = Memories()
+        #: The types for which a reducer was looked for.
+        self._looked_up: set[type] = set()
+        super().__init__(file)
+
+    def dump(self, obj: Any) -> None:
+        """Pickle a value, with the numbers by which its objects hash."""
+        if are_numbers_in_use():
+            # Pickle prefers an attribute to the method. So the number is added to whatever a subclass returns.
+            self.__dict__["reducer_override"] = self._reduce_with_number
+        try:
+            super().dump(obj)
+        finally:
+            self.__dict__.pop("reducer_override", None)
+
+    def _reduce_with_number(self, obj: Any) -> Any:
+        reduced = type(self).reducer_override(self, obj)
+        number = number_of(obj)
+        if number is None:
+            return reduced
+        if reduced is NotImplemented:
+            reduced = self._reduce_as_pickle_does(obj)
+        if isinstance(reduced, str):  # The name of a global.
+            return reduced
+        make, args, *contents = reduced
+        return with_number, (number, make, *args), *contents
+
+    def _reduce_as_pickle_does(self, obj: Any) -> Any:
+        reducer = self.dispatch_table.get(type(obj))
+        return obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL) if reducer is None else reducer(obj)
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        kind = type(obj)
+        if kind in self._ordinary:
+            return NotImplemented
+        if kind is FunctionType and (by_name := coroutines.reducer_of(obj)) is not None:
+            return by_name(obj)
+        reduced = super().reducer_override(obj)
+        # If ``reduced`` is NotImplemented, pickle asks the table next, also for all later instances of this type.
+        if kind not in self._looked_up and kind not in self.dispatch_table:
+            self._looked_up.add(kind)
+            reducer = (
+                weak_references.reducer_of(kind)
+                or thread_locks.reducer_of(kind)
+                or self._memories.reducer_of(kind)
+                or coroutines.reducer_of(obj)
+            )
+            if reducer is not None:
+                self.dispatch_table[kind] = reducer
+        return reduced
+
+    @override
+    def _special_reducer(self, kind: type) -> Callable[[Any], Any] | None:
+        special = super()._special_reducer(kind)
+        if special is None and kind not in copyreg.dispatch_table and kind not in REDUCERS:
+            return library_sentinels.reducer_of(kind)
+        return special
+
+    @override
+    def _reduce_sentinel(self, sentinel: object) -> Any:
+        reduced = super()._reduce_sentinel(sentinel)
+        return library_sentinels.reduce_object(sentinel) if reduced is NotImplemented else reduced
+
+    @override
+    def _reduce_code(self, obj: Any) -> Any:
+        reduced = super()._reduce_code(obj)
+        if copies_function(reduced) and OLDER in obj.__globals__:
+            add_global(reduced, OLDER, obj.__globals__[OLDER])
+        # This process has imported the function, but stores it by value. So the one that restores it has no file.
+        if copies_function(reduced) and is_imported(obj.__globals__) and needs_source(obj.__code__):
+            return with_bytecode(reduced, with_source(obj.__code__))
+        return reduced
+
+    @override
+    def _class_id(self, obj: Any, drawn: Any) -> Any:
+        """Return the ``Version`` that a class arrived with, as a tuple.
+
+        A class that a method has created did not arrive with one. It is unique, so its id is the random id ``drawn``.
+        """
+        return tuple(sent_version(obj) or Version(id=drawn, full_name="", fields=fields_of(obj)))
+
+
+class DroppingPickler(StatePickler):
+    """Writes None in place of each value that has no data to pickle, such as a generator or a file.
+
+    Any other error is raised as usual. This class must come first among the bases of a pickler.
+    """
+
+    def __init__(self, dropped: list[type], *arguments: Any) -> None:
+        """The types of the dropped values are appended to ``dropped``. ``arguments`` go to the next base class."""
+        super().__init__(*arguments)
+        self._dropped = dropped
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        kind = type(obj)
+        try:
+            reduced = super().reducer_override(obj)
+            if reduced is not NotImplemented or issubclass(kind, (type, FunctionType)):
+                return reduced
+            return self._reduce_as_pickle_does(obj)
+        except TypeError as error:
+            # If the error names another type, only a part of the value is at fault, and the rest is data to keep.
+            text = summary_of(error)
+            is_refused = "cannot pickle" in text and f"{kind.__name__}' " in text
+            if (is_refused or kind.__module__ in ("builtins", "_io")) and self._may_drop(obj):
+                return self._drop(obj)
+            raise
+
+    def _drop(self, obj: Any) -> Any:
+        """Return the reduction that puts None in a value's place."""
+        self._dropped.append(type(obj))
+        return type(None), ()
+
+    def _may_drop(self, obj: Any) -> bool:
+        """Return whether an unpicklable value may be dropped. A subclass can protect some."""
+        return True
+
+
+def named(info: ObjectInfo) -> str:
+    """Return the class, id and name of an object, for errors."""
+    return f"{info.class_name}, object {info.object_id}" + (f" called {info.name!r}" if info.name else "")
+
+
+def runs_to_restore(obj: Any) -> bool:
+    """Return whether unpickling this object, or any other of its type, runs user code.
+
+    If the state has such an object, each new snapshot is unpickled once as a test: the log is truncated after a
+    snapshot, so the snapshot must be loadable. Loading may still fail on another node that lacks a file or a module.
+    The error then names the object and the code that raised.
+
+    User code is all code that is neither Python's nor ours, whether it was sent or installed. Installed C code is
+    trusted, because arrays are common and large, and can be unpickled. User code can run even for a class that does not
+    define how it is pickled:
+
+    - A subclass of ``dict``, ``list`` or ``deque`` gets its items through its own methods, before it has its
+      attributes.
+    - A subclass of ``set`` or ``Counter`` is created by calling the class.
+    - A class is created by its metaclass.
+    """
+    kind: Any = type(obj)
+    names = set(_RESTORING)
+    is_class = issubclass(kind, type)
+    if is_class or (kind.__reduce__, kind.__reduce_ex__) != (object.__reduce__, object.__reduce_ex__):
+        names.update(_CALLED)
+    if issubclass(kind, (list, dict, deque)):
+        names.update(_FILLING)
+    if is_class and any(_defines_user_method(base, "__init_subclass__") for base in type.mro(obj)[1:]):
+        return True
+    return any(_defines_user_method(base, name) for base in kind.__mro__[:-1] for name in names & vars(base).keys())
+
+
+def raised_in(error: BaseException) -> str:
+    """Return " (raised in function of file)" if user code raised an error, and "" if Python's code or ours did."""
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    if not frames or is_trusted_module(frames[-1].f_globals.get("__name__")):
+        return ""
+    code = frames[-1].f_code
+    return f" (raised in {getattr(code, 'co_qualname', code.co_name)} of {code.co_filename})"
+
+
+def _defines_user_method(base: type, name: str) -> bool:
+    """Return whether a class defines a method itself, rather than inheriting it, and the method is user code."""
+    method = vars(base).get(name)
+    if method is None or is_added_method(method):
+        return False
+    return came_by_value(base) or (
+        isinstance(method, PYTHON_METHODS) and not is_trusted_module(vars(base).get("__module__"))
+    )
+
+
+def is_trusted_module(module: object) -> bool:
+    """Return whether a module belongs to Python, to this package, or to a package that we pickle with."""
+    return not isinstance(module, str) or (module.partition(".")[0] in _KNOWN_PACKAGES and module != "__main__")

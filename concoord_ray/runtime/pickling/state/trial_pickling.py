@@ -1,0 +1,335 @@
+"""Pickle one object on trial: to find the attribute that a snapshot cannot hold, or to learn the object's size.
+
+Creating an object fails if a snapshot could not hold it (``check_picklable``). If a method later adds something
+unpicklable, the snapshot fails with an error that names the object and the attribute (``snapshot_failure``).
+"""
+
+from __future__ import annotations
+
+import io
+import pickle
+from collections.abc import Callable, Container, Iterable, Iterator
+from itertools import chain, islice
+from typing import Any, NamedTuple
+
+from typing_extensions import override
+
+from concoord_ray.protocol.changes import Change
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import ObjectInfo
+from concoord_ray.protocol.snapshots import SnapshotFailed
+from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
+from concoord_ray.runtime.pickling.garbage_collector import without_collections
+from concoord_ray.runtime.pickling.paths import came_by_value, path_to, references_of, variables_used_by
+from concoord_ray.runtime.pickling.state.state import (
+    PYTHON_METHODS,
+    StatePickler,
+    is_trusted_module,
+    named,
+    raised_in,
+)
+from concoord_ray.runtime.pickling.value_parts import PLAIN
+from concoord_ray.runtime.pickling.values.class_resolution import ClassTable
+from concoord_ray.runtime.pickling.values.unpickling import Makers, Unpickler
+from concoord_ray.runtime.pickling.values.values import SENT_WITH_CLASS
+from concoord_ray.runtime.safe_repr import identity, summary_of, type_name
+from concoord_ray.runtime.stack_and_memory_limits import or_nothing
+
+_OURS = __name__.partition(".")[0] + "."
+#: The search for a part that cannot be unpickled goes so deep, and tries so many parts at each level.
+_SEARCHED_LEVELS = 5
+_SEARCHED_PARTS = 200
+
+
+def snapshot_failure(
+    error: BaseException, objects: list[tuple[ObjectInfo, Any]], timers: Iterable[tuple[ObjectInfo, Any]] = ()
+) -> SnapshotFailed:
+    """Return the error for a group that cannot be pickled. It names the object at fault, or else the first object.
+
+    ``timers`` has the pending timers of each object. Instances of this package's classes, and then the timers, are
+    searched only if the rest of the objects' state can be pickled.
+    """
+    where = raised_in(error)
+    others = by_identity(instance for _, instance in objects)
+    faults = chain(
+        ((info, fault_of(instance, others)) for info, instance in objects),
+        ((info, fault_of(instance, others, includes_ours=True)) for info, instance in objects),
+        (
+            (info, fault_of(timer, others, includes_ours=True, place="a value of a pending timer"))
+            for info, timer in timers
+        ),
+    )
+    for info, fault in faults:
+        if fault is not None:
+            text = f"Pickling has failed because of {named(info)}: {fault.text}{where}"
+            return SnapshotFailed(text, info.object_id, info.class_name, fault.path)
+    info, _ = objects[0]
+    text = f"Pickling has failed because of {named(info)}: {summary_of(error)}{where}"
+    return SnapshotFailed(text, info.object_id, info.class_name)
+
+
+class Fault(NamedTuple):
+    """The reason why an object cannot be in a snapshot. It is the same on every replica, unless ``is_depth`` is set."""
+
+    text: str
+    #: The path from the object to the value that cannot be pickled, as in ``self.jobs[3].lock``.
+    path: str = "self"
+    #: The object is nested too deeply for Python's stack. That depends on how much stack the replica has in use.
+    is_depth: bool = False
+
+
+def check_picklable(instance: Any, *, even_if_shipped: bool = False) -> None:
+    """Raise TypeError if a new or upgraded object cannot be pickled or unpickled, as snapshots require.
+
+    An object that is merely nested too deeply is accepted (see ``Fault.is_depth``).
+    """
+    fault = fault_of(instance, by_identity([instance]) if even_if_shipped else {})
+    if fault is not None and not fault.is_depth:
+        text = (
+            f"{fault.text}. The attributes of a replicated object must be picklable, for its snapshots; a __getstate__ "
+            f"can leave some out, which are then lost whenever a replica loads a snapshot."
+        )
+        raise TypeError(text)
+
+
+def by_identity(instances: Iterable[Any]) -> dict[int, Any]:
+    """Return a dict of the instances by their identity, which is the form that ``fault_of`` takes."""
+    return {identity(instance): instance for instance in instances}
+
+
+@without_collections()
+def fault_of(instance: Any, others: dict[int, Any], *, includes_ours: bool = False, place: str = "") -> Fault | None:
+    """Return why an object cannot be pickled or unpickled, or None if it can.
+
+    The object is pickled alone. The check skips the replicated objects in ``others``, and classes that were sent by
+    value. Without ``includes_ours`` it also skips instances of this package's classes, which can be pickled unless a
+    user has put something unpicklable into them. If ``place`` is given, the ``Fault`` shows that text instead of the
+    path to the unpicklable value.
+    """
+    file = ChunkedBytes()
+    pickler = SingleObjectPickler(file, instance, others, includes_ours=includes_ours)
+    try:
+        pickler.dump(instance)
+    except MemoryError:
+        raise
+    except BaseException as error:  # User code may raise anything.
+        if is_too_deep(error):
+            return Fault("self is nested too deeply", is_depth=True)
+        path = place or path_to(instance, pickler.last)
+        return Fault(f"{path} ({type_name(type(pickler.last))}) cannot be pickled: {summary_of(error)}", path)
+    try:
+        pickler.load(file)
+    except MemoryError:
+        raise
+    except BaseException as error:  # User code, as above.
+        path, culprit = _unloadable_part(instance, others, includes_ours=includes_ours)
+        text = f"{place or path} ({type_name(type(culprit))}) can be pickled, but not unpickled: {summary_of(error)}"
+        if culprit is instance:
+            text += "; look at __getattr__, __hash__, __init__, __reduce__ and __setstate__ of its attributes"
+        return Fault(text, place or path)
+    return None
+
+
+class TrialSeries:
+    """Tries many values as one series of pickles, so that what they share is pickled and unpickled once."""
+
+    def __init__(self, others: dict[int, Any]) -> None:
+        """``others`` is as for ``fault_of``."""
+        self._others = others
+        self._begin()
+
+    def _begin(self) -> None:
+        self._file = io.BytesIO()
+        self._pickler = SingleObjectPickler(self._file, None, self._others)
+        self._unpickler = self._pickler.unpickler(self._file)
+
+    def fault_of(self, value: Any) -> Fault | None:
+        """Return why a value cannot be pickled or unpickled, or None if it can."""
+        if or_nothing(self._round_trip, value):
+            return None
+        self._begin()  # The memos have parts that were not finished.
+        return fault_of([value], self._others)
+
+    def _round_trip(self, value: Any) -> bool:
+        self._file.seek(0)
+        self._file.truncate()
+        self._pickler.dump(value)
+        self._file.seek(0)
+        self._unpickler.load()
+        return True
+
+
+def _unloadable_part(instance: Any, others: dict[int, Any], *, includes_ours: bool) -> tuple[str, Any]:
+    """Return the path to the part of an object that cannot be unpickled, and that part. It may be the object itself.
+
+    The search stops at an object of a library, such as a progress bar, whose insides would mean nothing to its user.
+    """
+    path = "self"
+    culprit = instance
+    for _ in range(_SEARCHED_LEVELS):
+        others = others | by_identity([culprit])  # Otherwise a part that refers back to it would fail too.
+        parts = islice(_parts_to_try(culprit, others), _SEARCHED_PARTS)
+        failing = (
+            (accessor, part) for accessor, part in parts if _fails_to_load(part, others, includes_ours=includes_ours)
+        )
+        first_failing = next(failing, None)
+        if first_failing is None:
+            break
+        accessor, culprit = first_failing
+        path += accessor
+        if not came_by_value(type(culprit)) and not is_trusted_module(type(culprit).__module__):
+            break
+    return path, culprit
+
+
+def _parts_to_try(parent: Any, others: dict[int, Any]) -> Iterator[tuple[str, Any]]:
+    for accessor, part in references_of(parent):
+        if identity(part) not in others and identity(type(part)) not in PLAIN:
+            yield accessor, part
+
+
+def _fails_to_load(value: Any, others: dict[int, Any], *, includes_ours: bool = False) -> bool:
+    """Return whether a value can be pickled alone, but not unpickled."""
+    file = ChunkedBytes()
+    pickler = SingleObjectPickler(file, value, others, includes_ours=includes_ours)
+    is_pickled = False
+    try:
+        pickler.dump(value)
+        is_pickled = True
+        pickler.load(file)
+    except MemoryError:
+        raise
+    except BaseException:  # User code may raise anything.
+        return is_pickled
+    return False
+
+
+def unloadable_variable(cls: type) -> TypeError | None:
+    """Return an error that names a variable of a class that can be pickled, but not unpickled; None if it has none."""
+    for variable in variables_used_by(cls):
+        if not isinstance(variable.value, (type, *PYTHON_METHODS)) and _fails_to_load(variable.value, {}):
+            return TypeError(
+                f"The class {cls.__qualname__} cannot go to replicas: {variable.description} is a "
+                f"{type_name(type(variable.value))}, which can be pickled, but not unpickled. {SENT_WITH_CLASS}"
+            )
+    return None
+
+
+class _LimitedBytes(ChunkedBytes):
+    """Chunked bytes that raise _TooLarge beyond a limit."""
+
+    __slots__ = ("_limit",)
+
+    def __init__(self, limit: int) -> None:
+        super().__init__()
+        self._limit = limit
+
+    @override
+    def write(self, data: bytes | bytearray | memoryview) -> int:
+        if len(self) + memoryview(data).nbytes > self._limit:  # A large array comes as a buffer without a length.
+            raise _TooLarge
+        return super().write(data)
+
+
+class _TooLarge(Exception):
+    pass
+
+
+@without_collections()
+def size_of(instance: Any, others: dict[int, Any], limit: int) -> int | None:
+    """Return the size of an object in a snapshot, without the objects in ``others``; None if it is above ``limit``."""
+    file = _LimitedBytes(limit)
+    try:
+        SingleObjectPickler(file, instance, others, includes_ours=True).dump(instance)
+    except _TooLarge:
+        return None
+    return len(file)
+
+
+def pickle_contains(value: Any, is_wanted: Callable[[Any], bool]) -> bool:
+    """Return whether the pickle of a value has an object for which ``is_wanted`` is true, or would before it fails."""
+    pickler = SingleObjectPickler(ChunkedBytes(), value, {}, includes_ours=True)
+    or_nothing(pickler.dump, value)
+    return any(is_wanted(pickled) for _, pickled in pickler.memo.copy().values())
+
+
+@without_collections()
+def instances_in(roots: Iterable[Any], classes: Container[type]) -> list[Any]:
+    """Return the instances of these classes in the pickle of each root, as far as that gets before it fails.
+
+    The past values that an object keeps for its watchers are skipped, since no code of the user can reach them there.
+    """
+    pickler = _Collector(classes)
+    for root in roots:
+        or_nothing(pickler.dump, root)
+    return pickler.found
+
+
+def is_too_deep(error: BaseException | None) -> bool:
+    """Return whether pickling failed at Python's recursion limit."""
+    return isinstance(error, pickle.PicklingError) and isinstance(error.__cause__, RecursionError)
+
+
+class SingleObjectPickler(StatePickler):
+    """Pickles one object, and leaves out the replicated objects in ``others`` and the classes sent by value."""
+
+    def __init__(
+        self, file: ChunkedBytes | io.BytesIO, instance: Any, others: dict[int, Any], *, includes_ours: bool = False
+    ) -> None:
+        """Instances of this package's classes are left out too, unless ``includes_ours`` is set."""
+        super().__init__(file)
+        self._includes_ours = includes_ours
+        #: The objects that were left out.
+        self.left_out: list[Any] = []
+        #: The object that was pickled last. After an error it is the one at fault.
+        self.last: Any = None
+        self._instance = instance
+        self._others = others
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        kind = type(obj)
+        if identity(obj) in self._others:
+            is_elsewhere = obj is not self._instance
+        elif kind in self._ordinary:
+            is_elsewhere = False
+        elif issubclass(kind, type):
+            is_elsewhere = came_by_value(obj)
+        else:
+            is_elsewhere = not self._includes_ours and type_name(kind).startswith(_OURS)
+        if is_elsewhere:
+            self.left_out.append(obj)
+            return _left_out, (len(self.left_out) - 1,)
+        self.last = obj
+        return super().reducer_override(obj)
+
+    def load(self, file: ChunkedBytes) -> None:
+        """Unpickle what was written to ``file``, to see whether that raises."""
+        self.unpickler(file.reader()).load()
+
+    def unpickler(self, file: Any) -> Unpickler:
+        """Return an unpickler for what this pickler writes."""
+        makers: Makers = {**ClassTable({}).makers(), pickled_name(_left_out): self.left_out.__getitem__}
+        return Unpickler(file, makers)
+
+
+class _Collector(SingleObjectPickler):
+    """Collects the instances of some classes while it pickles."""
+
+    def __init__(self, classes: Container[type]) -> None:
+        super().__init__(ChunkedBytes(), None, {}, includes_ours=True)
+        self._wanted = classes
+        self.found: list[Any] = []
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        if type(obj) is Change:
+            return tuple, ()
+        if type(obj) in self._wanted:
+            self.found.append(obj)
+        return super().reducer_override(obj)
+
+
+def _left_out(index: int) -> Any:
+    """Stand for an object that was left out. ``SingleObjectPickler.load`` replaces this function."""
+    raise pickle.UnpicklingError(f"part {index} is stored separately, and cannot be unpickled alone")

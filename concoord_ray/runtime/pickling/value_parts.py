@@ -1,0 +1,367 @@
+"""Take a value apart, in order to hash it. Pickles cannot be hashed, since equal values may pickle to different bytes.
+
+``parts_of`` is the rule: an object consists of all that its pickle would carry, with two exceptions. A cached property
+is no part of it. And an array, a table or a tensor consists of its items and labels, however they lie in memory
+(``array_and_table_parts``). The only user code that runs is the code that pickle would call, such as ``__getstate__``.
+
+The hashes that follow this rule differ in which mistake is the worse one:
+
+- ``state_digests`` and ``result_digests`` must never find equal values different, since a repair or a quarantine would
+  follow. So they leave out whatever they cannot read, or a snapshot does not keep exactly.
+- ``fingerprints`` must never find different arguments equal, since a call would be dropped. So it leaves out only what
+  ``==`` ignores too, and raises if there is something that it cannot read.
+
+Ensembles store fingerprints, so a change of this module must not change any value's parts, nor their order.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import enum
+import functools
+import hashlib
+import io
+import zlib
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Collection, Iterable
+from itertools import chain, islice
+from operator import length_hint
+from types import FunctionType, ModuleType
+from typing import Any, NamedTuple
+
+from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
+from concoord_ray.runtime.pickling import random_generators
+from concoord_ray.runtime.pickling.cloudpickle_private import slot_names
+from concoord_ray.runtime.safe_repr import identity, type_name
+
+#: The identities of ``PLAIN_TYPES``. Looking up a user's class itself in a set would run its metaclass's ``__hash__``.
+PLAIN = frozenset(map(identity, PLAIN_TYPES))
+#: The first byte of each token that is not MessagePack. No MessagePack value begins with this byte.
+TOKEN_MARK = b"\xc1"
+#: No hash looks into objects that are nested more deeply.
+MAX_DEPTH = 100
+#: A dict or deque with more items is read from its newest item backwards, and a sample is taken from this many.
+#: Getting to the sample means iterating over the items before it. That writes to their reference counts, which copies
+#: memory pages that are shared with the standby process. With a million items, all calls would pause for a second.
+REACH = 10_000
+#: Thousands of values may share one text or one row. Up to these lengths it is quicker to read it again each time than
+#: to remember it.
+SHORT_TEXT = 1000
+SHORT_ROW = 64
+
+#: For each container class, by identity: the builtin class whose methods read its items.
+_CONTAINERS: dict[int, type] = {
+    **{identity(cls): cls for cls in (list, tuple, deque, dict, OrderedDict, set, frozenset)},
+    identity(Counter): dict,
+    identity(defaultdict): dict,
+}
+#: The pickled state of these ends with None until anyone looks at their ``__dict__``, as a snapshot does.
+_WITH_LAZY_DICT = functools.partial, io.BytesIO, io.StringIO
+#: A class with one of these members has a say in how its instances are pickled.
+_PICKLING_HOOKS = frozenset(
+    {"__reduce__", "__reduce_ex__", "__getstate__", "__getnewargs__", "__getnewargs_ex__", "__getattribute__"}
+    | {"__slots__"}
+)
+#: The size of an instance that has no state in C.
+_ORDINARY_BYTES = type("Ordinary", (), {}).__basicsize__
+
+#: Returns the hash of some memory: ``checksum_of`` or ``strong_hash_of``.
+Hash = Callable[[Any], bytes]
+#: Returns the parts of a value that is not read through its pickle, such as an array.
+Reader = Callable[[Any], "list[Any]"]
+#: Returns the values to hash in place of an object, or None to hash the object itself.
+Instead = Callable[[Any], "list[Any] | None"]
+
+
+class TypeInfo(NamedTuple):
+    """How to take the instances of one class apart."""
+
+    #: The bytes that stand for the class in a hash.
+    token: bytes
+    #: The name of the nearest base that is a container, or has its own ``__reduce__``.
+    pickled_by: str
+    #: The builtin class whose methods read the items, so that those of a subclass do not run. None for no container.
+    container: Any
+    #: Whether an instance has nothing but its items, as a list has, and not a subclass of list.
+    has_only_items: bool
+    #: Whether an instance has nothing but its ``__dict__``, so that ``vars`` reads it, much sooner than ``parts_of``.
+    has_only_dict: bool
+    reduce: Callable[[Any], Any]
+    read: Reader | None
+    #: The names of cached properties, and of the hash that attrs caches. These are not state: a read may have stored
+    #: one on a single replica.
+    cached: frozenset[str]
+
+
+def describe_type(cls: type, name: str, read: Reader | None = None) -> TypeInfo:
+    """Return the ``TypeInfo`` of a class. ``name`` stands for the class in hashes."""
+    reduce: Callable[[Any], Any]
+    if is_iterator(cls):
+        # A restored iterator may have another class, and only the items that were left.
+        name = "iterator"
+        reduce = _reduce_to_nothing
+    else:
+        registered = {identity(kind): reducer for kind, reducer in copyreg.dispatch_table.items()}
+        by_method = _reduce_without_empty_dict if issubclass(cls, _WITH_LAZY_DICT) else _reduce_by_method
+        reduce = registered.get(identity(cls), by_method)
+    base = _pickling_base(cls)
+    members = chain.from_iterable(vars(ancestor).items() for ancestor in cls.__mro__[:-1])  # The last is ``object``.
+    cached = {attribute for attribute, member in members if issubclass(type(member), functools.cached_property)}
+    return TypeInfo(
+        token=TOKEN_MARK + encode_plain(name),
+        pickled_by=type_name(base),
+        container=_CONTAINERS.get(identity(base)),
+        has_only_items=False,
+        has_only_dict=read is None and _consists_of_dict(cls),
+        reduce=reduce,
+        read=read,
+        cached=frozenset({*cached, "_attrs_cached_hash"}),
+    )
+
+
+def _consists_of_dict(cls: type) -> bool:
+    """Return whether the ``__dict__`` of an instance is all that ``parts_of`` would find."""
+    bases = cls.__mro__[:-1]
+    is_written_in_python = type(cls) is type and cls.__basicsize__ == _ORDINARY_BYTES and not cls.__itemsize__
+    if not (is_written_in_python and bases and cls.__dictoffset__):
+        return False
+    # Some classes of these two packages have a reader, or caches of their own.
+    if cls in copyreg.dispatch_table or type_name(cls).startswith(("pandas.", "concoord_ray.")):
+        return False
+    return all(_PICKLING_HOOKS.isdisjoint(vars(base)) for base in bases)
+
+
+def is_iterator(cls: type) -> bool:
+    """Return whether a class is one of Python's own iterators."""
+    return hasattr(cls, "__next__") and cls.__module__ in ("builtins", "itertools", "_collections")
+
+
+def _reduce_to_nothing(_: Any) -> str:
+    return ""
+
+
+def _reduce_by_method(value: Any) -> Any:
+    return value.__reduce_ex__(4)
+
+
+def _reduce_without_empty_dict(value: Any) -> Any:
+    reduced = _reduce_by_method(value)
+    state = reduced[2] if type(reduced) is tuple and len(reduced) > 2 else None
+    if type(state) is tuple and state and type(state[-1]) is dict and not state[-1]:
+        return *reduced[:2], (*state[:-1], None), *reduced[3:]
+    return reduced
+
+
+def _pickling_base(cls: type) -> type:
+    # A subclass of set counts as a set even if it has a ``__reduce__``, which would list the members in any order.
+    for set_type in (set, frozenset):
+        if issubclass(cls, set_type):
+            return set_type
+    return next(
+        base
+        for base in cls.__mro__
+        if identity(base) in _CONTAINERS or "__reduce__" in vars(base) or "__reduce_ex__" in vars(base)
+    )
+
+
+_BUILTIN_INFOS = {
+    identity(cls): describe_type(cls, cls.__name__)._replace(has_only_items=True)
+    for cls in (list, tuple, dict, set, frozenset)
+}
+
+
+class TypeInfos:
+    """The ``TypeInfo`` of each class that one hasher has met. It must not outlive the values that are hashed."""
+
+    def __init__(self, describe: Callable[[type], TypeInfo]) -> None:
+        self._describe = describe
+        self._by_identity = _BUILTIN_INFOS.copy()
+
+    def of(self, cls: type) -> TypeInfo:
+        """Return the ``TypeInfo`` of a class."""
+        info = self._by_identity.get(identity(cls))
+        if info is None:
+            info = self._by_identity[identity(cls)] = self._describe(cls)
+        return info
+
+
+# The parts of an object.
+
+#: Given an object, its ``TypeInfo`` and a dict of its attributes, returns those attributes that count.
+SelectAttributes = Callable[[Any, TypeInfo, "dict[str, Any]"], "dict[str, Any]"]
+
+
+def without_caches(_: Any, info: TypeInfo, attributes: dict[str, Any]) -> dict[str, Any]:
+    """Return an object's attributes without the stored values of its cached properties."""
+    if info.cached.isdisjoint(attributes):
+        return attributes
+    return {name: attribute for name, attribute in attributes.items() if name not in info.cached}
+
+
+def parts_of(value: Any, info: TypeInfo, select: SelectAttributes = without_caches) -> list[Any]:
+    """Return the values that an object consists of, except for a container's items. Raises as pickle would."""
+    name = name_parts(value)
+    if name is not None:
+        return name
+    if info.read is not None:
+        return info.read(value)
+    if info.container is not None:
+        return [_container_setting(value), *_attribute_parts(value, info, _container_state(value), select)]
+
+    reduced = info.reduce(value)
+    if isinstance(reduced, str):  # The name of a global.
+        return [getattr(value, "__module__", None), reduced]
+    arguments, state, list_items, dict_items = split_reduction(reduced)
+    items = []
+    if list_items is not None or dict_items is not None:
+        items.append([list(list_items or ()), list(dict_items or ())])
+    # This number says where the attributes begin, so that an argument is never taken for an item or an attribute.
+    layout = 2 * len(arguments) + len(items)
+    return [layout, *arguments, *items, *_attribute_parts(value, info, state, select)]
+
+
+def name_parts(value: Any) -> list[Any] | None:
+    """Return the name of a class, function, module, enum member or shared generator. Return None for other values."""
+    cls = type(value)
+    if issubclass(cls, type):
+        return [type_name(value)]
+    if issubclass(cls, FunctionType):
+        return [value.__module__, value.__qualname__]
+    if issubclass(cls, ModuleType):
+        return [value.__name__]
+    if issubclass(cls, enum.Enum):
+        return [value._name_ or value._value_]
+    if cls.__name__ in random_generators.TYPE_NAMES and (place := random_generators.place_of(value)):
+        return [place]
+    return None
+
+
+def split_reduction(reduced: tuple[Any, ...]) -> tuple[tuple[Any, ...], Any, Any, Any]:
+    """Return (arguments, state, items of a list, items of a dict) from a ``__reduce__`` tuple.
+
+    The arguments begin with the function that takes them, unless that is just the ``__new__`` of the value's class.
+    """
+    function, args, state, list_items, dict_items = (*reduced, None, None, None)[:5]
+    arguments = args[1:] if function is copyreg.__newobj__ else (function, *args)  # type: ignore[attr-defined]
+    return arguments, state, list_items, dict_items
+
+
+def has_slot_values(state: Any) -> bool:
+    """Return whether a pickled state is the pair of an object's ``__dict__`` and the values of its slots."""
+    return type(state) is tuple and len(state) == 2 and type(state[1]) is dict
+
+
+def is_attribute_dict(state: Any) -> bool:
+    """Return whether a pickled state is a dict of attributes by name."""
+    return type(state) is dict and all(type(name) is str for name in state)
+
+
+def _attribute_parts(value: Any, info: TypeInfo, state: Any, select: SelectAttributes) -> list[Any]:
+    """Return the names in an object's pickled state, sorted and as one text, and then their values."""
+    if state is None:
+        return [""]
+    if has_slot_values(state):
+        in_dict, in_slots = state
+        return _attribute_parts(value, info, in_dict, select) + _attribute_parts(value, info, in_slots, select)
+    if not is_attribute_dict(state):
+        return [None, state]
+
+    attributes = select(value, info, state)
+    if type(attributes.get("__dict__")) is dict:  # pydantic keeps a model's fields one level down.
+        others = {name: attribute for name, attribute in attributes.items() if name != "__dict__"}
+        return _attribute_parts(value, info, (attributes["__dict__"], others), select)
+    names = sorted(attributes)
+    if "_cache" in attributes and type_name(type(value)).startswith("pandas."):  # It keeps its cached properties there.
+        names.remove("_cache")
+    return [repr(names), *map(attributes.__getitem__, names)] if names else [""]
+
+
+def _container_setting(container: Any) -> Any:
+    """Return the argument that a container was given besides its items: ``maxlen`` or ``default_factory``."""
+    if issubclass(type(container), deque):
+        return container.maxlen
+    return container.default_factory if issubclass(type(container), defaultdict) else None
+
+
+def _container_state(value: Any) -> Any:
+    """Return the attributes of a container, as ``__getstate__`` does, which ``object`` lacks in Python 3.10."""
+    if hasattr(type(value), "__getstate__"):
+        return value.__getstate__()
+    slots = {name: getattr(value, name) for name in slot_names(type(value)) if hasattr(value, name)}
+    return getattr(value, "__dict__", None), slots
+
+
+# The items of a container, and plain values.
+
+
+def items_between(container: Any, value: Any, start: int, stop: int) -> list[Any]:
+    """Return the items of a value between two indexes. ``container`` is its ``TypeInfo.container``, and not a set.
+
+    The result for a dict has each key followed by its value. Beyond ``REACH`` items, index 0 of a dict or deque is its
+    newest item.
+    """
+    if container is list or container is tuple:
+        return list(container.__getitem__(value, slice(start, stop)))
+    is_large = container.__len__(value) > REACH
+    if container is deque:
+        return list(islice(deque.__reversed__(value) if is_large else deque.__iter__(value), start, stop))
+    pairs = container.items(value)
+    return list(chain.from_iterable(islice(reversed(pairs) if is_large else pairs, start, stop)))
+
+
+def are_plain(values: Iterable[Any]) -> bool:
+    """Return whether all values are of ``PLAIN_TYPES``, without running Python code for each."""
+    return PLAIN.issuperset(map(identity, map(type, values)))
+
+
+def are_short_and_plain(values: Collection[Any]) -> bool:
+    """Return whether all values are of ``PLAIN_TYPES``, and none is a long text."""
+    return are_plain(values) and max(map(length_hint, values), default=0) <= SHORT_TEXT
+
+
+def is_long_text(value: Any) -> bool:
+    """Return whether a value is a ``str`` or ``bytes`` that is longer than ``SHORT_TEXT``."""
+    return (type(value) is str or type(value) is bytes) and len(value) > SHORT_TEXT
+
+
+def checksum_of(memory: Any) -> bytes:
+    """Return a quick hash. It suffices to compare replicas, where a collision only lets one accident go unnoticed."""
+    return zlib.crc32(memory).to_bytes(4, "big")
+
+
+def strong_hash_of(memory: Any) -> bytes:
+    """Return a hash for keys and versions, where a collision would give a wrong answer."""
+    return hashlib.blake2b(memory, digest_size=16).digest()
+
+
+class LongTexts:
+    """Hashes each long text once, however many values share it."""
+
+    def __init__(self, hash_of: Hash) -> None:
+        self._hash_of = hash_of
+        #: By identity: a text, which is kept so that its identity is not used again, and its hash.
+        self._hashes: dict[int, tuple[Any, bytes]] = {}
+
+    def shortened(self, value: Any) -> Any:
+        """Return the hash of a long text, and any other value as it is."""
+        if not is_long_text(value):
+            return value
+        if identity(value) not in self._hashes:
+            self._hashes[identity(value)] = value, TOKEN_MARK + b"t" + self._hash_of(plain_token(value))
+        _, text_hash = self._hashes[identity(value)]
+        return text_hash
+
+
+def plain_token(value: Any) -> bytes:
+    """Return the bytes to hash for a value whose type is in ``PLAIN_TYPES``."""
+    try:
+        return encode_plain(value)
+    except OverflowError:  # An int of more than 64 bits.
+        return TOKEN_MARK + b"i" + encode_plain(value.to_bytes(value.bit_length() // 8 + 1, "big", signed=True))
+    except UnicodeEncodeError:  # A lone surrogate.
+        return TOKEN_MARK + b"s" + encode_plain(value.encode("utf-8", "surrogatepass"))
+
+
+def cycle_token(levels_up: int) -> bytes:
+    """Return the bytes to hash for a reference to an enclosing object, which is so many levels further out."""
+    return TOKEN_MARK + b"^" + encode_plain(levels_up)

@@ -1,0 +1,71 @@
+"""Encode the arguments of a call: plain ones as MessagePack, and all others as a pickle (see ``values``)."""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import msgspec
+
+from concoord_ray.errors import ConcoordError
+from concoord_ray.protocol.commands import PLAIN_TYPES, encode_plain
+from concoord_ray.runtime.pickling.references import Reference
+
+#: The first byte of a pair in MessagePack. No pickle begins with it.
+_PAIR = 0x92
+_decode_plain_arguments = msgspec.msgpack.Decoder(tuple[tuple[Any, ...], dict[str, Any]]).decode
+#: Ray has no public way to read what was registered, and the replicas would lack it for their snapshots.
+_NO_RAY_SERIALIZERS = (
+    "The arguments of a replicated object are pickled without ray.util.register_serializer. If you rely on that, call "
+    "copyreg.pickle instead; or, if the object stores or returns the value, give its class a __reduce__."
+)
+
+_T = TypeVar("_T")
+
+
+def encode_arguments(
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    referred: list[Reference] | None = None,
+    objects: Callable[[], Any] = dict,
+) -> bytes:
+    """Encode a call's arguments, and append the handles in them to ``referred``.
+
+    A call without arguments takes no bytes. If all arguments are of ``PLAIN_TYPES``, they are encoded as MessagePack.
+    Otherwise they are pickled: as a tuple if they are all positional, and else as the list [args, kwargs].
+    """
+    if not args and not kwargs:
+        return b""
+    if PLAIN_TYPES.issuperset(map(type, (*args, *kwargs, *kwargs.values()) if kwargs else args)):
+        try:
+            return encode_plain((args, kwargs))
+        except (OverflowError, UnicodeEncodeError):  # Only pickle can express these.
+            pass
+    from concoord_ray.runtime.pickling.values.values import encode  # noqa: PLC0415  # Plain calls need not load the picklers.
+
+    return with_advice(encode, [args, kwargs] if kwargs else args, referred, objects)
+
+
+def with_advice(pickle_arguments: Callable[..., _T], *given: Any) -> _T:
+    """Call a function that pickles arguments. If a value refuses that, add to its error what a user of Ray can do."""
+    try:
+        return pickle_arguments(*given)
+    except Exception as error:  # A ``__reduce__`` may raise anything.
+        has_plain_message = len(error.args) == 1 and type(error.args[0]) is str
+        if has_plain_message and not _has_own_advice(error):
+            error.args = (f"{error.args[0]}\n{_NO_RAY_SERIALIZERS}",)
+        raise
+
+
+def _has_own_advice(error: Exception) -> bool:
+    """Return whether this package has raised the error, as ``ray_private`` does for the stale handle of an actor."""
+    frame, _ = list(traceback.walk_tb(error.__traceback__))[-1]
+    return isinstance(error, ConcoordError) or frame.f_globals.get("__package__") == "concoord_ray.on_ray.ray_private"
+
+
+def plain_arguments(data: bytes) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+    """Decode the result of ``encode_arguments`` as (args, kwargs). Return None if it is a pickle."""
+    if not data:
+        return (), {}
+    return _decode_plain_arguments(data) if data[0] == _PAIR else None

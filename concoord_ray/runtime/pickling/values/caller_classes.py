@@ -1,0 +1,227 @@
+"""Unpickle a result in a caller, with the caller's own classes in place of the copies that the replica has sent.
+
+That is why ``except MyError`` and ``isinstance(result, Order)`` work. ``class_resolution`` does the same for a replica.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import io
+from collections.abc import Callable, Container
+from types import resolve_bases
+from typing import Any, TypeVar
+from weakref import WeakValueDictionary
+
+from typing_extensions import override
+
+from concoord_ray.runtime.pickling.class_versions.class_names import found_at, name_of
+from concoord_ray.runtime.pickling.class_versions.code_versions import (
+    Version,
+    sent_version,
+    set_version,
+    version_of,
+)
+from concoord_ray.runtime.pickling.class_versions.schema_evolution import as_instance_of, known_fields
+from concoord_ray.runtime.pickling.cloudpickle_private import (
+    ConvertingUnpickler,
+    fill_class,
+    make_empty_class,
+    make_empty_enum,
+    make_typevar,
+    pickled_name,
+)
+from concoord_ray.runtime.pickling.python_types.enums import fill_enum, make_enum
+from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray_tasks
+from concoord_ray.runtime.pickling.values.unpickling import KNOWN, Finder, Makers, Unpickler, version_from
+
+#: Returns some classes and functions.
+_GetCode = Callable[[], Container[Any]]
+
+
+class OwnTypes:
+    """Unpickles results, and replaces the classes in them by the caller's own classes.
+
+    Say that a result holds a ``shop.Key``. If the caller's module ``shop`` has a class ``Key``, the value becomes an
+    instance of that class, whatever its version is, provided that the value fits into its fields.
+
+    In a Ray worker, the classes of the driver's script cannot be looked up in any module. They are found by their
+    version, among the subclasses of their base class.
+    """
+
+    def __init__(self, more_makers: Callable[[], Makers] = dict) -> None:
+        self._more_makers = more_makers
+        #: The classes that earlier pickles have led to, by ``Version.id``. Finding one again would be slow.
+        self._found: dict[Any, type] = {}
+        #: Classes that were created here and do not have their attributes yet.
+        self._empty: dict[type, Version] = {}
+        #: The caller's classes whose fields differ from those of the received class, by full name.
+        self._edited: dict[str, type] = {}
+
+    def load(self, data: bytes, resolve: Callable[[Any, Any], Any]) -> Any:
+        """Unpickle a value. ``resolve`` is as for ``Finder``."""
+        result = Unpickler(io.BytesIO(data), self._makers, resolve).load()
+        if not self._edited:
+            return result
+        # Only the slow unpickler can convert an instance before a set or a dict hashes it.
+        return ConvertingUnpickler(io.BytesIO(data), Finder(self._makers, resolve), self._converted).load()
+
+    def _makers(self) -> Makers:
+        return {
+            **self._more_makers(),
+            KNOWN: self._known,
+            pickled_name(actor_handles.ActorHandle): actor_handles.for_caller,
+            pickled_name(ray_tasks.RemoteTask): ray_tasks.task_for_caller,
+            pickled_name(ray_tasks.RemoteClass): ray_tasks.class_for_caller,
+            pickled_name(ray_refs.arriving_ref): ray_refs.ref_for_caller,
+            pickled_name(make_empty_class): self._new_class,
+            pickled_name(make_empty_enum): self._new_enum,
+            pickled_name(make_typevar): self._new_typevar,
+            pickled_name(fill_class): self._fill,
+        }
+
+    def _known(self, version: Version) -> Any:
+        """Return the caller's class to use for a version, or None if the received class has to be unpickled."""
+        if version.id in self._found:
+            return self._found[version.id]
+        module, _, qualname = version.full_name.partition(":")
+        own = _named_class(module, qualname)
+        return self._if_alike(version, self._found_earlier(version) if own is None else own)
+
+    def _found_earlier(self, version: Version) -> Any:
+        """Return the class that the last search for a version has found, unless a newer copy may have come since."""
+        own = _searched.get(version.id)
+        return own if own is not None and _newest_at_search.get(version.id) is _newest_sibling(own) else None
+
+    def _converted(self, value: Any) -> Any:
+        """Return a value as an instance of the caller's class of the same name, if it fits; otherwise unchanged."""
+        version = sent_version(type(value))
+        if version is None or version.full_name not in self._edited:
+            return value
+        converted = as_instance_of(self._edited[version.full_name], value)
+        return value if converted is None else converted
+
+    def _if_alike(self, version: Version, own: Any) -> Any:
+        """Return the caller's class ``own`` if it has the same fields as the received class, or is an exception.
+
+        Otherwise record the class in ``_edited``, and return None.
+        """
+        if own is None or version.fields == known_fields(own) or issubclass(own, BaseException):
+            return own
+        if version.full_name:
+            self._edited[version.full_name] = own
+        return None
+
+    def _find_own(self, version: Version, module: object, qualname: str, bases: Any) -> Any:
+        own = _own_class(version, module, qualname, bases)
+        if own is not None and version.full_name:
+            _searched[version.id] = own
+            _newest_at_search[version.id] = _newest_sibling(own)
+        return own
+
+    def _new_class(self, meta: Any, name: str, bases: Any, namespace: dict[str, Any], sent: Any, extra: Any) -> Any:
+        """Stand in for ``make_empty_class``: return the caller's class if it has one that fits, or else a new one."""
+        version = version_from(sent)
+        module = namespace.get("__module__")
+        own = self._if_alike(version, self._find_own(version, module, namespace.get("__qualname__", name), bases))
+        if own is None:
+            own = _built.get(version.id)
+        if own is None:
+            return self._record_empty(version, make_empty_class(meta, name, bases, namespace, None, extra))
+        self._found[version.id] = own
+        return own
+
+    def _new_enum(self, bases: Any, name: str, qualname: str, members: Any, module: str, sent: Any, extra: Any) -> Any:
+        version = version_from(sent)
+        own = self._find_own(version, module, qualname, bases)
+        if own is not None:
+            return own
+        return self._record_empty(version, make_enum(bases, name, qualname, members, module, None, extra))
+
+    def _new_typevar(self, *args: Any) -> Any:
+        *rest, sent = args
+        module, _, name = version_from(sent).full_name.partition(":")
+        own = found_at(module, name)
+        return own if isinstance(own, TypeVar) else make_typevar(*rest, None)
+
+    def _record_empty(self, version: Version, cls: Any) -> Any:
+        self._empty[cls] = version
+        return cls
+
+    def _fill(self, cls: type, state: Any) -> type:
+        """Give a new class its attributes. One of the caller's own classes is left alone."""
+        version = self._empty.pop(cls, None)
+        if version is not None:
+            members, slots = state
+            fill_class(cls, (fill_enum(cls, members), slots))
+            set_version(cls, version)
+            _built[version.id] = cls
+        return cls
+
+
+class CalleesTypes(OwnTypes):
+    """Unpickles values that Ray will take on to a task or an actor, which must get its own classes and no copies."""
+
+    def __init__(self, callees_code: _GetCode = tuple) -> None:
+        super().__init__()
+        #: Ray makes another copy of a script's class for each run of that script, so several may fit.
+        self._callees_code = callees_code
+
+    @override
+    def _found_earlier(self, version: Version) -> None:
+        """Search each time, since the choice depends on the callee."""
+
+    @override
+    def _find_own(self, version: Version, module: object, qualname: str, bases: Any) -> Any:
+        own = _own_class(version, module, qualname, bases, self._callees_code)
+        if own is None and version.full_name:  # The callee may import the module only when it runs.
+            with contextlib.suppress(Exception):  # If this job cannot import it, a copy is all there is.
+                importlib.import_module(str(module))
+            return _named_class(module, qualname)
+        return own
+
+
+def _named_class(module: object, qualname: str) -> Any:
+    """Return the class that an imported module defines under a name, or None. One that it only imports is left out."""
+    named = found_at(module, qualname)
+    return named if isinstance(named, type) and named.__module__ == module else None
+
+
+def _own_class(version: Version, module: object, qualname: str, bases: Any, preferred: _GetCode = tuple) -> Any:
+    """Return the class of this process that corresponds to a received class, or None if there is none."""
+    named = _named_class(module, qualname)
+    if named is not None and version.full_name:
+        return named
+    # A class that a function has defined, or Ray's copy of a script's class, can be found only through its base.
+    name = qualname.rpartition(".")[2]
+    first_base = (*resolve_bases(bases), object)[0]
+    newest_first = reversed(type.__subclasses__(first_base))
+    namesakes = [cls for cls in newest_first if cls.__name__ == name and cls.__module__ == module]
+    if len(namesakes) > 1:
+        namesakes.sort(key=lambda cls: cls not in preferred())
+    for cls in namesakes:
+        # A class defined in a function is not the one that the module defines under the same name.
+        is_another = "<locals>" in qualname and cls.__qualname__ == name and found_at(module, name) is cls
+        if version_of(cls).id == version.id and not is_another:
+            return cls
+    if named is not None or not version.full_name:
+        return named
+    return next((cls for cls in namesakes if name_of(cls) == version.full_name), None)
+
+
+def _newest_sibling(cls: type) -> type:
+    """Return the newest class with the same first base. Another copy of ``cls`` would take that place."""
+    siblings: list[type] = type.__subclasses__(cls.__bases__[0])
+    return siblings[-1]
+
+
+#: By ``Version.id``: the last result of ``_own_class``, which takes longer than a call, and its newest sibling then.
+_searched: WeakValueDictionary[Any, type] = WeakValueDictionary()
+_newest_at_search: WeakValueDictionary[Any, type] = WeakValueDictionary()
+#: The classes that were created while decoding results, because this process had no matching class; by ``Version.id``.
+_built: WeakValueDictionary[Any, type] = WeakValueDictionary()
+
+
+def decode(data: bytes, resolve: Callable[[str, Any], Any]) -> Any:
+    """Decode a result in the caller's process. ``resolve`` makes a handle for each replicated object in it."""
+    return OwnTypes().load(data, resolve)

@@ -1,0 +1,287 @@
+"""Decide which class a replica uses for a class that arrives in a pickle.
+
+Say that release 1 of a program has stored a ``shop.Key`` in a map, and release 2 looks it up with its own, edited
+``shop.Key``. The lookup must find the item. So within an object, a class is identified by its **full name**:
+its module and qualified name. An arriving value becomes an instance of the object's class of that name. If the called
+object's code uses a class of that name, that class is chosen. Otherwise the first version that the object received is
+chosen. Only an upgrade changes this choice. Each object chooses for itself, so the ``__main__.Key`` classes of two
+teams are never mixed up. A class that was defined in a function has no full name, and is identified by its version.
+
+A value **fits** into another version of its class if all fields that only one version has are at their defaults.
+Otherwise different values would compare equal after the conversion. A value that does not fit keeps its own version of
+the class if the object only stores it. The value is refused if the object's code uses the class.
+
+Objects that have the same version of a class share one class object. Plain cloudpickle would share it with the whole
+process, and would reset its attributes whenever the class arrived again.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import sys
+from collections.abc import Callable, Container, Mapping, Sequence
+from functools import partial
+from types import CodeType, FunctionType
+from typing import Any
+
+from concoord_ray.protocol.tags import PACKAGE
+from concoord_ray.runtime.context import unpickling_user_code
+from concoord_ray.runtime.hash_numbers import make_numbered_class
+from concoord_ray.runtime.pickling.class_versions.code_versions import Version, sent_version, set_version
+from concoord_ray.runtime.pickling.class_versions.schema_evolution import as_instance_of, known_fields
+from concoord_ray.runtime.pickling.cloudpickle_private import (
+    CLASS_ID_POSITION,
+    ConvertingUnpickler,
+    fill_class,
+    make_empty_class,
+    make_empty_enum,
+    make_function,
+    pickled_name,
+)
+from concoord_ray.runtime.pickling.python_types.enums import fill_enum, make_enum
+from concoord_ray.runtime.pickling.python_types.set_layouts import order_constants
+from concoord_ray.runtime.pickling.references import Placeholder
+from concoord_ray.runtime.pickling.values.arguments import plain_arguments
+from concoord_ray.runtime.pickling.values.unpickling import (
+    IMPORTED,
+    KNOWN,
+    Finder,
+    Makers,
+    Unpickler,
+    import_name,
+    version_from,
+)
+
+#: Classes by ``Version.full_name``.
+Names = Mapping[str, Any]
+Resolve = Callable[[Any, Any], Any]
+#: The functions that a replica calls in place of cloudpickle's.
+_OWN_MAKERS: dict[Any, Callable[..., Any]] = {
+    make_empty_enum: make_enum,
+    make_empty_class: partial(make_numbered_class, make_empty_class),
+}
+
+
+class _ViewReader(io.RawIOBase):
+    """A file on a memoryview, which ``io.BytesIO`` would copy. Pickle reads an array straight into its final memory."""
+
+    def __init__(self, data: bytes | memoryview) -> None:
+        self._left = memoryview(data)
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any, /) -> int:
+        part = self._left[: len(buffer)]
+        self._left = self._left[len(buffer) :]
+        memoryview(buffer)[: len(part)] = part
+        return len(part)
+
+
+class ClassTable:
+    """Unpickles values for one object, and chooses which class object to use for each class in the pickle.
+
+    It never modifies the mappings that it is given, so ``@readonly`` calls can use it too.
+    """
+
+    #: Whether the value is the result of the object's own call, and not an argument for it.
+    is_for_result = False
+
+    def __init__(
+        self,
+        by_id: Mapping[Any, Any],
+        names: Sequence[Names] = (),
+        installed: Container[str] = (),
+        *,
+        replaces: bool = False,
+    ) -> None:
+        """``by_id`` has all loaded classes of the state machine, by the id of their version.
+
+        ``names`` has the object's classes, in order of preference; the first mapping is for the called object's own
+        code. ``installed`` lists the packages from which the object has imported classes. With ``replaces``, as in an
+        upgrade, the preferred class of a name is used whatever its fields are.
+        """
+        self._by_id = by_id
+        self._names = names
+        self._installed = installed
+        self._replaces = replaces
+        #: The object's classes that were used in place of a class that the pickle would have imported by name.
+        self.replacements: list[type] = []
+        #: The classes that arrived by value and were not replaced by one of the object's, by the id of their version.
+        self.received: dict[Any, Any] = {}
+        #: The packages from which classes were imported.
+        self.imported: dict[str, None] = {}
+        #: Classes that were created here and do not have their attributes yet.
+        self._empty: set[type] = set()
+        #: Maps a full name to the object's classes of that name, in order of preference. A name is here if a class has
+        #: arrived with other fields than the first of these classes.
+        self._edited: dict[str, list[type]] = {}
+
+    def makers(self) -> Makers:
+        """Return the functions that an ``Unpickler`` calls, instead of those named in the pickle, to get classes."""
+        return {
+            KNOWN: self._known,
+            IMPORTED: self._import,
+            pickled_name(fill_class): self._fill,
+            pickled_name(make_function): _function_with_ordered_sets,
+            **{pickled_name(make): partial(self._make, make) for make in CLASS_ID_POSITION},
+        }
+
+    def classes(self) -> list[type]:
+        """Return the classes that have arrived by value and were not replaced by one of the object's classes."""
+        return [code for code in self.received.values() if issubclass(type(code), type)]  # Others are TypeVars.
+
+    def load(self, data: bytes, resolve: Resolve | None = None) -> Any:
+        """Unpickle a value.
+
+        Raises ValueError if it contains an instance that cannot be converted to the version of its class that the
+        object's code uses.
+        """
+        file = io.BytesIO(data) if type(data) is bytes else _ViewReader(data)
+        loaded = Unpickler(file, self.makers, resolve).load()
+        if not self._edited:
+            return loaded
+        # Only the slow unpickler can convert an instance before a set or a dict hashes it.
+        return ConvertingUnpickler(io.BytesIO(data), Finder(self.makers, resolve), self._converted).load()
+
+    def arguments(
+        self, data: bytes, resolve: Resolve, values: tuple[bytes, ...] = ()
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Decode what ``encode_arguments`` returned.
+
+        ``values`` has the pickled value for each ``Placeholder`` among the arguments.
+        """
+        if (plain := plain_arguments(data)) is not None:
+            return plain
+
+        def fill(argument: Any) -> Any:
+            return self.load(values[argument.position], resolve) if isinstance(argument, Placeholder) else argument
+
+        decoded = self.load(data, resolve)
+        args, kwargs = decoded if isinstance(decoded, list) else (decoded, {})
+        if values:
+            return tuple(map(fill, args)), {name: fill(argument) for name, argument in kwargs.items()}
+        return args, kwargs
+
+    def _import(self, module: str, name: str) -> Any:
+        """Return the class or function that a pickle names, or the object's class of that name if it has one."""
+        full_name = f"{module}:{name}"
+        if is_of_library(module) or package_of(module) == "cloudpickle":  # Which rebuilds a function sent by value.
+            unpickling_user_code()
+        for names in self._names:
+            if full_name in names:
+                self.replacements.append(names[full_name])
+                return names[full_name]
+        code = import_name(module, name)
+        if is_of_library(module) and issubclass(type(code), type):
+            self.imported[package_of(module)] = None
+        return code
+
+    def _named(self, full_name: str) -> list[Any]:
+        """Return the object's classes with a full name, in order of preference."""
+        named = [names[full_name] for names in self._names if full_name in names]
+        if not named and package_of(full_name) in self._installed:
+            return [import_name(*full_name.split(":"))]
+        return named
+
+    def _known(self, version: Version) -> Any:
+        """Return the existing class to use for a version, or None if the class has to be created."""
+        unpickling_user_code()
+        named = self._named(version.full_name)
+        known = next((cls for cls in named if self._replaces or version.fields == known_fields(cls)), None)
+        if named and known is not named[0]:
+            self._edited[version.full_name] = named
+        if known is None:
+            id_ = self._in_object(version).id
+            known = self.received.get(id_, self._by_id.get(id_))
+            if known is not None:
+                self.received[id_] = known
+        return known
+
+    def _in_object(self, version: Version) -> Version:
+        """Return the version that an arriving class has in this object.
+
+        Say that ``Order`` uses ``Key``, and the object has another version of ``Key``. The arriving ``Order`` then uses
+        the object's ``Key``. So it differs from the class that was sent, and gets a different id.
+        """
+        if not self._names:
+            return version
+        uses = tuple((full_name, self._id_in_object(full_name, sent_id)) for full_name, sent_id in version.uses)
+        other_ids = [id_ for full_name, id_ in uses if (full_name, id_) not in version.uses]
+        if not other_ids:
+            return version
+        id_ = hashlib.blake2b(b"".join([version.id, *other_ids]), digest_size=16).digest()
+        return version._replace(id=id_, uses=uses)
+
+    def _id_in_object(self, full_name: str, sent_id: bytes) -> bytes:
+        """Return the id of the version of the object's class with this name, or ``sent_id`` if the object has none."""
+        named = self._named(full_name)
+        if not named:
+            return sent_id
+        version = sent_version(named[0])
+        return b"installed" if version is None else version.id
+
+    def _make(self, make: Callable[..., Any], *args: Any) -> Any:
+        """Stand in for cloudpickle's function ``make``: return the class to use, which is created only if needed."""
+        position = CLASS_ID_POSITION[make]
+        version = version_from(args[position])
+        known = self._known(version)
+        if known is None:
+            maker = _OWN_MAKERS.get(make, make)
+            version = self._in_object(version)
+            # Without an id, cloudpickle does not add the class to its table, which the whole process shares.
+            known = self.received[version.id] = maker(*args[:position], None, *args[position + 1 :])
+            self._empty.add(known)
+            set_version(known, version)
+        return known
+
+    def _fill(self, cls: type, state: Any) -> type:
+        """Give a new class its attributes. An existing class is left alone, since methods may have changed them."""
+        if cls in self._empty:
+            self._empty.discard(cls)
+            members, slots = state
+            fill_class(cls, (fill_enum(cls, members), slots))
+        return cls
+
+    def _converted(self, value: Any) -> Any:
+        """Convert ``value`` to the most preferred version of its class in the object that can hold all its fields.
+
+        If the called object's code uses the class, only that version is tried, and ValueError is raised if the value
+        does not fit. Otherwise a value that fits no version is returned unchanged.
+        """
+        version = sent_version(type(value))
+        if version is None or version.full_name not in self._edited:
+            return value
+        named = self._edited[version.full_name]
+        is_used = version.full_name in self._names[0]
+        candidates = named[:1] if is_used else named
+        for cls in candidates:
+            converted = value if cls is type(value) else as_instance_of(cls, value)
+            if converted is not None:
+                return converted
+        if is_used:
+            sender, fate = ("callee", "executed") if self.is_for_result else ("caller", "not executed")
+            raise ValueError(
+                f"The {sender} has another version of {version.full_name}, with the fields "
+                f"{known_fields(type(value))}, and the value does not fit into the object's, with "
+                f"{known_fields(named[0])}. The call was {fate}. If the {sender}'s code is newer, give it to the "
+                f"object first, with concoord.upgrade."
+            )
+        return value
+
+
+def _function_with_ordered_sets(code: CodeType, *arguments: Any) -> FunctionType:
+    order_constants(code)
+    return make_function(code, *arguments)
+
+
+def package_of(name: str) -> str:
+    """Return the top-level package of a module, or of "module:Class"."""
+    return name.partition(":")[0].partition(".")[0]
+
+
+def is_of_library(module: str) -> bool:
+    """Return whether a module belongs to neither Python, this package nor cloudpickle."""
+    package = package_of(module)
+    return package not in (PACKAGE, "cloudpickle") and package not in sys.stdlib_module_names

@@ -1,0 +1,309 @@
+"""Send a method's exception to its caller, with its type, its attributes and the text of its traceback.
+
+An exception travels as its *parts*: its class, its ``args`` and its attributes. The caller puts them together without
+calling ``__init__``, whose parameters often differ from the ``args``. If the class says itself how it is pickled, as
+classes that are written in Rust or C must, that pickle is sent too, and the caller prefers it. Only the caller can tell
+whether it works.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import copyreg
+import queue
+import re
+import sys
+from collections.abc import Callable
+from types import MemberDescriptorType
+from typing import Any
+
+import msgspec
+
+from concoord_ray.runtime.brief_repr import is_repr_affordable
+from concoord_ray.runtime.pickling.ray_types.task_errors import ErrorOfTask
+from concoord_ray.runtime.pickling.tracebacks import format_traceback
+from concoord_ray.runtime.pickling.values.caller_classes import decode
+from concoord_ray.runtime.pickling.values.unpickling import why_unreadable
+from concoord_ray.runtime.pickling.values.values import encode, rebuild_error
+from concoord_ray.runtime.safe_repr import ADDRESS, text_of
+from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory
+
+#: These descriptors read and set an exception's attributes directly, even if a user's class overrides them.
+_ARGS: Any = vars(BaseException)["args"]
+_DICT: Any = vars(BaseException)["__dict__"]
+_CAUSE: Any = vars(BaseException)["__cause__"]
+_QUALNAME: Any = vars(type)["__qualname__"]
+_MRO: Any = vars(type)["__mro__"]
+#: Attributes that are not sent. ``obj`` is the whole object on which an AttributeError was raised.
+#: ``__suppress_context__`` is set by the caller anyway, and may differ between replicas because Python reuses its
+#: MemoryError instances.
+_NOT_SENT = frozenset({"obj", "__suppress_context__"})
+#: Python 3.10 has no exception groups.
+_GROUP: Any = getattr(builtins, "BaseExceptionGroup", None)
+#: A class that defines one of these methods says itself how it is pickled.
+_PICKLING = frozenset({"__reduce__", "__reduce_ex__", "__setstate__"})
+#: The lines of one frame in the text of a traceback.
+_FRAME = re.compile(r"^  File .*\n(?:    .*\n)*", re.MULTILINE)
+
+
+class _SentException(msgspec.Struct, array_like=True):
+    """An exception in a reply. Snapshots keep replies, so this is a stored format."""
+
+    parts: bytes
+    traceback: str
+    #: The exception as its class pickles it, with its notes. It is empty if the class does not say how, or fails.
+    own_pickle: bytes = b""
+    #: The members of an exception group. Each is encoded by itself, so that a bad one does not spoil the others.
+    members: tuple[_SentException, ...] = ()
+
+
+class RemoteTraceback(Exception):
+    """The traceback of an exception on the replica. It is the ``__cause__`` of the exception in the caller."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        self.text = text
+
+    def __str__(self) -> str:
+        return f'\n"""\n{self.text}"""'
+
+
+def encode_exception(error: BaseException) -> bytes:
+    """Encode an exception with the text of its traceback, leaving out what cannot be pickled.
+
+    User code in the exception's class must not stop the log from being applied. So its ``args`` and ``__dict__`` are
+    read directly, even if the class overrides them. There are three attempts at the parts: all as they are; a ``repr``
+    for each value that cannot be pickled; and those of a RuntimeError with the exception's text. Memory addresses are
+    removed from the texts, so that every replica gives the same answer.
+    """
+    return msgspec.msgpack.encode(_encoded(error))
+
+
+def decode_exception(data: bytes, resolve: Callable[[str, Any], Any]) -> BaseException:
+    """Decode an exception as an instance of the caller's own class, with its message and attributes.
+
+    If the class is missing or does not work in this process, the result is a RuntimeError with the exception's text.
+    """
+    return load_exception(data, lambda pickled: decode(pickled, resolve))
+
+
+def load_exception(data: bytes, load: Callable[[bytes], Any]) -> BaseException:
+    """Do ``decode_exception`` with the classes that the function ``load`` chooses when it unpickles."""
+    return _decoded(msgspec.msgpack.decode(data, type=_SentException), load)
+
+
+def error_text(data: bytes) -> str:
+    """Return the traceback text of an encoded exception, for readers that do not have its class."""
+    return msgspec.msgpack.decode(data, type=_SentException).traceback
+
+
+def error_summary(data: bytes) -> str:
+    """Return the type and the message of an encoded exception, in one line."""
+    return " ".join(_FRAME.split(error_text(data))[-1].split())
+
+
+def _encoded(error: BaseException) -> _SentException:
+    text = _traceback_of(error).encode("utf-8", "backslashreplace").decode()  # A message may hold a lone surrogate.
+    if issubclass(type(error), ErrorOfTask):  # An actor, too, passes on what the task has raised.
+        error = _DICT.__get__(error)["cause"]
+    own_pickle = None
+    if _pickles_itself(error):
+        own_pickle = _attempt(lambda: encode((error, _DICT.__get__(error).get("__notes__"))))
+    members = None
+    if _is_group(error):
+        members = _attempt(lambda: tuple(map(_encoded, _GROUP.exceptions.__get__(error))))
+    parts = (
+        _attempt(lambda: encode(_exact_parts(error)))
+        or _attempt(lambda: encode(_parts_with_reprs(error)))
+        or encode(_parts_of_text_only(error))
+    )
+    return _SentException(parts=parts, traceback=text, own_pickle=own_pickle or b"", members=members or ())
+
+
+def _attempt(step: Callable[[], Any]) -> Any:
+    """Return the result of a step that runs user code, or None if it raises."""
+    try:
+        return step()
+    except BaseException as error:  # User code may raise anything.
+        if is_out_of_memory(error):
+            raise
+        return None
+
+
+def _decoded(encoded: _SentException, load: Callable[[bytes], Any]) -> BaseException:
+    members = [_decoded(member, load) for member in encoded.members]
+    error: BaseException | None = None
+    if encoded.own_pickle:
+        with contextlib.suppress(Exception, SystemExit, GeneratorExit):  # The parts may still work.
+            error = _unpickled(*load(encoded.own_pickle))
+    if error is None:
+        try:
+            cls, args, state = load(encoded.parts)
+            error = _rebuilt(_as_rays_queue_raises(cls), args, state, members=members)
+        except (Exception, SystemExit, GeneratorExit) as another:
+            error = RuntimeError(
+                f"The method raised an exception that cannot be unpickled in this process: "
+                f"{why_unreadable(another)}\n{encoded.traceback.rstrip()}"
+            )
+    _CAUSE.__set__(error, RemoteTraceback(encoded.traceback))
+    return error
+
+
+def _as_rays_queue_raises(cls: Any) -> Any:
+    """Return Ray's subclass of ``queue.Empty`` or ``queue.Full`` if this process has imported it; else ``cls``.
+
+    So ``except Empty`` goes on working in a program that was written for ``ray.util.queue.Queue``.
+    """
+    if cls is queue.Empty or cls is queue.Full:
+        return getattr(sys.modules.get("ray.util.queue"), cls.__name__, cls)
+    return cls
+
+
+def _pickles_itself(error: BaseException) -> bool:
+    """Return whether an exception's class says how it is pickled.
+
+    The standard library's classes do not count: they only adapt to their ``__init__``, and drop other attributes.
+    """
+    bases = (base for base in _MRO.__get__(type(error)) if not _PICKLING.isdisjoint(vars(base)))
+    is_registered = any(cls is type(error) for cls in copyreg.dispatch_table)
+    return is_registered or any(str(base.__module__).partition(".")[0] not in sys.stdlib_module_names for base in bases)
+
+
+def _unpickled(error: Any, notes: Any) -> Exception:
+    """Return the exception from a class's own pickle, with its notes, which a ``__reduce__`` rarely thinks of."""
+    if not isinstance(error, Exception):
+        raise TypeError(f"its pickle gives a {type(error).__name__}")
+    if notes is not None:
+        _DICT.__get__(error)["__notes__"] = notes
+    return error
+
+
+def _is_group(error: BaseException) -> bool:
+    return _GROUP is not None and issubclass(type(error), _GROUP)
+
+
+def _exact_parts(error: BaseException) -> tuple[Any, Any, Any]:
+    """Return an exception's class, ``args`` and attributes. The members of a group are sent apart."""
+    args = (_GROUP.message.__get__(error),) if _is_group(error) else _ARGS.__get__(error)
+    return type(error), args, {**_slot_values(error), **_DICT.__get__(error)}
+
+
+def _parts_with_reprs(error: BaseException) -> tuple[Any, Any, Any]:
+    cls, args, state = _exact_parts(error)
+    return cls, tuple(map(_or_repr, args)), {name: _or_repr(value) for name, value in state.items()}
+
+
+def _parts_of_text_only(error: BaseException) -> tuple[Any, Any, Any]:
+    return RuntimeError, (f"{_QUALNAME.__get__(type(error))}: {text_of(error)}",), {}
+
+
+def _slots(cls: type) -> dict[str, Any]:
+    """Return the descriptors of the attributes outside of ``__dict__``: ``__slots__``, an OSError's file name, ..."""
+    bases = (base for base in reversed(cls.__mro__) if base is not _GROUP)
+    members = ((name, member) for base in bases for name, member in vars(base).items())
+    return {name: member for name, member in members if type(member) is MemberDescriptorType}
+
+
+def _slot_values(error: BaseException) -> dict[str, Any]:
+    values = {}
+    for name, slot in _slots(type(error)).items():
+        with contextlib.suppress(AttributeError):  # The slot is empty.
+            value = slot.__get__(error)
+            # An empty slot of a builtin class reads as None, but an OSError prints a file name that was set to None.
+            if slot.__objclass__.__module__ != "builtins" or (value is not None and name not in _NOT_SENT):
+                values[name] = value
+    return values
+
+
+def _traceback_of(error: BaseException) -> str:
+    try:
+        text = format_traceback(error)
+    except BaseException as another:  # ``traceback`` runs user code.
+        if is_out_of_memory(another):
+            raise
+        text = f"{_QUALNAME.__get__(type(error))}: <no traceback: {type(another).__name__}>"
+    return ADDRESS.sub("", text)
+
+
+def _or_repr(value: Any) -> Any:
+    """Return a value if it can be pickled, or else its ``repr``."""
+    if _attempt(lambda: encode(value)) is not None:
+        return value
+    text = _attempt(lambda: repr(value) if is_repr_affordable(value) else None)
+    return f"<{_QUALNAME.__get__(type(value))}>" if text is None else ADDRESS.sub("", text)
+
+
+def _rebuilt(cls: Any, args: Any, state: dict[str, Any], *, members: list[BaseException]) -> BaseException:
+    """Put an exception together from its parts, and from the decoded members if it is a group."""
+    if members and issubclass(cls, _GROUP):
+        args = (*args, members)
+    try:
+        error: BaseException = rebuild_error(cls, args)
+    except TypeError:  # The class is written in C or Rust, so only its own constructor can make an instance.
+        error = cls(*args)
+    slots = _slots(cls)
+    _ARGS.__set__(error, args)
+    for name, value in state.items():
+        if name in slots:
+            with contextlib.suppress(AttributeError, TypeError):  # A read-only attribute, already set from ``args``.
+                slots[name].__set__(error, value)
+        else:
+            _DICT.__get__(error)[name] = value
+    return error
+
+
+# Exceptions in ObjectRefs. ``ray.get`` raises an instance of a new class, which Ray derives from RayTaskError and the
+# class of the error's cause. Ray calls that class with the cause as its one argument, and also pickles the cause.
+
+
+def as_cause(error: BaseException, reduced: tuple[Any, ...]) -> BaseException:
+    """Return the cause for a RayTaskError with which ``ray.get`` raises an instance of the class of ``error``.
+
+    That is ``error`` itself, unless Ray would fail at it, as it does at pydantic's ValidationError. ``reduced`` says
+    how to get the result of this function again, in the form that ``__reduce__`` returns.
+    """
+    cls = type(error)
+    try:
+        if not _is_group(error):  # Ray knows their constructor.
+            cls.__new__(cls, error)
+        if _pickles_itself(error):
+            encode(error)
+    except Exception:
+        difficult: BaseException = _DifficultCause(error, reduced)
+        return difficult
+    return error
+
+
+class _DifficultCause(Exception):
+    """Stands for an exception inside a RayTaskError. When Ray derives a class from it, it hands out that exception."""
+
+    def __new__(cls, first: Any, *_: Any) -> Any:
+        if cls is _DifficultCause:
+            return super().__new__(cls)
+        error, _reduced = first.args  # Ray calls its derived class with the cause.
+        return _combined(error, cls)
+
+    def __reduce__(self) -> Any:
+        _, reduced = self.args
+        return reduced
+
+
+def _combined(error: BaseException, of_ray: type) -> BaseException:
+    """Return a copy of ``error`` that is also a RayTaskError; or ``error`` itself, if its class does not allow that."""
+    cls = type(error)
+    bases = tuple(cls if base is _DifficultCause else base for base in of_ray.__bases__)
+    members = {"__init__": lambda *_, **__: None, "__str__": of_ray.__str__, "__reduce__": lambda _: error.__reduce__()}
+    try:
+        derived = type(f"RayTaskError({cls.__name__})", bases, members)
+        _, args, state = _exact_parts(error)
+        make, arguments, *_ = _attempt(error.__reduce__) or (cls, ())
+        if getattr(make, "__self__", None) is cls:  # A class method, which makes instances of subclasses too.
+            combined: BaseException = getattr(derived, make.__name__)(*arguments)
+            _DICT.__get__(combined).update(_DICT.__get__(error))
+        else:
+            combined = _rebuilt(derived, args, state, members=[])
+    except Exception:
+        return error
+    _DICT.__get__(combined)["cause"] = error
+    return combined

@@ -1,0 +1,453 @@
+"""Opaque values: a container keeps a value as the bytes that the caller sent, and hands those bytes back.
+
+So replicas need neither the value's libraries nor the time to unpickle it. A value travels like this:
+
+1. A shipped class declares by ``@stores`` which parameters it only stores. The caller pickles each such argument apart
+   from the others, as an ``OpaqueValue``. Small values of builtin types are cheaper as they are, and stay open.
+2. The replica stores the ``OpaqueValue``. It opens the value for a comparison, for an upgrade of one of the value's
+   classes, and for user code (see ``for_reader``). A command opens it for good, because the code may change the value
+   in place. A read opens a copy, since it runs on one replica only.
+3. An ``OpaqueValue`` in a result is opened by the caller, with the caller's own classes.
+
+Three things stay outside of the bytes, as **parts**. A handle has to be seen on the replica, so that it keeps
+its object alive, as a ref does its value. The code of a class is kept once for all values. The memory of an array is
+not copied into the bytes.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import io
+import pickle
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
+from types import CodeType
+from typing import Any, TypeVar, cast
+from weakref import WeakValueDictionary
+
+from typing_extensions import override
+
+from concoord_ray.errors import UnreadableValue
+from concoord_ray.protocol.commands import PLAIN_TYPES, Shape, StoredParameter
+from concoord_ray.protocol.payloads import PAYLOAD_FIELDS, Closed, payload_of
+from concoord_ray.protocol.tags import stored
+from concoord_ray.runtime.context import executing
+from concoord_ray.runtime.methods import stored_shapes
+from concoord_ray.runtime.pickling.class_versions.code_versions import PYTHON, OtherPython, Version
+from concoord_ray.runtime.pickling.cloudpickle_private import REDUCERS, pickled_name
+from concoord_ray.runtime.pickling.ray_types.actor_handles import OwnedHandle
+from concoord_ray.runtime.pickling.ray_types.ray_refs import ReplicatedRef, is_ref_of_ray
+from concoord_ray.runtime.pickling.references import Placeholder, Reference
+from concoord_ray.runtime.pickling.values.caller_classes import OwnTypes
+from concoord_ray.runtime.pickling.values.class_resolution import ClassTable, Resolve
+from concoord_ray.runtime.pickling.values.unpickling import Makers, why_unreadable
+from concoord_ray.runtime.pickling.values.values import Objects, ValuePickler, builtin_pickle, encode
+from concoord_ray.runtime.safe_repr import identity
+
+V = TypeVar("V")
+
+#: A value of builtin types is opaque if its pickle has at least this size. A smaller one is quicker to unpickle than an
+#: ``OpaqueValue`` is.
+_OPAQUE_BYTES = 2 << 10
+#: A ``bytes`` object of at least this size becomes a part, which saves copying it.
+_PART_BYTES = 64 << 10
+
+
+@stored("SealedValue")
+class OpaqueValue(Closed):
+    """A pickled value with its parts. Once it is open, ``data`` is None, and the value is the only part."""
+
+    __slots__ = ("data", "parts")
+
+    def __init__(self, data: bytes | None, parts: tuple[Any, ...] = ()) -> None:
+        self.data = data
+        self.parts = parts
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return OpaqueValue, (self.data, self.parts)
+
+    def __repr__(self) -> str:
+        return repr(self.parts[0]) if self.data is None else "<a pickled value>"
+
+    @override
+    def reduce_to_send(self) -> tuple[Any, ...]:
+        return (_itself, self.parts) if self.data is None else (_arriving, (self.data, self.parts))
+
+    @override
+    def open(self, object_id: int = 0) -> Any:
+        """Return the value on a replica. It gets the classes of the called object, or else of ``object_id``."""
+        if self.data is None:
+            return self.parts[0]
+        context = executing()
+        if context is None:  # As in a user's ``__getstate__``.
+            return self.load(GroupTable({}).load)
+        return context.effects.open_opaque(context.object_id or object_id, self)
+
+    def load(self, load: Callable[[bytes, Resolve], Any], *, for_good: bool = False, copies: bool = True) -> Any:
+        """Unpickle the value with the function ``load``. With ``for_good``, keep the value in place of its bytes.
+
+        Without ``copies``, arrays in the value use the memory of the parts.
+        """
+
+        def resolve(index: int, _: None) -> Any:
+            part = self.parts[index]
+            if type(part) is _OpaqueClass:
+                return part.pickled
+            return bytearray(part) if copies and type(part) is bytearray else part
+
+        assert self.data is not None
+        value = load(self.data, resolve)
+        if for_good:
+            self.data = None
+            self.parts = (value,)
+        return value
+
+    @property
+    def is_self_contained(self) -> bool:
+        """Whether the value has no replicated object or ref in it, so that a copy of it keeps nothing alive."""
+        return all(type(part) in (bytes, bytearray, _OpaqueClass) for part in self.parts)
+
+    def versions(self) -> list[Version]:
+        """Return the versions of the classes in the bytes, except for those that were sent by name."""
+        return [part.version for part in self.parts if type(part) is _OpaqueClass]
+
+
+class _OpaqueClass:
+    """A pickled class. All opaque values of a process that have this class share one instance."""
+
+    __slots__ = ("__weakref__", "_encoded", "_python", "version")
+
+    def __init__(self, version: Version, encoded: bytes, python: tuple[int, int]) -> None:
+        self.version = version
+        self._encoded = encoded
+        self._python = python
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _opaque_class, (tuple(self.version), self._encoded, self._python)
+
+    def pickled(self) -> bytes:
+        """Return the pickle, for a process that does not have the class. Raises OtherPython if it cannot run there."""
+        if self._python != PYTHON:
+            raise OtherPython(self.version.full_name or "a class", self._python, self.version.full_name)
+        return self._encoded
+
+
+_classes: WeakValueDictionary[tuple[Any, ...], _OpaqueClass] = WeakValueDictionary()
+
+
+@stored("sealed_class")
+def _opaque_class(version: tuple[Any, ...], encoded: bytes, python: tuple[int, int]) -> _OpaqueClass:
+    return _classes.setdefault((version, encoded, python), _OpaqueClass(Version(*version), encoded, python))
+
+
+@stored("sealed_bytecode")
+def _bytecode(python: tuple[int, int], make: Callable[..., CodeType], args: tuple[Any, ...]) -> CodeType:
+    if python != PYTHON:
+        raise OtherPython("a function", python)
+    return make(*args)
+
+
+# Making values opaque.
+
+_PART_TYPES = Reference, ReplicatedRef, OwnedHandle, pickle.PickleBuffer, _OpaqueClass
+#: Classes with their reductions, by identity. The values of one argument share these, which halves the time for each.
+_Reductions = dict[int, tuple[type, Any]]
+
+
+class _OpaquePickler(ValuePickler):
+    """Pickles one value, and collects its parts."""
+
+    def __init__(self, file: io.BytesIO, classes: _Reductions) -> None:
+        super().__init__(file)
+        self._classes = classes
+        self.parts: list[Any] = []
+        self._indexes: dict[int, int] = {}
+
+    @override
+    def persistent_id(self, obj: Any) -> Any:
+        """Move an object to ``parts`` if it has to stay outside of the bytes, and write its index in its place."""
+        kind = type(obj)
+        if kind in PLAIN_TYPES:
+            is_part = kind is bytes and len(obj) >= _PART_BYTES
+        else:
+            is_part = issubclass(kind, _PART_TYPES) or is_ref_of_ray(kind) or identity(obj) in self._objects
+        if not is_part:
+            return None
+        index = self._indexes.setdefault(identity(obj), len(self.parts))
+        if index == len(self.parts):
+            self.parts.append(obj)
+        return index, None
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        reduced = super().reducer_override(obj)
+        if type(obj) is CodeType:  # The value may outlive this version of Python, and another cannot run the bytecode.
+            return _bytecode, (PYTHON, *(REDUCERS[CodeType](obj) if reduced is NotImplemented else reduced))
+        return reduced
+
+    @override
+    def _reduce_code(self, obj: Any) -> Any:
+        if not issubclass(type(obj), type):
+            return super()._reduce_code(obj)
+        if identity(obj) not in self._classes:
+            self._classes[identity(obj)] = obj, super()._reduce_code(obj)
+        _, reduced = self._classes[identity(obj)]
+        return reduced
+
+    @override
+    def _in_place_of_class(self, version: Version, encoded: bytes) -> Any:
+        return _opaque_class(tuple(version), encoded, PYTHON)
+
+
+def make_opaque(value: Any, classes: _Reductions | None = None, objects: Callable[[], Objects] = dict) -> Any:
+    """Return a value as an ``OpaqueValue``, or unchanged if that is cheaper. Raises whatever pickling it raises.
+
+    ``objects`` is as for ``encode``. The result shares the memory of arrays with the value, so encode it at once.
+    """
+    if type(value) in PLAIN_TYPES or issubclass(type(value), (Placeholder, Reference)):
+        return value
+    data = builtin_pickle(value)
+    if data is not None:
+        return value if len(data) < _OPAQUE_BYTES else OpaqueValue(data)
+    file = io.BytesIO()
+    pickler = _OpaquePickler(file, {} if classes is None else classes)
+    pickler.objects = objects
+    pickler.dump(value)
+    return OpaqueValue(file.getvalue(), tuple(pickler.parts))
+
+
+def _opaque_after_first(value: Any, opaque: Callable[[Any], Any]) -> Any:
+    """Make the fields of a tuple opaque, except the first: that is a key or a priority, which replicas compare."""
+    return (*value[:1], *(opaque(field) for field in value[1:])) if type(value) is tuple else value
+
+
+def _opaque_pair(pair: Any, opaque: Callable[[Any], Any]) -> Any:
+    return _opaque_after_first(tuple(pair), opaque) if type(pair) in (tuple, list) else pair
+
+
+def _opaque_as(shape: Shape, argument: Any, objects: Callable[[], Objects] = dict) -> Any:
+    """Make the values in an argument opaque. An argument of another shape is left for the method to refuse."""
+    opaque = partial(make_opaque, classes={}, objects=objects)
+    if shape is Shape.WHOLE:
+        return opaque(argument)
+    if shape is Shape.AFTER_FIRST:
+        return _opaque_after_first(argument, opaque)
+    # An iterator is not read here, since the fingerprint for an idempotency key is still to be taken of it.
+    if not isinstance(argument, Collection) or isinstance(argument, (Placeholder, Reference, range, str, bytes)):
+        return argument
+    if shape is Shape.VALUES and hasattr(argument, "keys"):  # This is how ``dict`` tells a mapping from pairs.
+        return {key: opaque(value) for key, value in dict(argument).items()}
+    if shape is Shape.EACH:
+        return [opaque(item) for item in argument]
+    if shape is Shape.VALUES:
+        return [_opaque_pair(pair, opaque) for pair in argument]
+    return [_opaque_after_first(row, opaque) for row in argument]
+
+
+def make_arguments_opaque(
+    parameters: Iterable[StoredParameter],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    objects: Callable[[], Objects] = dict,
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return a call's arguments, in which those for the stored ``parameters`` are made opaque."""
+    for parameter in parameters:
+        position = parameter.position
+        if position is not None and position < len(args):
+            if type(args[position]) not in PLAIN_TYPES:
+                args = (*args[:position], _opaque_as(parameter.shape, args[position], objects), *args[position + 1 :])
+        elif parameter.name in kwargs:
+            kwargs = {**kwargs, parameter.name: _opaque_as(parameter.shape, kwargs[parameter.name], objects)}
+    return args, kwargs
+
+
+def make_values_opaque(
+    parameters: Iterable[StoredParameter], args: tuple[Any, ...], kwargs: dict[str, Any], values: list[Any]
+) -> list[Any]:
+    """Return the ``values`` for the ``Placeholder`` arguments of a call, treated as by ``make_arguments_opaque``.
+
+    A value stays open if the call also passes it for another kind of parameter, such as a key.
+    """
+    # A place is the position or the name of a parameter.
+    shape_by_place: dict[object, Shape] = {}
+    for parameter in parameters:
+        shape_by_place[parameter.position] = shape_by_place[parameter.name] = parameter.shape
+    shape_by_index: dict[int, Shape | None] = {}
+    for place, argument in (*enumerate(args), *kwargs.items()):
+        if type(argument) is Placeholder:
+            shape = shape_by_place.get(place)
+            has_one_shape = shape_by_index.get(argument.position, shape) is shape
+            shape_by_index[argument.position] = shape if has_one_shape else None
+    sent = []
+    for index, value in enumerate(values):
+        shape = shape_by_index[index]
+        sent.append(value if shape is None else _opaque_as(shape, value))
+    return sent
+
+
+# On a replica.
+
+
+class GroupTable(ClassTable):
+    """A ``ClassTable`` for pickles that may contain opaque values."""
+
+    #: The class whose method gets the values. Unless it declares that it stores values, they are opened on arrival. A
+    #: handle makes them opaque for such a class if it is older than an upgrade.
+    receiver: type = object
+
+    @override
+    def makers(self) -> Makers:
+        arriving = OpaqueValue if stored_shapes(self.receiver) else self._open_on_arrival
+        return {**super().makers(), pickled_name(_arriving): arriving, pickled_name(_payload): OpaqueValue}
+
+    def _open_on_arrival(self, data: bytes, parts: tuple[Any, ...]) -> Any:
+        return OpaqueValue(data, parts).load(self.load)
+
+
+def opened(value: V, object_id: int = 0) -> V:
+    """Return a stored value itself, whether or not it is opaque. ``object_id`` is as for ``OpaqueValue.open``."""
+    return cast("V", cast("OpaqueValue", value).open(object_id)) if type(value) is OpaqueValue else value
+
+
+def for_reader(container: object, value: V) -> V:
+    """Return a value of ``container`` as one of the container's methods must return it.
+
+    The value stays opaque only if it goes straight to a caller: the call is to this very container, and its class is
+    not a user's subclass. In every other case user code gets the result, and sees the value itself.
+    """
+    if type(value) is not OpaqueValue:
+        return value
+    is_closed = cast("OpaqueValue", value).data is not None
+    return value if is_closed and _answers_caller(container) else opened(value)
+
+
+def _answers_caller(container: object) -> bool:
+    context = executing()
+    return bool(context and stored_shapes(type(container)) and context.effects.is_object(context.object_id, container))
+
+
+class _Payload:
+    """Pickles an opaque value so that a reader who cannot unpickle it gets a ``_NotUnpickled`` in its place."""
+
+    def __init__(self, opaque: OpaqueValue) -> None:
+        self._opaque = opaque
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _payload, (self._opaque.data, self._opaque.parts)
+
+
+class _ResultPickler(ValuePickler):
+    """Pickles the value in each ``Delivery`` and the like apart from the rest, also if a replica has it open."""
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        if type(obj) in PAYLOAD_FIELDS:
+            value = payload_of(obj)
+            if type(value) is not OpaqueValue or value.data is None:
+                value = make_opaque(opened(value), objects=lambda: self._objects)
+            if type(value) is OpaqueValue:
+                attributes = {**vars(obj), PAYLOAD_FIELDS[type(obj)]: _Payload(value)}
+                return vars(copyreg)["__newobj__"], (type(obj),), attributes
+        return super().reducer_override(obj)
+
+
+def encode_result(result: Any, objects: Callable[[], Objects]) -> bytes:
+    """Pickle the result of a method, like ``encode``."""
+    return encode(result, objects=objects, pickler_class=_ResultPickler)
+
+
+# In a caller.
+
+
+class _NotUnpickled(Closed):
+    """A value in a record that this process could not unpickle. A process that is given the record tries again."""
+
+    def __init__(self, opaque: OpaqueValue, reason: str) -> None:
+        self._opaque = opaque
+        self.reason = reason
+
+    def __repr__(self) -> str:
+        return f"<unreadable: {self.reason}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self.reduce_to_send()
+
+    @override
+    def reduce_to_send(self) -> tuple[Any, ...]:
+        return _Payload(self._opaque).__reduce__()
+
+    @override
+    def open(self) -> Any:
+        raise UnreadableValue(f"This value cannot be unpickled in this process: {self.reason}")
+
+
+class _Opener:
+    """Opens the opaque values of one result."""
+
+    def __init__(self) -> None:
+        #: The reason for each value outside of a record that could not be unpickled.
+        self.failures: list[str] = []
+        self._types = OwnTypes()
+
+    def makers(self) -> Mapping[tuple[str, str], Callable[..., Any]]:
+        return {pickled_name(_arriving): self._arriving, pickled_name(_payload): self.payload_of}
+
+    def load(self, data: bytes, parts: tuple[Any, ...]) -> Any:
+        return OpaqueValue(data, parts).load(self._types.load, copies=False)
+
+    def payload_of(self, data: bytes, parts: tuple[Any, ...]) -> Any:
+        """Open the value in a record, such as a ``Delivery``. If that fails, the rest of the record stays usable."""
+        try:
+            return self.load(data, parts)
+        except (Exception, SystemExit, GeneratorExit) as error:  # A user's class must not end the process.
+            return _NotUnpickled(OpaqueValue(data, parts), why_unreadable(error))
+
+    def _arriving(self, data: bytes, parts: tuple[Any, ...]) -> Any:
+        """Open a value outside of a record. If that fails, record why, and go on with the rest of the result."""
+        value = self.payload_of(data, parts)
+        if type(value) is not _NotUnpickled:
+            return value
+        self.failures.append(value.reason)
+        return UnreadableValue(value.reason)
+
+
+def decode_result(data: bytes, resolve: Callable[[str, Any], Any]) -> Any:
+    """Decode a result in the caller's process, like ``decode``. Raises UnreadableValue if that fails."""
+    opener = _Opener()
+    result = None
+    try:
+        result = OwnTypes(opener.makers).load(data, resolve)
+    except (Exception, SystemExit, GeneratorExit) as error:  # As above.
+        raise _unreadable_result(why_unreadable(error), None) from error
+    if opener.failures:
+        readable_rest = None if type(result) is UnreadableValue else result
+        raise _unreadable_result(opener.failures[0], readable_rest)
+    return result
+
+
+def _unreadable_result(reason: str, rest: Any) -> UnreadableValue:
+    others = "" if rest is None else " The attribute 'result' of this error has the other values."
+    error = UnreadableValue(
+        f"The call was executed, and its changes remain, but its result cannot be unpickled in this process: {reason} "
+        f"Do not repeat the call for its result.{others}"
+    )
+    error.result = rest
+    return error
+
+
+# The functions that pickles name for a value on its way. A replica and ``decode_result`` replace the first two.
+
+
+@stored("arriving")
+def _arriving(data: bytes, parts: tuple[Any, ...]) -> Any:
+    return _Opener().load(data, parts)
+
+
+@stored("carried")
+def _payload(data: bytes, parts: tuple[Any, ...]) -> Any:
+    return _Opener().payload_of(data, parts)
+
+
+@stored("itself")
+def _itself(value: V) -> V:
+    return value

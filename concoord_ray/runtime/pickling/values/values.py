@@ -1,0 +1,650 @@
+"""Pickle arguments, results and classes, for a process that may have other code than this one.
+
+This module builds on pip's cloudpickle, and not on Ray's copy of it, which keeps its own table of classes. It adds:
+
+- Code that is **not installed** is sent by value, and so is the rest of its top-level package. An ensemble outlives its
+  drivers, so it cannot import modules that only they have.
+- A class is sent with its **version** (see ``code_versions``). On a replica, ``class_resolution`` decides which class
+  to use.
+- A function is sent with its **source lines**, for tracebacks (see ``tracebacks``).
+- This package's own classes and functions are sent by **tag** (see ``protocol.tags``).
+- A **sentinel** such as ``MISSING = object()`` is sent by name, so that ``value is MISSING`` holds in all code.
+- A **handle** is sent as the id of its object, and each reader makes its own kind of handle from that.
+  Ray's own things get stand-ins (``actor_handles``, ``ray_tasks``, ``ray_refs``).
+- **Arrays** are writable where they arrive, even if they were read-only in Ray's object store.
+- An **exception** is rebuilt without calling its ``__init__``, whose parameters often differ from its ``args``.
+
+``unpickling`` reads these pickles.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copyreg
+import enum
+import inspect
+import io
+import pickle
+import sys
+from collections.abc import Callable, Mapping
+from contextvars import ContextVar
+from functools import cached_property, partial
+from pkgutil import resolve_name
+from random import SystemRandom
+from types import AsyncGeneratorType, CellType, CodeType, FunctionType, GeneratorType, ModuleType
+from typing import Any, NamedTuple, NoReturn, TypeVar
+from weakref import WeakKeyDictionary
+
+import cloudpickle
+from typing_extensions import override
+
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import PLAIN_TYPES
+from concoord_ray.protocol.payloads import PAYLOAD_FIELDS, Closed
+from concoord_ray.protocol.tags import reduce_tagged, stored, tagged
+from concoord_ray.runtime.class_members import without_additions
+from concoord_ray.runtime.coroutines.source import has_async_code, has_source
+from concoord_ray.runtime.pickling import random_generators
+from concoord_ray.runtime.pickling.class_versions.class_names import name_of
+from concoord_ray.runtime.pickling.class_versions.code_versions import (
+    HAS_LAZY_ANNOTATIONS,
+    OF_ANNOTATIONS,
+    LruCache,
+    Version,
+    complete_model,
+    is_dispatcher,
+    used_part,
+    version_of,
+)
+from concoord_ray.runtime.pickling.class_versions.pydantic_models import has_schema, with_schema_last
+from concoord_ray.runtime.pickling.class_versions.sent_by_value import goes_by_value, is_compiled
+from concoord_ray.runtime.pickling.cloudpickle_private import (
+    CLASS_ID_POSITION,
+    REDUCERS,
+    copies_function,
+    import_module,
+    make_empty_class,
+    make_empty_enum,
+    reduce_typevar,
+    reduce_with_file_name,
+    with_bytecode,
+    with_own_cells,
+)
+from concoord_ray.runtime.pickling.function_caches import CommandCache, StateProperty, reduce_cache, reduce_dispatcher
+from concoord_ray.runtime.pickling.paths import where_used
+from concoord_ray.runtime.pickling.python_types import context_variables, thread_locks
+from concoord_ray.runtime.pickling.python_types.aliasing import reduce_cell
+from concoord_ray.runtime.pickling.python_types.dropped_attributes import (
+    dropped_from_exception,
+    set_attributes,
+    with_attributes,
+)
+from concoord_ray.runtime.pickling.python_types.enums import reduce_member, with_members
+from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray_tasks
+from concoord_ray.runtime.pickling.references import Reference, mark_of
+from concoord_ray.runtime.pickling.tracebacks import with_source
+from concoord_ray.runtime.safe_repr import annotations_of, identity, text_of
+
+_PROTOCOL = 5
+_DECORATING = contextlib.ContextDecorator, contextlib.AsyncContextDecorator
+
+
+class MissingCode(ImportError):
+    """A pickle refers to a module, or a name in one, that this process cannot import. ``name`` is the module.
+
+    The message is written for a replica. A caller words its own, with ``unpickling.why_unreadable``.
+    """
+
+    #: The module or name that could not be imported, and the reason. They are sent to callers under these names.
+    what = why = ""
+
+
+class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types
+    """The base of our picklers. It sends uninstalled code by value, and refuses what cannot be replicated."""
+
+    #: Whether it pickles replicated state, and not a value for another process.
+    _is_state = False
+    #: Whether it writes the ``__context__`` of exceptions. Python attaches that unasked, so no trial may fail at it.
+    _has_contexts = False
+    #: Collects the handles and the ``ObjectRef``s that were encoded.
+    referred: list[Reference] | None = None
+
+    def __init__(self, file: io.BytesIO | ChunkedBytes) -> None:
+        super().__init__(file, _PROTOCOL)
+        #: A cache of the types whose instances ``reducer_override`` leaves to ordinary pickling.
+        self._ordinary: set[type] = set()
+        #: The names of the enum members, by enum class.
+        self._enums: dict[type, tuple[str, ...]] = {}
+
+    def reducer_override(self, obj: Any) -> Any:
+        """Return how to pickle an object. Pickle calls this for all objects but those of the simplest builtin types."""
+        kind = type(obj)
+        if kind in self._ordinary:
+            return NotImplemented
+        if issubclass(kind, (type, FunctionType, TypeVar)):
+            return self._reduce_code(obj)
+        reduce = self._special_reducer(kind)
+        if reduce is None:
+            self._ordinary.add(kind)
+            return NotImplemented
+        return reduce(obj)
+
+    def _special_reducer(self, kind: type) -> Callable[[Any], Any] | None:
+        """Return the function that reduces the instances of a type, or None if cloudpickle does that well enough."""
+        if issubclass(kind, BaseException) and (builtin_base(kind) is kind or _needs_rebuilding(kind)):
+            return self._reduce_exception
+        if issubclass(kind, enum.Enum) and (kind in self._enums or goes_by_value(kind)):
+            return self._reduce_enum_member
+        if kind is object:
+            return self._reduce_sentinel
+        if kind is ContextVar:
+            return self._reduce_variable
+        if kind is CommandCache or kind is LruCache:
+            return self._reduce_cache
+        if is_generator_manager(kind):
+            return _reduce_manager
+        if kind.__name__ in random_generators.TYPE_NAMES:
+            return _reduce_generator
+        return _REDUCERS.get(kind) or self._reducer_of_ref(kind) or _reducer_of_rays_type(kind)
+
+    @cached_property
+    def _reduce_variable(self) -> Callable[[Any], Any]:
+        return context_variables.VariableReducer(is_state=self._is_state)
+
+    def _reducer_of_ref(self, kind: type) -> Callable[[Any], Any] | None:
+        if issubclass(kind, ray_refs.ReplicatedRef):
+            return kind.reduce_to_store if self._is_state else lambda ref: (ray_refs.arriving_ref, tuple(ref.to_send()))
+        if issubclass(kind, actor_handles.OwnedHandle):
+            return partial(kind.concoord_reduce, is_state=self._is_state)
+        return partial(ray_refs.reduce_ref, referred=self.referred) if ray_refs.is_ref_of_ray(kind) else None
+
+    def _reduce_exception(self, error: BaseException) -> Any:
+        reduced: Any = error.__reduce_ex__(_PROTOCOL)
+        if self._is_state and _is_plain_group(error):
+            # Its ``args`` have the very list that it was made from, which may be half-loaded, or changed since.
+            reduced = (reduced[0], (error.args[0], list(error.exceptions)), *reduced[2:])  # type: ignore[attr-defined]
+        if _needs_rebuilding(type(error)):
+            cls, args, *state = reduced
+            reduced = (rebuild_error, (cls, args), *state)
+        if not self._is_state:
+            return reduced
+        return with_attributes(reduced, dropped_from_exception(error, with_context=self._has_contexts))
+
+    def _reduce_enum_member(self, member: enum.Enum) -> Any:
+        kind = type(member)
+        if kind not in self._enums:
+            self._enums[kind] = tuple(kind.__members__)
+        return reduce_member(member, self._enums[kind])
+
+    def _reduce_cache(self, cache: Any) -> Any:
+        if type(cache) is LruCache and not goes_by_value(cache):  # A library's function, which is sent by name.
+            return NotImplemented
+        return reduce_cache(cache, is_state=self._is_state)
+
+    def _reduce_sentinel(self, sentinel: object) -> Any:
+        name = self._sentinel_name(sentinel)
+        return NotImplemented if name is None else (_sentinel, (name,))
+
+    def _sentinel_name(self, sentinel: object) -> str | None:
+        return _sentinel_names.get(sentinel)
+
+    def _reduce_code(self, obj: Any) -> Any:
+        """Return how to pickle a class, a function or a TypeVar."""
+        is_by_value = goes_by_value(obj)
+        if not is_by_value:
+            if is_compiled(obj.__module__):  # cloudpickle would try to copy it, like the rest of its package.
+                return NotImplemented
+            if (by_tag := reduce_tagged(obj)) is not None:
+                return by_tag
+        if type(obj) is FunctionType:
+            return self._reduce_function(obj, is_by_value=is_by_value)
+        return self._reduce_class(obj) if is_by_value else super().reducer_override(obj)
+
+    def _reduce_function(self, function: FunctionType, *, is_by_value: bool) -> Any:
+        if (stand_in := ray_tasks.stand_in_for(function)) is not None:
+            return reduce_tagged(stand_in)
+        if (task := ray_tasks.task_behind(function)) is not None:
+            is_method = function.__code__.co_argcount > 0  # So it is after ``.options()``, and pickle binds it again.
+            return getattr, (ray_tasks.RemoteTask if is_method else task, "remote")
+        if is_by_value and is_dispatcher(function):
+            return reduce_dispatcher(function)
+        if is_by_value and HAS_LAZY_ANNOTATIONS:
+            if function.__name__ == "__annotate__":  # A wrapper has copied it. Its closure has the insides of a class.
+                return type(None), ()
+            _settle_annotations(function)
+        reduced = super().reducer_override(function)
+        if function.__closure__ and copies_function(reduced):
+            return with_own_cells(reduced, function)
+        return reduced
+
+    def _reduce_class(self, cls: Any) -> Any:
+        """Return cloudpickle's reduction of a class or TypeVar by value, with our id and what cloudpickle omits."""
+        complete_model(cls)
+        reduced = reduce_typevar(cls) if issubclass(type(cls), TypeVar) else super().reducer_override(cls)
+        make, args, *second_step = reduced
+        if make not in CLASS_ID_POSITION:
+            return reduced
+        if second_step:  # It fills the empty class with its attributes. A TypeVar has none.
+            members, slots = second_step[0]
+            members = _with_annotations(cls, without_additions(members))
+            if has_schema(cls):
+                members = with_schema_last(members)
+            if make is make_empty_enum:
+                args, members = with_members(cls, args, members)
+            second_step[0] = members, slots
+        if make is make_empty_class:
+            namespace = args[3]
+            namespace["__qualname__"] = cls.__qualname__  # Otherwise a nested class would look like a top-level one.
+            if vars(cls).get("__slots__"):  # Keep the instances' layout, so that they fit the reader's class.
+                namespace["__slots__"] = cls.__slots__
+        position = CLASS_ID_POSITION[make]
+        args = (*args[:position], self._class_id(cls, args[position]), *args[position + 1 :])
+        return make, args, *second_step
+
+    def _class_id(self, obj: Any, drawn: str) -> Any:
+        """Return the id to send with a class or TypeVar, instead of the random one that cloudpickle has ``drawn``."""
+        return tuple(version_of(obj))
+
+
+def _reduce_bytecode(code: CodeType) -> Any:
+    return reduce_with_file_name(code) if has_source(code) else NotImplemented
+
+
+def _reduce_module(module: ModuleType) -> Any:
+    if goes_by_value(module):
+        return ModuleType, (module.__name__,), used_part(module)
+    return import_module, (module.__name__,)
+
+
+def _reduce_text_file(file: io.TextIOWrapper) -> Any:
+    """Refuse an open file. cloudpickle would turn it into a StringIO with the file's present contents."""
+    if file in (sys.stdout, sys.stderr):
+        return NotImplemented
+    raise TypeError("An open file cannot be replicated. Pass its path or its contents.")
+
+
+def is_generator_manager(kind: type) -> bool:
+    """Return whether this is the class of a ``@contextmanager`` or an ``@asynccontextmanager``, or a base of one."""
+    return kind.__module__ == contextlib.__name__ and issubclass(kind, _DECORATING)
+
+
+def _reduce_manager(manager: Any) -> Any:
+    """Reduce a ``@contextmanager`` that was not entered, as in a decorator, to the call that makes its generator."""
+    attributes = dict(vars(manager))
+    is_native = type(attributes.pop("gen", None)) in (GeneratorType, AsyncGeneratorType)
+    function = attributes.get("func")  # To enter it deletes this.
+    if not is_native or not (inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)):
+        return NotImplemented
+    return vars(copyreg)["__newobj__"], (type(manager),), attributes, None, None, _fill_manager
+
+
+@stored("fill_manager")
+def _fill_manager(manager: Any, attributes: dict[str, Any]) -> None:
+    vars(manager).update(attributes)
+    with contextlib.suppress(TypeError):  # A function in a cycle may lack its defaults yet. No decorator uses ``gen``.
+        manager.gen = manager.func(*manager.args, **manager.kwds)
+
+
+def _reduce_generator(generator: Any) -> Any:
+    """Reduce a shared random generator to its place, and leave any other to its own pickling."""
+    place = random_generators.place_of(generator)
+    return NotImplemented if place is None else (resolve_name, (place,))
+
+
+def _reduce_system_random(generator: SystemRandom) -> Any:
+    """Reduce a ``SystemRandom``. It refuses to be pickled, and ``from secrets import choice`` refers to one."""
+    return SystemRandom, (), vars(generator), None, None, set_attributes
+
+
+_REDUCERS: dict[type, Callable[[Any], Any]] = {
+    CellType: reduce_cell,
+    CodeType: _reduce_bytecode,
+    ModuleType: _reduce_module,
+    cached_property: StateProperty.__reduce__,
+    io.TextIOWrapper: _reduce_text_file,
+    SystemRandom: _reduce_system_random,
+}
+
+
+def _reducer_of_rays_type(kind: type) -> Callable[[Any], Any] | None:
+    """Return the reducer for tasks and for the handles of actors, and None for other types.
+
+    The types are recognized by their names, because an executor does not import Ray.
+    """
+    if ray_tasks.is_task_of_ray(kind):
+        return ray_tasks.reduce_task
+    if kind.__name__ == "ClientActorHandle" and kind.__module__.startswith("ray."):
+        raise TypeError(actor_handles.NOT_BY_RAY_CLIENT)
+    if kind.__name__ in ("ActorHandle", "ActorMethod") and kind.__module__ == "ray.actor":
+        return actor_handles.reduce_of_ray
+    return None
+
+
+def _settle_annotations(function: FunctionType) -> None:
+    """Replace annotations that cannot be evaluated by their source text, since cloudpickle is about to read them."""
+    try:
+        _ = function.__annotations__
+    except Exception:  # An annotation is any expression.
+        function.__annotations__ = annotations_of(function)
+
+
+def _with_annotations(cls: type, members: dict[str, Any]) -> dict[str, Any]:
+    """Return the attributes to pickle for a class. cloudpickle would leave out annotations that nobody has read."""
+    if not HAS_LAZY_ANNOTATIONS:
+        return members
+    others = {name: member for name, member in members.items() if name not in OF_ANNOTATIONS}
+    annotations = annotations_of(cls)
+    return others | {"__annotations__": annotations} if annotations else others
+
+
+#: Replicated objects in a result, by identity: (ensemble id, ``ObjectInfo``).
+Objects = Mapping[int, tuple[str, Any]]
+
+
+class DescribedObjects(dict[int, tuple[str, Any]]):
+    """``Objects`` for a reader outside of the ensemble, whose handles need to know the methods of their objects."""
+
+    #: Turns the result of ``concoord_reference`` into (ensemble id, ``ObjectInfo``).
+    describe: Callable[[str, Any], tuple[str, Any]]
+
+
+class _ClassPickler(CodePickler):
+    """Pickles a value for another process. Unlike ``ValuePickler``, it uses no cached pickles of classes."""
+
+    #: The object that was pickled last. After an error it is the one at fault.
+    last: Any = None
+    #: Returns the replicated objects that may be in the value. The reader gets handles of them.
+    objects: Callable[[], Objects] = dict
+
+    @override
+    def reducer_override(self, obj: Any) -> Any:
+        self.last = obj
+        if identity(obj) in self._objects:
+            ensemble, info = self._objects[identity(obj)]
+            sent = info if type(self._objects) is DescribedObjects else info.target
+            return _handle_of, (ensemble, sent, mark_of(info.target))
+        if issubclass(type(obj), Reference):
+            return self._reduce_handle(obj)
+        if issubclass(type(obj), Closed):
+            return obj.reduce_to_send()
+        if issubclass(type(obj), (thread_locks.Lock, thread_locks.RLock)) and self._is_class_attribute(obj):
+            return thread_locks.reduce_as_new(obj)
+        return super().reducer_override(obj)
+
+    def _note_handle(self, handle: Reference) -> None:
+        if self.referred is not None:
+            self.referred.append(handle)
+
+    def _reduce_handle(self, handle: Reference) -> Any:
+        self._note_handle(handle)
+        ensemble, target = handle.concoord_reference()
+        objects = self._objects
+        sent = objects.describe(ensemble, target) if type(objects) is DescribedObjects else (ensemble, target)
+        return _handle_of, (*sent, mark_of(target))
+
+    def _is_class_attribute(self, obj: Any) -> bool:
+        classes = (namespace for prefix, namespace in self._namespaces.items() if prefix.endswith("."))
+        return any(value is obj for attributes in classes for value in attributes.values())
+
+    @cached_property
+    def _namespaces(self) -> dict[str, Mapping[str, Any]]:
+        """The globals and class attributes in which sentinels are looked up, by the prefix of their names.
+
+        The prefix is "module:" for globals, and "module:Class." for the attributes of a class.
+        """
+        return {}
+
+    @override
+    def _reduce_code(self, obj: Any) -> Any:
+        """Also record the namespaces of the code for ``_sentinel_name``, and attach a function's source lines."""
+        if type(obj) is FunctionType and goes_by_value(obj):
+            self._namespaces[f"{obj.__globals__.get('__name__')}:"] = obj.__globals__
+        elif issubclass(type(obj), type) and goes_by_value(obj):
+            self._namespaces.setdefault(f"{obj.__module__}:", getattr(sys.modules.get(obj.__module__), "__dict__", {}))
+            self._namespaces[f"{name_of(obj)}."] = vars(obj)
+        reduced = super()._reduce_code(obj)
+        if copies_function(reduced) and (has_async_code(obj.__code__) or not _is_in_stdlib(obj)):
+            return with_bytecode(reduced, with_source(obj.__code__))
+        return reduced
+
+    @override
+    def _sentinel_name(self, sentinel: object) -> str | None:
+        """Return the name that a sentinel has arrived with, or else that of a variable which holds it."""
+        if received_name := super()._sentinel_name(sentinel):
+            return received_name
+        for prefix, namespace in self._namespaces.items():
+            for name, value in list(namespace.items()):
+                if value is sentinel:
+                    return prefix + name
+        return None
+
+    @cached_property
+    def _objects(self) -> Objects:
+        """The replicated objects, looked up on first use: most results contain only builtin values."""
+        return self.objects()
+
+    def persistent_id(self, obj: Any) -> bytearray | None:
+        """Write a read-only array's memory as a writable copy. Pickle asks for each object."""
+        if type(obj) is pickle.PickleBuffer and memoryview(obj).readonly:  # An array from Ray's object store.
+            return bytearray(obj.raw())
+        return None
+
+
+def _is_in_stdlib(function: FunctionType) -> bool:
+    """Return whether a function's code is in the standard library, like the wrappers that its decorators make."""
+    return str(function.__globals__.get("__name__")).partition(".")[0] in sys.stdlib_module_names
+
+
+class ValuePickler(_ClassPickler):
+    """Pickles a value for another process.
+
+    It caches the pickles of classes, since one class takes as long to pickle as a hundred instances.
+    """
+
+    @override
+    def _reduce_code(self, obj: Any) -> Any:
+        if obj is tagged:  # These two cases only save the time to find out that our own code is not sent by value.
+            return NotImplemented
+        if (by_tag := reduce_tagged(obj)) is not None and tagged(*by_tag[1]) is obj:
+            return by_tag
+        if issubclass(type(obj), type):
+            cached = _encoded_classes.get(obj)
+            if cached is not None or goes_by_value(obj):
+                version = version_of(obj)
+                encoded = cached.pickled if cached is not None and cached.version is version else encode_class(obj)
+                stand_in = self._in_place_of_class(version, encoded)
+                if stand_in is not None:
+                    return _class_of, (tuple(version), stand_in)
+        return super()._reduce_code(obj)
+
+    def _in_place_of_class(self, version: Version, encoded: bytes) -> Any:
+        """Return what to write for a class whose cached pickle is ``encoded``, or None to pickle the class again."""
+        return encoded if len(encoded) <= _MAX_CACHED_CLASS_BYTES else None
+
+
+#: A class whose pickle is larger than this is not sent as a cached pickle. It is pickled together with the value, so
+#: that helpers which it shares with other classes are written only once.
+_MAX_CACHED_CLASS_BYTES = 1 << 16
+
+
+class _EncodedClass(NamedTuple):
+    version: Version
+    pickled: bytes
+
+
+#: The last result of ``encode_class`` for each class that is sent by value.
+_encoded_classes: WeakKeyDictionary[type, _EncodedClass] = WeakKeyDictionary()
+
+
+SENT_WITH_CLASS = (
+    "A class is sent with all that it uses of your own modules. Pass the method just the values that it needs, or "
+    "create that object where it is used."
+)
+
+
+def encode_class(cls: type) -> bytes:
+    """Pickle a class as it is now, with all classes that it uses.
+
+    Raises TypeError if the class uses something that cannot be pickled. The error names that attribute or global.
+    """
+    buffer = io.BytesIO()
+    pickler = _ClassPickler(buffer)
+    try:
+        pickler.dump(cls)
+    except MemoryError:
+        raise
+    except Exception as error:  # Whatever a user's type raises when it is pickled.
+        raise TypeError(
+            f"The class {cls.__qualname__} cannot go to replicas: {where_used(cls, pickler.last)}, which cannot be "
+            f"pickled ({type(error).__name__}: {text_of(error)}). {SENT_WITH_CLASS}"
+        ) from error
+    if goes_by_value(cls):
+        _encoded_classes[cls] = _EncodedClass(version_of(cls), buffer.getvalue())
+    return buffer.getvalue()
+
+
+@stored("class_of")
+def _class_of(version: tuple[Any, ...], encoded: bytes) -> type:
+    """Stand for a class in a pickle. ``unpickling.Finder`` replaces this function."""
+    raise pickle.UnpicklingError(f"{version[1]} is to be found by an ``Unpickler``, which knows other classes")
+
+
+@stored("handle_of")
+def _handle_of(ensemble: str, info: Any, _mark: str) -> Any:
+    """Stand for a handle, by its ``ObjectInfo`` or only by its target. ``unpickling.Finder`` replaces this function."""
+    raise pickle.UnpicklingError(f"a handle of {info} in {ensemble} is made by an ``Unpickler``")
+
+
+_sentinels: dict[str, object] = {}
+_sentinel_names: dict[object, str] = {}
+
+
+@stored("sentinel")
+def _sentinel(name: str) -> object:
+    """Return the sentinel with this name. A sentinel has no state, so all state machines of a process may share it."""
+    sentinel = _sentinels.setdefault(name, object())
+    _sentinel_names[sentinel] = name
+    return sentinel
+
+
+def _is_plain(value: Any) -> bool:
+    kind = type(value)
+    return kind in PLAIN_TYPES or (kind is tuple and all(type(item) in PLAIN_TYPES for item in value))
+
+
+class _NotBuiltin(Exception):
+    pass
+
+
+class _BuiltinPickler(pickle.Pickler):
+    """Pickles numbers, texts and builtin containers of these without running Python code, and refuses all else."""
+
+    def reducer_override(self, _: Any) -> NoReturn:
+        raise _NotBuiltin
+
+
+def builtin_pickle(value: Any) -> bytes | None:
+    """Pickle a value that has only the simplest builtin types. Return None for any other value."""
+    buffer = io.BytesIO()
+    try:
+        _BuiltinPickler(buffer, _PROTOCOL).dump(value)
+    except (_NotBuiltin, RecursionError):
+        return None
+    return buffer.getvalue()
+
+
+class _NeedsFullPickler(Exception):
+    pass
+
+
+#: A ``ValuePickler`` writes these as persistent ids, or lists them in ``referred``.
+_FOR_FULL_PICKLER = Reference, Closed, ray_refs.ReplicatedRef, actor_handles.OwnedHandle
+
+
+class _QuickPickler(pickle.Pickler):
+    """Pickles as a given ``ValuePickler`` would, but refuses handles, refs and read-only arrays.
+
+    So it needs no ``persistent_id``, which would run Python code for every number and every text.
+    """
+
+    def __init__(self, file: io.BytesIO, full: ValuePickler) -> None:
+        # A plain dict is searched by C code. cloudpickle's ChainMap would run Python code for every object.
+        self.dispatch_table = {**copyreg.dispatch_table, **REDUCERS}
+        super().__init__(file, _PROTOCOL, buffer_callback=_require_writable)
+        self._full = full
+
+    def reducer_override(self, obj: Any) -> Any:
+        full = self._full
+        kind = type(obj)
+        if kind in full._ordinary and identity(obj) not in full._objects:
+            return NotImplemented
+        if isinstance(obj, _FOR_FULL_PICKLER) or kind in PAYLOAD_FIELDS or ray_refs.is_ref_of_ray(kind):
+            raise _NeedsFullPickler
+        return full.reducer_override(obj)
+
+
+def _require_writable(buffer: pickle.PickleBuffer) -> bool:
+    """Refuse read-only memory. The result tells pickle to write any other into its output."""
+    if memoryview(buffer).readonly:
+        raise _NeedsFullPickler
+    return True
+
+
+def encode(
+    value: Any,
+    referred: list[Reference] | None = None,
+    objects: Callable[[], Objects] = dict,
+    pickler_class: type[ValuePickler] = ValuePickler,
+) -> bytes:
+    """Pickle a value, and append the handles in it to ``referred``. Raises whatever pickling the value raises.
+
+    ``objects`` returns the replicated objects that the value may contain. The reader gets handles of them.
+    """
+    if _is_plain(value):
+        return pickle.dumps(value, _PROTOCOL)
+    if (data := builtin_pickle(value)) is not None:
+        return data
+    buffer = io.BytesIO()
+    pickler = pickler_class(buffer)
+    pickler.referred = referred
+    pickler.objects = objects
+    with contextlib.suppress(_NeedsFullPickler, RecursionError):  # The full one says that the value is too deep.
+        _QuickPickler(buffer, pickler).dump(value)
+        return buffer.getvalue()
+    buffer.seek(0)
+    buffer.truncate()
+    pickler.dump(value)
+    return buffer.getvalue()
+
+
+def builtin_base(cls: type[BaseException]) -> Any:
+    """Return the first builtin class in an exception class's MRO."""
+    return next(base for base in cls.__mro__ if base.__module__ == "builtins")
+
+
+def _is_plain_group(error: BaseException) -> bool:
+    """Return whether this is one of Python's own exception groups, and was made from a list."""
+    kind = type(error)
+    is_group = kind.__module__ == "builtins" and kind.__name__.endswith("ExceptionGroup")
+    return is_group and list(map(type, error.args)) == [str, list]
+
+
+def _needs_rebuilding(cls: type[BaseException]) -> bool:
+    """Return whether plain pickle would rebuild an exception by calling a non-builtin class with its ``args``."""
+    builtin = builtin_base(cls)
+    if builtin is cls or cls in copyreg.dispatch_table:
+        return False
+    return (cls.__reduce__, cls.__reduce_ex__) == (builtin.__reduce__, builtin.__reduce_ex__)
+
+
+@stored("rebuild_error")
+def rebuild_error(cls: type[BaseException], args: tuple[Any, ...]) -> BaseException:
+    """Create an exception without calling its class's own ``__init__``."""
+    builtin = builtin_base(cls)
+    try:
+        error: BaseException = builtin.__new__(cls, *args)
+        builtin.__init__(error, *args)
+    except TypeError:  # A base such as UnicodeDecodeError, which requires its own arguments.
+        error = Exception.__new__(cls)
+        error.args = args
+    return error

@@ -1,0 +1,169 @@
+"""Let other clusters ask an archive's owner, through the bucket, for its secret or for a hand-over.
+
+The secret must not be readable in the bucket. So the guest writes a fresh public key, and the owner answers with the
+secret, encrypted to that key (HPKE, RFC 9180). The request proves that the guest has write access to the archive, which
+already suffices to run code on the members. The answer is in the bucket too, so nobody on the network can impersonate
+the owner. A request names one run, and no later run answers it.
+
+There is one object for requests and one for answers, so the owner polls with a single read. Guests that ask at the same
+time replace each other's requests, and ask again.
+
+A guest whose members are ready leaves an **offer** with their addresses. It is never taken back, since the owner hands
+over only to members that answer. An offer without members says that a cluster is about to start them.
+
+Offers and requests name their cluster's release. The owner ignores those of an earlier release, which could not read
+the archive. Such a cluster gets the secret all the same, so its processes can call.
+"""
+
+from __future__ import annotations
+
+import logging
+import socket
+
+import msgspec
+from Cryptodome.Protocol import DH, HPKE
+from Cryptodome.PublicKey import ECC
+
+from concoord_ray.protocol.version_compatibility import RELEASE, is_older
+from concoord_ray.storage.archive.bucket import Bucket
+from concoord_ray.storage.archive.manifest import Successor
+
+logger = logging.getLogger(__name__)
+
+_REQUEST = "guests/request"
+_ANSWER = "guests/answer"
+_OFFERS = "guests/offers"
+_CIPHER = HPKE.AEAD.CHACHA20_POLY1305
+
+
+class _OwnerRequest(msgspec.Struct, frozen=True):
+    """A request to the run ``run_id``: for a hand-over if it has a ``successor``, and else for the secret."""
+
+    run_id: str
+    public_key: bytes = b""
+    successor: Successor | None = None
+    release: str = ""
+
+
+class _Offer(Successor, frozen=True):
+    release: str = ""
+
+
+class _SealedSecret(msgspec.Struct, frozen=True):
+    request: bytes
+    encapsulated_key: bytes
+    sealed: bytes
+    #: The name of the owner's head node, for the guest's log.
+    head: str = ""
+
+
+def ask_for_hand_over(bucket: Bucket, run_id: str, successor: Successor) -> None:
+    """Ask a run to release the archive to ``successor``. Safe to repeat. Raises ArchiveUnavailable."""
+    bucket.put(_REQUEST, [msgspec.msgpack.encode(_OwnerRequest(run_id, successor=successor, release=RELEASE))])
+
+
+def withdraw_request(bucket: Bucket) -> None:
+    """Delete the request, so that an owner that has not read it yet does not act on it. Raises ArchiveUnavailable."""
+    bucket.delete([_REQUEST])
+
+
+def offer(bucket: Bucket, run_id: str, guest: Successor) -> None:
+    """Tell a run that this guest is to take over from it. Safe to repeat. Raises ArchiveUnavailable."""
+    offered = _Offer(guest.cluster, guest.run_id, guest.members, RELEASE)
+    bucket.put(f"{_OFFERS}/{run_id}-{guest.cluster}", [msgspec.msgpack.encode(offered)])
+
+
+def find_offers(bucket: Bucket, run_id: str) -> list[Successor]:
+    """Return the offers that a run may accept, and delete those to earlier runs. Raises ArchiveUnavailable."""
+    names = bucket.children(_OFFERS)
+    bucket.delete([f"{_OFFERS}/{name}" for name in names if not name.startswith(f"{run_id}-")])
+    guests = []
+    for key in [f"{_OFFERS}/{name}" for name in names if name.startswith(f"{run_id}-")]:
+        try:
+            offered = msgspec.msgpack.decode(bucket.get(key) or b"", type=_Offer)
+        except ValueError as error:
+            logger.warning("%s is damaged: %s", bucket.url_of(key), error)
+            continue
+        if not is_older(offered.release, RELEASE):
+            guests.append(Successor(offered.cluster, offered.run_id, offered.members))
+    return guests
+
+
+class JoinRequest:
+    """The guest's side: one request for the secret of one run."""
+
+    def __init__(self, bucket: Bucket, run_id: str) -> None:
+        #: The name of the owner's head node, once it has answered.
+        self.head = ""
+        self._bucket = bucket
+        self._key = ECC.generate(curve="curve25519")
+        self._request = msgspec.msgpack.encode(_OwnerRequest(run_id, self._key.public_key().export_key(format="raw")))
+
+    def ask(self) -> None:
+        """Write the request. Safe to repeat. Raises ArchiveUnavailable."""
+        self._bucket.put(_REQUEST, [self._request])
+
+    def secret(self) -> bytes | None:
+        """Return the secret, or None if the owner has not answered this request. Raises ArchiveUnavailable."""
+        encoded = self._bucket.get(_ANSWER)
+        if encoded is None or self._request not in encoded:  # An answer quotes its request.
+            return None
+        try:
+            answer = msgspec.msgpack.decode(encoded, type=_SealedSecret)
+            cipher = HPKE.new(receiver_key=self._key, aead_id=_CIPHER, enc=answer.encapsulated_key, info=self._request)
+            self.head = answer.head
+            return bytes(cipher.unseal(answer.sealed))
+        except ValueError as error:
+            logger.warning("%s is damaged: %s", self._bucket.url_of(_ANSWER), error)
+            return None
+
+
+class JoinHandler:
+    """The owner's side: reads the requests to its run."""
+
+    def __init__(self, bucket: Bucket, run_id: str, secret: bytes) -> None:
+        #: The successor in the last request, if that asks for a hand-over.
+        self.asked_by: Successor | None = None
+        self._bucket = bucket
+        self._run_id = run_id
+        self._secret = secret
+        self._handled: bytes | None = None
+
+    def answer(self) -> bool:
+        """Read the request. If it is a new one for this run's secret, answer it, and return True.
+
+        Raises ArchiveUnavailable.
+        """
+        encoded = self._bucket.get(_REQUEST)
+        if encoded == self._handled:
+            return False
+        self.asked_by = None
+        answer = None if encoded is None else self._answer_to(encoded)
+        if answer is not None:
+            self._bucket.put(_ANSWER, [msgspec.msgpack.encode(answer)])
+        self._handled = encoded
+        return answer is not None
+
+    def _answer_to(self, encoded: bytes) -> _SealedSecret | None:
+        """Return the answer to a request for this run's secret, and None for any other request."""
+        try:
+            request = msgspec.msgpack.decode(encoded, type=_OwnerRequest)
+            if request.run_id != self._run_id:
+                return None
+            if request.successor is not None:
+                self._note_hand_over(request)
+                return None
+            cipher = HPKE.new(
+                receiver_key=DH.import_x25519_public_key(request.public_key), aead_id=_CIPHER, info=encoded
+            )
+        except ValueError as error:
+            logger.warning("%s is damaged: %s", self._bucket.url_of(_REQUEST), error)
+            return None
+        return _SealedSecret(encoded, cipher.enc, cipher.seal(self._secret), socket.gethostname())
+
+    def _note_hand_over(self, request: _OwnerRequest) -> None:
+        if is_older(request.release, RELEASE):
+            text = "%s is not handed over to a cluster with release %s, which cannot read what %s has written"
+            logger.warning(text, self._bucket.url, request.release, RELEASE)
+        else:
+            self.asked_by = request.successor

@@ -1,0 +1,161 @@
+"""Find the state that an archive has for a wall time. ``timeline`` has the rules; this does the I/O.
+
+Clocks get set, so a time is refused unless the log has exactly one state for it (Rule A9).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import NamedTuple
+
+from concoord_ray.errors import ConfigurationError, StorageCorrupt
+from concoord_ray.protocol.clocks import jump_text
+from concoord_ray.protocol.log_segments import Segment
+from concoord_ray.protocol.saved_state import SavedState
+from concoord_ray.storage.archive.chain import Chain, time_text
+from concoord_ray.storage.archive.manifest import NO_STATE, Manifest, ManifestKind
+from concoord_ray.storage.archive.timeline import Stretch, Timeline, readings_in
+
+_OnProgress = Callable[[str, int, int], None]
+
+
+class _Cut(NamedTuple):
+    """A state in the archive: that of ``manifest``, plus the slots below ``next_slot`` in the next one's log."""
+
+    manifest: Manifest
+    segments: list[Segment]
+    next_slot: int
+
+    def is_same_state(self, other: _Cut) -> bool:
+        """Return whether both cuts end at the same slot of the same ensemble."""
+        return (self.manifest.owner.ensemble, self.next_slot) == (other.manifest.owner.ensemble, other.next_slot)
+
+
+def state_at(chain: Chain, wall_ns: int, progress: _OnProgress = lambda *_: None) -> SavedState:
+    """Download the state as it was when the leader's clock showed ``wall_ns``.
+
+    Raises ConfigurationError if the archive does not have that time, or a jump of the clock has made it ambiguous.
+    Raises StorageCorrupt as ``Chain.state`` does.
+    """
+    manifest, segments, next_slot = _Search(chain, wall_ns).result()
+    return chain.state(manifest, progress).extended(segments, str(chain)).below(next_slot)
+
+
+class _Search:
+    """One search for a wall time."""
+
+    def __init__(self, chain: Chain, wall_ns: int) -> None:
+        self._chain = chain
+        self._wall_ns = wall_ns
+        self._first = chain.first_number()
+        self._last = chain.last_number()
+        self._timeline = Timeline(self._stretches())
+
+    def result(self) -> _Cut:
+        """Return the one state that the archive has for the time. Raises ConfigurationError."""
+        if all(self._wall_ns < stretch.begin_ns for stretch in self._timeline.stretches):
+            raise self._too_early_error()
+        indices = self._timeline.stretches_with(self._wall_ns)
+        if not indices:
+            raise self._ambiguous_error("was wrong at that time, or has skipped it")
+        cut = self._cut(indices[0])
+        if not all(self._cut(index).is_same_state(cut) for index in indices[1:]):
+            raise self._ambiguous_error("has shown that time more than once")
+        return cut
+
+    def _stretches(self) -> list[Stretch]:
+        """Collect the stretches from the last manifest backwards. That takes one request for each stretch."""
+        stretches: list[Stretch] = []
+        number = self._last
+        while number >= self._first:
+            manifest = self._find(number)
+            if manifest is None:  # A restore that needs this manifest will name it.
+                number -= 1
+            elif not manifest.stretches:  # The archive has no times up to here.
+                break
+            else:
+                known = stretches[0] if stretches else None
+                stretches[:0] = [
+                    stretch for stretch in manifest.stretches if known is None or not stretch.is_same(known)
+                ]
+                number = min(number - 1, stretches[0].first_manifest)
+        return stretches
+
+    def _cut(self, index: int) -> _Cut:
+        """Return the state at the wall time, within the stretch that has this index."""
+        stretch, *later = self._timeline.stretches[index : index + 2]
+        next_stretch = later[0] if later else None
+        manifest, following = self._manifests_around(stretch, next_stretch)
+        if following is None:
+            return _Cut(manifest, [], manifest.next_slot)
+        if following.follows_gap:
+            raise ConfigurationError(
+                f"at={time_text(self._wall_ns)}: {self._chain} has a gap from {time_text(manifest.as_of_ns)} to "
+                f"{time_text(following.as_of_ns)}, when the log could not be uploaded. Choose a time outside of it."
+            )
+        segments = following.segments(str(self._chain))
+        if not segments:
+            return _Cut(manifest, [], manifest.next_slot)
+
+        # The state ends with that log, or with the stretch, or before the stretch's first slot that is too late.
+        ends = [segments[-1].next_slot]
+        if next_stretch is not None and next_stretch.first_manifest == following.number:
+            ends.append(next_stretch.first_slot)
+        readings = [reading for segment in segments for reading in readings_in(segment)]
+        ends += [slot for slot, at_ns, _ in readings if slot >= stretch.first_slot and at_ns > self._wall_ns]
+        # The digests of the last slots before the cut follow a moment later (Rule R25), perhaps in the next manifest.
+        return _Cut(manifest, segments + self._log_after(following), min(ends))
+
+    def _manifests_around(self, stretch: Stretch, next_stretch: Stretch | None) -> tuple[Manifest, Manifest | None]:
+        """Return the stretch's last manifest that ends by the wall time, and the one after it, if there is one.
+
+        If the stretch has no such manifest, the first of the two is the one before the stretch.
+        """
+        chain = self._chain
+        low = max(self._first, stretch.first_manifest)
+        high = self._last if next_stretch is None else next_stretch.first_manifest - 1
+        manifest = chain.search(low, high, self._is_early)
+        if manifest is None and low > self._first:
+            manifest = chain.read(low - 1)
+        following = None
+        while manifest is not None and manifest.number < self._last:
+            candidate = chain.read(manifest.number + 1)
+            if candidate.number > high or not self._is_early(candidate):
+                following = candidate
+                break
+            manifest = candidate  # The search has passed over a missing manifest.
+        if manifest is None or manifest.first_manifest < self._first or manifest.next_slot == NO_STATE:
+            raise self._too_early_error()
+        return manifest, following
+
+    def _log_after(self, manifest: Manifest) -> list[Segment]:
+        """Return the log in the next manifest, if that can be read and continues this one's."""
+        after = self._find(manifest.number + 1) if manifest.number < self._last else None
+        if after is None or after.kind is ManifestKind.CLAIM or after.follows_gap:
+            return []
+        return after.segments(str(self._chain))
+
+    def _is_early(self, manifest: Manifest) -> bool:
+        """Return whether a manifest ends no later than the wall time, by the clock of the stretch in which it ends."""
+        return not manifest.stretches or manifest.stretches[-1].end_ns <= self._wall_ns
+
+    def _find(self, number: int) -> Manifest | None:
+        with suppress(StorageCorrupt):
+            return self._chain.find(number)
+        return None
+
+    def _too_early_error(self) -> ConfigurationError:
+        last = self._chain.last()
+        extent = "is empty" if last is None else f"begins at {time_text(self._chain.oldest(last).as_of_ns)}"
+        return ConfigurationError(f"at={time_text(self._wall_ns)}: {self._chain} {extent}.")
+
+    def _ambiguous_error(self, finding: str) -> ConfigurationError:
+        text = f"at={time_text(self._wall_ns)} is ambiguous in {self._chain}: the leader's clock {finding}."
+        text += " Nothing was changed."
+        if jumps := [stretch for stretch in self._timeline.stretches if stretch.jump_ns][-2:]:
+            named = ", and ".join(f"{jump_text(stretch.jump_ns)} to {time_text(stretch.begin_ns)}" for stretch in jumps)
+            text += f" The clock last jumped {named}."
+        choices = " or ".join(f"at={time_text(wall_ns)}" for wall_ns in self._timeline.nearest(self._wall_ns))
+        advice = f"The nearest that can be restored is {choices}." if choices else "Choose another time."
+        return ConfigurationError(f"{text} {advice}")

@@ -1,0 +1,478 @@
+"""Decide what a leader writes to the archive, and when. This does no I/O: ``persistence.archiver`` makes the requests.
+
+The writer keeps no log of its own. It reads the replica's log, and tells the replica which slots not to drop yet
+(``needed_slot``). So the writer adds no work to a call, and the next leader can continue from its own copy of the log.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Collection
+
+from msgspec.structs import replace
+
+from concoord_ray.config import Config
+from concoord_ray.paxos.log import NEVER, Learner
+from concoord_ray.paxos.replica import Replica
+from concoord_ray.protocol.decoding import decode_outline
+from concoord_ray.protocol.log_segments import Segment
+from concoord_ray.storage.archive.manifest import (
+    NO_STATE,
+    Contact,
+    Manifest,
+    ManifestKind,
+    RunInfo,
+    SnapshotRef,
+    Successor,
+)
+from concoord_ray.storage.archive.timeline import ClockReading, readings_in
+
+#: The time between manifests while the log grows, and before a request that has failed is repeated.
+_INTERVAL_S = 1.0
+_UPLOAD_RETRY_S = 3.0
+#: The waits after consecutive failed uploads, as multiples of ``_UPLOAD_RETRY_S``. They grow because the leader takes a
+#: new snapshot for each attempt.
+_UPLOAD_BACKOFF = (1, 1, 1, 2, 4, 8, 20)
+#: The minimum time between two snapshots, if the second is due only because the log has grown.
+_SNAPSHOT_INTERVAL_S = 10.0
+#: A manifest has about this much of the log at most. If more is waiting, the next manifest follows at once.
+_MANIFEST_BYTES = 16 << 20
+#: Replaces ``_MANIFEST_BYTES`` after a failure. Building a full manifest for each attempt would delay calls during an
+#: outage.
+_RETRY_BYTES = 64 << 10
+#: For a small state, a snapshot is due after this many slots or this many manifests, even if they are nearly empty.
+_SLOTS = 16384
+_MANIFESTS = 512
+#: The log that is kept for the archive is at most ``max_log_bytes`` divided by this number.
+_PART_OF_FULL_LOG = 4
+#: The owner writes at least this many manifests within ``archive_takeover_s``, so that it never counts as silent.
+_SIGNS_OF_LIFE = 3
+#: The time between two checks that all that a restore needs is there, if no ``flush`` asks for one.
+_CHECK_INTERVAL_S = 30.0
+#: Callers stop waiting for a hand-over once so many uploads in a row have failed.
+_AWAITED_UPLOADS = 3
+
+
+class _Stage(enum.Enum):
+    """The progress of the next snapshot."""
+
+    NONE = enum.auto()
+    TAKING = enum.auto()
+    UPLOADING = enum.auto()
+    UPLOADED = enum.auto()
+
+
+class NextSnapshot:
+    """The next snapshot for the archive, from the moment at which it is due until a manifest names it."""
+
+    def __init__(self) -> None:
+        #: None unless a snapshot is under way. Until that is taken, its slot is the least that it must have.
+        self.ref: SnapshotRef | None = None
+        #: How many uploads in a row have failed.
+        self.failed_uploads = 0
+        self._stage = _Stage.NONE
+        self._failed_at_s = -math.inf
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a snapshot is being taken or uploaded."""
+        return self._stage in (_Stage.TAKING, _Stage.UPLOADING)
+
+    def may_begin(self, now_s: float, *, is_ending: bool) -> bool:
+        """Return whether none is under way, and the wait after a failure is over. An ending run does not back off."""
+        failures = 1 if is_ending else max(1, self.failed_uploads)
+        factor = _UPLOAD_BACKOFF[min(failures, len(_UPLOAD_BACKOFF)) - 1]
+        return self._stage is _Stage.NONE and now_s >= self._failed_at_s + _UPLOAD_RETRY_S * factor
+
+    def begin(self, ref: SnapshotRef) -> None:
+        """Ask the replica for a snapshot that has at least the slots below ``ref.slot``."""
+        self.ref = ref
+        self._stage = _Stage.TAKING
+
+    def is_wanted(self, applied_slot: int) -> bool:
+        """Return whether the replica is to take a snapshot now."""
+        return self._stage is _Stage.TAKING and self.ref is not None and applied_slot >= self.ref.slot
+
+    def begin_upload(self, slot: int, size_bytes: int, wall_ns: int) -> SnapshotRef | None:
+        """Return the name under which to upload a snapshot that was taken at this slot; None if it is not wanted."""
+        if self.ref is None or not self.is_wanted(slot):
+            return None
+        self.ref = replace(self.ref, slot=slot, size_bytes=size_bytes, wall_ns=wall_ns)
+        self._stage = _Stage.UPLOADING
+        return self.ref
+
+    def end_upload(self, now_s: float, *, has_failed: bool) -> None:
+        """Record the end of an upload. After a failure the snapshot is given up, and another one is taken later."""
+        if has_failed:
+            self.failed_uploads += 1
+            self._failed_at_s = now_s
+            self._forget()
+        else:
+            self.failed_uploads = 0
+            self._stage = _Stage.UPLOADED
+
+    def to_name(self, applied_slot: int) -> SnapshotRef | None:
+        """Return the snapshot if a manifest may name it. It must be uploaded, or a restore would fail (Rule A5)."""
+        is_ready = self._stage is _Stage.UPLOADED and self.ref is not None and self.ref.slot <= applied_slot
+        return self.ref if is_ready else None
+
+    def drop_if_superseded(self, last: Manifest | None) -> None:
+        """Forget the uploaded snapshot once the last manifest names it, or names a newer one from another leader."""
+        named = None if last is None else last.snapshot
+        if self._stage is not _Stage.UPLOADED or self.ref is None or named is None:
+            return
+        if self.ref.first_manifest <= named.first_manifest or self.ref.slot < named.slot:
+            self._forget()
+
+    def abandon(self) -> None:
+        """Forget the snapshot, unless it is being uploaded: the end of that upload is still to be recorded."""
+        if self._stage is not _Stage.UPLOADING:
+            self._forget()
+
+    def _forget(self) -> None:
+        self.ref = None
+        self._stage = _Stage.NONE
+
+
+class _LogSize:
+    """Measures the log from one slot on. It is asked after every step, so it counts each slot only once."""
+
+    def __init__(self) -> None:
+        self._first_slot = 0
+        self._next_slot = 0
+        self._size_bytes = 0
+
+    def measure(self, log: Learner, first_slot: int) -> int:
+        """Return the size in bytes of the log from ``first_slot`` on."""
+        if first_slot != self._first_slot:
+            self._first_slot = self._next_slot = first_slot
+            self._size_bytes = 0
+        _, new_bytes = log.grown_since(self._next_slot)
+        self._next_slot = log.next_slot
+        self._size_bytes += new_bytes
+        return self._size_bytes
+
+
+class ChainWriter:
+    """Decides which manifests and snapshots one replica writes to the archive. Only the leader writes."""
+
+    def __init__(self, run: RunInfo, config: Config) -> None:
+        #: The last manifest that this leader knows of; None until it has read the end of the chain.
+        self.last: Manifest | None = None
+        #: A snapshot is due until the archive has one that has reached this slot.
+        self.wanted_slot = 0
+        #: Whether this leadership has written a manifest.
+        self.has_written = False
+        #: Whether the run had stopped serving before this writer found that it was over.
+        self.has_stopped = False
+        #: Whether the run is to end in order.
+        self.is_asked_to_end = False
+        #: When the last successful write began, of those that found no release and no other owner, and did not follow
+        #: several failed uploads. None if there was no such write.
+        self.progress_at_s: float | None = None
+        #: The cluster that the release is to name.
+        self.hands_over_to: Successor | None = None
+        #: All that a restore of this slot needs was there, at a moment after the archive had got the slot.
+        self.checked_slot = NO_STATE
+        #: A ``flush`` waits until ``checked_slot`` has reached this slot, so a check is due until then.
+        self.flushed_slot = 0
+        self.next_snapshot = NextSnapshot()
+        self._run = run
+        self._config = config
+        #: The highest manifest that is known to be missing, or whose snapshot is. A restore has to begin after that
+        #: manifest.
+        self._missing_manifest = 0
+        self._checked_at_s = -math.inf
+        self._has_check_failed = False
+        #: Whether the last attempt to write a manifest, or to read the end of the chain, has failed.
+        self._has_failed = False
+        #: Whether the last manifest was too small for all that was waiting.
+        self._has_more = False
+        self._written_at_s = -math.inf
+        self._unarchived_log = _LogSize()
+        #: The moment of this process's monotonic clock at which the chain had the age 0. None until it is needed.
+        self._born_at_s: float | None = None
+        #: Whether all replicas may have been stopped since the chain's last reading of the clocks. It is True until
+        #: this process has seen a leader write one.
+        self.may_have_stopped = True
+
+    # Ownership.
+
+    @property
+    def successor(self) -> Manifest | None:
+        """A manifest of the run that has taken the archive over, if seen. This run is fenced then (Rule A2)."""
+        return self.last if self.last is not None and self.last.owner.run_id != self._run.run_id else None
+
+    @property
+    def is_released(self) -> bool:
+        """Whether this run's release is in the archive.
+
+        If another run has taken over, the release is inferred: a run with the same ensemble id but other disks can
+        only have started from a release. If this run was still serving, that was the release of a run on a copy of its
+        disks.
+        """
+        if (other := self.successor) is not None:
+            return (
+                self.has_stopped
+                and other.owner.ensemble == self._run.ensemble
+                and other.owner.data_name != self._run.data_name
+            )
+        return self.last is not None and self.last.kind is ManifestKind.RELEASE
+
+    @property
+    def is_over(self) -> bool:
+        """Whether this run writes nothing more."""
+        return self.successor is not None or self.is_released
+
+    @property
+    def next_slot(self) -> int:
+        """The archive can restore every slot below this one."""
+        return self.last.next_slot if self.last is not None and self.successor is None and self.is_whole else NO_STATE
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether nothing that a restore of the last manifest needs is known to be missing."""
+        return self.last is None or self.last.first_manifest > self._missing_manifest
+
+    def follow(self, applied_slot: int) -> None:
+        """Forget the end of the chain, because another replica may lead and write."""
+        self.flushed_slot = applied_slot  # A follower may have skipped a flush, by taking a snapshot from a peer.
+        if not self.is_over:
+            self.last = None
+            self.has_written = False
+            self._has_failed = False
+            self._written_at_s = -math.inf
+            self._born_at_s = None
+        self.next_snapshot.abandon()
+
+    def may_end(self, replica: Replica, now_s: float) -> bool:
+        """Return whether a leader that was asked to end the run stops serving after its next manifest.
+
+        It goes on serving for as long as the last snapshot would have to wait: for another snapshot, for a change of
+        view, or for a bucket that takes no manifest. Callers would only wait longer otherwise.
+        """
+        is_free = not self.next_snapshot.is_busy and not replica.is_ending
+        return self.is_asked_to_end and is_free and replica.may_change_view(now_s)
+
+    # Manifests.
+
+    def may_read_end(self, now_s: float) -> bool:
+        """Return whether to read the end of the chain from the bucket now."""
+        return self.last is None and now_s - self._written_at_s >= _INTERVAL_S
+
+    def is_manifest_due(self, replica: Replica, now_s: float) -> bool:
+        """Return whether to write a manifest now."""
+        since_s = now_s - self._written_at_s
+        if self.last is None or self.is_over:
+            return False
+        if self._has_failed:
+            return since_s >= _INTERVAL_S
+        needs_sign_of_life = not self.has_written or since_s >= self._config.archive_takeover_s / _SIGNS_OF_LIFE
+        if needs_sign_of_life or self._is_due_for_end(replica, now_s):
+            return True
+        applied_slot = replica.progress.applied_slot
+        has_snapshot = self.next_snapshot.to_name(applied_slot) is not None
+        if has_snapshot and (replica.is_ending or self.wanted_slot):  # Somebody waits for it.
+            return True
+        has_slots = self._continues(replica.learner) and applied_slot > self.last.next_slot
+        return (has_slots or has_snapshot) and (since_s >= _INTERVAL_S or self._has_more)
+
+    def _is_due_for_end(self, replica: Replica, now_s: float) -> bool:
+        """Return whether a manifest is due because the run is about to stop serving, has stopped, or can be released.
+
+        Callers wait for a hand-over only as long as manifests are written (``progress_at_s``).
+        """
+        shows_progress = replica.is_ending and now_s - self._written_at_s >= _INTERVAL_S
+        return self.may_end(replica, now_s) or shows_progress or self._may_release(replica)
+
+    def next_manifest(
+        self, replica: Replica, members: tuple[Contact, ...], now_s: float, wall_ns: int, time_ns: int
+    ) -> tuple[Manifest, Segment | None]:
+        """Return the next manifest to write, and the segment of the log that goes into it, if any.
+
+        The segment has only executed slots, since no client has had a reply from a later slot. ``time_ns`` is the
+        ensemble time that goes with ``wall_ns``.
+        """
+        last = self.last
+        assert last is not None
+        applied_slot = replica.progress.applied_slot
+        manifest = last.following(ManifestKind.LOG, self._run, wall_ns)
+        snapshot = self.next_snapshot.to_name(applied_slot)
+
+        readings = []
+        can_read_log = self._continues(replica.learner)
+        if not can_read_log and snapshot is not None and snapshot.slot >= last.next_slot:
+            # The log is gone, here or in the bucket. The chain goes on from the snapshot, perhaps with a gap (Rule A7).
+            manifest = replace(manifest, next_slot=snapshot.slot, follows_gap=snapshot.slot > last.next_slot)
+            readings.append(ClockReading(snapshot.slot, snapshot.wall_ns))
+            can_read_log = snapshot.slot >= replica.learner.first_slot
+        values = self._executed_values(replica, manifest.next_slot) if can_read_log else ()
+        segment = Segment(self._run.ensemble, manifest.next_slot, values)
+
+        readings += readings_in(segment)
+        # The present time is a reading only if no slot with an older stamp is still to come.
+        if can_read_log and segment.next_slot >= max(applied_slot, replica.leader.next_slot):
+            readings.append(ClockReading(segment.next_slot, wall_ns, time_ns))
+        if self.has_written and (last.as_of_ns == last.wall_ns or last.next_slot > replica.leader.adopted_below):
+            self.may_have_stopped = False  # The chain has a reading of this leader's clocks.
+        manifest = replace(
+            manifest.with_readings(readings, may_have_stopped=self.may_have_stopped),
+            next_slot=segment.next_slot,
+            members=members,
+            effort_bytes=last.effort_bytes + self._effort_bytes(values),
+            age_s=self._age_s(last, now_s),
+        )
+
+        if snapshot is not None and snapshot.slot <= manifest.next_slot:
+            manifest = replace(manifest, snapshot=snapshot)
+        if _has_all(replica, manifest) and (self.is_whole or manifest.snapshot is snapshot):
+            manifest = replace(manifest, kind=ManifestKind.RELEASE, successor=self.hands_over_to)
+        self._written_at_s = now_s
+        self._has_more = bool(values) and manifest.next_slot < applied_slot
+        return manifest, segment if values else None
+
+    def _executed_values(self, replica: Replica, first_slot: int) -> tuple[bytes, ...]:
+        """Return the values of the executed slots from ``first_slot`` on, as many as one manifest takes."""
+        page = replica.learner.page(first_slot, _RETRY_BYTES if self._has_failed else _MANIFEST_BYTES)
+        return tuple(decided.value for decided in page if decided.slot < replica.progress.applied_slot)
+
+    def _effort_bytes(self, values: tuple[bytes, ...]) -> int:
+        """Return what a manifest with these values adds to the cost of a restore. Even an empty one adds something."""
+        least_bytes = self._config.snapshot_log_bytes
+        return sum(map(len, values)) + len(values) * (least_bytes // _SLOTS) + least_bytes // _MANIFESTS
+
+    def record_end(self, last: Manifest, *, is_whole: bool, was_writing: bool) -> None:
+        """Record the end of the chain, as found by reading it or by an attempt to write a manifest."""
+        self.last = last
+        self._has_failed = False
+        if not is_whole:
+            self._missing_manifest = max(self._missing_manifest, last.first_manifest)
+        self.has_written |= was_writing and self.successor is None
+        if was_writing and not self.is_over and self.next_snapshot.failed_uploads < _AWAITED_UPLOADS:
+            self.progress_at_s = max(self._written_at_s, self.progress_at_s or 0.0)
+        if last.snapshot is not None and last.snapshot.slot >= self.wanted_slot:
+            self.wanted_slot = 0
+        self.next_snapshot.drop_if_superseded(last)
+
+    def record_failure(self, now_s: float) -> None:
+        """Record that a read of the chain's end or a write has failed. A failed write may have taken effect."""
+        self._has_failed = True
+        self._written_at_s = now_s
+
+    def _age_s(self, last: Manifest, now_s: float) -> float:
+        """Return the chain's age, not counting the time between the previous leader's last write and this leader."""
+        if self._born_at_s is None or now_s - self._born_at_s < last.age_s:
+            self._born_at_s = now_s - last.age_s
+        return max(last.age_s, now_s - self._born_at_s)
+
+    def _continues(self, log: Learner) -> bool:
+        """Return whether the chain can go on with this replica's log, without a new snapshot."""
+        return self.last is not None and self.is_whole and self.last.next_slot >= log.first_slot
+
+    def _may_release(self, replica: Replica) -> bool:
+        return self.last is not None and self.is_whole and _has_all(replica, self.last)
+
+    # Checks. Somebody may delete a part of the archive, which the owner then writes again (Rule A8).
+
+    def is_check_due(self, now_s: float) -> bool:
+        """Return whether to check now that all that a restore of the last manifest needs is there."""
+        since_s = now_s - self._checked_at_s
+        if self.next_slot == NO_STATE or not self.has_written:
+            return False
+        if self._has_check_failed:
+            return since_s >= _INTERVAL_S
+        return since_s >= _CHECK_INTERVAL_S or self.checked_slot < self.flushed_slot <= self.next_slot
+
+    def record_check(self, manifest: Manifest, missing: Collection[int] | None, now_s: float) -> None:
+        """Record the check of ``manifest``: the numbers of the missing manifests, or None if the check has failed."""
+        self._checked_at_s = now_s
+        self._has_check_failed = missing is None
+        if missing:
+            self._missing_manifest = max(self._missing_manifest, *missing)
+        elif missing is not None:
+            self.checked_slot = manifest.next_slot
+
+    # Snapshots.
+
+    def begin_snapshot(self, replica: Replica, now_s: float) -> None:
+        """Ask for a snapshot if one is due."""
+        last = self.last
+        if last is None or self.is_over or self._has_failed:
+            return
+        if not self.next_snapshot.may_begin(now_s, is_ending=replica.is_ending):
+            return
+        applied_slot = replica.progress.applied_slot
+        if applied_slot < max(last.next_slot, replica.learner.first_slot, 1):  # This replica has to catch up first.
+            return
+        if self._is_snapshot_due(replica, last, now_s):
+            ref = SnapshotRef(
+                first_manifest=last.number + 1,
+                slot=applied_slot,
+                run_id=self._run.run_id,
+                size_bytes=0,
+                wall_ns=0,
+                effort_bytes=last.effort_bytes,
+                age_s=self._age_s(last, now_s),
+            )
+            self.next_snapshot.begin(ref)
+
+    def _is_snapshot_due(self, replica: Replica, last: Manifest, now_s: float) -> bool:
+        applied_slot = replica.progress.applied_slot
+        if replica.is_ending:  # Only a snapshot of the final state is of use now.
+            return replica.view.is_last and applied_slot >= replica.view.first_slot and not self._may_release(replica)
+        old = last.snapshot
+        if old is None or not self._continues(replica.learner):
+            return True
+        # The log may grow as large as the last snapshot, so that a restore takes a time proportional to the state.
+        has_grown = last.effort_bytes - old.effort_bytes >= max(old.size_bytes, self._config.snapshot_log_bytes)
+        age_s = self._age_s(last, now_s) - old.age_s
+        is_old = age_s >= self._config.archive_retention_s / 2  # Retention deletes only what is before a snapshot.
+        is_wanted = old.slot < self.wanted_slot <= applied_slot
+        return (has_grown and age_s >= _SNAPSHOT_INTERVAL_S) or is_old or is_wanted
+
+    def record_upload(self, now_s: float, *, has_failed: bool) -> None:
+        """Record the end of a snapshot's upload. Another leader may have named a newer snapshot meanwhile."""
+        self.next_snapshot.end_upload(now_s, has_failed=has_failed)
+        self.next_snapshot.drop_if_superseded(self.last)
+
+    # The replica's log.
+
+    def needed_slot(self, log: Learner) -> int:
+        """Return the first slot that the replica must keep in its log for the archive.
+
+        Returns ``NEVER`` if the archive needs no slots, or too many: a full log would stop the calls, which must never
+        wait for the archive (Rule A7).
+        """
+        if self.is_over:
+            return NEVER
+        if self.last is None:  # The end of the chain is not known yet.
+            slot = 0
+        elif self._continues(log):
+            slot = self.last.next_slot
+        else:
+            slot = NEVER if self.next_snapshot.ref is None else self.next_snapshot.ref.slot
+        most_bytes = self._config.max_log_bytes // _PART_OF_FULL_LOG
+        is_affordable = log.log_bytes <= most_bytes or self._unarchived_log.measure(log, slot) <= most_bytes
+        return slot if is_affordable else NEVER
+
+    def is_behind(self, replica: Replica) -> bool:
+        """Return whether the archive may lack a slot that the replica has executed."""
+        return not self.is_released and self.next_slot < replica.progress.applied_slot
+
+    def missing_since_ns(self, log: Learner) -> int | None:
+        """Return the ensemble time of the oldest slot that the archive lacks; None if that is unknown."""
+        if self.last is None or not self._continues(log):
+            return None
+        value = log.value_of(self.last.next_slot)
+        if not value:
+            return None
+        batch = decode_outline(value)
+        return batch.stamp_ns if batch.wall_ns else None
+
+
+def _has_all(replica: Replica, manifest: Manifest) -> bool:
+    """Return whether the snapshot that ``manifest`` names holds the run's final state, as a release must (Rule A4)."""
+    snapshot = manifest.snapshot
+    view = replica.view
+    return view.is_last and snapshot is not None and view.first_slot <= snapshot.slot == manifest.next_slot

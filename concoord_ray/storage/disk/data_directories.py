@@ -1,0 +1,230 @@
+"""A member's data directories, each of which one process at a time locks.
+
+Ray may restart a member whose old process is still running and has its directory locked. That matters where nodes share
+a file system, or one machine has several Ray nodes. The new process then starts empty, in a directory with the next
+free suffix (``acceptor-0.2``, ``acceptor-0.3``, ...). It checks regularly whether a locked directory has become free.
+So a member may have several directories. It uses the unlocked directory with the most recent data.
+
+Somebody may also copy ``acceptor-0`` to a name such as ``acceptor-0.1``. That copy has the acceptor's incarnation, but
+lacks its later promises. So it is never opened beside its original (``refuse_stale_copy``).
+"""
+
+from __future__ import annotations
+
+import fcntl
+import logging
+import os
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from concoord_ray.errors import StorageBusy, StorageError
+from concoord_ray.storage.disk.durable_writes import open_privately
+
+logger = logging.getLogger(__name__)
+
+LOCK_NAME = "lock"
+#: How long to wait if other processes have locked all of a member's directories. A process that was told to exit may
+#: need a moment.
+_PATIENCE_S = 2.0
+_LOOK_AGAIN_S = 0.1
+
+
+def is_locked(directory: Path) -> bool:
+    """Return whether a process has locked the directory; False if there is no such directory. Changes nothing.
+
+    The test takes a shared lock for a moment. A process that tries to lock the directory just then will try again.
+    """
+    try:
+        descriptor = os.open(directory / LOCK_NAME, os.O_RDONLY)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    finally:
+        os.close(descriptor)
+    return False
+
+
+def describe_holder(directory: Path) -> str:
+    """Return the words for the process that has locked a directory, and for the program that has started its Ray."""
+    text = "another process"
+    with suppress(OSError, ValueError):  # The process may have ended, or be on another machine.
+        pid = int((directory / LOCK_NAME).read_bytes())
+        text = f"process {pid}"
+        raylet = _parent_of(pid)
+        starter = _parent_of(raylet)
+        if Path(f"/proc/{raylet}/comm").read_bytes() == b"raylet\n" and starter != 1:
+            program, *arguments = Path(f"/proc/{starter}/cmdline").read_text(errors="replace").split("\0")
+            script = next((word for word in arguments if word.endswith(".py")), program)  # The rest may be secret.
+            text += f", whose Ray runs under process {starter} ({Path(script).name})"
+    return text
+
+
+def _parent_of(pid: int) -> int:
+    _state, parent, *_ = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    return int(parent)
+
+
+class DirectoryLock:
+    """An exclusive lock on a data directory. It lasts until ``release``, or until this process dies in any way."""
+
+    def __init__(self, directory: Path) -> None:
+        """Lock the directory. Raises ``StorageBusy`` if it is locked already, even by this process."""
+        path = directory / LOCK_NAME
+        self._path = path
+        self._descriptor = open_privately(path, os.O_RDWR | os.O_CREAT)
+        try:
+            self._acquire(path)
+        except BaseException:
+            self.release()
+            raise
+
+    def _acquire(self, path: Path) -> None:
+        try:
+            # flock, not lockf: a lockf lock belongs to the whole process, and ends when any descriptor of the file is
+            # closed.
+            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            holder = os.pread(self._descriptor, 32, 0).decode("ascii", "replace").strip()
+            raise StorageBusy(
+                f"{path.parent} is in use by process {holder or 'unknown'}: a data directory belongs to one process. "
+                "End that process. A directory of its own would let this one start, but without those data."
+            ) from error
+        if not self.is_in_place():
+            raise StorageError(f"{path.parent} was set aside while it was being opened. Open it again.")
+        with suppress(OSError):  # The pid is only for messages, and the disk may be full.
+            os.ftruncate(self._descriptor, 0)
+            os.pwrite(self._descriptor, b"%d\n" % os.getpid(), 0)
+
+    def is_in_place(self) -> bool:
+        """Return whether the lock file is still at its path. If not, another process can lock the directory."""
+        try:
+            return os.path.samestat(os.fstat(self._descriptor), self._path.stat())
+        except OSError:
+            return False
+
+    def is_removed(self) -> bool:
+        """Return whether the lock file was deleted, and not only moved or hidden by another mount."""
+        return os.fstat(self._descriptor).st_nlink == 0
+
+    def release(self) -> None:
+        """Unlock the directory."""
+        os.close(self._descriptor)
+
+
+class Opened(Protocol):
+    """A member's data in one directory, which this process has locked."""
+
+    @property
+    def reach(self) -> Any:
+        """How recent the data are, as a value with an order: an acceptor's ``Reach``, or the slot of a snapshot."""
+
+    def close(self) -> None:
+        """Close the data, and unlock their directory."""
+
+
+T = TypeVar("T", bound=Opened)
+
+
+class DataDirectory(NamedTuple):
+    """One of a member's data directories, with its number. The first directory has the number 1."""
+
+    number: int
+    directory: Path
+
+
+def directory_of(storage: str, name: str, ensemble: str) -> Path:
+    """Return the directory that contains the data directories of all of an ensemble's members on a node."""
+    return Path(storage, name, ensemble)
+
+
+def directories_of(directory: Path) -> list[DataDirectory]:
+    """Return all directories of a member. The first is ``directory``, even if that does not exist yet."""
+    prefix = f"{directory.name}."
+    more = []
+    if directory.parent.is_dir():
+        for path in directory.parent.glob(f"{prefix}*"):
+            suffix = path.name.removeprefix(prefix)
+            if suffix.isdigit():
+                more.append(DataDirectory(int(suffix), path))
+    return [DataDirectory(1, directory), *sorted(more)]
+
+
+def locked_by_others(mine: Path) -> list[Path]:
+    """Return the member's directories that other processes have locked. This process has locked ``mine``."""
+    return [path for _, path in directories_of(mine.with_suffix("")) if path != mine and is_locked(path)]
+
+
+class StaleCopy(StorageBusy):
+    """Another directory has the votes of the same incarnation, and is in use or has later ones."""
+
+
+def refuse_stale_copy(mine: Path, end: int, end_in: Callable[[Path], int | None]) -> None:
+    """Raise ``StaleCopy`` unless an acceptor may go on from ``mine``, which it has locked and not written to.
+
+    Its log there ends at ``end``. ``end_in`` returns where the same incarnation's ends in another directory, or None.
+    A directory that was set aside as damaged counts too, since its promises were made all the same (Rule P2).
+    """
+    first = mine.with_suffix("")
+    others = [path for _, path in directories_of(first)] + sorted(first.parent.glob(f"{first.name}.*corrupt-*"))
+    for other in others:
+        if other == mine or not other.is_dir():
+            continue
+        is_in_use = is_locked(other)  # Before the log is read, which may grow until its process ends.
+        other_end = end_in(other)
+        if other_end is not None and (is_in_use or other_end > end):
+            raise StaleCopy(
+                f"{mine} is a copy of {other}, which {'another process has open' if is_in_use else 'has later votes'}. "
+                f"With the copy, the acceptor would take back promises. Move it out of {mine.parent}."
+            )
+
+
+def open_furthest(directory: Path, opener: Callable[[Path], T], patience_s: float = _PATIENCE_S) -> T:
+    """Call ``opener`` on a member's unlocked data directories, and return the result with the highest ``reach``.
+
+    If other processes keep all the directories locked for ``patience_s``, create and open a new directory. But if
+    a stale copy is free, raise its ``StaleCopy``.
+
+    If ``opener`` raises ``StorageBusy`` for an existing directory, that directory is skipped. Other errors propagate.
+    """
+    until_s = time.monotonic() + patience_s
+    while True:
+        furthest, stale = _open_free(directories_of(directory), opener)
+        if furthest is not None:
+            return furthest
+        if time.monotonic() >= until_s:
+            if stale is not None:
+                raise stale
+            last_number = directories_of(directory)[-1].number
+            fresh = directory.with_name(f"{directory.name}.{last_number + 1}")
+            logger.warning("other processes have every directory of this member; it starts with %s", fresh)
+            return opener(fresh)
+        time.sleep(_LOOK_AGAIN_S)
+
+
+def _open_free(candidates: list[DataDirectory], opener: Callable[[Path], T]) -> tuple[T | None, StaleCopy | None]:
+    """Open the unlocked candidate with the highest ``reach``, if any. Also return the error of a stale copy."""
+    best: T | None = None
+    stale = None
+    with ExitStack() as opened:  # It holds the best so far, and closes that after an error.
+        for _, directory in reversed(candidates):  # With equal ``reach``, the later directory wins.
+            try:
+                data = opener(directory)
+            except StaleCopy as error:
+                stale = error
+                continue
+            except StorageBusy:
+                continue
+            if best is None or data.reach > best.reach:
+                opened.close()
+                best = data
+                opened.callback(best.close)
+            else:
+                data.close()
+        opened.pop_all()
+    return best, stale

@@ -1,0 +1,446 @@
+"""An acceptor's records without ``storage=``: the newest in shared memory, and the older ones in an unsynced log.
+
+The event loop never touches the disk, which may stall. It copies each frame into the **tail**, a ring in shared memory
+that outlives the process, and a thread copies the frames to the ``vote_log`` before the ring overwrites them::
+
+    position   0                        written           end
+    file       [ head  ][ frames .............][ reserved space ...... ]
+    tail                            [ frames ..............]
+
+**An acceptor never comes back as itself with fewer promises** (Rules P2 and P3). Before an answer leaves, the tail has
+the position at which that answer's records end. The next process goes on as the same acceptor only if the file and the
+tail together have every frame up to that position. If the disk has fallen behind by more than the ring holds, there is
+a gap, and that process starts as a new acceptor. So nothing has to be written to a bad disk to say that it is bad.
+
+When the ring is full, the loop waits for the disk for about half a second. Then it goes on with a ``fault``, and with a
+much larger ring if shared memory has room. The frames also stay in this process until the disk takes them, which closes
+any gap.
+
+A log with a gap is set aside, and never deleted to make room. If all members die during a fault, its votes may be all
+that is left of the calls before the fault, and a recovery reads them (``read_all_votes``).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterable, Sequence
+from concurrent import futures
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from concoord_ray.errors import StorageError
+from concoord_ray.paxos.messages import Joined, Record, Truncated
+from concoord_ray.storage.disk.acceptor_state import AcceptorState, Reach, Stored
+from concoord_ray.storage.disk.data_directories import refuse_stale_copy
+from concoord_ray.storage.disk.durable_writes import machine_faults
+from concoord_ray.storage.disk.journal_tail import Tail
+from concoord_ray.storage.disk.temp_storage import TempDirectory, tail_of
+from concoord_ray.storage.disk.vote_log import (
+    SEGMENT_PREFIX,
+    LogContents,
+    VoteLog,
+    decode_records,
+    frame_of,
+    frames_in,
+    length_of,
+    read_log,
+    read_segment,
+    segment_paths,
+    size_of_votes,
+)
+from concoord_ray.thread_pool import ThreadPool
+
+logger = logging.getLogger(__name__)
+
+#: A segment that is set aside gets this suffix, followed by the next incarnation.
+_ASIDE = ".before-"
+#: The longest wait for the disk, well below an election timeout; and the speed by which large values prolong it.
+_PATIENCE_S = 0.5
+_SLOW_BYTES_PER_S = 128 << 20
+#: The longest pause before a failed rewrite is repeated, and the longest wait for the files to be closed.
+_RETRY_S = 1.0
+_CLOSE_S = 5.0
+_LEAST_RING_BYTES = 1 << 20
+_MOST_RING_BYTES = 8 << 20
+
+
+class Limits(NamedTuple):
+    """The sizes and intervals of a journal."""
+
+    #: A truncation begins a new segment, and so deletes old ones, if the log is larger than this.
+    growth_bytes: int
+    #: How often to check that the files are still there.
+    check_interval_s: float
+    #: The size of the ring, which holds thousands of small calls.
+    ring_bytes: int = _LEAST_RING_BYTES
+    #: The space that the file reserves beyond its end, for a moment in which the disk is full.
+    reserved_bytes: int = 8 << 20
+    #: The size of the ring during a fault, though never more than an eighth of the free shared memory.
+    large_ring_bytes: int = 32 << 20
+
+
+def ring_bytes_in(shared_memory: str) -> int:
+    """Return the size for a ring: 1 MB in the 64 MB of a container's default, and up to 8 MB where there is room.
+
+    Each quarter of the ring takes a job of the thread, which costs about as much as a call.
+    """
+    try:
+        total_bytes = shutil.disk_usage(shared_memory).total
+    except OSError:  # This system has no shared memory.
+        return _LEAST_RING_BYTES
+    return min(max(_LEAST_RING_BYTES, total_bytes // 64), _MOST_RING_BYTES)
+
+
+class _FileJob(NamedTuple):
+    """The thread's work in progress, which brings the file up to the position ``end``."""
+
+    future: futures.Future[None]
+    #: The frames that the job has taken from the backlog.
+    pieces: list[bytes]
+    end: int
+    begins_segment: bool
+
+
+class Journal:
+    """An acceptor's records. Use it from one thread; it has another of its own for the disk."""
+
+    def __init__(self, directory: Path, shared_memory: str, limits: Limits, *, incarnation: int) -> None:
+        """Open the journal, or begin one with the fresh ``incarnation``. This blocks.
+
+        Raises ``StorageBusy`` if another process has locked the directory, ``StorageFailed`` if it has data that cannot
+        be read.
+        """
+        self.directory = directory
+        self._limits = limits
+        self._temp_dir = TempDirectory(directory)
+        self._file = _JournalFile(self._temp_dir, limits.reserved_bytes)
+        self._thread: futures.Executor = ThreadPool(1, "concoord-journal")
+        self._job: _FileJob | None = None
+        self._tail = Tail(_find_tail(directory, shared_memory), incarnation, limits.ring_bytes)
+        #: The file has all frames before ``_written``. The job and then the backlog have the others, up to ``_end``.
+        self._written = 0
+        self._end = 0
+        self._backlog: list[bytes] = []
+        #: Whether the backlog cannot continue the log, so that the whole state has to be written.
+        self._needs_rewrite = False
+        #: Whether the next job is to begin a segment. A truncation beyond the position ``_compact_at`` asks for that.
+        self._wants_segment = False
+        self._compact_at = limits.growth_bytes
+        #: When the files are next checked, and the earliest time for another attempt at a rewrite.
+        self._check_at_s = 0.0
+        self._rewrite_at_s = 0.0
+        #: The records of an earlier process, until ``load`` takes them.
+        self._loaded: list[Record] = []
+        self._is_closed = False
+        try:
+            if self._temp_dir.fault or not self._resume(shared_memory):
+                self._begin()
+        except BaseException:
+            self._file.close()
+            raise
+        self.incarnation = self._tail.incarnation
+        epoch = max((record.view.epoch for record in self._loaded if type(record) is Joined), default=-1)
+        #: How recent the data were when the journal was opened.
+        self.reach = Reach.of(epoch, self._end)
+
+    @property
+    def fault(self) -> str:
+        """The reason why the records do not reach the disk at the moment; empty if they do."""
+        return self._temp_dir.fault
+
+    def load(self) -> list[Record]:
+        """Return the records that the journal had when it was opened, in the order of writing. Call this only once."""
+        records = self._loaded
+        self._loaded = []
+        return records
+
+    def append(self, records: Sequence[Record], everything: Callable[[], Iterable[Record]]) -> None:
+        """Write records, all or none. ``everything`` returns the acceptor's whole state, these records included."""
+        header, content, end = frame_of(records, self._end)
+        self._end = end
+        self._backlog += header, content
+        if end > self._compact_at and any(type(record) is Truncated for record in records):
+            self._wants_segment = True
+            if self._has_gap() and self._end - self._written > self._limits.growth_bytes:  # This bounds the backlog.
+                self._backlog = []
+                self._needs_rewrite = True
+        if 4 * (end - self._written) > self._tail.size_bytes:  # A quarter of the ring is not in the file yet.
+            self._make_room(everything)
+        self._tail.add(header, content, end)
+
+    def tick(self, everything: Callable[[], Iterable[Record]]) -> None:
+        """Write the backlog, check the files, and repeat what has failed. Call it a few times a second."""
+        self._collect(0.0)
+        self._temp_dir.notice_stall()
+        if self._backlog or self._needs_rewrite or time.monotonic() >= self._check_at_s:
+            self._start_job(everything)
+
+    def close(self) -> None:
+        """Close the files, and unlock the directory. If the disk is stalled, the thread does that later."""
+        if not self._is_closed:
+            self._is_closed = True
+            closing = self._thread.submit(self._file.close)
+            self._thread.shutdown(wait=False)
+            with contextlib.suppress(futures.TimeoutError):
+                closing.result(_CLOSE_S)
+
+    def _begin(self) -> None:
+        """Write the empty log and the tail of a new incarnation. If the disk fails, go on in memory."""
+        try:
+            self._file.rewrite(self._tail.incarnation, 0, ())
+            self._begin_tail()
+        except (OSError, StorageError) as error:
+            self._temp_dir.failed(error)
+            self._needs_rewrite = True
+
+    def _begin_tail(self) -> None:
+        """Write the first tail. If shared memory has no room for it, it stays beside the journal for good."""
+        try:
+            self._tail.keep()
+        except OSError as error:
+            path = tail_of(self.directory, "")
+            if self._tail.path == path:
+                raise
+            logger.warning(
+                "%s cannot be written (%s), so a stall of the disk will hold up calls", self._tail.path, error
+            )
+            self._tail = Tail(path, self._tail.incarnation, self._limits.ring_bytes)
+            self._tail.keep()
+
+    def _resume(self, shared_memory: str) -> bool:
+        """Go on from the files. Return False if there are none, or if they lack anything."""
+        with machine_faults(self.directory):
+            try:
+                contents = read_journal(self.directory, self._tail.path)
+            except ValueError as error:
+                logger.critical("%s is incomplete: %s. This acceptor comes back as a new one.", self.directory, error)
+                for path in segment_paths(self.directory):
+                    path.rename(path.with_suffix(f"{_ASIDE}{self._tail.incarnation}"))
+                return False
+            if contents is None:
+                return False
+            end_in = partial(_known_end, contents.tail.incarnation, shared_memory)
+            refuse_stale_copy(self.directory, contents.tail.end, end_in)
+            self._file.log.resume(contents.log)
+        self._tail = contents.tail
+        self._loaded = contents.records
+        self._written = contents.log.end
+        self._backlog = [contents.unwritten]
+        self._end = self._written + len(contents.unwritten)
+        self._plan_segment()
+        self._tail.move_to(self._end)  # Records that were never answered may be answered from now on.
+        return True
+
+    def _has_gap(self) -> bool:
+        """Return whether the ring has overwritten frames that the file may lack."""
+        return self._tail.end - self._written > self._tail.size_bytes
+
+    def _make_room(self, everything: Callable[[], Iterable[Record]]) -> None:
+        """Keep the thread busy. If the newest frame would open a gap, wait for the thread."""
+        if self._collect(0.0) or not self._temp_dir.fault:  # After an error, the next attempt waits for a tick.
+            self._start_job(everything)
+        if self._has_gap():  # Waiting is only worth it while the journal is still complete.
+            return
+        until_s = time.monotonic() + _PATIENCE_S + (self._end - self._written) / _SLOW_BYTES_PER_S
+        while self._end - self._written > self._tail.size_bytes:
+            self._start_job(everything)
+            if not self._collect(max(0.0, until_s - time.monotonic())):
+                if not self._temp_dir.fault:
+                    self._temp_dir.failed(TimeoutError("the disk does not keep up"))
+                self._enlarge_ring()
+                return
+
+    def _enlarge_ring(self) -> None:
+        """Put off the gap that the newest frame would open. Without room in shared memory, it opens now."""
+        tail = self._tail
+        is_in_shared_memory = tail.path.parent != self.directory
+        if is_in_shared_memory and tail.size_bytes <= self._limits.ring_bytes:
+            with contextlib.suppress(OSError):
+                size_bytes = min(self._limits.large_ring_bytes, shutil.disk_usage(tail.path.parent).free // 8)
+                if self._end - self._written <= size_bytes:
+                    tail.resize(size_bytes, self._written)
+
+    def _start_job(self, everything: Callable[[], Iterable[Record]]) -> None:
+        """Give the thread its next job, unless it has one."""
+        now_s = time.monotonic()
+        if self._job is not None or (self._needs_rewrite and now_s < self._rewrite_at_s):
+            return
+        pieces = self._backlog
+        self._backlog = []
+        if self._needs_rewrite:
+            future = self._thread.submit(self._file.replace, self._tail.incarnation, self._end, list(everything()))
+        elif self._wants_segment:
+            future = self._thread.submit(self._file.compact, self._written, pieces, self._end, list(everything()))
+        else:
+            future = self._thread.submit(self._file.append, self._written, pieces)
+        begins_segment = self._needs_rewrite or self._wants_segment
+        self._job = _FileJob(future=future, pieces=pieces, end=self._end, begins_segment=begins_segment)
+        self._needs_rewrite = False
+        self._wants_segment = False
+        self._check_at_s = now_s + self._limits.check_interval_s
+
+    def _collect(self, timeout_s: float) -> bool:
+        """Take the result of the job, if it ends in time. Return whether it is worth starting another at once."""
+        job = self._job
+        if job is None:
+            return False
+        try:
+            error = job.future.exception(timeout_s)
+        except futures.TimeoutError:
+            return False
+        self._job = None
+        if error is None:
+            self._succeeded(job)
+            return True
+        if not isinstance(error, (OSError, StorageError)):
+            raise error
+        return self._failed(job, error)
+
+    def _failed(self, job: _FileJob, error: Exception) -> bool:
+        """Arrange for a failed job to be repeated. Return whether the next job is another kind, and so may succeed."""
+        self._backlog = job.pieces + self._backlog
+        if self._file.log.is_open and job.begins_segment:  # The old file goes on, and may have space reserved.
+            return True
+        self._temp_dir.failed(error)
+        if not self._file.log.is_open:  # Its files were removed, or a rewrite has failed.
+            self._needs_rewrite = True
+        if job.begins_segment:
+            self._rewrite_at_s = min(self._check_at_s, time.monotonic() + _RETRY_S)
+        return self._needs_rewrite and not job.begins_segment
+
+    def _plan_segment(self) -> None:
+        """Note the position at which the log will be too large. Call it only while the thread has no job."""
+        self._compact_at = self._written + self._limits.growth_bytes - self._file.log.size_bytes
+
+    def _succeeded(self, job: _FileJob) -> None:
+        """Note what a job has written, shrink an enlarged ring, and end the fault unless there is still a gap."""
+        self._written = job.end
+        if job.begins_segment:
+            self._plan_segment()
+        try:
+            self._tail.keep()  # Only now: the job has shown that the directory is this process's.
+            is_enlarged = self._tail.size_bytes > self._limits.ring_bytes
+            has_caught_up = 2 * (self._end - self._written) <= self._limits.ring_bytes
+            if is_enlarged and has_caught_up:
+                self._tail.resize(self._limits.ring_bytes, self._written)
+        except OSError as error:
+            self._temp_dir.failed(error, self._tail.path)
+        else:
+            if not self._has_gap():
+                self._temp_dir.fault = ""
+
+
+class _JournalFile:
+    """The journal's log, on a disk that may be full, stalled or wiped.
+
+    Only the journal's thread writes it. Its methods raise ``OSError`` or ``StorageError``.
+    """
+
+    def __init__(self, temp_dir: TempDirectory, reserved_bytes: int) -> None:
+        self.log = VoteLog(temp_dir.path, is_synced=False)
+        self._temp_dir = temp_dir
+        self._reserved_bytes = reserved_bytes
+
+    def append(self, position: int, pieces: Sequence[bytes]) -> None:
+        """Write frames. If a file was removed, close the log and raise; after other errors, a retry is safe."""
+        with self._temp_dir.timed():
+            if not (self.log.is_intact and self._temp_dir.is_locked_here):
+                self.log.close()
+                raise FileNotFoundError("it was removed")
+            self.log.append(position, pieces)
+            self._reserve()
+
+    def compact(self, position: int, pieces: Sequence[bytes], end: int, state: Sequence[Record]) -> None:
+        """Write frames, and begin a segment unless it could not reserve its space. ``state`` is that at ``end``."""
+        self.append(position, pieces)
+        with self._temp_dir.timed():
+            for aside in self._temp_dir.path.glob(f"{SEGMENT_PREFIX}*{_ASIDE}*"):  # The ensemble has gone on without.
+                aside.unlink()
+            self._temp_dir.require_room(self._reserved_bytes)
+            self.log.begin_segment(end, state)
+            self._reserve()
+
+    def replace(self, incarnation: int, position: int, state: Sequence[Record]) -> None:
+        """Rewrite a log that cannot be continued."""
+        with self._temp_dir.timed():
+            self.log.close()
+            self._temp_dir.lock()
+            self._temp_dir.require_room(size_of_votes(state))
+            self.rewrite(incarnation, position, state)
+
+    def rewrite(self, incarnation: int, position: int, state: Sequence[Record]) -> None:
+        """Replace the log by one with the state at ``position``."""
+        self._temp_dir.lock()
+        self.log.rewrite(incarnation, position, state)
+        self._reserve()
+
+    def close(self) -> None:
+        """Close the log, and unlock the directory."""
+        self.log.close()
+        self._temp_dir.close()
+
+    def _reserve(self) -> None:
+        """Reserve space after the end, but never the last of the disk. Without it, writes may still succeed."""
+        with contextlib.suppress(OSError):
+            self._temp_dir.require_room(self._reserved_bytes)
+            self.log.reserve(self._reserved_bytes)
+
+
+class JournalContents(NamedTuple):
+    """A complete journal that an earlier process has left."""
+
+    tail: Tail
+    log: LogContents
+    #: The frames after the end of the log, which only the tail has.
+    unwritten: bytes
+    #: The records of both.
+    records: list[Record]
+
+
+def _find_tail(directory: Path, shared_memory: str) -> Path:
+    """Return the path of a journal's tail. It is in the directory if a process has found no room in shared memory."""
+    inside = tail_of(directory, "")
+    return inside if os.path.lexists(inside) else tail_of(directory, shared_memory)
+
+
+def _known_end(incarnation: int, shared_memory: str, directory: Path) -> int | None:
+    """Return where an incarnation's journal in a directory ends; None if it has none there."""
+    try:
+        tail = Tail.open(_find_tail(directory, shared_memory))
+    except ValueError:
+        return None
+    return tail.end if tail.incarnation == incarnation else None
+
+
+def read_journal(directory: Path, tail_path: Path) -> JournalContents | None:
+    """Read a journal, and change nothing. Returns None if there is none. Raises ValueError if it lacks anything."""
+    log = read_log(directory)
+    if log is None:
+        return None
+    tail = Tail.open(tail_path)
+    if log.incarnation != tail.incarnation:
+        raise ValueError(f"{tail_path} belongs to another incarnation")
+    ring = tail.read_from(log.end)
+    in_ring = list(frames_in(memoryview(ring), log.end))
+    unwritten = ring[: length_of(in_ring)]
+    missing = tail.end - log.end - len(unwritten)
+    if missing > 0:
+        raise ValueError(f"the last {missing} bytes have not reached the disk, or are damaged")
+    later = (record for frame in in_ring for record in decode_records(frame))
+    state = AcceptorState([*log.state.records(), *later])
+    return JournalContents(tail=tail, log=log, unwritten=unwritten, records=state.records())
+
+
+def read_all_votes(run: Path) -> list[set[Stored]]:
+    """Return the records that each acceptor of a run has in its files on this node, even if later ones are missing."""
+    by_incarnation: dict[int, set[Stored]] = {}
+    for path in run.glob(f"*/{SEGMENT_PREFIX}*"):
+        with machine_faults(path), contextlib.suppress(FileNotFoundError, ValueError):  # Just deleted, or just begun.
+            segment, records, _ = read_segment(path)
+            by_incarnation.setdefault(segment.start.incarnation, set()).update(records)
+    return list(by_incarnation.values())

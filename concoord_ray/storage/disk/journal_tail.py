@@ -1,0 +1,100 @@
+"""The newest records of an acceptor's ``journal``: a ring in shared memory, which outlives the process."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import struct
+from pathlib import Path
+
+from concoord_ray.storage.disk.vote_log import (
+    is_at,
+    replacing,
+    write_at,
+)
+
+#: The header of a tail: the acceptor's incarnation, and the position of the end.
+_HEADER = struct.Struct("QQ")
+_INCARNATION = 0
+_END = 1
+
+
+class Tail:
+    """The position of the journal's end, and a ring with the newest frames. Writing them takes no system call."""
+
+    def __init__(self, path: Path, incarnation: int, size_bytes: int) -> None:
+        """Begin an empty tail in private memory. ``keep`` moves it to ``path``."""
+        self.path = path
+        self._use(memoryview(bytearray(_HEADER.pack(incarnation, 0) + bytes(size_bytes))), None)
+
+    @classmethod
+    def open(cls, path: Path) -> Tail:
+        """Map the tail of an earlier process. Raises ValueError if there is none, or ``OSError``."""
+        try:
+            descriptor = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
+        except FileNotFoundError:
+            raise ValueError(f"its newest part, {path}, is gone") from None
+        try:
+            file = os.fstat(descriptor)
+            if file.st_uid != os.geteuid() or file.st_size <= _HEADER.size:  # Anybody may write to /dev/shm.
+                raise ValueError(f"{path} is not its newest part")
+            tail = cls(path, 0, 0)
+            tail._use(memoryview(mmap.mmap(descriptor, 0)), file)
+            return tail
+        finally:
+            os.close(descriptor)
+
+    def _use(self, memory: memoryview, file: os.stat_result | None) -> None:
+        self._memory = memory
+        self._file = file
+        self._ring = memory[_HEADER.size :]
+        #: The incarnation and the end. Each is stored by one instruction, which no kill can split.
+        self._numbers = memory[: _HEADER.size].cast("Q")
+        self.incarnation: int = self._numbers[_INCARNATION]
+        self.end: int = self._numbers[_END]
+        self.size_bytes = len(self._ring)
+
+    def add(self, header: bytes, content: bytes, end: int) -> None:
+        """Append the frame that ends at ``end``. One that is larger than the ring only moves the end."""
+        length = end - self.end
+        start = self.end % self.size_bytes
+        room = self.size_bytes - start
+        if length <= room:
+            self._ring[start : start + length] = header + content
+        elif length <= self.size_bytes:
+            frame = memoryview(header + content)
+            self._ring[start:] = frame[:room]
+            self._ring[: length - room] = frame[room:]
+        self._numbers[_END] = self.end = end  # Last, so that a frame that fits is there before the end covers it.
+
+    def move_to(self, end: int) -> None:
+        """Set the end, after frames that the file or the ring has already."""
+        self._numbers[_END] = self.end = end
+
+    def read_from(self, position: int) -> bytes:
+        """Return the whole ring, beginning at the place of ``position``."""
+        start = position % self.size_bytes
+        return b"".join((self._ring[start:], self._ring[:start]))
+
+    def keep(self) -> None:
+        """Write the tail to its path unless it is there, and show ``temp_storage.sweep`` that it is in use."""
+        if self._file is not None and is_at(self._file, self.path):
+            os.utime(self.path)
+        else:
+            self._replace_by(self._memory)
+
+    def resize(self, size_bytes: int, position: int) -> None:
+        """Move the frames from ``position`` on to a ring of another size. After an ``OSError`` the old ring goes on."""
+        other = Tail(self.path, self.incarnation, size_bytes)
+        position = min(position, self.end)
+        other.move_to(position)
+        other.add(b"", self.read_from(position)[: self.end - position], self.end)
+        self._replace_by(other._memory)
+
+    def _replace_by(self, content: memoryview) -> None:
+        with replacing(self.path) as descriptor:
+            write_at(descriptor, 0, (content,))  # This allocates all pages, so that no later store can fail.
+            memory = memoryview(mmap.mmap(descriptor, 0))
+            file = os.fstat(descriptor)
+        self._numbers[_INCARNATION] = 0  # The old tail may only have been moved. No process must ever go on from it.
+        self._use(memory, file)

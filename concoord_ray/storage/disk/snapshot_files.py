@@ -1,0 +1,241 @@
+"""The snapshots in a replica's directory with ``storage=``: their names, which are kept, and which one a start uses.
+
+A damaged file is renamed to ``*.corrupt``, and the previous snapshot is tried. That older snapshot is just as valid,
+and only leaves more of the log to execute.
+
+A **seed** is the snapshot that an ensemble is to begin with, written before its first view is decided. That start may
+fail, so a seed alone does not show that the ensemble ever ran. Once the view is decided, the replica renames the seed
+to an ordinary snapshot. A disk scan counts a seed if any node has the ensemble's metadata.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+from concoord_ray.errors import StorageCorrupt, StorageError
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.storage.disk.data_directories import DirectoryLock
+from concoord_ray.storage.disk.durable_writes import machine_faults, make_directory, replace_file, sync_directory
+from concoord_ray.storage.disk.snapshot_format import (
+    BLOCK_BYTES,
+    FileHeader,
+    corrupt_file,
+    read_file,
+    verify_file,
+    write_file,
+)
+
+logger = logging.getLogger(__name__)
+
+#: An empty file that a replica creates once the first view is decided.
+HAS_BEGUN = "executing"
+_KINDS = "snapshot", "seed", "spare"
+_NAME = re.compile(rf"(?:{'|'.join(_KINDS)})-\d{{20}}")
+_SEED = "seed-"
+#: The suffix that damaged or wrong snapshot files are renamed with, and how many such files are kept.
+_ASIDE = ".corrupt"
+_KEPT_ASIDE = 4
+#: How many sound snapshot files are kept.
+_KEPT = 2
+#: The snapshot before the newest is not kept if it is larger by this many bytes, and by an eighth.
+_WASTED_BYTES = 4 << 20
+
+
+def verify_snapshot(path: Path, until_s: float) -> None:
+    """Check a snapshot file and its name, as ``snapshot_format.verify_file`` does."""
+    _check_name(path, verify_file(path, until_s))
+
+
+def newest_first(directory: Path) -> list[Path]:
+    """Return the snapshot files and seed files in a replica's directory, newest first, without checking them."""
+    by_name = sorted(path for path in directory.iterdir() if _NAME.fullmatch(path.name))
+    return sorted(by_name, key=slot_of, reverse=True)  # So a snapshot comes before its spare copy.
+
+
+def snapshot_path(directory: Path, slot: int) -> Path:
+    """Return the path of the snapshot at a slot."""
+    return directory / f"snapshot-{slot:020}"
+
+
+def slot_of(path: Path) -> int:
+    """Return the slot in the name of a snapshot or of a log file."""
+    return int(path.name.partition("-")[2])
+
+
+def is_seed(path: Path) -> bool:
+    """Return whether the file is a seed: the snapshot that a recovered ensemble is to start from."""
+    return path.name.startswith(_SEED)
+
+
+def _check_name(path: Path, header: FileHeader) -> None:
+    if slot_of(path) != header.slot:
+        raise corrupt_file(path, f"it holds the snapshot of slot {header.slot}")
+
+
+class SnapshotFiles:
+    """The snapshot files of one replica, in a directory that this object locks.
+
+    One thread at a time may write snapshots. Another thread may check the files, and call ``lock_again``.
+    """
+
+    def __init__(self, directory: Path, *, ensemble: str) -> None:
+        """Create or open the directory, and remove partial files that a crash has left.
+
+        Raises ``StorageBusy`` if another process has locked it, ``StorageFailed`` if the machine is at fault.
+        """
+        self.directory = directory
+        self._ensemble = ensemble
+        #: The snapshot file that was last written or read.
+        self._last: Path | None = None
+        with machine_faults(directory), ExitStack() as opened:
+            make_directory(directory)
+            self._lock = DirectoryLock(directory)
+            opened.callback(self._lock.release)
+            for kind in _KINDS:
+                for partial in list(directory.glob(f"{kind}-*.tmp")):
+                    partial.unlink()
+            sync_directory(directory)  # An earlier process may have died before it did.
+            opened.pop_all()
+
+    @property
+    def reach(self) -> int:
+        """The slot of the newest snapshot file, even if that file is damaged. -1 if there is none."""
+        return max(map(slot_of, newest_first(self.directory)), default=-1)
+
+    @property
+    def oldest_slot(self) -> int:
+        """The slot of the oldest snapshot, or 0 while there are fewer than ``_KEPT`` snapshots.
+
+        The log below this slot is no longer needed.
+        """
+        with machine_faults(self.directory):
+            paths = newest_first(self.directory)
+        return slot_of(paths[-1]) if len(paths) >= _KEPT else 0
+
+    @property
+    def is_intact(self) -> bool:
+        """Whether the directory and the last snapshot are still there."""
+        last = self._last
+        if not self._lock.is_in_place():
+            return False
+        # The other thread may have written a newer snapshot meanwhile, and deleted this one.
+        return last is None or os.path.exists(last) or last is not self._last
+
+    def lock_again(self) -> None:
+        """Make and lock the directory again after files were removed. Raises ``StorageFailed`` or ``StorageBusy``."""
+        self._last = None
+        with machine_faults(self.directory):
+            if not self._lock.is_in_place():
+                make_directory(self.directory)
+                lost = self._lock
+                self._lock = DirectoryLock(self.directory)
+                lost.release()
+            (self.directory / HAS_BEGUN).touch()
+
+    def write(self, slot: int, data: bytes | ChunkedBytes) -> Path:
+        """Write the snapshot at ``slot`` durably, and delete all but the newest ``_KEPT``. Raises ``StorageFailed``.
+
+        If the state has shrunk, a spare copy of this snapshot replaces the one before, since no other may follow.
+        """
+        path = snapshot_path(self.directory, slot)
+        write_file(path, data, ensemble=self._ensemble, slot=slot)
+        self._last = path
+        with machine_faults(self.directory):
+            enough_bytes = len(data) + max(_WASTED_BYTES, len(data) // 8)
+            kept_before = newest_first(self.directory)[1:_KEPT]
+            if any(older.stat().st_size > enough_bytes for older in kept_before):
+                write_file(self.directory / f"spare-{slot:020}", data, ensemble=self._ensemble, slot=slot)
+            for old in newest_first(self.directory)[_KEPT:]:
+                old.unlink()
+        return path
+
+    def write_seed(self, slot: int, data: bytes) -> None:
+        """Write the snapshot that the ensemble is to begin with, durably. Raises ``StorageFailed``."""
+        write_file(self.directory / f"{_SEED}{slot:020}", data, ensemble=self._ensemble, slot=slot)
+
+    def adopt_seed(self) -> None:
+        """Rename the file from ``write_seed`` to an ordinary snapshot file. Raises ``StorageFailed``.
+
+        Call this once the ensemble's first view is decided.
+        """
+        with machine_faults(self.directory):
+            for path in filter(is_seed, newest_first(self.directory)):
+                path.rename(snapshot_path(self.directory, slot_of(path)))
+                sync_directory(self.directory)
+
+    def begin(self, known: tuple[int, bytes] | None = None) -> tuple[int, bytes] | None:
+        """Record that the first view is decided, and return the ``newest`` snapshot, unless that is ``known``."""
+        self.adopt_seed()
+        with machine_faults(self.directory):
+            (self.directory / HAS_BEGUN).touch()
+        if known is None:
+            return self.newest()
+        slot, _ = known
+        self._last = snapshot_path(self.directory, slot)
+        return known
+
+    def newest(self) -> tuple[int, bytes] | None:
+        """Return the slot and content of the newest undamaged snapshot, or None if there is none.
+
+        Raises ``StorageError`` if that snapshot is another ensemble's, or was written by another Python version.
+        """
+        for path in newest_first(self.directory):
+            try:
+                header, data = read_file(path)
+                _check_name(path, header)
+            except StorageCorrupt as error:
+                aside = self._set_aside(path)
+                logger.warning("%s It is now %s; the snapshot before it is tried.", error, aside.name)
+            else:
+                self._refuse_strangers(path, header)
+                self._last = path
+                return header.slot, data
+        return None
+
+    def preserve_newest(self, prefix: str) -> None:
+        """Copy the newest snapshot, if there is one, to a file that is never removed."""
+        with machine_faults(self.directory):
+            paths = newest_first(self.directory)
+            if not paths:
+                return
+            newest = paths[0]
+            kept = self.directory / f"{prefix}-{slot_of(newest)}"
+            if not kept.exists():
+                with newest.open("rb") as file:
+                    replace_file(kept, iter(lambda: file.read(BLOCK_BYTES), b""))
+
+    def close(self) -> None:
+        """Unlock the directory."""
+        self._lock.release()
+
+    def _set_aside(self, path: Path) -> Path:
+        aside = path.with_name(path.name + _ASIDE)
+        with machine_faults(path):
+            path.rename(aside)
+            for old in sorted(self.directory.glob(f"*{_ASIDE}"), key=_renamed_at)[:-_KEPT_ASIDE]:
+                old.unlink()
+            sync_directory(self.directory)
+        return aside
+
+    def _refuse_strangers(self, path: Path, header: FileHeader) -> None:
+        if header.ensemble != self._ensemble:
+            raise StorageError(
+                f"{path} is of ensemble {header.ensemble!r}, not of {self._ensemble!r}. "
+                "Give each ensemble a directory of its own."
+            )
+        if header.python != sys.version_info.minor:
+            raise StorageError(
+                f"{path} was written by Python 3.{header.python}; the log may hold code for that version alone, and "
+                f"this is 3.{sys.version_info.minor}. Start the ensemble with the Python that it had. To change it, "
+                f"stop the programs that write, take a backup there, and recover from the backup here, with the same "
+                f"storage=."
+            )
+
+
+def _renamed_at(path: Path) -> tuple[int, str]:
+    return path.stat().st_ctime_ns, path.name

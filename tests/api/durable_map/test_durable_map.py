@@ -1,0 +1,536 @@
+"""``durable_map`` in a local ensemble. ``tests/integration/outgoing`` has what needs processes."""
+
+from __future__ import annotations
+
+import io
+import itertools
+import os
+import pickle
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import partial
+from operator import itemgetter
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray
+
+import concoord_ray as concoord
+from concoord_ray.api.durable_map import durable_maps
+from concoord_ray.api.durable_map.map_hashes import signature_of
+from concoord_ray.executor.sandbox.sandbox import SANDBOX
+from concoord_ray.executor.state_machine.effects.effects import LogEffects
+from concoord_ray.testing import LocalEnsemble, local
+from concoord_ray.testing.local_actors import LocalMethod
+from tests.executor.outgoing.actor_programs import Writer
+from tests.executor.outgoing.programs import remote
+from tests.integration.waiting import until
+
+
+@pytest.fixture(autouse=True)
+def ensemble(monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalEnsemble]:
+    monkeypatch.setattr(durable_maps, "_POLL_S", 0.02)
+    with local(max_frame_bytes=4 << 20) as started:
+        yield started
+
+
+def in_background(function: Any, items: Any, **keywords: Any) -> Future[Any]:
+    outcome: Future[Any] = Future()
+
+    def run() -> None:
+        try:
+            outcome.set_result(concoord.durable_map(function, items, name="map", **keywords))
+        except BaseException as error:
+            outcome.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return outcome
+
+
+def hurried(ensemble: LocalEnsemble, outcome: Future[Any]) -> Future[Any]:
+    """Skip the map's pauses until it has ended."""
+
+    def has_ended() -> bool:
+        ensemble.advance(16)
+        return outcome.done()
+
+    until(has_ended)
+    return outcome
+
+
+def text() -> str:
+    return concoord.inspect("map").text
+
+
+def as_class(function: Callable[[Any], Any]) -> type:
+    return type("Model", (), {"__call__": lambda _, item: function(item)})
+
+
+@dataclass(frozen=True)
+class Shard:
+    day: str
+    parts: frozenset[int]
+
+
+@pytest.mark.parametrize("chunksize", [1, 4])
+@pytest.mark.parametrize("wrap", [lambda function: function, remote, as_class, lambda it: remote(as_class(it))])
+def test_a_second_run_does_only_what_has_failed_or_is_new(wrap: Any, chunksize: int) -> None:
+    runs: list[int] = []
+
+    def buggy(item: int) -> Any:
+        runs.append(item)
+        return threading.Lock() if item == 6 else 10 // (item - 5)
+
+    def fixed(item: int) -> int:
+        runs.append(item)
+        return -item
+
+    with pytest.raises(concoord.ItemsFailed, match=r"(?s)2 of the 9 items of 'map' have failed: 5, 6.*buggy") as raised:
+        concoord.durable_map(wrap(buggy), [*range(9), 0], name="map", chunksize=chunksize)
+    error = pickle.loads(pickle.dumps(raised.value))
+    good = {item: 10 // (item - 5) for item in range(9) if item not in (5, 6)}
+    assert error.results == good
+    assert "ZeroDivisionError" in error.failures[5]
+    assert "cannot pickle" in error.failures[6]
+    assert "7 done, 2 failed, 0 running, 0 waiting" in text()
+    assert "5: ZeroDivisionError" in text()
+    results = concoord.durable_map(wrap(fixed), reversed(range(1, 11)), name="map", chunksize=3, redo=False)
+    assert list(results.items()) == [(item, good.get(item, -item)) for item in reversed(range(1, 11))]
+    assert Counter(runs) == Counter([*range(11), 5, 6])
+    until(lambda: not concoord.inspect("map").n_outgoing)  # No actor is left.
+
+
+def test_items_are_known_by_their_value() -> None:
+    first = [1, "a", (2.0, None), Shard("mon", frozenset([0, 8]))]
+    again = [1.0, "".join("a"), (2, None), Shard("mon", frozenset([8, 0]))]
+    expected = concoord.durable_map(repr, first, name="map")
+    assert concoord.durable_map(repr, [*again, "1", b"a"], name="map") == expected | {"1": "'1'", b"a": "b'a'"}
+    assert concoord.durable_map(str, [], name="map") == {}
+    concoord.delete("map")
+    assert concoord.durable_map(str, ["a"], name="map") == {"a": "a"}
+
+
+def test_callers_join_the_work_and_an_old_failure_gets_the_new_code() -> None:
+    runs: list[Any] = []
+    gate = threading.Event()
+
+    def work(version: str, item: int) -> str:
+        runs.append((version, item))
+        assert gate.wait(60)
+        assert (version, item) != ("old", 1)
+        return version
+
+    first = in_background(lambda item: work("old", item), range(6), max_in_flight=2)
+    until(lambda: len(runs) == 2)
+    second = in_background(lambda item: work("new", item), [0, 1, 2, 7], max_in_flight=3)
+    until(lambda: len(runs) == 3 and "3 running, 4 waiting" in text())
+    gate.set()
+    assert first.result(60) == {0: "old"} | dict.fromkeys(range(1, 6), "new")
+    assert second.result(60) == {0: "old", 1: "new", 2: "new", 7: "new"}
+    assert sorted(runs) == [*(("new", item) for item in (1, 2, 3, 4, 5, 7)), ("old", 0), ("old", 1)]
+
+
+@pytest.mark.parametrize("wrap", [remote, lambda it: remote(as_class(it))])
+@pytest.mark.parametrize("change", ["timeout", "resources"])
+def test_a_run_with_a_timeout_or_other_resources_does_not_wait_for_ever(
+    wrap: Any, change: str, ensemble: LocalEnsemble
+) -> None:
+    gate = threading.Event()
+    first = in_background(wrap(lambda _: gate.wait(60)), [1])
+    until(lambda: concoord.list_objects() and "1 running" in text())
+    fixed = wrap(lambda _: "fixed")
+    second = (
+        in_background(fixed, [1], timeout=0.2) if change == "timeout" else in_background(fixed.options(num_cpus=2), [1])
+    )
+    assert hurried(ensemble, second).result() == first.result(60) == {1: "fixed"}
+    gate.set()
+
+
+def test_the_next_run_is_free_of_a_constructor_that_hangs(ensemble: LocalEnsemble) -> None:
+    gate = threading.Event()
+    is_loading = threading.Event()
+
+    def hang(_: Any) -> None:
+        is_loading.set()
+        gate.wait(600)
+
+    first = in_background(type("Model", (as_class(abs),), {"__init__": hang}), [1])
+    assert is_loading.wait(60)
+    second = in_background(as_class(lambda _: "fixed"), [1])
+    assert hurried(ensemble, second).result() == first.result(60) == {1: "fixed"}
+    gate.set()
+
+
+def test_retries_back_off_and_each_item_has_its_own_timeout(ensemble: LocalEnsemble) -> None:
+    times: dict[str, list[float]] = {"flaky": [], "slow": [], "good": []}
+    gate = threading.Event()
+
+    def work(item: str) -> Any:
+        times[item].append(ensemble.now)
+        assert item != "flaky" or len(times[item]) == 3
+        return item != "slow" or gate.wait(60)
+
+    outcome = in_background(work, times, retries=2, timeout=0.2, chunksize=3)
+
+    def has_ended() -> bool:
+        ensemble.advance(0.5)
+        return outcome.done()
+
+    until(has_ended)
+    gate.set()
+    error: Any = outcome.exception()
+    assert error.results == {"flaky": True, "good": True}
+    assert "TimeoutError" in error.failures["slow"]
+    assert {item: len(each) for item, each in times.items()} == {"flaky": 3, "slow": 3, "good": 1}
+    first, second, third = times["flaky"]
+    assert second - first >= 1
+    assert third - second >= 2
+
+
+def test_a_task_keeps_its_retry_exceptions() -> None:
+    errors = [KeyError(), KeyError()]
+
+    def work(_: int) -> None:
+        if errors:
+            raise errors.pop()
+
+    assert concoord.durable_map(remote(retry_exceptions=[KeyError])(work), [1], name="map") == {1: None}
+
+
+def test_a_pool_constructs_each_instance_once_and_reports_a_constructor_that_raises() -> None:
+    made: list[int] = []
+
+    class Model:
+        def __init__(self, factor: int) -> None:
+            self.factor = 6 // factor
+            made.append(factor)
+
+        def __call__(self, item: int) -> int:
+            return self.factor * item
+
+    with pytest.raises(ZeroDivisionError) as raised:
+        concoord.durable_map(partial(Model, 0), range(20), name="map", max_in_flight=3)
+    assert "6 // factor" in str(raised.value.__cause__)
+    assert "0 failed, 0 running, 0 waiting" in text()
+    assert concoord.durable_map(partial(Model, 2), range(20), name="map", max_in_flight=2)[19] == 57
+    assert made in ([2], [2, 2])
+
+
+class Unloadable:
+    def __init__(self) -> None:
+        self.data = bytes(700_000)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        assert not SANDBOX.has_this_thread
+        vars(self).update(state)
+
+
+def test_results_come_in_pages_and_are_not_unpickled_on_the_replica(ensemble: LocalEnsemble) -> None:
+    """A chunk of these is too large, and so are all together."""
+    results = concoord.durable_map(lambda _: Unloadable(), range(30), name="map", chunksize=4)
+    assert [len(result.data) for result in results.values()] == [700_000] * 30
+    ensemble.restart()
+    assert concoord.inspect("map").size_bytes is None
+    assert text().startswith("<DurableMap: 30 done, 0 failed")
+    with pytest.raises(concoord.ItemsFailed, match=r"ResultTooLarge.*return its path"):
+        concoord.durable_map(bytes, [5 << 20], name="results")
+    with pytest.raises(concoord.ItemsFailed, match=r"(?s)1 of the 2 items.*smaller chunksize"):
+        concoord.durable_map(len, ["small", "large" * 450_000], name="items", max_in_flight=1)
+
+
+class ApiError(Exception):
+    """Like the errors of many clients, it can be pickled, and not unpickled."""
+
+    def __init__(self, *, status: int) -> None:
+        super().__init__(status)
+
+
+@pytest.mark.parametrize("key", [None, str])
+def test_each_remedy_for_results_that_cannot_be_read_costs_no_other_chunk(key: Any) -> None:
+    items = range(6)
+    run = partial(concoord.durable_map, name="map", key=key, chunksize=2)
+    with pytest.raises(concoord.UnreadableValue):
+        run(lambda item: ApiError(status=500) if item in (2, 5) else "old", items)
+    until(lambda: "6 done" in text())
+    with pytest.raises(concoord.UnreadableValue, match=r"4 of the results.*leave out") as raised:
+        run(lambda _: "new", items)
+    assert list(run(lambda _: "new", [0, 1]).values()) == ["old"] * 2
+    advised = eval(str(raised.value).partition("redo=")[2].rstrip("."), {"items": items, "key": key})
+    assert list(run(lambda _: "new", items, redo=advised).values()) == ["old"] * 2 + ["new"] * 4
+
+
+def test_it_goes_on_from_a_snapshot_at_every_step() -> None:
+    with local(restart_every_call=True):
+        assert concoord.durable_map(as_class(abs), [-1, -2, -3], name="map") == {-1: 1, -2: 2, -3: 3}
+
+
+def test_delete_stops_it() -> None:
+    gate = threading.Event()
+    runs: list[int] = []
+
+    def work(item: int) -> None:
+        runs.append(item)
+        gate.wait(60)
+
+    outcome = in_background(work, range(9), max_in_flight=1)
+    until(lambda: runs)
+    concoord.delete("map")
+    gate.set()
+    assert isinstance(outcome.exception(60), concoord.NoSuchObject)
+    assert runs == [0]
+
+
+def test_it_shows_a_bar_on_a_terminal_and_lines_elsewhere(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "stderr", log := io.StringIO())
+    concoord.durable_map(abs, range(5), name="map")
+    assert log.getvalue().startswith("map: 0 of 5 done, 0 reused\nmap: 5 of 5 done, 0 reused, ")
+    monkeypatch.setattr(sys, "stderr", terminal := type("Terminal", (io.StringIO,), {"isatty": lambda _: True})())
+    concoord.durable_map(abs, range(10), name="map")
+    assert terminal.getvalue().startswith("\rmap [##########          ] 5 of 10 done, 5 reused")
+
+
+async def asynchronous(item: Any) -> None:
+    pass
+
+
+def test_wrong_arguments_are_refused_before_anything_changes() -> None:
+    cases: list[tuple[Any, Any, dict[str, Any], str]] = [
+        (abs, [[1]], {}, "hashable key.*key="),
+        (abs, [[1], [2]], {"key": len}, "Two different items have the key 1"),
+        (abs, ["ab"], {"redo": "ab"}, "list of items"),
+        (abs, [1], {"redo": [2]}, r"redo has \[2\]"),
+        (abs, [{"id": 1}], {"key": itemgetter("id"), "redo": [1]}, "not their keys"),
+        (abs, [object(), object()], {}, "not equal"),
+        (Shard, [1], {}, "__call__"),
+        (asynchronous, [1], {}, "async"),
+        (5, [1], {}, "takes a function"),
+        (abs, [1], {"chunksize": 0}, "chunksize"),
+        (abs, [1], {"max_in_flight": 0}, "max_in_flight"),
+        (abs, [1], {"timeout": 0}, "timeout"),
+    ]
+    for function, items, keywords, expected in cases:
+        with pytest.raises((TypeError, ValueError), match=expected):
+            concoord.durable_map(function, items, name="map", **keywords)
+    assert not concoord.list_objects()
+    concoord.Counter.options(name="map").remote()
+    with pytest.raises(concoord.ObjectExists, match="Counter"):
+        concoord.durable_map(abs, [1], name="map")
+    assert not ray.is_initialized()
+
+
+# Another function, and items to do again.
+
+
+def score(item: int, factor: int = 1, **_: Any) -> int:
+    return item * factor
+
+
+def test_another_function_is_refused_and_each_remedy_does_what_it_says() -> None:
+    concoord.durable_map(partial(score, factor=10, token="secret", size=1), [1, 2], name="map")
+    version = concoord.get("map").concoord_info().version
+    other = partial(score, factor=1000, token="hidden", size=1)
+    with pytest.raises(concoord.ObjectExists, match=r"score with another value for factor, token\.") as raised:
+        concoord.durable_map(other, [1, 2], name="map", redo=[1])
+    assert not any(value in str(raised.value) for value in ("10", "secret", "hidden"))
+    assert concoord.durable_map(abs, [], name="map") == {}
+    with pytest.raises(concoord.ObjectExists, match="the function score, and not abs"):
+        concoord.durable_map(abs, [3], name="map")
+    assert concoord.get("map").concoord_info().version == version
+    assert concoord.durable_map(other, [1], name="another") == {1: 1000}
+    assert concoord.durable_map(other, [1, 3], name="map", redo=False) == {1: 10, 3: 3000}
+    assert concoord.durable_map(other, [2], name="map") == {2: 20}
+    assert concoord.durable_map(abs, [1], name="map", redo=True) == {1: 1}
+    assert concoord.durable_map(abs, [2], name="map") == {2: 2}
+
+
+def test_a_function_is_known_by_its_name_and_its_plain_arguments() -> None:
+    def bound(value: Any) -> Any:
+        return signature_of(partial(score, option=value))
+
+    moved: dict[str, Any] = {"__name__": "elsewhere"}
+    exec("def score(item, added=0): return 'edited'", moved)
+    assert signature_of(moved["score"]) == signature_of(score) == bound(threading.Lock())
+    assert signature_of(partial(Shard, "mon")) == signature_of(partial(Shard, day="mon"))
+    assert bound({"a": 1, "client": object()}) == bound({"client": io.StringIO(), "a": 1.0})
+    forms: list[Callable[[str], Any]] = [Path, str.encode, lambda day: [{"a": Shard(day, frozenset()), "b": object()}]]
+    for form in forms:
+        assert bound(form("mon")) == bound(form("mon")) != bound(form("tue"))
+    assert bound(min) != bound(max)
+
+
+@pytest.mark.parametrize("is_pool", [False, True])
+def test_two_callers_with_other_arguments_get_no_mixture(is_pool: bool) -> None:
+    gate = threading.Event()
+
+    def work(item: int, factor: int) -> int:
+        assert gate.wait(60)
+        return item * factor
+
+    @dataclass
+    class Model:
+        factor: int
+
+        def __call__(self, item: int) -> int:
+            return work(item, self.factor)
+
+    function: Any = Model if is_pool else work
+    first = in_background(partial(function, factor=10), [1, 2, 3], max_in_flight=2)
+    until(lambda: concoord.list_objects() and "2 running, 1 waiting" in text())
+    assert "Nothing has changed" in str(in_background(partial(function, factor=1000), [1]).exception(60))
+    assert "2 running, 1 waiting" in text()
+    second = in_background(partial(function, factor=1000), [1, 2, 3], redo=True)
+    assert "has taken over" in str(first.exception(60))
+    gate.set()
+    assert second.result(60) == {1: 1000, 2: 2000, 3: 3000}
+
+
+def test_a_run_without_items_gives_its_function_to_no_other_item() -> None:
+    gate = threading.Event()
+    first = in_background(lambda _: gate.wait(60), [1, 2], max_in_flight=1)
+    until(lambda: concoord.list_objects() and "1 running" in text())
+    concoord.durable_map(str, [], name="map")
+    gate.set()
+    assert first.result(60) == {1: True, 2: True}
+
+
+def test_redo_replaces_only_the_results_that_it_names(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    paths = [tmp_path / name for name in "abc"]
+
+    def run(content: str, **keywords: Any) -> str:
+        for path in paths:
+            path.write_text(content)
+        return "".join(concoord.durable_map(Path.read_text, paths, name="map", chunksize=2, **keywords).values())
+
+    assert run("1") == run("2") == run("2", redo=[]) == "111"
+    assert "3 of 3 done, 3 reused" in capsys.readouterr().err
+    assert run("3", redo=paths[1:]) == run("4") == "133"
+    assert "3 of 3 done, 1 reused" in capsys.readouterr().err
+    assert "3 done" in text()
+    assert [run(content, redo=True) for content in "56"] == ["555", "666"]
+
+
+def test_an_item_that_is_running_is_redone_too() -> None:
+    gate = threading.Event()
+    first = in_background(lambda _: gate.wait(60), [1, 2])
+    until(lambda: concoord.list_objects() and "2 running" in text())
+    assert concoord.durable_map(lambda _: "new", [1], name="map", redo=[1]) == {1: "new"}
+    gate.set()
+    assert first.result(60) == {1: "new", 2: True}
+
+
+def test_a_key_names_an_item_its_result_and_its_failure() -> None:
+    run = partial(concoord.durable_map, lambda row: 6 // row["n"], name="map", key=lambda row: row["id"])
+    with pytest.raises(concoord.ItemsFailed) as raised:
+        run([{"id": "a", "n": 1}, {"id": "b", "n": 0}, {"id": "a", "n": 1}])
+    assert (raised.value.results, list(raised.value.failures)) == ({"a": 6}, ["b"])
+    rows = [{"id": "a", "n": 2}, {"id": "b", "n": 3}]
+    assert run(rows) == {"a": 6, "b": 2}
+    assert run(rows, redo=rows[:1]) == {"a": 3, "b": 2}
+
+
+def test_a_path_with_its_mtime_runs_again_when_the_file_changes(tmp_path: Path) -> None:
+    file = tmp_path / "input"
+    for mtime, content, expected in ((1, "old", "old"), (1, "unseen", "old"), (2, "new", "new")):
+        file.write_text(content)
+        os.utime(file, (mtime, mtime))
+        results = concoord.durable_map(Path.read_text, [file], name="map", key=lambda it: (it, it.stat().st_mtime))
+        assert results == {(file, mtime): expected}
+
+
+def test_a_rerun_is_not_audited(monkeypatch: pytest.MonkeyPatch) -> None:
+    actions: list[str] = []
+    monkeypatch.setattr(LogEffects, "audit", lambda _self, _call, action: actions.append(action.split()[0]))
+    for _ in range(2):
+        concoord.durable_map(abs, [1], name="map")
+    concoord.delete("map")
+    assert actions == ["delete"]
+
+
+# The limit, and the actors of a pool.
+
+
+@pytest.mark.parametrize(
+    ("wrap", "n_spares"), [(remote, 4), (as_class, 0), (lambda it: remote(num_gpus=1)(as_class(it)), 4)]
+)
+def test_the_default_limit_follows_the_cpus(
+    wrap: Any, n_spares: int, ensemble: LocalEnsemble, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gate = threading.Event()
+    monkeypatch.setattr(os, "cpu_count", lambda: 1)
+    outcome = in_background(wrap(lambda _: gate.wait(120)), range(20))
+    until(lambda: concoord.list_objects() and f" {1 + n_spares} running" in text())
+    monkeypatch.setattr(os, "cpu_count", lambda: 5)
+    ensemble.advance(2)
+    until(lambda: f" {5 + n_spares} running" in text())
+    gate.set()
+    assert len(outcome.result(60)) == 20
+
+
+def test_a_pools_instances_are_disposed_of_before_the_map_returns(tmp_path: Path) -> None:
+    concoord.durable_map(partial(Writer, tmp_path / "lines"), range(20), name="map", max_in_flight=1)
+    assert (tmp_path / "lines").read_text().split() == [*map(str, range(20)), "end"]
+
+
+def test_an_actor_that_takes_too_long_to_end_is_killed_with_a_warning(
+    ensemble: LocalEnsemble, caplog: pytest.LogCaptureFixture
+) -> None:
+    gate = threading.Event()
+    slow = type("Model", (as_class(abs),), {"__ray_shutdown__": lambda _: gate.wait(600)})
+    assert hurried(ensemble, in_background(slow, [-1])).result() == {-1: 1}
+    assert "1 of the actors of 'map'" in caplog.text
+    gate.set()
+
+
+@pytest.mark.parametrize("slow_step", ["loading", "running"])
+def test_actors_that_cannot_load_cost_no_item_while_one_can(slow_step: str) -> None:
+    numbers = itertools.count()
+    failed: list[None] = []
+    gate = threading.Event()
+
+    class Model:
+        def __init__(self) -> None:
+            if next(numbers):
+                failed.append(None)
+                raise MemoryError("The GPU is full.")
+            assert slow_step != "loading" or gate.wait(60)
+
+        def __call__(self, _: int) -> bool:
+            return gate.wait(60)
+
+    outcome = in_background(Model, range(60), max_in_flight=4)
+    until(lambda: len(failed) >= 3 and concoord.inspect("map").n_outgoing == 2)  # The good actor, and its call.
+    gate.set()
+    assert outcome.result(60) == dict.fromkeys(range(60), True)
+
+
+def test_the_third_constructor_in_a_row_ends_the_map_even_if_its_error_cannot_be_read(ensemble: LocalEnsemble) -> None:
+    numbers = itertools.count(1)
+
+    def refuse(_: Any) -> None:
+        raise ApiError(status=next(numbers))
+
+    outcome = in_background(type("Model", (as_class(abs),), {"__init__": refuse}), [1])
+    with pytest.raises(concoord.ConcoordError, match=r"(?s)No actor of 'map' could start.*ApiError: 3"):
+        hurried(ensemble, outcome).result()
+
+
+@pytest.mark.parametrize("n_losses", [3, 4])
+def test_an_item_may_lose_three_actors(n_losses: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    losses = [None] * n_losses
+    call = LocalMethod.remote
+
+    def lose_and_call(method: LocalMethod, *args: Any) -> Any:
+        if method.name == "run" and losses:
+            losses.pop()
+            method.actor.concoord_kill(no_restart=True)
+        return call(method, *args)
+
+    monkeypatch.setattr(LocalMethod, "remote", lose_and_call)
+    error = in_background(as_class(abs), [1]).exception(60)
+    assert not losses
+    assert error is None if n_losses == 3 else isinstance(error, concoord.ItemsFailed)

@@ -1,0 +1,227 @@
+"""The record of the run that holds an ensemble's name."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import msgspec
+import pytest
+
+from concoord_ray.api.ensembles.ensemble import init, shutdown, status
+from concoord_ray.api.operations import draining
+from concoord_ray.api.saved_state.recovery import recover
+from concoord_ray.config import Config
+from concoord_ray.errors import ConfigurationError, OtherVersion
+from concoord_ray.on_ray.caller.ensemble_connection import connection_to
+from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records.gcs import Run
+from concoord_ray.on_ray.cluster.records.run_plan import Plan
+from concoord_ray.paxos.membership import Size
+from concoord_ray.paxos.messages import Member, Role, View
+from tests.api.ensembles.conftest import Cluster
+from tests.support.releases import LAST_RELEASE, accept_last_release
+
+pytestmark = pytest.mark.usefixtures("cluster")
+
+
+@pytest.fixture(autouse=True)
+def _with_a_last_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    accept_last_release(monkeypatch)
+
+
+def plan_of(ensemble: str = "e" * 32) -> Plan:
+    return Plan("here", ensemble, b"s" * 32, Config())
+
+
+def begun(plan: Plan) -> Plan:
+    assert gcs.propose(Run(plan), gcs.find_record(plan.name))
+    return plan
+
+
+def drain_a_node(_name: str) -> None:
+    draining.drain("n", 1.0)
+
+
+def test_a_run_is_recorded_from_its_start_to_its_end(cluster: Cluster) -> None:
+    plan = begun(plan_of())
+    assert gcs.find_plan("here") == plan
+    assert gcs.plan_names() == ["here"]
+    assert gcs.is_active(plan)
+    assert not gcs.is_running(plan)
+    assert gcs.mark_running(plan)
+    assert gcs.is_running(plan)
+    layout = gcs.find_layout(plan)
+    gcs.change_layout(plan, layout, layout.sized(Size(5, 5), plan.config))
+    assert gcs.is_running(plan)
+    assert gcs.find_layout(plan).size == Size(5, 5)
+    assert len(cluster.store.keys("plan:")) == 1
+    assert gcs.mark_ending(plan)
+    assert gcs.find_record("here").is_ending
+    assert not gcs.is_active(plan)
+    gcs.erase(plan)
+    assert gcs.find_plan("here") is None
+    assert gcs.plan_names() == []
+    assert len(cluster.store.records) == 1  # It says that nobody holds the name.
+
+
+@pytest.mark.parametrize(
+    "use", [init, shutdown, status, recover, connection_to, drain_a_node], ids=lambda use: use.__name__
+)
+def test_an_ensemble_that_the_first_release_runs_is_left_alone(cluster: Cluster, use: Callable[[str], object]) -> None:
+    """Its record says nothing of who owns the archive, so a shutdown would not wait for its archive."""
+    plan = {"name": "old", "ensemble": "e" * 32, "secret": b"s" * 32, "config": {"archive": "file:///a"}, "run_id": "1"}
+    cluster.store.records["plan:old:3"] = msgspec.msgpack.encode({"plan": plan, "phase": "running"})
+    ours = begun(plan_of())
+    before = dict(cluster.store.records)
+    with pytest.raises(ConfigurationError, match="read them with the old release"):
+        use("old")
+    assert (gcs.plan_names(), gcs.find_plans()) == (["here", "old"], [ours])
+    assert cluster.store.records == before
+
+
+def test_attaching_to_an_ensemble_that_is_being_stopped_fails() -> None:
+    """The error does not say that there is no such ensemble, since its name is still listed."""
+    gcs.mark_ending(begun(plan_of()))
+    with pytest.raises(ConfigurationError, match="'here' is being stopped"):
+        connection_to("here")
+
+
+@pytest.mark.parametrize(("first", "second"), [(gcs.mark_running, gcs.give_up), (gcs.give_up, gcs.mark_running)])
+def test_a_run_is_marked_running_or_given_up_but_not_both(
+    first: Callable[[Plan], bool], second: Callable[[Plan], bool]
+) -> None:
+    plan = begun(plan_of())
+    assert first(plan)
+    assert not second(plan)
+    assert first(plan)  # Again, by another process.
+
+
+def test_a_proposal_fails_if_the_record_has_changed_since(cluster: Cluster) -> None:
+    """Even if nobody holds the name again, since the ensemble's data may have changed."""
+    seen = gcs.find_record("here")
+    passing = begun(plan_of())
+    assert not gcs.propose(Run(plan_of()), seen)
+    gcs.mark_ending(passing)
+    gcs.erase(passing)
+    assert gcs.find_plan("here") is None
+    assert not gcs.propose(Run(plan_of()), seen)
+    assert gcs.find_plan("here") is None
+    assert len(cluster.store.records) == 1
+    begun(plan_of())
+
+
+def test_late_steps_of_an_earlier_run_do_not_change_the_next_one() -> None:
+    first = begun(plan_of())
+    gcs.mark_ending(first)
+    gcs.erase(first)
+    second = begun(plan_of())
+    for late in (gcs.mark_running, gcs.give_up, gcs.mark_ending):
+        assert not late(first)
+    gcs.erase(first)
+    assert gcs.find_plan("here") == second
+    assert first.actor_name(Role.REPLICA, 0) != second.actor_name(Role.REPLICA, 0)
+    assert first.group_name != second.group_name
+
+
+def test_a_view_is_not_valid_once_its_run_has_ended() -> None:
+    """Members that took part in it would leave data of an unknown ensemble."""
+    plan = begun(plan_of())
+    view = View(0, (Member(Role.ACCEPTOR, 0, 1),), (0,), 0)
+    gcs.mark_ending(plan)
+    gcs.erase(plan)
+    assert gcs.propose_view(plan, view) == view
+    assert gcs.find_valid_view(plan) is None
+    again = begun(plan_of())
+    gcs.propose_view(again, view)
+    assert gcs.find_valid_view(again) == view
+    gcs.mark_ending(again)
+    assert gcs.find_valid_view(again) is None
+
+
+def test_erase_puts_a_successor_in_place_once() -> None:
+    old, new, other = begun(plan_of()), plan_of("f" * 32), plan_of("9" * 32)
+    gcs.mark_ending(old)
+    gcs.erase(old, Run(new))
+    assert gcs.find_plan("here") == new
+    gcs.erase(old, Run(other))
+    assert gcs.find_plan("here") == new
+
+
+def test_a_start_succeeds_though_ray_repeats_each_put(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ray repeats a put whose answer was lost, and then finds that the record exists."""
+    put = cluster.store.put
+
+    def twice(*args: Any, **settings: Any) -> bool:
+        put(*args, **settings)
+        return put(*args, **settings)
+
+    monkeypatch.setattr(cluster.store, "put", twice)
+    plan = begun(plan_of())
+    assert gcs.mark_running(plan)
+
+
+def test_one_of_several_concurrent_proposals_succeeds() -> None:
+    for _ in range(20):
+        won: list[Plan] = []
+
+        def race(won: list[Plan] = won) -> None:
+            plan = plan_of()
+            if gcs.propose(Run(plan), gcs.find_record("here")):
+                won.append(plan)
+
+        threads = [threading.Thread(target=race) for _ in range(4)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        (plan,) = won
+        assert gcs.find_plan("here") == plan
+        gcs.mark_ending(plan)
+        gcs.erase(plan)
+
+
+def stored_by_the_last_release(cluster: Cluster) -> None:
+    """Store the record as a caller of the last release would, if a setting were new."""
+    (key,) = cluster.store.keys("plan:")
+    value = msgspec.msgpack.decode(cluster.store.records[key])
+    value["writer"] = LAST_RELEASE
+    del value["plan"]["config"]["max_objects"]
+    cluster.store.records[key] = msgspec.msgpack.encode(value)
+
+
+def test_a_caller_of_the_last_release_cannot_drop_the_release_or_a_setting(cluster: Cluster) -> None:
+    plan = begun(Plan("here", "e" * 32, b"s" * 32, Config(max_objects=7)))
+    stored_by_the_last_release(cluster)
+    assert gcs.find_run(plan) == Run(plan)
+    gcs.erase(plan)
+    assert cluster.store.keys("origin:") == []
+
+
+@pytest.mark.parametrize("refused", [shutdown, recover, partial(init, timeout_s=0)])
+def test_a_run_of_the_last_release_is_not_stopped_or_started(cluster: Cluster, refused: Callable[[str], Any]) -> None:
+    plan = plan_of()
+    assert gcs.propose(Run(plan, release=LAST_RELEASE), gcs.find_record("here"))
+    cluster.store.records[gcs._origin_key(plan)] = msgspec.msgpack.encode(gcs._Origin(LAST_RELEASE, plan.config))
+    stored_by_the_last_release(cluster)
+    gcs.add_events(plan, [gcs.LoggedEvent(0, "kind", "text")])
+    before = dict(cluster.store.records)
+    with pytest.raises(OtherVersion, match=f"'here' has {LAST_RELEASE}.*concoord.restart"):
+        refused("here")
+    assert (cluster.store.records, cluster.running) == (before, set())
+
+
+@pytest.mark.parametrize("refused", [shutdown, recover, init, status])
+def test_a_run_of_a_release_before_the_last_is_left_alone(cluster: Cluster, refused: Callable[[str], Any]) -> None:
+    plan = plan_of()
+    assert gcs.propose(Run(plan), gcs.find_record("here"))
+    (key,) = cluster.store.keys("plan:")
+    value = msgspec.msgpack.decode(cluster.store.records[key])
+    del value["release"], value["writer"], cluster.store.records[gcs._origin_key(plan)]
+    cluster.store.records[key] = msgspec.msgpack.encode(value)
+    before = dict(cluster.store.records)
+    with pytest.raises(OtherVersion, match="read them with the old release"):
+        refused("here")
+    assert (cluster.store.records, cluster.running) == (before, set())

@@ -1,0 +1,180 @@
+"""However a real interpreter ends, its archive gets every call, and the other clusters notice only a pause.
+
+``.ci/run pythons`` repeats these tests with the oldest and the newest Python, and with 3.12, which refuses the most.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import MagicMock, Mock
+
+import pytest
+
+from concoord_ray.on_ray.handover import driver_exit
+from concoord_ray.on_ray.ray_private.worker import RAYS_WORKER
+from concoord_ray.storage.archive.chain import Chain
+from concoord_ray.storage.archive.manifest import ManifestKind
+from tests.integration.drivers import Driver, Drivers
+from tests.integration.waiting import PATIENCE_S, until
+
+#: Counts in a thread until the file "<role>.end" appears. Then it counts a last time, and ends as ``ending`` says.
+COUNTING = """
+import os, sys, threading, time
+import ray
+import concoord_ray as concoord
+
+def count():
+    print("count", counter.increment_and_get(), flush=True)
+
+def keep_counting():
+    while not os.path.exists(f"{folder}/{role}.end"):
+        count()
+        time.sleep(0.02)
+    count()
+
+ray.init("local", num_cpus=1, include_dashboard=False, log_to_driver=False)
+takeover = role != "client"
+concoord.init(archive=f"file://{folder}", takeover=takeover, replicas=1, acceptors=1, archive_takeover_s=600)
+counter = concoord.AtomicLong.options(name="counter", get_if_exists=True).remote()
+if ending == "thread":  # The main thread ends at once.
+    threading.Thread(target=keep_counting).start()
+else:
+    keep_counting()
+    if ending.startswith("SIG"):
+        print("waits", flush=True)
+        time.sleep(900)
+    exec(ending)
+"""
+ENDINGS = ["thread", "pass", "sys.exit(3)", "1 / 0", "SIGINT", "SIGTERM"]
+
+
+class Scripts:
+    """Scripts that each start a Ray of their own, and count in the ensemble of one archive."""
+
+    def __init__(self, drivers: Drivers, folder: Path, ending: str) -> None:
+        self.chain = Chain(folder.as_uri(), "default")
+        self._drivers, self._folder, self._ending = drivers, folder, ending
+        self._started: dict[str, Driver] = {}
+
+    def start(self, *roles: str) -> None:
+        for role in roles:
+            values = {"folder": str(self._folder), "role": role, "ending": self._ending}
+            self._started[role] = self._drivers.start(COUNTING, connect=False, log_to_driver=False, **values)
+        for role in roles:
+            self._started[role].line()
+
+    def end(self, role: str) -> None:
+        driver = self._started[role]
+        (self._folder / f"{role}.end").touch()
+        if self._ending.startswith("SIG"):
+            until(lambda: "waits\n" in driver.printed)
+            # A terminal sends Ctrl-C to the whole process group, and an init system sends SIGTERM to one process.
+            (os.killpg if self._ending == "SIGINT" else os.kill)(driver.pid, signal.Signals[self._ending])
+        driver.exit_code()
+        assert not [each for each in ("this driver", "RuntimeError", "concoord_ray.errors") if each in driver.stderr()]
+
+    def counts(self, *roles: str) -> list[int]:
+        lines = [line.split() for role in roles or self._started for line in self._started[role].printed]
+        return sorted(int(words[1]) for words in lines if words[:1] == ["count"])
+
+
+@pytest.fixture
+def drivers() -> Iterator[Drivers]:
+    with Drivers("") as started:
+        yield started
+
+
+@pytest.mark.ray
+@pytest.mark.timeout(900)
+@pytest.mark.weekly
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_no_call_is_lost_whichever_cluster_ends(drivers: Drivers, tmp_path: Path, ending: str) -> None:
+    scripts = Scripts(drivers, tmp_path, ending)
+    scripts.start("owner")
+    scripts.start("guest")
+    scripts.end("guest")
+    scripts.start("heir", "client")
+    scripts.end("owner")
+    for role in ("client", "heir"):
+        until(lambda role=role: scripts.counts(role)[-1] > scripts.counts("owner")[-1] + 50)  # type: ignore[misc]
+    scripts.end("client")
+    scripts.end("heir")
+    assert scripts.chain.end().manifest.kind is ManifestKind.RELEASE
+    scripts.start("next")
+    scripts.end("next")
+    assert scripts.counts() == list(range(1, len(scripts.counts()) + 1))
+
+
+@pytest.mark.weekly
+@pytest.mark.ray
+def test_a_driver_releases_an_archive_that_only_its_task_has_used(drivers: Drivers, tmp_path: Path) -> None:
+    source = """
+        import concoord_ray as concoord
+        import ray
+        ray.init("local", num_cpus=1, include_dashboard=False, log_to_driver=False)
+        ray.get(ray.remote(lambda: concoord.init(archive=url, replicas=1, acceptors=1) and None).remote())
+    """
+    drivers.run(source, connect=False, url=tmp_path.as_uri())
+    assert Chain(tmp_path.as_uri(), "default").end().manifest.kind is ManifestKind.RELEASE
+
+
+@pytest.mark.ray
+@pytest.mark.weekly
+def test_a_driver_releases_the_archive_of_each_cluster_that_it_starts(drivers: Drivers, tmp_path: Path) -> None:
+    source = """
+        import ray
+        import concoord_ray as concoord
+        for url in urls:
+            ray.init("local", num_cpus=1, include_dashboard=False)
+            concoord.init(archive=url, replicas=1, acceptors=1)
+            concoord.Counter.options(name="counter").remote().increment()
+            ray.shutdown()
+    """
+    urls = [(tmp_path / name).as_uri() for name in ("first", "second")]
+    drivers.run(source, connect=False, urls=urls)
+    assert [Chain(url, "default").end().manifest.kind for url in urls] == [ManifestKind.RELEASE] * 2
+
+
+def test_a_driver_leaves_each_cluster_once_though_its_id_repeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    leave_runs = Mock()
+    for name in ("ray", "ray_nodes", "has_started_gcs"):
+        monkeypatch.setattr(driver_exit, name, MagicMock())
+    monkeypatch.setattr(driver_exit, "connections", list)
+    monkeypatch.setattr(driver_exit, "_leave_runs", leave_runs)
+    monkeypatch.setattr(driver_exit, "_left_id", b"")
+    for session in ("monday", "monday", "tuesday"):
+        with monkeypatch.context() as patched:
+            driver = Mock(worker_id=b"first driver", node=Mock(session_name=session))
+            patched.setattr(f"{RAYS_WORKER}.global_worker", driver)
+            driver_exit.leave()
+    assert leave_runs.call_count == 2
+
+
+STEPS = ["_is_released", "await_archive", "detach", "stop"]
+
+
+@pytest.mark.parametrize("step", STEPS)
+def test_a_step_that_fails_does_not_keep_the_archive_from_being_released(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, step: str
+) -> None:
+    parts = Mock(**{"_is_released.return_value": False, "is_worker.return_value": False})
+    for listing in (parts.connections, parts.gcs.find_plans, parts.ray_nodes.alive_nodes):
+        listing.return_value = [Mock()]
+    getattr(parts, step).side_effect = RuntimeError("a fault")
+    of_ray = "ray_nodes", "has_started_gcs", "is_worker", "ray", "gcs", "connection_id"
+    for name in (*STEPS, *of_ray, "archive_requests", "connections"):
+        monkeypatch.setattr(driver_exit, name, getattr(parts, name))
+    monkeypatch.setattr(driver_exit, "_left_id", b"")
+    driver_exit.leave()
+    assert (parts.stop.called, parts.archive_requests.release.called, "a fault" in caplog.text) == (True, True, True)
+
+
+def test_a_pool_works_while_the_interpreter_exits() -> None:
+    source = "import atexit; from concoord_ray.thread_pool import ThreadPool\n"
+    source += "atexit.register(lambda: print(*ThreadPool().map(abs, [-1])))"
+    assert subprocess.check_output([sys.executable, "-c", source], text=True, timeout=PATIENCE_S) == "1\n"
