@@ -42,7 +42,7 @@ client server: $(RUNTIME)
 # To run others: make test TESTS=tests/runtime/coroutines
 TESTS := $(addprefix tests/integration/, calls/test_calls.py locks/test_locks.py locks/test_threading.py) \
   $(addprefix tests/integration/failures/, test_failover.py test_all_killed.py test_quorum.py) \
-  $(addprefix tests/, paxos replication state_machine objects disk net) \
+  $(addprefix tests/, paxos roles/replication executor/state_machine objects storage/disk protocol/net) \
   tests/sim/test_seeds.py::test_consensus_keeps_all_invariants
 test: $(DEV)
 	$(LOOPBACK) CONCOORD_SIM_SEEDS=12 $(BIN)/python -m pytest -m "not weekly" -n 2 --dist loadgroup $(TESTS) $(ARGS)

@@ -5,6 +5,9 @@ The replica keeps consensus, the log and the leases, so these go on whatever use
     replica (Ray actor) ── slots ──▶ executor ── fork, each second ──▶ standby
       consensus, log, watchdog       user code ── fork ──▶ takes a snapshot
 
+``process`` is its main loop, whose ``handler`` passes each slot to the ``state_machine``. User code runs there in the
+``sandbox``, and calls Ray and other objects through ``outgoing``.
+
 **A method that crashes or hangs** is handled like this:
 
 1. Before user code runs, the executor writes slot, entry and object to shared memory (``protocol.execution_marker``).
@@ -32,23 +35,4 @@ replica has passed, the leader makes way for that one (``replication.leadership_
 **A method that leaves another state than the leader's** is found by the digests in the log
 (``tables.divergence_checks``). The leader reports its object in the log (``replication.anti_entropy``), and the
 follower takes the leader's snapshot (``replication.state_replacement``).
-
-**Clocks and random numbers** are the same on every replica:
-
-1. The leader puts the time and fresh entropy into each batch. ``effects.random_seeds`` adds a name for the
-   call that depends on no other call.
-2. The ``sandbox`` has replaced the functions of ``time``, ``datetime``, ``random`` and ``os.urandom`` in place
-   (``stdlib_patches``). A replacement answers from the current call; imports, log lines and other threads get the real
-   function (``sandbox_scope``).
-3. The global generators of NumPy and PyTorch cannot be intercepted. So the state machine is given a function,
-   ``on_user_code``, that seeds them before each piece of user code (``library_generators``). The core itself patches
-   nothing.
-
-**A library that uses files, connects or starts programs** does so on every replica, and ``side_effects`` warns of it.
-
-**What a method prints or logs** goes to its caller (``captured_stdout``, ``log_records``).
-
-**Sets** have the same order on every replica. All executors start with one hash seed (``protocol.lineage``), ``None``
-has a constant hash (``hash_of_none``), and snapshots keep the table of each set (``python_types.set_layouts``). Plain
-objects hash by a number from the log (``runtime.hash_numbers``, ``asyncio_hashes``).
 """

@@ -1,5 +1,7 @@
 """The records and messages that clients, replicas and executors exchange, and the rules that all of them follow.
 
+``net`` carries them between processes. All else here is pure.
+
 Other docstrings cite the rules below by number ("Rule R2"). The rules of consensus are in ``paxos``.
 
 Sessions:

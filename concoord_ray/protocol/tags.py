@@ -27,13 +27,13 @@ PACKAGE = __name__.partition(".")[0]
 _IMPORTED_ON_DEMAND = (
     "protocol.deliveries",
     "objects",
-    "cli.classic.samples",
-    "cli.classic.endpoints",
     "runtime.coroutines.pickles",
     "runtime.coroutines.tasks",
     "runtime.coroutines.lost_values",
     "executor.outgoing.actors",
     "executor.outgoing.handles",
+    "cli.classic.samples",
+    "cli.classic.endpoints",
 )
 
 

@@ -1,6 +1,7 @@
 """The things that a replicated method can use: its call, time, random numbers, wait queues, timers and decorators.
 
-``constructor_attributes`` tells an upgrade which attributes a class expects.
+``coroutines`` runs async methods so that a snapshot can hold them. ``pickling`` turns users' values and classes into
+bytes, in executors and in callers.
 
 A call that has to wait is parked in a queue of ``waiting``, and ``last_act`` keeps its method from going on meanwhile.
 

@@ -30,31 +30,38 @@ _ENCODED = (
     "protocol.client_messages:ServiceMessage protocol.commands:CancelResult",
     "protocol.commands:Refusal protocol.commands:ObjectInfo protocol.commands:MethodFlag",
     "protocol.reports:Uses protocol.reports:SessionUses protocol.reports:WaitGraph protocol.reports:ObjectReport",
-    "roles.messaging.member_directory:Directory roles.member_directory:AskDirectory roles.member_directory:Moved",
-    "roles.messaging.wire:WatchProcess roles.wire:Post roles.wire:RefUpdate roles.wire:Serving roles.wire:ShuttingDown",
-    "protocol.net.handshake:Hello net.handshake:Challenge net.handshake:Proof net.handshake:Refused",
-    "roles.messaging.member_directory:Boot cluster.gcs:Run archive.ownership:OwnershipRecord",
+    "roles.messaging.member_directory:Directory roles.messaging.member_directory:AskDirectory",
+    "roles.messaging.member_directory:Moved",
+    "roles.messaging.wire:WatchProcess roles.messaging.wire:Post roles.messaging.wire:RefUpdate",
+    "roles.messaging.wire:Serving roles.messaging.wire:ShuttingDown",
+    "protocol.net.handshake:Hello protocol.net.handshake:Challenge protocol.net.handshake:Proof",
+    "protocol.net.handshake:Refused",
+    "roles.messaging.member_directory:Boot on_ray.cluster.records.gcs:Run storage.archive.ownership:OwnershipRecord",
 )
 #: The classes and functions that pickles between two processes name by their module: those of handles, of the values
 #: of ObjectRefs, and of the arguments and results of our actors.
 _PICKLED = (
-    "on_ray.caller.handle:Handle api.handle:received api.ensemble:Ensemble",
-    "client.calls:_decoded client.calls:EncodedError roles.wire:Result protocol.tags:tagged",
+    "on_ray.caller.handle:Handle on_ray.caller.handle:received api.ensembles.ensemble:Ensemble",
+    "client.calls:_decoded client.calls:EncodedError roles.messaging.wire:Result protocol.tags:tagged",
     "protocol.commands:Outcome protocol.commands:ObjectInfo protocol.commands:About protocol.commands:Help",
     "protocol.commands:Parameter protocol.commands:Shape protocol.commands:StoredParameter",
     "protocol.commands:WaitParameters protocol.commands:BlockCalls protocol.commands:WaitLoop",
     "protocol.commands:WatchLoop protocol.reports:Holder protocol.reports:Waiting protocol.reports:Inspection",
     "protocol.deliveries:Delivery protocol.changes:Change logs:LogPosition logs:LogExcerpt",
-    "on_ray.cluster.actors:gateway_on cluster.reconciler:create_reconciler ray_private.worker:StoredValue",
-    "on_ray.ray_private.worker:ReadyRef api.shipped:MultiLock classic.proxy:_connected protocol.deliveries:QueueStats",
-    "runtime.pickling.values.values:_class_of pickling.values:_handle_of pickling.values:_sentinel pickling.values:rebuild_error",
-    "runtime.pickling.values.opaque_values:_arriving pickling.opaque_values:_payload pickling.opaque_values:_itself",
+    "on_ray.cluster.actors:gateway_on on_ray.cluster.reconciler:create_reconciler",
+    "on_ray.ray_private.worker:StoredValue",
+    "on_ray.ray_private.worker:ReadyRef api.shipped:MultiLock cli.classic.proxy:_connected",
+    "protocol.deliveries:QueueStats",
+    "runtime.pickling.values.values:_class_of runtime.pickling.values.values:_handle_of",
+    "runtime.pickling.values.values:_sentinel runtime.pickling.values.values:rebuild_error",
+    "runtime.pickling.values.opaque_values:_arriving runtime.pickling.values.opaque_values:_payload",
+    "runtime.pickling.values.opaque_values:_itself",
 )
 #: ``ray.get_actor`` unpickles an actor's class, which names all its methods. If the process that asks lacks one of
 #: them, none of its calls can have arguments.
 _ACTORS = (
-    "on_ray.cluster.actors:RoleActor cluster.actors:ReplicaActor cluster.actors:GatewayActor",
-    "on_ray.cluster.reconciler:ReconcilerActor handover.controller:ControllerActor",
+    "on_ray.cluster.actors:RoleActor on_ray.cluster.actors:ReplicaActor on_ray.cluster.actors:GatewayActor",
+    "on_ray.cluster.reconciler:ReconcilerActor on_ray.handover.controller:ControllerActor",
 )
 
 

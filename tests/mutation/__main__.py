@@ -76,7 +76,7 @@ def tests_of(mutant: Mutant) -> dict[str, float]:
     for test in tests:
         costs[file_of(test)] += durations_s[test]
     for file in costs:
-        if file.startswith(f"tests/{mutant.path.parent.name}/"):
+        if file.startswith(f"tests/{mutant.path.parent.relative_to('concoord_ray')}/"):
             costs[file] /= 1000 if mutant.path.stem in file else 10
 
     def rank(test: str) -> tuple[bool, float, str, float]:

@@ -15,7 +15,7 @@ from cosmic_ray.ast import ast_nodes, get_ast, get_ast_from_path
 from cosmic_ray.mutating import mutate_code
 from cosmic_ray.plugins import get_operator
 
-FOLDERS = ("paxos", "replication", "state_machine", "objects", "archive")
+FOLDERS = ("paxos", "roles/replication", "executor/state_machine", "objects", "storage/archive")
 
 # Cosmic Ray would also turn each ``+`` into ten more operators. Most of those fail at once, and flatter the tests.
 _COMPARISONS = ("Eq_NotEq", "NotEq_Eq", "Lt_LtE", "LtE_Lt", "Gt_GtE", "GtE_Gt", "Is_IsNot", "IsNot_Is")

@@ -16,8 +16,11 @@ import cloudpickle
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
+PACKAGE = ROOT / "concoord_ray"
 #: Packages that must be deterministic. import-linter checks their imports.
-CORE = ("objects", "outgoing", "paxos", "pickling", "protocol", "replication", "runtime", "state_machine")
+CORE = {"objects", "outgoing", "paxos", "protocol", "replication", "runtime", "state_machine"}
+#: Folders with such a name, or inside of those packages, that need not be.
+NOT_CORE = {"api", "coroutines", "net"}
 #: Attributes that lead from Ray's public objects to its private ones.
 INSIDES_OF_RAY = {"core_worker", "gcs_client", "global_worker", "_on_completed"}
 #: Absolute paths of one machine, and package registries.
@@ -44,7 +47,7 @@ Nodes = list[tuple[str, ast.AST]]
 @pytest.fixture(scope="module")
 def nodes() -> Nodes:
     """Every syntax node of the package's modules, with its place."""
-    sources = {str(path.relative_to(ROOT)): path.read_bytes() for path in (ROOT / "concoord_ray").rglob("*.py")}
+    sources = {str(path.relative_to(ROOT)): path.read_bytes() for path in PACKAGE.rglob("*.py")}
     gc.disable()  # Its runs over half a million new nodes would double the time.
     try:
         return [
@@ -66,8 +69,13 @@ def is_random(node: ast.AST) -> bool:
     return False
 
 
+def is_in_core(where: str) -> bool:
+    folders = set(where.split("/"))
+    return bool(folders & CORE) and not folders & NOT_CORE
+
+
 def test_the_core_uses_no_unseeded_random_numbers_id_or_hash(nodes: Nodes) -> None:
-    users = {where.partition(":")[0] for where, node in nodes if is_random(node) and where.split("/")[1] in CORE}
+    users = {where.partition(":")[0] for where, node in nodes if is_random(node) and is_in_core(where)}
     assert users == {
         "concoord_ray/runtime/pickling/ray_types/actor_handles.py",  # In callers, it hashes a handle as Ray does.
         "concoord_ray/runtime/pickling/python_types/corrections.py",  # It writes the fields of iterators.
@@ -128,6 +136,7 @@ def test_no_docstring_only_points_to_another(nodes: Nodes) -> None:
 
 
 def test_the_tests_have_a_folder_for_each_folder_of_the_package() -> None:
-    folders = {path.parent.name for path in (ROOT / "concoord_ray").glob("*/__init__.py")} - {"threadingobject"}
-    assert folders - {path.parent.name for path in (ROOT / "tests").glob("*/test_*.py")} == set()
+    folders = [path.parent.relative_to(PACKAGE) for path in PACKAGE.rglob("__init__.py")]
+    assert [folder for folder in folders if not any((ROOT / "tests" / folder).rglob("test_*.py"))] == []
+    assert max(len(folder.parts) for folder in folders) <= 3
     assert list((ROOT / "tests").glob("test_*.py")) == []

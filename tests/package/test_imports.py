@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 from concoord_ray.protocol.deliveries import Delivery
 from concoord_ray.runtime.pickling.values.exceptions import encode_exception
@@ -39,23 +40,26 @@ def loaded_by(*modules: str) -> set[str]:
 
 
 def folders_of(loaded: set[str]) -> set[str]:
-    """Return the package's folders among loaded modules."""
-    names = {name.split(".")[1] for name in loaded if name.startswith("concoord_ray.")}
-    return {name for name in names if (ROOT / "concoord_ray" / name).is_dir()}
+    """Return the last names of the package's folders among loaded modules, down to the second level."""
+    paths = [Path(*name.split(".")[:3]) for name in loaded if name.startswith("concoord_ray.")]
+    return {path.name for path in paths if (ROOT / path).is_dir()}
 
 
 def test_a_caller_loads_nothing_that_only_members_need() -> None:
     """A Ray worker pays for these imports in its first call, when it unpickles a handle."""
     loaded = loaded_by("on_ray.caller.handle")
     assert folders_of(loaded) == {
-        "api",
-        "client_on_ray",
+        "caller",
         "client",
         "cluster",
+        "executor",
+        "messaging",
         "net",
+        "on_ray",
         "outgoing",
         "paxos",
         "pickling",
+        "process",
         "protocol",
         "ray_private",
         "roles",
@@ -134,8 +138,9 @@ def test_a_replicas_own_process_loads_nothing_that_unpickles_or_executes() -> No
         "logs",
         "roles.replica",
     )
-    own = {"archive", "cluster", "disk", "net", "paxos", "protocol", "ray_private", "replication", "roles"}
-    assert folders_of(loaded) == own
+    own = {"archive", "cluster", "disk", "net", "paxos", "protocol", "ray_private", "on_ray", "roles", "storage"}
+    of_roles = {"messaging", "persistence", "process", "replication", "supervision", "telemetry"}
+    assert folders_of(loaded) == own | of_roles
     assert "obstore" not in loaded
 
 
@@ -150,6 +155,7 @@ def test_an_executor_loads_neither_ray_nor_connections() -> None:
         "pickling",
         "protocol",
         "runtime",
+        "sandbox",
         "state_machine",
     }
     assert not loaded & {"ray", "asyncio", "ssl", "sqlite3", "concoord_ray.protocol.net.connection"}

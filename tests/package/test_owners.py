@@ -181,7 +181,7 @@ def find_writes_to_groups(source: str) -> Iterator[str]:
 
 
 def test_only_their_module_writes_to_groups_and_records() -> None:
-    paths = list((PACKAGE / "state_machine").rglob("*.py"))
+    paths = list((PACKAGE / "executor" / "state_machine").rglob("*.py"))
     paths.remove(Path(inspect.getfile(Group)))
     breaches = [f"{path.name}: {found}" for path in paths for found in find_writes_to_groups(path.read_text("utf-8"))]
     assert breaches == [], "Call a method of the group, the record or Frozen, or give it one that keeps its invariant."

@@ -22,7 +22,7 @@ _decode = msgspec.msgpack.Decoder(list[ExecutorRequest]).decode
 
 
 class SimulatedExecutor:
-    """Stands for ``supervision.executor_process.ExecutorProcess``. A fork is the list of requests that led to the state."""
+    """Stands for ``ExecutorProcess``. A fork is the list of requests that led to the state."""
 
     #: The one whose user code runs now; None while a fork's state is rebuilt, which no fault strikes.
     running: ClassVar[SimulatedExecutor | None] = None

@@ -35,7 +35,7 @@ _WINDOW_BYTES = 1 << 20
 
 
 class SimulatedPeers:
-    """Implements ``messaging.peer_sender.PeerConnections``. ``find`` returns the member that a message really reaches."""
+    """Implements ``peer_sender.PeerConnections``. ``find`` returns the member that a message really reaches."""
 
     def __init__(self, me: Member, network: Network, find: Callable[[Member], Member] = lambda member: member) -> None:
         self._me = me

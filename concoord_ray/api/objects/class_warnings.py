@@ -14,6 +14,7 @@ from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection
 from concoord_ray.on_ray.cluster.environment import differing_libraries
 from concoord_ray.protocol.commands import Create, ObjectInfo
 from concoord_ray.protocol.family_keys import IDLE_TTL
+from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.runtime.class_members import is_shipped
 from concoord_ray.runtime.pickling.class_versions.class_names import found_at
 from concoord_ray.runtime.pickling.class_versions.code_versions import required_packages
@@ -123,7 +124,7 @@ def warn_caller(text: str, category: type[Warning]) -> None:
     """Issue a warning that points at the line which called into ``concoord_ray.api``."""
     frame = sys._getframe(1)
     stacklevel = 2
-    while frame.f_back is not None and frame.f_globals.get("__package__") == __package__:
+    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith(f"{PACKAGE}.api."):
         frame = frame.f_back
         stacklevel += 1
     warnings.warn(text, category, stacklevel=stacklevel)

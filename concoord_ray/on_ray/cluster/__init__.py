@@ -1,12 +1,10 @@
 """An ensemble on a Ray cluster: its record in the GCS, its actors, and the nodes that they run on.
 
-``gcs`` stores what should exist: a ``run_plan`` and a ``layout``. ``placement`` decides the next change,
+The ``records`` in the GCS say what should exist: a plan and a layout. ``placement`` decides the next change,
 ``apply_layout`` carries it out in Ray, and ``reconciler`` repeats these three. ``members`` starts and stops an
 ensemble. Its ``actors`` are found by ``named_actors``, and asked by ``member_requests`` and ``archive_requests``.
 ``ended_jobs`` tells it which jobs have ended, and ``dispatchers`` starts the actors that make its outgoing calls.
-
-What the nodes' disks have is read by ``node_disk`` and collected by ``disk_scan``. That serves ``start_from_disks``,
-the ``return_to_data`` of running members, and recoveries (``state_on_disks``).
+``node_disks`` finds the data of an ensemble that has stopped.
 
 **A start** goes like this:
 

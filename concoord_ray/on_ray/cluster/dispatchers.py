@@ -107,9 +107,8 @@ def start_dispatcher(plan: Plan, job: str, runtime_env: dict[str, Any] | None = 
         "max_concurrency": _MOST_READERS,
         "runtime_env": runtime_env,
     }
-    cls = importlib.import_module(
-        f"{PACKAGE}.on_ray.dispatcher.actor"
-    ).DispatcherActor  # It is a caller, and imports ``api``.
+    # A dispatcher is itself a caller, so its module imports this one.
+    cls = importlib.import_module(f"{PACKAGE}.on_ray.dispatcher.actor").DispatcherActor
     actor = actors.actor_class(cls).options(**options).remote(plan.name, plan.ensemble, job)
     _, _, cluster, handle = fields_of(actor)
     note = _DispatcherNote(cluster, handle, _own_runtime_env() if runtime_env is None else runtime_env, own_job())

@@ -167,7 +167,7 @@ def test_members_whose_hashes_have_changed_are_found() -> None:
 
 
 def test_members_are_found_under_another_hash_seed() -> None:
-    program = "import sys; from tests.runtime.pickling.python_types.test_set_layouts import loads; s = loads(sys.stdin.buffer.read()); "
+    program = f"import sys; from {__name__} import loads; s = loads(sys.stdin.buffer.read()); "
     program += "assert len(s) == 200 and all(str(number) in s for number in range(200))"
     data = dumps(set(map(str, range(200))))
     environment = {**os.environ, "PYTHONHASHSEED": "12345"}
