@@ -55,9 +55,12 @@ for attempt in (
     print(repr(pytest.raises(concoord.OtherVersion, attempt).value))
 """
 USE_HANDLE = """
-with pytest.raises((concoord.OtherVersion, pickle.UnpicklingError)) as refusal:
+with pytest.raises((concoord.OtherVersion, ModuleNotFoundError)) as refusal:
     pickle.loads((here / "handle").read_bytes()).increment()
 print(repr(refusal.value))
+"""
+USE_DISKS = """
+print(repr(pytest.raises(concoord.ConcoordError, concoord.init, storage=f"{here}/old", timeout_s=5).value))
 """
 STILL_RUNS = 'print(concoord.get("count", ensemble="running").increment())'
 SHOW = 'print(concoord.get("hits").getvalue(), concoord.get("prices")["tea"])'
@@ -115,6 +118,7 @@ def test_the_old_release_refuses_this_one(tmp_path: Path) -> None:
         cluster.run(new, WRITE)
         before = every_byte(tmp_path / "old")
         assert len(cluster.run(old, USE_ENSEMBLE + USE_HANDLE)) == 7
+        assert "cannot work with" in cluster.run(old, USE_DISKS)[0]
         assert cluster.run(new, STILL_RUNS) == ["1"]
     with contextlib.closing(OneNode(old, tmp_path)) as cluster:
         errors = cluster.run(old, USE_STATE)

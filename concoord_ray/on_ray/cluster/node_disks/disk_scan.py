@@ -23,6 +23,7 @@ from concoord_ray.on_ray.cluster.node_disks.node_disk import (
 from concoord_ray.on_ray.cluster.node_disks.node_tasks import _answer, _scanned
 from concoord_ray.on_ray.cluster.placement.placement_groups import can_hold_members
 from concoord_ray.on_ray.cluster.placement.ray_nodes import alive_nodes
+from concoord_ray.protocol.tags import PACKAGE
 from concoord_ray.protocol.version_compatibility import CARRY_OVER, OLDEST_RELEASE, RELEASE
 
 logger = logging.getLogger(__name__)
@@ -32,6 +33,7 @@ _SCAN_TIMEOUT_S = 60.0
 #: How long a node may take to check snapshots, enough for some gigabytes; unchecked ones count as whole.
 READING_PATIENCE_S = 20.0
 _T = TypeVar("_T")
+_decode_scan = msgspec.msgpack.Decoder(list[NodeData]).decode
 
 #: The data that a scan has found, each with the id of its node.
 Finds = Sequence[tuple[str, NodeData]]
@@ -86,24 +88,12 @@ def scan_nodes(
     """
     alive = alive_nodes()
     results, silent = ask_nodes(_scanned, dict.fromkeys(alive, (storage, name, patience_s)), timeout_s)
-    finds = [(node, data) for node in sorted(results) for data in _decode_scan(node, storage, results[node])]
+    finds = [(node, data) for node in sorted(results) for data in _decode_scan(results[node])]
     with_room = {node for node in alive if can_hold_members(alive[node])}
     return DiskScan(
         select_usable(finds, with_room, data_name),
         {f"{node} ({alive[node]['NodeManagerAddress']})": reason for node, reason in silent.items()},
     )
-
-
-def _decode_scan(node: str, storage: str, result: bytes) -> list[NodeData]:
-    """Return the data that a node has found. Raises OtherVersion if its release describes them in another way."""
-    try:
-        return msgspec.msgpack.decode(result, type=list[NodeData])
-    except msgspec.ValidationError as error:
-        raise OtherVersion(
-            f"Node {node:.8} has data in {storage}, and a release of concoord_ray that {RELEASE} cannot work with. "
-            f"Nothing was changed. Install {RELEASE} on every node. It reads no data from before {OLDEST_RELEASE}. "
-            f"{CARRY_OVER}"
-        ) from error
 
 
 def select_usable(finds: Finds, with_room: Collection[str], data_name: str = "") -> Finds:
@@ -139,7 +129,10 @@ class Answers(NamedTuple):
 def ask_nodes(
     function: Callable[..., Any], arguments: Mapping[str, tuple[Any, ...]], timeout_s: float | None = None
 ) -> Answers:
-    """Run ``function`` on each node in ``arguments``, with that node's arguments, and wait for all of these tasks."""
+    """Run ``function`` on each node in ``arguments``, with that node's arguments, and wait for all of these tasks.
+
+    Raises OtherVersion if a node has a release that lacks the function's module.
+    """
     if not arguments:
         return Answers({}, {})
     node_of = {_on(node, function).remote(*arguments[node]): node for node in arguments}
@@ -153,6 +146,12 @@ def ask_nodes(
         except StorageError as error:
             silent[node] = f"cannot read its disk: {error}"
         except ray.exceptions.RayTaskError as error:
+            if f"No module named '{PACKAGE}." in str(error):  # It has the package, and so it may have data.
+                raise OtherVersion(
+                    f"Node {node:.8} has a release of concoord_ray that {RELEASE} cannot work with. Nothing was "
+                    f"changed. Install {RELEASE} on every node. It reads no data from before {OLDEST_RELEASE}. "
+                    f"{CARRY_OVER}"
+                ) from error
             if "No module" in str(error):  # Without concoord_ray it never had any data.
                 logger.warning("node %s cannot list its data: %s", node, error)
             else:  # For example with another version.

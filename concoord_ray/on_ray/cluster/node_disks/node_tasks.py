@@ -1,10 +1,7 @@
-"""The functions that ``disk_scan`` runs as Ray tasks on the nodes, under the names that every release knows.
-
-``concoord.restart()`` has nothing to do with them: it is in ``operations.restart_members``.
+"""The functions that ``disk_scan`` runs as Ray tasks on the nodes.
 
 Ray sends a task's function by its module and name, and during an update a node may have another release than the
-process that asks. So neither this module nor its functions may be renamed. A node that cannot import the module counts
-as a node without this package, and so without data: an empty ensemble would start beside the data on that node.
+process that asks. So neither this module nor its functions may be renamed.
 """
 
 from __future__ import annotations
