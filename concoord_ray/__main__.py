@@ -2,6 +2,6 @@
 
 import sys
 
-from concoord_ray.cli import main
+from concoord_ray.cli.main import main
 
 sys.exit(main())

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from concoord_ray.api.ensembles.ensemble import current_plan
-from concoord_ray.cli import main
+from concoord_ray.cli.main import main
 
 #: Takes a command's arguments, and returns its exit code, its standard output and its standard error.
 Shell = Callable[..., tuple[int, str, str]]

@@ -11,7 +11,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.advice import advise
-from concoord_ray.cli import main, make_parser
+from concoord_ray.cli.main import main, make_parser
 
 SOURCE = "".join(path.read_text(encoding="utf-8") for path in Path(concoord.__file__).parent.rglob("*.py"))
 

@@ -12,9 +12,10 @@ from typing import Any
 
 import pytest
 
-from concoord_ray import cli
 from concoord_ray.api.saved_state import recovery
-from concoord_ray.cli import main, make_parser, saved_state
+from concoord_ray.cli import saved_state
+from concoord_ray.cli.main import SUBCOMMANDS as ALL_SUBCOMMANDS
+from concoord_ray.cli.main import main, make_parser
 from concoord_ray.on_ray.cluster.records.settings import config_of
 
 #: Each subcommand with its required arguments.
@@ -73,7 +74,7 @@ def test_help_lists_each_subcommand_once_under_its_task(capsys: pytest.CaptureFi
     said = capsys.readouterr().out
     assert "start, check and stop an ensemble:\n  init          start an ensemble\n" in said
     assert "save state, and bring it back:\n  backup " in said
-    assert re.findall(r"^ {2,4}(\w[\w-]*)  ", said, re.MULTILINE) == list(cli.SUBCOMMANDS)
+    assert re.findall(r"^ {2,4}(\w[\w-]*)  ", said, re.MULTILINE) == list(ALL_SUBCOMMANDS)
 
 
 @pytest.mark.parametrize(
@@ -128,7 +129,7 @@ class Interrupt:
             os.kill(os.getpid(), signal.SIGINT)
 sys.meta_path.insert(0, Interrupt)
 sys.argv = ["concoord", "logdaemon"]
-from concoord_ray.cli import main
+from concoord_ray.cli.main import main
 sys.exit(main())
 """
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, timeout=60, check=False)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.cli import make_parser
+from concoord_ray.cli.main import make_parser
 
 Run = Callable[..., str]
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.cli import main
+from concoord_ray.cli.main import main
 from concoord_ray.cli.saved_state import parse_moment, progress_bars
 
 

@@ -13,7 +13,7 @@ import jsonschema
 import pytest
 import yaml
 
-from concoord_ray.cli import make_parser
+from concoord_ray.cli.main import make_parser
 from concoord_ray.on_ray.cluster.records.settings import config_of, with_environment
 from tests.support.ray_private import launcher_config, launcher_schema, ray_start_options
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.cli import SUBCOMMANDS
+from concoord_ray.cli.main import SUBCOMMANDS
 from concoord_ray.config import Config
 
 ROOT = Path(__file__).resolve().parents[2]

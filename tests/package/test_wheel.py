@@ -35,7 +35,7 @@ def test_the_wheel_has_the_files_of_the_package(wheel: Path) -> None:
 def test_the_wheel_has_the_command_and_the_licence(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         information = {Path(name).name: name for name in archive.namelist() if ".dist-info/" in name}
-        assert "concoord = concoord_ray.cli:main" in archive.read(information["entry_points.txt"]).decode()
+        assert "concoord = concoord_ray.cli.main:main" in archive.read(information["entry_points.txt"]).decode()
         assert archive.read(information["LICENSE"]) == (ROOT / "LICENSE").read_bytes()
         metadata = archive.read(information["METADATA"]).decode()
     assert "License-Expression: Apache-2.0" in metadata

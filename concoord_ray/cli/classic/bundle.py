@@ -52,7 +52,7 @@ import sys
 
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (sys.path[0], os.environ.get("PYTHONPATH"))))
 
-from concoord_ray.cli import main
+from concoord_ray.cli.main import main
 
 sys.exit(main())
 '''

@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 import ray
 
-from concoord_ray.cli import main
 from concoord_ray.cli.classic import foreground_member, starting_ray, terminal_signals
 from concoord_ray.cli.classic.join_ticket import Endpoint
 from concoord_ray.cli.classic.log_receiver import LogReceiver
+from concoord_ray.cli.main import main
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.objects import Counter
 from concoord_ray.on_ray.caller import ray_connection
@@ -167,7 +167,7 @@ def test_a_command_does_not_join_another_users_cluster_by_itself(monkeypatch: py
 
 def test_a_missing_ray_is_reported_in_one_line() -> None:
     """Commands that need no Ray work without it."""
-    source = "import sys; sys.modules['ray'] = None; from concoord_ray.cli import main; sys.exit(main())"
+    source = "import sys; sys.modules['ray'] = None; from concoord_ray.cli.main import main; sys.exit(main())"
     for arguments, exit_code, said in (("replica -o counter.Counter", 2, "pip install ray"), ("--help", 0, "object")):
         done = subprocess.run(
             [sys.executable, "-c", source, *arguments.split()],

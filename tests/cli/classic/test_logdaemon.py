@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from concoord_ray.cli import main
+from concoord_ray.cli.main import main
 from concoord_ray.logs import Line
 from concoord_ray.protocol.net.handshake import Address
 

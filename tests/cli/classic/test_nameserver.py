@@ -30,7 +30,6 @@ from dns.rdatatype import RdataType
 from moto import mock_aws
 
 from concoord_ray import objects
-from concoord_ray.cli import main
 from concoord_ray.cli.classic import dns_server, nameserver, proxy_session
 from concoord_ray.cli.classic.dns_records import Records, parse_domain, records_of
 from concoord_ray.cli.classic.dns_server import NameServer
@@ -39,6 +38,7 @@ from concoord_ray.cli.classic.endpoints import Listing, Served
 from concoord_ray.cli.classic.join_ticket import Endpoint
 from concoord_ray.cli.classic.nameserver import EnsembleWatch
 from concoord_ray.cli.classic.proxy import Proxy
+from concoord_ray.cli.main import main
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import Lookup
@@ -330,7 +330,9 @@ def test_answers_switch_to_the_ensemble_that_replaces_the_first(
 def test_the_command_answers_until_it_is_interrupted(ensemble: Members) -> None:
     terminal = Terminal(ensemble)
     command = ["nameserver", "-n", "locks.example", "-o", "counter.Counter", "-b", terminal.where, "-t", "1", "-p", "0"]
-    script = "import sys; sys.modules['ray'] = None; from concoord_ray.cli import main; sys.exit(main(sys.argv[1:]))"
+    script = (
+        "import sys; sys.modules['ray'] = None; from concoord_ray.cli.main import main; sys.exit(main(sys.argv[1:]))"
+    )
     with subprocess.Popen(
         [sys.executable, "-c", script, *command], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     ) as running:

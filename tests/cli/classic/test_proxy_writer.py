@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 
 from concoord_ray import objects
-from concoord_ray.cli import main
 from concoord_ray.cli.classic import samples
 from concoord_ray.cli.classic.proxy import OWN_DEFAULT, Proxy
 from concoord_ray.cli.classic.proxy_source import literal, proxy_source
 from concoord_ray.cli.classic.user_classes import load_class
+from concoord_ray.cli.main import main
 from concoord_ray.runtime.class_members import getter_of
 from concoord_ray.runtime.methods import method_flags
 from tests.cli.classic.test_proxy import PATIENCE_S, serving

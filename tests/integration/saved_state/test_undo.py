@@ -11,7 +11,8 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.api.saved_state import recovery_state
-from concoord_ray.cli import main, saved_state
+from concoord_ray.cli import saved_state
+from concoord_ray.cli.main import main
 from tests.integration.conftest import MakeEnsemble
 
 pytestmark = [pytest.mark.ray, pytest.mark.timeout(600)]

@@ -17,7 +17,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
-from concoord_ray.cli import SUBCOMMANDS, main
+from concoord_ray.cli.main import SUBCOMMANDS, main
 from concoord_ray.protocol.reports import ObjectUse
 from tests.integration.drivers import ROOT
 from tests.integration.tools.test_command import TIMEOUT_S, command
