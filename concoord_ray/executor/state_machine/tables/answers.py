@@ -12,13 +12,22 @@ Invariants:
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Callable
 from functools import partial
 from types import CoroutineType, FunctionType, MethodType
 from typing import Any, NamedTuple
 
 from concoord_ray.errors import ConcoordError, NoSuchObject
-from concoord_ray.protocol.commands import PLAIN, PLAIN_TYPES, Outcome, Refusal, encode_message, encode_plain
+from concoord_ray.protocol.commands import (
+    PLAIN,
+    PLAIN_TYPES,
+    ObjectInfo,
+    Outcome,
+    Refusal,
+    encode_message,
+    encode_plain,
+)
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.accepted_calls import cannot_create
 from concoord_ray.runtime.context import CallContext, Primitive
@@ -86,6 +95,8 @@ def value(result: Any, objects: Callable[[], values.Objects] = dict) -> Answer:
             return new_answer((PLAIN, encode_plain(result), (), b""))
         except (OverflowError, UnicodeEncodeError):  # Only pickle can express these.
             pass
+    if type(result) is ObjectInfo:  # It has nothing of a user's, and our pickler would take half of a creation's time.
+        return Answer(Outcome.VALUE, pickle.dumps(result))
     try:
         return Answer(Outcome.VALUE, encode_result(result, objects))
     except BaseException as error:  # Pickling runs user code, which may raise anything.
