@@ -23,6 +23,7 @@ import threading
 import types
 import uuid
 from collections.abc import Callable
+from http import HTTPStatus
 from typing import Any, NamedTuple
 
 import attrs
@@ -34,6 +35,7 @@ from hypothesis import strategies as st
 from concoord_ray.objects import Condition, Lock, Queue
 from concoord_ray.runtime import stack_and_memory_limits
 from concoord_ray.runtime.pickling.class_versions.code_digests import digest
+from concoord_ray.runtime.pickling.function_caches import CommandCache, StateProperty
 from concoord_ray.runtime.pickling.sampled_walk import spread
 from concoord_ray.runtime.pickling.value_parts import MAX_DEPTH, REACH
 from tests.executor.state_machine.log import Client, Handle, Log, calling
@@ -632,3 +634,18 @@ def test_large_numpy_arrays_are_sampled() -> None:
 
 
 # Stored digests.
+
+
+def test_digests_are_those_that_the_last_release_has_stored() -> None:
+    numpy = pytest.importorskip("numpy")
+    builtins = [2**70, "x" * 9000, {1, (2, 3)}, dict.fromkeys(range(500)), collections.deque([1.5], 3), iter([1])]
+    objects = [dt.date(2020, 1, 2), types.SimpleNamespace(b=1, a=[2]), HTTPStatus.OK, math, int, ...]
+    arrays = [numpy.arange(900.0).reshape(30, 30), numpy.ma.array([1, 2], mask=[0, 1])]
+    # If these two move, every class with a ``functools.cache`` may get another version.
+    caches = [CommandCache.__new__(CommandCache), StateProperty(len)]
+    assert [of(values, 300, 0).hex() for values in (builtins, objects, arrays, caches)] == [
+        "8c81aeaec0cb2f9f98e2aa6e8ab3bf77",
+        "d3b1fba1f2f58aabb44ed81aae51ee0b",
+        "375614f2346647ccc639826c5f6b07b1",
+        "ed9c84a9c7e2a955fc466f4d668c0cde",
+    ]

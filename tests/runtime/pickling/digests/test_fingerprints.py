@@ -6,11 +6,12 @@ import cmath
 import datetime as dt
 import functools
 import math
-from collections import OrderedDict
+import sys
+from collections import OrderedDict, deque
 from dataclasses import dataclass
 from decimal import Decimal
 from http import HTTPStatus
-from types import FunctionType, MappingProxyType
+from types import FunctionType, MappingProxyType, SimpleNamespace
 from typing import Any
 
 import cloudpickle
@@ -124,6 +125,14 @@ def test_a_shared_part_is_hashed_once() -> None:
     assert fingerprint(nested(60, 1, width=2)) != fingerprint(nested(60, 2, width=2))
 
 
+def test_a_fingerprint_is_the_one_that_the_last_release_has_stored() -> None:
+    value = [dt.date(2020, 1, 2), Decimal("1.50"), np.arange(3.0), HTTPStatus.OK, math, int, ..., OrderedDict(a=1)]
+    stored = (
+        "c123c2eaabf3b47014e03cb3d9aeb74c1ea4" if sys.version_info < (3, 11) else "c12387c35262eb4c18a84819bddbc87bd810"
+    )
+    assert fingerprint(value).hex() == stored
+
+
 # The arguments of a constructor.
 
 
@@ -147,6 +156,11 @@ def text(value: Any) -> str:
 )
 def test_the_text_of_an_argument_is_the_one_that_ensembles_have_stored(value: Any, stored: str) -> None:
     assert text(value) == stored
+
+
+def test_the_hash_of_objects_in_an_argument_is_the_one_that_the_last_release_has_stored() -> None:
+    value = [dt.date(2020, 1, 2), SimpleNamespace(b=1.0), np.arange(3.0), deque([1], 2), int]
+    assert text(value).endswith("(hash 2fe247e4defa)" if sys.version_info < (3, 11) else "(hash 85b94aec6103)")
 
 
 def test_a_replica_shows_an_object_by_its_class_alone(monkeypatch: pytest.MonkeyPatch) -> None:
