@@ -12,7 +12,6 @@ Invariants:
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Callable
 from functools import partial
 from types import CoroutineType, FunctionType, MethodType
@@ -95,8 +94,8 @@ def value(result: Any, objects: Callable[[], values.Objects] = dict) -> Answer:
             return new_answer((PLAIN, encode_plain(result), (), b""))
         except (OverflowError, UnicodeEncodeError):  # Only pickle can express these.
             pass
-    if type(result) is ObjectInfo:  # It has nothing of a user's, and our pickler would take half of a creation's time.
-        return Answer(Outcome.VALUE, pickle.dumps(result))
+    if type(result) is ObjectInfo:  # The full pickler would take half of a creation's time.
+        return Answer(Outcome.VALUE, values.encode_own(result))
     try:
         return Answer(Outcome.VALUE, encode_result(result, objects))
     except BaseException as error:  # Pickling runs user code, which may raise anything.

@@ -553,6 +553,19 @@ def builtin_pickle(value: Any) -> bytes | None:
     return buffer.getvalue()
 
 
+class _TagPickler(pickle.Pickler):
+    def reducer_override(self, obj: Any) -> Any:
+        by_tag = reduce_tagged(obj) if isinstance(obj, type) else None
+        return by_tag or NotImplemented
+
+
+def encode_own(record: Any) -> bytes:
+    """Pickle one of this package's own records, which contains nothing of a user's."""
+    buffer = io.BytesIO()
+    _TagPickler(buffer, _PROTOCOL).dump(record)
+    return buffer.getvalue()
+
+
 class _NeedsFullPickler(Exception):
     pass
 
