@@ -34,7 +34,9 @@ from concoord_ray.protocol.commands import NO_SLOT_AFTER, Entry, ExpireSession, 
 from concoord_ray.protocol.net.sockets import CLOSE_TIMEOUT_S
 from concoord_ray.roles.messaging.member_directory import Boot, Discovery, ProcessInfo, gateway_index
 from concoord_ray.roles.messaging.wire import Post, RefUpdate, Result, Serving, ShuttingDown, WatchProcess, WireMessage
-from concoord_ray.runtime.pickling.values import exceptions  # noqa: F401  # Or the first error would load it, while all clients wait.
+
+# Without this import the first error would load the module, while all clients wait.
+from concoord_ray.runtime.pickling.values import exceptions  # noqa: F401
 
 #: Maximum number of client processes watched, to notice their death at once.
 _WATCHED_PROCESSES = 10_000

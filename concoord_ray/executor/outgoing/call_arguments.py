@@ -76,7 +76,8 @@ def call_key(
 
     Raises IdempotencyError if the arguments have no fingerprint.
     """
-    from concoord_ray.runtime.pickling.digests.fingerprints import NoFingerprint, fingerprint  # noqa: PLC0415  # Slow to import.
+    # Slow to import.
+    from concoord_ray.runtime.pickling.digests.fingerprints import NoFingerprint, fingerprint  # noqa: PLC0415
 
     signature = _signature(info.about.help.get(method), info.class_name, method)
     arguments: Any = args, kwargs

@@ -149,7 +149,8 @@ class AwaitedResult:
 
     def cancel_await(self) -> bool:
         """Handle a cancelled await: cancel the call, unless a reader may have seen its result. Return whether it is."""
-        from concoord_ray.runtime.pickling.values.exceptions import encode_exception  # noqa: PLC0415  # It would slow every first call.
+        # At the top, this import would slow every first call.
+        from concoord_ray.runtime.pickling.values.exceptions import encode_exception  # noqa: PLC0415
 
         if not self.call.flags & TAKES:
             return False

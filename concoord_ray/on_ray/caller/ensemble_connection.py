@@ -242,7 +242,8 @@ class EnsembleConnection:
         plan = Plan.of(tracker.messenger.boot if tracker.gateway.member is None else tracker.gateway.boot)
         if actor := find_actor(plan.actor_name(Role.GATEWAY, self.node_id)):
             return actor
-        from concoord_ray.on_ray.cluster.environment import start_gateway  # noqa: PLC0415  # It would slow every first call.
+        # At the top, this import would slow every first call.
+        from concoord_ray.on_ray.cluster.environment import start_gateway  # noqa: PLC0415
 
         return in_cluster(start_gateway, plan, self.node_id)
 

@@ -36,7 +36,8 @@ def join_parents_cluster() -> None:
     """Connect to Ray, if this is a spawned child that has an address and is not connected."""
     address = _inherited_settings().get(_ADDRESS)
     if type(address) is str and address and not worker_id():
-        from concoord_ray.on_ray.caller.ray_connection import connect  # noqa: PLC0415  # It would slow every first call.
+        # At the top, this import would slow every first call.
+        from concoord_ray.on_ray.caller.ray_connection import connect  # noqa: PLC0415
 
         connect(address)
         _inherited_settings()[_ADDRESS] = _ClusterAddress()  # After ray.shutdown this process does not join again.

@@ -287,7 +287,8 @@ class RoleActor:
     async def delete_temp_data(self, *, of_all: bool) -> None:
         """Delete this member's data in Ray's session folder; with ``of_all``, those of the run's other members too."""
         if self._process.temp_dir:
-            from concoord_ray.storage.disk.temp_storage import delete  # noqa: PLC0415  # It would slow every first call.
+            # At the top, this import would slow every first call.
+            from concoord_ray.storage.disk.temp_storage import delete  # noqa: PLC0415
 
             own = self._boot.data_directory(self._process.temp_dir)
             await asyncio.to_thread(delete, own.parent if of_all else own, self._process.shared_memory)
@@ -299,7 +300,8 @@ class RoleActor:
 
     async def retire_data(self) -> None:
         """Set aside the data that former members with this role left on this node, so that a restart ignores them."""
-        from concoord_ray.storage.disk.acceptor_storage import retire_data  # noqa: PLC0415  # It would slow every first call.
+        # At the top, this import would slow every first call.
+        from concoord_ray.storage.disk.acceptor_storage import retire_data  # noqa: PLC0415
 
         boot = self._boot
         run = await asyncio.to_thread(gcs.find_run, Plan.of(boot))
@@ -316,7 +318,8 @@ class RoleActor:
 
 def _try_ray() -> None:
     """Record what does not work with this version of Ray, for ``init`` and ``status``."""
-    from concoord_ray.on_ray.ray_private.self_test import find_losses  # noqa: PLC0415  # It would slow every first call.
+    # At the top, this import would slow every first call.
+    from concoord_ray.on_ray.ray_private.self_test import find_losses  # noqa: PLC0415
 
     losses = find_losses(look_for_autoscaler)
     for loss in losses:

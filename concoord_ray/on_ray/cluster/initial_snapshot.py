@@ -75,7 +75,8 @@ def restore_state(plan: Plan, saved: SavedState, until_s: float, progress: OnPro
 
 def _continue_unopened(plan: Plan, saved: SavedState) -> Restored | None:
     """Return the initial state if no object needs a look, as in most restarts and hand-overs, for which calls wait."""
-    from concoord_ray.executor.state_machine.snapshots import snapshot  # noqa: PLC0415  # It would slow every first call.
+    # At the top, this import would slow every first call.
+    from concoord_ray.executor.state_machine.snapshots import snapshot  # noqa: PLC0415
 
     if not saved.snapshot:
         return None
@@ -87,7 +88,8 @@ def _continue_unopened(plan: Plan, saved: SavedState) -> Restored | None:
 
 def find_quarantined(saved: SavedState) -> tuple[Quarantine, ...]:
     """Return the quarantined objects in the snapshot of ``saved``. It is opened only if there are any."""
-    from concoord_ray.executor.state_machine.snapshots.snapshot import read_stored  # noqa: PLC0415  # It would slow every first call.
+    # At the top, this import would slow every first call.
+    from concoord_ray.executor.state_machine.snapshots.snapshot import read_stored  # noqa: PLC0415
 
     return open_snapshot(saved).quarantined if read_stored(saved.snapshot).quarantines.cases else ()
 
@@ -117,7 +119,8 @@ def open_snapshot(saved: SavedState) -> StateMachine:
 
     Raises SnapshotUnusable, or ConfigurationError if the log in ``saved`` was written by another version of Python.
     """
-    from concoord_ray.executor.state_machine.state_machine import StateMachine  # noqa: PLC0415  # It would slow every first call.
+    # At the top, this import would slow every first call.
+    from concoord_ray.executor.state_machine.state_machine import StateMachine  # noqa: PLC0415
 
     saved.check_python()
     machine = StateMachine(saved.ensemble)

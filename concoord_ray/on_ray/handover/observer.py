@@ -115,7 +115,8 @@ class Observer:
 
     def watch_directory(self, run: Run) -> None:
         """Stay connected to the directory of this run if it owns the archive, and to no other."""
-        from concoord_ray.on_ray.cluster.directory_watch import DirectoryWatch  # noqa: PLC0415  # It would slow every start.
+        # At the top, this import would slow every start.
+        from concoord_ray.on_ray.cluster.directory_watch import DirectoryWatch  # noqa: PLC0415
 
         if self._watch is not None and not self._is_watching(run):
             self._watch.close()

@@ -42,7 +42,8 @@ def encode_arguments(
             return encode_plain((args, kwargs))
         except (OverflowError, UnicodeEncodeError):  # Only pickle can express these.
             pass
-    from concoord_ray.runtime.pickling.values.values import encode  # noqa: PLC0415  # Plain calls need not load the picklers.
+    # Plain calls need not load the picklers.
+    from concoord_ray.runtime.pickling.values.values import encode  # noqa: PLC0415
 
     return with_advice(encode, [args, kwargs] if kwargs else args, referred, objects)
 
