@@ -27,6 +27,9 @@ _NOT_BELOW = (
     ("election_timeout_s", 2, "heartbeat_interval_s", "live leaders would be deposed"),
 )
 
+#: Only the package's own tests change these settings, to make rare events frequent. The manual and the help omit them.
+_TEST_SETTINGS = ("snapshot_log_bytes", "disk_retry_s", "truncate_slots", "digest_interval_slots")
+
 
 class Config(msgspec.Struct, frozen=True, kw_only=True):
     """Settings of one ensemble. Units are the last word of each name.
@@ -61,11 +64,6 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     #: unsynced files in their node's Ray directory (``disk.temp_storage``). Those files survive the death of a process,
     #: but not the end of the node.
     storage: str = ""
-    #: The log must grow by at least this much before a replica writes its next snapshot to disk.
-    snapshot_log_bytes: int = 4 << 20
-    #: Longest pause of a member after a disk failure, before it tries again.
-    #: Without storage it is also the interval at which a member checks that its files are still there.
-    disk_retry_s: float = 5.0
 
     # The archive.
     #: The URL of the archive, where the state outlives the cluster: s3://, gs://, az:// or file://. Empty for none.
@@ -113,13 +111,8 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     max_queued_commands: int = 100_000
 
     # The log.
-    #: Slots that every replica has executed are dropped from the log in steps of this many.
-    truncate_slots: int = 4096
     #: New commands wait while the part of the log that some replica still needs is larger than this.
     max_log_bytes: int = 256 << 20
-    #: Slots between comparisons of a sample of all objects. An object of a user's class is also compared a second after
-    #: each call to it.
-    digest_interval_slots: int = 1000
 
     # The replicated state. Beyond these limits new calls fail with Overloaded.
     #: Processes that use the ensemble at once.
@@ -137,6 +130,18 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
     max_idempotency_keys: int = 1_000_000
     #: Total size of the results that are kept for keys. Beyond it the oldest results are dropped, but not their keys.
     max_idempotency_bytes: int = 256 << 20
+
+    # For the package's own tests (``_TEST_SETTINGS``).
+    #: The log must grow by at least this much before a replica writes its next snapshot to disk.
+    snapshot_log_bytes: int = 4 << 20
+    #: Longest pause of a member after a disk failure, before it tries again.
+    #: Without storage it is also the interval at which a member checks that its files are still there.
+    disk_retry_s: float = 5.0
+    #: Slots that every replica has executed are dropped from the log in steps of this many.
+    truncate_slots: int = 4096
+    #: Slots between comparisons of a sample of all objects. An object of a user's class is also compared a second after
+    #: each call to it.
+    digest_interval_slots: int = 1000
 
     # Not settings: limits that are fixed, or follow from the settings.
     #: Slots of the log that acceptors vote on at once.
@@ -199,3 +204,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True):
                 raise ConfigurationError(f"{name}={value!r}: give a positive number.")
             if isinstance(value, int) and value > _MAX_INT:
                 raise ConfigurationError(f"{name}={value!r}: give a number up to {_MAX_INT}.")
+
+
+#: The settings that are meant for users.
+USER_SETTINGS = tuple(name for name in Config.__struct_fields__ if name not in _TEST_SETTINGS)

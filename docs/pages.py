@@ -8,6 +8,7 @@ from mkdocs.structure.files import File, Files
 
 import concoord_ray as concoord
 from concoord_ray import objects, testing
+from concoord_ray.config import USER_SETTINGS
 from concoord_ray.runtime.methods import method_flags
 
 ROOT = Path(__file__).parents[1]
@@ -118,6 +119,8 @@ def _entry(name):
     entry = f"::: concoord_ray.{name}"
     if name == "MultiLock":
         return f"{entry}\n    options: {{merge_init_into_class: true}}"
+    if name == "config.Config":
+        return f"{entry}\n    options: {{members: {list(USER_SETTINGS)}}}"
     if name.startswith("pytest_plugin."):  # Only pytest passes arguments to a fixture.
         return f"{entry}\n    options: {{show_signature: false, separate_signature: false}}"
     if name not in objects.PLAIN:

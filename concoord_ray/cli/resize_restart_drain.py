@@ -10,7 +10,7 @@ from concoord_ray.api.ensembles import resizing
 from concoord_ray.api.operations import draining, restart_members
 from concoord_ray.cli.options import AddCommand, add_command, add_number, add_timeout, existing_plan
 from concoord_ray.cli.output import NODE_CHARACTERS
-from concoord_ray.config import Config
+from concoord_ray.config import USER_SETTINGS
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.on_ray.cluster.records import gcs_notes
@@ -61,13 +61,13 @@ def _add_restart(add: AddCommand) -> None:
     parser.add_argument("--new-secret", action="store_true", help=f"give the ensemble a new secret; {losers}")
     add_number(parser, "--timeout", 600.0, (1, 86400), "give up after this long")
     settings = parser.add_argument_group("settings", "as for concoord.init(); a dictionary is given as JSON")
-    for name in Config.__struct_fields__:
+    for name in USER_SETTINGS:
         settings.add_argument(f"--{name.replace('_', '-')}", metavar="VALUE")
 
 
 def _restart(options: argparse.Namespace) -> int:
     """Restart the ensemble."""
-    texts = {name: getattr(options, name) for name in Config.__struct_fields__}
+    texts = {name: getattr(options, name) for name in USER_SETTINGS}
     given = {name: parse(name, text, f"--{name.replace('_', '-')}") for name, text in texts.items() if text is not None}
     connect(options.address)
     print("Starting the new members, and trying the state on them. The old ones serve meanwhile.", flush=True)

@@ -77,6 +77,14 @@ def test_help_lists_each_subcommand_once_under_its_task(capsys: pytest.CaptureFi
     assert re.findall(r"^ {2,4}(\w[\w-]*)  ", said, re.MULTILINE) == list(ALL_SUBCOMMANDS)
 
 
+def test_restart_offers_no_setting_that_only_tests_use(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        main(["restart", "--help"])
+    said = capsys.readouterr().out
+    assert "--session-ttl-s" in said
+    assert "--truncate-slots" not in said
+
+
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [

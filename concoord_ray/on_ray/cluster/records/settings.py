@@ -18,7 +18,7 @@ from ray.runtime_env import RuntimeEnv
 
 from concoord_ray import logs
 from concoord_ray.advice import advise
-from concoord_ray.config import Config
+from concoord_ray.config import USER_SETTINGS, Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.protocol.net.handshake import Address
@@ -93,7 +93,7 @@ def config_of(**settings: Any) -> Config:
 def _check_names(settings: Mapping[str, Any]) -> None:
     if unknown := sorted(settings.keys() - set(Config.__struct_fields__)):
         raise ConfigurationError(
-            f"init() has no setting {', '.join(unknown)}. The settings are: {', '.join(Config.__struct_fields__)}."
+            f"init() has no setting {', '.join(unknown)}. The settings are: {', '.join(USER_SETTINGS)}."
         )
 
 
