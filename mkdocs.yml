@@ -34,6 +34,7 @@ nav:
   - docs/tutorial.md
   - How to build with it:
       - docs/objects.md
+      - docs/ready-made.md
       - docs/async-methods.md
       - docs/from-ray.md
       - docs/durable-map.md
@@ -45,6 +46,7 @@ nav:
       - docs/time-and-watching.md
       - docs/retried-tasks.md
       - docs/your-tests.md
+      - docs/types.md
       - docs/changing-code.md
       - docs/tools.md
   - How to run it:

@@ -18,8 +18,8 @@ from tests.package.test_documents import README, ROOT, TEXTS, blocks
 )
 def test_the_readme_and_typed_uses_pass(checker: tuple[str, ...], tmp_path: Path) -> None:
     of_readme = [block for block in blocks("python", README) if "class " not in block]  # Its classes are not ``Typed``.
-    (typed,) = (block for block in blocks("python", TEXTS[ROOT / "docs" / "objects.md"]) if "concoord.Typed" in block)
-    (tmp_path / "pages.py").write_text("\n".join(["import ray, concoord_ray as concoord", typed, *of_readme]))
+    (typed,) = (block for block in blocks("python", TEXTS[ROOT / "docs" / "types.md"]) if "concoord.Typed" in block)
+    (tmp_path / "pages.py").write_text("\n".join([typed, *of_readme]))
     (tmp_path / "guide.py").write_text("\n".join(blocks("python", TEXTS[ROOT / "docs" / "calling-objects.md"])))
     for source in (
         "tests/types/uses.py",
