@@ -183,11 +183,15 @@ def _reserve_stdout() -> TextIO:
     return results
 
 
+def _is_operator_command(command: str | None) -> bool:
+    """Return whether ``command`` is a subcommand other than ConCoord's tools, which are in ``cli.classic``."""
+    return SUBCOMMANDS.get(command or "", "").rpartition(".")[0] == "cli"
+
+
 def _subject_of(command: str | None, options: argparse.Namespace | None) -> str:
     """Return the command with which an error begins. It has the ensemble's name, which a member's message may lack."""
     name = getattr(options, "name", None)
-    is_for_ensemble = SUBCOMMANDS.get(command or "", "").rpartition(".")[0] == "cli"
-    if is_for_ensemble and name not in (None, "default"):
+    if _is_operator_command(command) and name not in (None, "default"):
         return f"concoord {command} --name {name}"
     return f"concoord {command}"
 
@@ -233,7 +237,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(f"{_subject_of(command, options)}: {error}", file=sys.stderr)
         return 2 if isinstance(error, (ConfigurationError, NoSuchObject)) else 1
     except KeyboardInterrupt:
-        if is_process and SUBCOMMANDS.get(command or "", "").startswith("cli."):
+        if is_process and _is_operator_command(command):
             _die_of_sigint()
         return 128 + signal.SIGINT
     except BrokenPipeError:  # The reader has closed the pipe; the interpreter's last flush must not fail.
