@@ -56,6 +56,10 @@ class EnsembleLink(Protocol):
         """Return a command's result. Raises ConcoordError, also if this process may have been replaced meanwhile."""
 
 
+def _most_result_bytes(config: Config) -> int:
+    return config.max_payload_bytes // 2
+
+
 class Dispatcher:
     """Serves one job. One thread calls ``turn`` again and again, and any thread may call the other methods."""
 
@@ -180,9 +184,8 @@ class Dispatcher:
             return
         if term := self._link.call(Attach(self._job, site, self._link.find_environment(self._job))):
             ledger = Ledger(self._job, term, config)
-            most_bytes = config.max_payload_bytes // 2
             self._submitter = Submitter(
-                self._link.ensemble, ledger, self._shelf, self._backend, self._steps.put, most_bytes
+                self._link.ensemble, ledger, self._shelf, self._backend, self._steps.put, _most_result_bytes(config)
             )
 
     def _exchange(self) -> None:
@@ -193,6 +196,8 @@ class Dispatcher:
             self._end_term()
         else:
             submitter.carry_out(submitter.ledger.take_answer(answer))
+            # A term outlasts a restart, which may have raised the limit.
+            submitter.most_bytes = _most_result_bytes(self._link.config)
 
     def _end_term(self) -> None:
         assert self._submitter is not None

@@ -32,8 +32,12 @@ def encode_outcome(outcome: Future[Any], referred: list[Reference], most_bytes: 
     except BaseException as failure:  # User code may raise anything.
         return _failed(UnreadableValue(f"The result cannot be replicated: {summary_of(failure)}. {text}".rstrip()))
     if len(payload) > most_bytes:
-        advice = "Pass its ref on without awaiting it, or raise max_frame_bytes with concoord.restart()"
-        return _failed(ResultTooLarge(f"The result has {len(payload)} bytes, and at most {most_bytes} fit. {advice}."))
+        return _failed(
+            ResultTooLarge(
+                f"The result has {len(payload)} bytes, and at most {most_bytes} fit, so it is lost. For the next call, "
+                f"pass the ref on without awaiting it, or raise max_frame_bytes with concoord.restart()."
+            )
+        )
     return RefResult(kind, payload, text)
 
 

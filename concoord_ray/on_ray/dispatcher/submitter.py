@@ -109,7 +109,8 @@ class Submitter:
         self._shelf = shelf
         self._backend = backend
         self._post = post
-        self._most_bytes = most_bytes
+        #: A larger result does not go into the log.
+        self.most_bytes = most_bytes
         #: By object and call, the refs that have no result yet, by their positions.
         self._running: dict[int, dict[str, dict[int, Any]]] = {}
         self._is_flushed = True
@@ -296,7 +297,7 @@ class Submitter:
 
     def _fetched(self, expected: _Expected, outcome: Future[Any]) -> None:
         referred: list[Reference] = []
-        result = encode_outcome(outcome, referred, self._most_bytes)
+        result = encode_outcome(outcome, referred, self.most_bytes)
         # Our pickle of a small result may be somewhat larger than Ray's.
         is_unfit = result.kind is not ResultKind.VALUE or len(result.payload) >= 2 * LARGE_RESULT_BYTES
         # This error says that the value cannot be unpickled here. A task with other libraries, or a GPU, may do that.
