@@ -6,12 +6,14 @@ import pickle
 import random
 from collections import Counter
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
 from concoord_ray.config import Config
+from concoord_ray.executor.state_machine.effects.effects import LogEffects
 from concoord_ray.executor.state_machine.effects.outgoing_calls import find_outbox
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.on_ray.dispatcher.ledger import Ledger
@@ -403,6 +405,7 @@ def test_a_copy_is_held_although_its_original_has_never_called_ray(is_recovery: 
     jobs = Jobs()
     copy = jobs.caller.create(Workflow, RemoteTask("charge", b"", 1).remote, name="workflow")
     if is_recovery:
+        jobs.caller.ask(Enlist(copy))  # As for any class with a ``.remote``, even if that only calls other objects.
         earlier = StateMachine("here")
         earlier.restore(jobs.log.machines[0].snapshot(), load=False)
         data = earlier.moved_to("here", site="site", is_copy=True)
@@ -414,7 +417,9 @@ def test_a_copy_is_held_although_its_original_has_never_called_ray(is_recovery: 
         copy = result(jobs.caller.ask(copy_of(jobs.log, "workflow"))).object_id
         jobs.caller.ask(Resume(copy))
     assert "Workflow" not in jobs.summary.held
-    jobs.caller.call(copy, "run")
+    with mock.patch.object(LogEffects, "take_output") as take_output:
+        jobs.caller.call(copy, "run")
+    assert b"wait until you resume it" in take_output.call_args.args[1]
     dispatcher = jobs.attach("", SHELL)
     assert (dispatcher.exchange(), "Workflow" in jobs.summary.held) == ([], True)
     jobs.caller.ask(Resume(copy, releases_calls=True))

@@ -47,6 +47,7 @@ from concoord_ray.protocol.outgoing import (
     TaskHistory,
     key_of_result,
 )
+from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.protocol.user_code_faults import FaultKind, costs_only_result
 from concoord_ray.runtime.context import CallContext, Effects, current, entered
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import RemoteClass
@@ -96,9 +97,13 @@ class OutgoingCalls:
         record = self._state.objects.record(object_id)
         objects = dict if record is None else partial(self._state.methods.objects_for, record)
         parts = args, kwargs, options
+        is_first = find_outbox(record) is None
+        outbox = self.outbox_of(object_id)
+        if is_first:
+            self._warn_if_held(object_id)
         if type(target) is RemoteClass:
-            return create_actor(self.outbox_of(object_id), target, parts, objects, self._order_bytes)
-        return self.outbox_of(object_id).call(target, parts, objects, self._order_bytes)
+            return create_actor(outbox, target, parts, objects, self._order_bytes)
+        return outbox.call(target, parts, objects, self._order_bytes)
 
     def outbox_of(self, object_id: int) -> CallOutbox:
         """Return an object's outbox."""
@@ -108,6 +113,13 @@ class OutgoingCalls:
             self.look_at((object_id,))
         outbox: CallOutbox = tasks.outbox
         return outbox
+
+    def _warn_if_held(self, object_id: int) -> None:
+        """Warn of a copy's first call. The recovery may not have known that this object calls Ray."""
+        if object_id in self._state.dispatchers.held:
+            copy = self._effects.named(object_id)
+            text = f"Warning: {copy} is a copy of an earlier state, so its calls of Ray wait until you resume it.\n"
+            self._effects.take_output(current(), text.encode(), is_stderr=True, kind=TextKind.WARNING)
 
     def note_orders(self, object_id: int) -> None:
         """Have an object's dispatcher ask for orders."""

@@ -80,7 +80,7 @@ def describe_outgoing(state: ReplicatedState, _: DescribeOutgoing) -> bytes:
     summary = OutgoingSummary(
         jobs=[name for name, job in table.jobs.items() if job.objects],
         stalled_jobs=[name for name in table.unserved if count_calls(state, table.jobs[name].objects)],
-        held=_name_objects(state, (table.held.keys() & table.job_of.keys()) | _find_calling_copies(state)),
+        held=_name_objects(state, _find_copies_that_call_ray(state) | _find_calling_copies(state)),
         without_files=_name_objects(state, list(filter(table.waits_for_files, table.histories))),
         with_refs=_name_objects(state, {ref.holder_id for ref in list(watched.values()) if ref.kept_keys()}),
         working_jobs=[name for name, job in table.jobs.items() if _has_lasting_work(state, job)],
@@ -88,10 +88,25 @@ def describe_outgoing(state: ReplicatedState, _: DescribeOutgoing) -> bytes:
     return encode_message(summary)
 
 
+def _find_copies_that_call_ray(state: ReplicatedState) -> set[int]:
+    """Return the copies that wait for a ``resume``, and have called Ray or name a task; also their families.
+
+    Being enlisted is not enough, since a ``.remote`` in a class may be that of another object.
+    """
+    table = state.dispatchers
+    found = set()
+    for record in filter(None, map(state.objects.record, table.held.keys() & table.job_of.keys())):
+        owner_id = family_or_own_id(record.info)
+        if find_outbox(record) is not None or table.history_of(owner_id).variables:
+            found |= {record.info.object_id, owner_id}
+    return found & table.held.keys()
+
+
 def _find_calling_copies(state: ReplicatedState) -> set[int]:
-    """Return the copies that wait for a ``resume``, and are known to call other objects."""
+    """Return the copies that wait for a ``resume``, and may call other objects."""
+    have_remote = state.sent_calls.held.keys() & state.dispatchers.job_of.keys()
     have_called = {copy_id for copy_id in state.sent_calls.held if find_mailbox(state.objects.record(copy_id))}
-    return have_called | find_held_callers(state)
+    return have_remote | have_called | find_held_callers(state)
 
 
 def find_held_callers(state: ReplicatedState) -> set[int]:
