@@ -658,7 +658,7 @@ def test_a_slot_is_renamed_as_the_error_advises(release: Release) -> None:
     source += "    def migrate(self): self.notes = self.events; del self.events"
     shop = release(source).Shop.remote()
     renamed = release(source, "events", "notes").Shop
-    with pytest.raises(AttributeError, match="keep an old slot"):
+    with pytest.raises(concoord.UpgradeRefused, match="keep an old slot"):
         concoord.upgrade(shop, renamed)
     between = release(source, "events", "notes", "'notes',", "'notes', 'events'").Shop
     concoord.upgrade(shop, between, release(source).migrate)
@@ -809,6 +809,36 @@ def test_an_added_field_needs_a_default(release: Release, concoord_local: LocalE
         concoord.upgrade(budget, release(BUDGET, *edits, *NEW_FIELD).Budget)
     new = release(BUDGET, *edits, *NEW_FIELD, ": str", ": str = 'eu'", "].n_words", "].region").Budget
     assert concoord.upgrade(budget, new).show() == (900, "eu")
+
+
+def test_a_field_in_a_slot_is_renamed_in_two_upgrades(release: Release) -> None:
+    def move(self: Any) -> None:
+        for account in self.accounts.values():
+            account.spent = account.n_words
+            del account.n_words
+
+    edits = "@dataclass", "@dataclass(slots=True)"
+    budget = release(BUDGET, *edits).Budget.remote()
+    budget.spend(900)
+    renamed = release(BUDGET, *edits, "n_words", "spent", "self.spent", "self.n_words").Budget
+    with pytest.raises(concoord.UpgradeRefused, match=r"'n_words'\. Nothing has changed.*keep an old slot"):
+        concoord.upgrade(budget, renamed)
+    concoord.upgrade(budget, release(BUDGET, *edits, ": int", ": int\n    spent: int").Budget, move)
+    assert concoord.upgrade(budget, renamed).show() == (900, 900)
+
+
+def test_a_frozen_key_gets_a_new_field_by_being_replaced(release: Release) -> None:
+    def replace_keys(self: Any) -> None:
+        self.accounts = {type(key)(n_words=key.n_words, region="eu"): name for key, name in self.accounts.items()}
+
+    frozen = KINDS_OF_ACCOUNT[0], "class Account(pydantic.BaseModel, frozen=True)"
+    edits = *frozen, '["ann"] = Account(n_words=n)', '[Account(n_words=n)] = "ann"'
+    budget = release(BUDGET, *edits).Budget.remote()
+    budget.spend(900)
+    new = release(BUDGET, *edits, *NEW_FIELD, '["ann"].n_words', '[Account(n_words=900, region="eu")]').Budget
+    with pytest.raises(concoord.UpgradeRefused, match=r"replace each such value.*changed in place"):
+        concoord.upgrade(budget, new)
+    assert concoord.upgrade(budget, new, replace_keys).show() == (900, "ann")
 
 
 @pytest.mark.parametrize("kind", KINDS_OF_ACCOUNT[:2])

@@ -198,10 +198,11 @@ def _load_copies(
             refuse_if_field_is_missed(rebuild, error)
             if isinstance(error, TypeError) or not any(map(has_fixed_layout, codes[0].names.values())):
                 raise
-            raise AttributeError(
-                f"{error}. The stored values of a class with slots must fit into these before migrate runs. So keep an "
-                f"old slot until migrate has moved its value to the new one, and deleted the old. To add slots to a "
-                f"class, give it another name, and convert its values in migrate."
+            raise UpgradeRefused(
+                f"A stored value does not fit into the slots of its new class: {error}. Nothing has changed. Values "
+                f"are loaded before migrate runs. So keep an old slot until migrate has moved its value to the new "
+                f"one, and deleted the old. To add slots to a class, give it another name, and convert its values in "
+                f"migrate."
             ) from error
         else:
             yield _Migrating(objects.effects, rebuild, loaded, batch, codes[0])

@@ -29,7 +29,7 @@ from concoord_ray.executor.state_machine.user_code.code_parts import (
 from concoord_ray.executor.state_machine.user_code.user_code import Code
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.brief_repr import StateRepr
-from concoord_ray.runtime.class_members import find_definition, functions_in
+from concoord_ray.runtime.class_members import find_definition, functions_in, written_hash
 from concoord_ray.runtime.constructor_attributes import constructed_attributes
 from concoord_ray.runtime.context import Alarm
 from concoord_ray.runtime.coroutines.source import OLDER
@@ -257,6 +257,11 @@ def _explain_fields(change: _EditedFields, missing: Sequence[str], *, has_pendin
     text = f"A stored {change.cls.__qualname__} lacks {', '.join(missing)}, which this upgrade adds to its fields."
     if change.removed:
         text += f" The class no longer has {', '.join(change.removed)}. {_MOVE_VALUES}"
+    elif written_hash(change.cls) not in (None, object.__hash__):
+        text += (
+            f" Give each new field a constant default, or let a migrate function replace each such value by a new one: "
+            f"a dict or a set no longer finds a key that is changed in place. {_ONLY_IF_MISSING}"
+        )
     else:
         text += f" Give each new field a constant default, or set it in a migrate function. {_ONLY_IF_MISSING}"
     if has_pending:
