@@ -21,6 +21,12 @@ def advise(function: str, ensemble: str, **options: object) -> str:
     return f"concoord.{function}({', '.join(arguments)}) (or: {shlex.join(words)})"
 
 
+def advise_take_over(ensemble: str, archive: str) -> str:
+    """Return the call and the command that move an ensemble here. A failed ``init`` leaves no record of the archive."""
+    command = shlex.join(["concoord", "init", "--take-over", "--name", ensemble, "--archive", archive])
+    return f"concoord.take_over({ensemble!r}, archive={archive!r}) (or: {command})"
+
+
 def advise_new_start(ensemble: str) -> str:
     """Return the sentence that says how to start a stopped ensemble, whose settings Ray has forgotten."""
     return (

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import concoord_ray as concoord
-from concoord_ray.advice import advise
+from concoord_ray.advice import advise, advise_take_over
 from concoord_ray.cli.main import main, make_parser
 
 SOURCE = "".join(path.read_text(encoding="utf-8") for path in Path(concoord.__file__).parent.rglob("*.py"))
@@ -32,6 +32,13 @@ def test_the_shell_accepts_every_command_that_is_advised() -> None:
         options: dict[str, Any] = {keyword: bool(is_switch) or "10m ago" for keyword, is_switch in keywords}
         _, _, command = advise(function, "shop", **options).removesuffix(")").partition("(or: concoord ")
         assert parser.parse_args(shlex.split(command)).name == "shop"
+
+
+def test_the_advice_to_take_over_names_the_ensemble_and_its_archive() -> None:
+    call, _, command = advise_take_over("shop", "s3://team").removesuffix(")").partition(" (or: concoord ")
+    assert call == "concoord.take_over('shop', archive='s3://team')"
+    options = make_parser().parse_args(shlex.split(command))
+    assert (options.name, options.archive) == ("shop", "s3://team")
 
 
 def test_an_error_in_the_shell_begins_with_its_ensemble(capsys: pytest.CaptureFixture[str]) -> None:

@@ -53,9 +53,9 @@ _RULES = (
          "callers hold it between calls, give them a concoord.Lock.remote()",
          "multiprocessing: Lock RLock", can_run=False),
     *(Rule("uses a synchronization primitive of its own process",
-           f"keep a concoord_ray.threadingobject.D{name} instead, mark the method that waits @concoord.blocking, and "
-           f"end it with 'return self.<attribute>.{waits}()', without await; or give callers a "
-           f"concoord.{name}.remote(...)",
+           f"write 'from concoord_ray.threadingobject import D{name}', keep one of those instead, mark the method that "
+           f"waits @concoord.blocking, and end it with 'return self.<attribute>.{waits}()', without await; or give "
+           f"callers a concoord.{name}.remote(...)",
            f"threading: {name}; multiprocessing: {name}; queue: {name}", can_run=False)
       for names, waits in (("Semaphore BoundedSemaphore", "acquire"), ("Event Condition Barrier", "wait"),
                            ("Queue LifoQueue PriorityQueue", "get")) for name in names.split()),
@@ -97,7 +97,8 @@ _RULES = (
     RAYS_METRICS,
 )
 NUMPYS_CLOCK = Rule("reads the clock of its replica", "use numpy.datetime64(datetime.now())")
-REMOTE_CALL = Rule("uses .remote on a method of its own", "call it directly, as in self.method(...)", can_run=False)
+REMOTE_CALL = Rule("uses .remote on a method of its own", "call it directly, as in self.method(...). If it is async, "
+                   "await that, or give it to asyncio.create_task", can_run=False)
 SHARED_STATE = Rule("changes something outside of its object", "keep it in an attribute of the object", is_sure=False)
 WRITE_IN_READ = Rule("is @readonly, but changes its object, and only the leader would have that change",
                 "remove @readonly, or move the change to another method. For a cache, use functools.cached_property")

@@ -17,6 +17,7 @@ from typing import Any
 
 import ray
 
+from concoord_ray.advice import advise_take_over
 from concoord_ray.api.ensembles.health import EnsembleStatus, gather_status
 from concoord_ray.api.ensembles.resizing import resize, shut_down_error
 from concoord_ray.api.ensembles.starting import start_and_await_leader
@@ -382,10 +383,10 @@ def advising_take_over(connection: EnsembleConnection) -> Iterator[None]:
     except ImportError as error:
         run = gcs.find_current(connection.plan) if has_ray() else None
         if run is not None and run.is_guest:
+            take_over = advise_take_over(run.plan.name, run.plan.config.archive)
             error.msg = (
                 f"{str(error).rstrip('.')}. The replicas run in another cluster, and this one is its guest. If this "
-                f"cluster has what they lack, move the ensemble here with concoord.take_over(), or with 'concoord init "
-                f"--take-over'."
+                f"cluster has what they lack, move the ensemble here with {take_over}."
             )
             error.args = (error.msg,)
         raise

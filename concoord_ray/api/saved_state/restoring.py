@@ -139,8 +139,8 @@ def _reinstatement(saved: SavedState, name: str, to: str, plan: Plan) -> Reinsta
     if len(command.group) > most_bytes:
         raise FrameTooLarge(
             f"{name!r} has {len(command.group)} bytes, and at most {most_bytes} fit into a command. Nothing was "
-            f"changed. Start a second ensemble with {advise('recover', 'other', source=..., at=...)}, and copy from "
-            f"there."
+            f"changed. Start a second ensemble with {advise('recover', 'other', source=...)}, and copy from there. "
+            f"Give it the backup; or the archive's URL with /{plan.name} at its end, and the same at= (--at)."
         )
     return command
 

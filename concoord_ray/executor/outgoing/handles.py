@@ -157,7 +157,7 @@ class StoredHandle(Reference, AlwaysPicklable):
     def __enter__(self, *_: object) -> NoReturn:
         raise TypeError(
             f"A replicated method cannot block in 'with' over {self!r}. Make the method async, and write "
-            f"'async with handle:'."
+            f"'async with' in place of 'with'."
         )
 
     __exit__ = __enter__

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
-from concoord_ray.advice import advise
+from concoord_ray.advice import advise, advise_take_over
 from concoord_ray.client.pagination import all_uses
 from concoord_ray.config import Config
 from concoord_ray.errors import ConcoordError, ConfigurationError
@@ -314,11 +314,11 @@ class Observation(Facts):
                 f"{text}, with a release of concoord_ray before {OLDEST_RELEASE}, which this cluster can neither call "
                 f"nor follow. Nothing was changed. First update that ensemble to {OLDEST_RELEASE}."
             )
+        archive = self._observer.config.archive
         return (
             f"{text}, with {self.other_version}. So this cluster cannot call it. To take over now, call "
-            f"concoord.take_over({name!r}) (or: concoord init --take-over --name {name}) here. Or call "
-            f"{advise('shutdown', name)} there, and then {advise('init', name, archive=self._observer.config.archive)} "
-            f"here again."
+            f"{advise_take_over(name, archive)} here. Or call {advise('shutdown', name)} there, and then "
+            f"{advise('init', name, archive=archive)} here again."
         )
 
     def _about_holders(self, label: str) -> str:

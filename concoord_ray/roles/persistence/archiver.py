@@ -364,10 +364,10 @@ class Archiver:
         )
         if not self._saved_to:
             return f"{text} Its state is being saved."
+        recover = advise("recover", self._messenger.boot.name, source=..., force=True)
         return (
             f"{text} Its state is in {self._saved_to}: give that as source= (--source) to concoord.restore(), to copy "
-            f"an object. {advise('recover', self._messenger.boot.name, source=...)} takes all of it, and loses the "
-            f"calls since the takeover."
+            f"an object. In the other cluster, {recover} takes all of it, and loses the calls since the takeover."
         )
 
     def _log(self, text: str) -> None:

@@ -362,7 +362,7 @@ def test_open_calls_are_bounded_but_a_release_is_sent(monkeypatch: pytest.Monkey
         (lambda _, prices: len(prices), r"await handle.__len__.remote\(\)"),
         (lambda _, prices: prices["tea"], "await handle.__getitem__.remote"),
         (lambda _, prices: "tea" in prices, "await handle.__contains__.remote"),
-        (lambda _, prices: contextlib.ExitStack().enter_context(prices), "async with handle"),
+        (lambda _, prices: contextlib.ExitStack().enter_context(prices), "'async with' in place of 'with'"),
         (lambda _, prices: prices.watch(), "@ray.remote"),
         (lambda _, prices: iter(prices), "in await prices.keys.remote"),
         (lambda _, prices: aiter(prices), "in await prices.keys.remote"),

@@ -11,7 +11,9 @@ from typing import Any
 import pytest
 
 import concoord_ray as concoord
+from tests.executor.outgoing.programs import zeros
 from tests.integration.conftest import MakeEnsemble
+from tests.integration.outgoing.workers import Runner, replicated
 
 pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(600)]
 
@@ -102,3 +104,39 @@ def test_an_object_moves_to_an_ensemble_of_its_own(
     concoord.shutdown(NAME)
     concoord.recover(NAME, source=backup, **SMALL)
     assert "its objects end with this cluster" in caplog.text
+
+
+def test_a_restart_makes_room_for_the_result_of_a_task(own_ensemble: MakeEnsemble) -> None:
+    own_ensemble(NAME, max_frame_bytes=1 << 20, **SMALL)
+    runner = Runner.options(ensemble=NAME).remote()
+    assert re.search(r"it is lost.*raise max_frame_bytes", error_of(runner.call, zeros, 1 << 20))
+    concoord.restart(NAME, max_frame_bytes=4 << 20)
+    assert len(runner.call(zeros, 1 << 20)) == 1 << 20
+
+
+def test_a_large_object_comes_back_in_a_second_ensemble_which_holds_only_calls_of_ray(
+    own_ensemble: MakeEnsemble, tmp_path: Path, caplog: pytest.LogCaptureFixture, request: pytest.FixtureRequest
+) -> None:
+    class Large:
+        def __init__(self) -> None:
+            self.data = bytes(2 << 20)
+
+        async def count_bytes(self) -> Any:
+            return await concoord.get("n").increment.remote(len(self.data))
+
+    class Loading:
+        def load(self) -> None:
+            zeros.remote(1)
+
+    own_ensemble(NAME, archive=tmp_path.as_uri(), max_frame_bytes=1 << 20, **SMALL)
+    request.addfinalizer(lambda: concoord.shutdown("other"))
+    assert count() == 1
+    replicated(Large).options(name="large", ensemble=NAME).remote()
+    replicated(Loading).options(name="loading", ensemble=NAME).remote()
+    concoord.flush(NAME)
+    error = error_of(concoord.restore, "large", source=tmp_path.as_uri(), to="copy", ensemble=NAME)
+    assert f"/{NAME} at its end" in error
+    follow(error, source=f"{tmp_path.as_uri()}/{NAME}")
+    assert concoord.get("large", ensemble="other").count_bytes() == 1 + (2 << 20)
+    assert "'loading'" in caplog.text
+    assert "'large'" not in caplog.text

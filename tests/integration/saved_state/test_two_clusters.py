@@ -56,7 +56,7 @@ def test_an_update_a_takeover_and_a_rollback_go_unnoticed(clusters: tuple[Side, 
     for operation, arguments in ((concoord.backup, [tmp_path / "backup"]), (sides.resize, [])):
         with pytest.raises(AssertionError, match="runs in another cluster"):
             green(operation, *arguments)
-    with pytest.raises(AssertionError, match=r"ModuleNotFoundError: .*of_green.*take_over\(\).*init --take-over"):
+    with pytest.raises(AssertionError, match=r"ModuleNotFoundError: .*of_green.*take_over\('default', archive='file:"):
         green(sides.create_without_library)
     blue(sides.start_load, str(tmp_path / "blue"))
     green(sides.start_load, str(tmp_path / "green"))

@@ -12,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
 from functools import partial
 from types import CoroutineType, FunctionType, MethodType
@@ -130,6 +131,8 @@ def _explain_missing(attribute: str, called: Any) -> str:
     if isinstance(called, type):
         return f"{missing} {cannot_create(called)}"
     advice = WHAT_TO_WRITE if may_wait(called) else f"Call it directly, as in {called.__name__}(...)."
+    if inspect.iscoroutinefunction(called):
+        advice += " Await that, or give it to asyncio.create_task."
     return (
         f"{missing} Only the methods of a handle have that, and not those of self or of its values. {advice} "
         f"If another object has passed its method as a callback, let it pass self instead."
