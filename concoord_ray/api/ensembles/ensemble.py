@@ -17,7 +17,7 @@ from typing import Any
 
 import ray
 
-from concoord_ray.advice import advise_take_over
+from concoord_ray.advice import advise, advise_take_over
 from concoord_ray.api.ensembles.health import EnsembleStatus, gather_status
 from concoord_ray.api.ensembles.resizing import resize, shut_down_error
 from concoord_ray.api.ensembles.starting import start_and_await_leader
@@ -34,7 +34,7 @@ from concoord_ray.on_ray.caller.ensemble_connection import (
     in_cluster,
     stand_in,
 )
-from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.cluster.records.settings import check_implicit_start, config_of, with_environment
@@ -365,9 +365,20 @@ def attach_or_init(ensemble: str) -> EnsembleConnection:
         check_implicit_start(ensemble)
         if (relay := find_relay()) is not None:
             relay.run(check_implicit_start, ensemble)
+        if has_ray() and not with_environment({}).get("archive"):
+            in_cluster(_check_has_not_left, ensemble)
         init(ensemble)
         connection = connection_to(ensemble)
     return connection
+
+
+def _check_has_not_left(name: str) -> None:
+    """Raise ConfigurationError if a start would make an empty twin of an ensemble, with all of its locks free."""
+    if (archive := gcs_notes.find_departure(name)) is not None:
+        raise ConfigurationError(
+            f"The ensemble {name!r} has moved to a cluster that this one cannot call. When that cluster has ended, "
+            f"{advise('init', name, archive=archive)} brings it back. Without the archive, init starts an empty one."
+        )
 
 
 def has_ray() -> bool:

@@ -27,7 +27,7 @@ from concoord_ray.on_ray.caller.ensemble_connection import connection_to
 from concoord_ray.on_ray.cluster import environment, member_requests, named_actors
 from concoord_ray.on_ray.cluster.initial_snapshot import retry_missing_code
 from concoord_ray.on_ray.cluster.members import build, check_disks, destroy
-from concoord_ray.on_ray.cluster.records import gcs, run_plan
+from concoord_ray.on_ray.cluster.records import gcs, gcs_notes, run_plan
 from concoord_ray.on_ray.cluster.records.gcs import NameRecord, Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.cluster.records.settings import check_agreement, for_restart, read_switch
@@ -145,7 +145,10 @@ def _claim_name(
         update = UpdateFromDisks(run.plan, until_s)
         run = update.run
     _check_has_archive(run, desired)
-    return _Claim(run, is_ours=True, update=update) if gcs.propose(run, record) else None
+    if not gcs.propose(run, record):
+        return None
+    gcs_notes.set_departure(name, None)
+    return _Claim(run, is_ours=True, update=update)
 
 
 def _check_has_archive(run: Run, desired: DesiredState | None) -> None:

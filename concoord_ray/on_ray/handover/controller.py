@@ -29,7 +29,7 @@ from concoord_ray.on_ray.cluster import archive_requests, environment, members, 
 from concoord_ray.on_ray.cluster.initial_snapshot import Restored, retry_missing_code
 from concoord_ray.on_ray.cluster.progress import OnProgress, ignore_progress
 from concoord_ray.on_ray.cluster.reconciler import create_on_head
-from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
 from concoord_ray.on_ray.cluster.records.gcs import Phase, Run
 from concoord_ray.on_ray.cluster.records.gcs_reports import EventRecorder
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
@@ -205,6 +205,7 @@ class Controller:
             )
         if step.reason is EndReason.OTHER_OWNER:
             logger.warning("%s", seen.explain_other_owner())
+            gcs_notes.set_departure(run.plan.name, run.plan.config.archive)
         if gcs.change_ownership(run, ownership.record_before_step(run.ownership, step)):
             members.destroy(run.plan)
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 import concoord_ray as concoord
 from concoord_ray.config import Config
-from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.handover import claiming, guests, new_runs, observer
@@ -117,6 +117,19 @@ def test_a_cluster_that_cannot_call_the_owner_is_told_so_and_how_to_take_over(
         concoord.init(archive=config.archive)
     assert work(guest_with(config)) is None
     assert re.search(text, caplog.text)
+
+
+def test_a_first_use_starts_no_empty_twin_of_an_ensemble_that_has_moved_to_another_python(
+    config: Config, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    written_by(config, replace(OTHER_OWNER, python="2.7"))
+    monkeypatch.setattr(claiming, "members_answer", lambda *_: True)
+    assert work(guest_with(config)) is None
+    with pytest.raises(concoord.ConfigurationError, match=f"has moved.*archive='{config.archive}'"):
+        concoord.Lock.options(name="lock", get_if_exists=True).remote()
+    assert gcs.find_plan("default") is None
+    concoord.init()
+    assert gcs_notes.find_departure("default") is None
 
 
 @pytest.mark.parametrize(("url", "text"), [("s3://live", "is a copy of s3://live/default"), ("", "may be a copy")])

@@ -1,7 +1,7 @@
 """Small facts that processes leave for one another in Ray's GCS, apart from the records of runs (``gcs``).
 
-They are about nodes (drains, the autoscaler), about Ray itself, about families, and about jobs. Each has a key of its
-own, which needs no compare-and-set. Other releases read and write the same keys.
+They are about nodes (drains, the autoscaler), Ray itself, ensembles that have left, families, and jobs. Each has a key
+of its own, which needs no compare-and-set. Other releases read and write the same keys.
 
 Every function here blocks until the GCS answers. Never call one on a role's event loop.
 """
@@ -60,6 +60,20 @@ def find_losses() -> list[str]:
 def set_losses(losses: list[str]) -> None:
     """Record the result of ``ray_private.self_test``."""
     records().put("losses", msgspec.msgpack.encode(losses), overwrite=True)
+
+
+# Ensembles that have left.
+
+
+def find_departure(name: str) -> str | None:
+    """Return the archive through which an ensemble has moved to a cluster that this one cannot call, if it has."""
+    archive = records().get(f"departure:{name}")
+    return None if archive is None else archive.decode()
+
+
+def set_departure(name: str, archive: str | None) -> None:
+    """Record the result of ``find_departure``."""
+    _put_or_delete(f"departure:{name}", None if archive is None else archive.encode())
 
 
 # Families.
