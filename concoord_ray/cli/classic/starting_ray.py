@@ -30,7 +30,8 @@ def connect_or_start(address: str) -> None:
             if not _has_own_cluster():
                 print(
                     "No Ray cluster of yours runs on this machine: starting one, which goes on when this command ends. "
-                    "To stop it, and lose all objects that have no storage or archive: ray stop",
+                    "To stop it, and lose all objects that have no storage or archive: ray stop. An archive then "
+                    "lacks the last calls, unless 'concoord shutdown' came first.",
                     flush=True,
                 )
                 address = start_ray()
