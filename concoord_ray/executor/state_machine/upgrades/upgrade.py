@@ -82,7 +82,7 @@ def is_needed(record: Record, command: Upgrade) -> bool:
     """
     if not is_known(record, command):
         return True
-    is_present = command.about.class_id == record.info.about.class_id
+    is_present = command.about.class_id == record.info.about.class_id or _is_recompiled(record, command)
     return is_present and not all(code.is_runnable for code in record.group.codes)
 
 

@@ -594,11 +594,7 @@ def test_an_upgrade_does_not_make_keys_share_a_value(log: JudgedLog, client: Cli
     assert ask(client, all_keys, 0, "note") == ask(client, all_keys, 1, "note")
 
 
-def test_a_family_from_another_python_works_after_an_upgrade(log: JudgedLog, client: Client) -> None:
-    class Local(Worker): ...
-
-    workers = family(client, Local)
-    ask(client, workers, 1, "add")
+def restart_with_another_python(log: JudgedLog) -> None:
     moving = StateMachine("here")
     moving.restore(log.machines[0].snapshot(), load=False)
     for code in moving.objects.library.codes.values():
@@ -608,6 +604,31 @@ def test_a_family_from_another_python_works_after_an_upgrade(log: JudgedLog, cli
     for object_id in list(log.machines[0].state.unreadable):
         log.machines[0].quarantine_modes.freeze(object_id, refuse(concoord.StorageError("frozen")))
     log.machines[0].take_applied()
+
+
+def test_a_family_that_returns_to_its_first_python_works_after_an_upgrade(log: JudgedLog, client: Client) -> None:
+    class Local(Worker): ...
+
+    class Recompiled(Worker): ...
+
+    def upgrade(cls: type, python: int, migrate: Any = None) -> None:
+        command = upgrading(workers, cls, migrate)
+        result(client.ask(replace(command, about=replace(command.about, source=b"same", python=python))))
+
+    workers = family(client, Local)
+    ask(client, workers, 1, "add")
+    upgrade(Recompiled, python=1)
+    restart_with_another_python(log)
+    upgrade(Local, python=2, migrate=lambda worker: worker.add())  # The source is the same, so this does not run.
+    assert ask(client, workers, 1, "add") == 2
+
+
+def test_a_family_from_another_python_works_after_an_upgrade(log: JudgedLog, client: Client) -> None:
+    class Local(Worker): ...
+
+    workers = family(client, Local)
+    ask(client, workers, 1, "add")
+    restart_with_another_python(log)
     client.upgrade(workers, Local)
     assert [ask(client, workers, key, "add") for key in (1, 2)] == [2, 1]
 
