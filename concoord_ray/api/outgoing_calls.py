@@ -112,7 +112,8 @@ def _warn_of_other_environment(handle: Handle[Any], job: str, own: JobEnvironmen
     if theirs is not None and theirs.digest != own.digest:
         logger.warning(
             "The tasks of %r keep the modules and variables of job %s. To change those, upgrade it in a job with a "
-            "new runtime_env, or call concoord.upgrade with force=True (--force).",
+            "new runtime_env, or call concoord.upgrade with force=True (--force) and without migrate, which would run "
+            "again.",
             handle,
             job_id_of(job),
         )

@@ -187,5 +187,5 @@ class Window:
         return Overloaded(
             f"Too many {kind} are in flight in this process, or too large ones, and they have not ended in time. This "
             f"one was not sent: await some of them first, or raise max_calls_per_process or max_bytes_per_process "
-            f"with concoord.restart(), and start this process again."
+            f"with concoord.restart(ENSEMBLE, ...), and start this process again."
         )

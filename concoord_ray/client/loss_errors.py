@@ -18,12 +18,12 @@ logger = logging.getLogger(__name__)
 _EXPIRED = (
     "This process was silent for longer than its lease, or an operator ended its session, and what it held was "
     "released. This call was not sent; the next one opens a new session. Acquire again what you need. To hold the GIL "
-    "for long, use 'with concoord.lease(seconds)'."
+    "for long, use 'with concoord.lease(seconds, ensemble=ENSEMBLE)'."
 )
 _EXPIRED_IN_BLOCK = (
     "This process was silent for longer than its lease while it was in the block, or an operator ended its session. "
     "What the block held was released then, and others may have held it since. To hold the GIL for long, use 'with "
-    "concoord.lease(seconds)'."
+    "concoord.lease(seconds, ensemble=ENSEMBLE)'."
 )
 _RESTARTED = (
     "The ensemble was stopped and started again, or got a new secret, while this process held something. That is "

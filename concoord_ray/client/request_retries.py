@@ -218,7 +218,7 @@ class RequestSender:
             text = (
                 f"The arguments have {size_bytes} bytes, at most {self.max_payload_bytes} fit; nothing was "
                 f"sent. Pass large data by reference, as a path or a key, or raise max_frame_bytes with "
-                f"concoord.restart()."
+                f"concoord.restart(ENSEMBLE, ...)."
             )
             self.save_acks(message.entry)
             self.endings.append(Failed(message.entry.session, message.entry.seq, FrameTooLarge(text)))

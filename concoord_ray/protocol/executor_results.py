@@ -56,7 +56,7 @@ def too_large_error(seq: int, subject: str, size_bytes: int, limit_bytes: int) -
     """Return the error for a call, or the result of a read, that is too large to be sent."""
     return FrameTooLarge(
         f"Call {seq}: {subject} has {size_bytes} bytes, at most {limit_bytes} fit. Nothing has changed. Pass large "
-        f"data by reference, as a path or a key, or raise max_frame_bytes with concoord.restart()."
+        f"data by reference, as a path or a key, or raise max_frame_bytes with concoord.restart(ENSEMBLE, ...)."
     )
 
 

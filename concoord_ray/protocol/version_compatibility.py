@@ -90,7 +90,7 @@ def _refusal_of_addition(added: Addition | None, release: str) -> OtherVersion |
         return None
     return OtherVersion(
         f"{added.feature} needs an ensemble of concoord_ray {added.release} or later. The ensemble has {release}, and "
-        f"this process {RELEASE}. Nothing was sent. To update the ensemble, call concoord.restart()."
+        f"this process {RELEASE}. Nothing was sent. To update the ensemble, call concoord.restart(ENSEMBLE)."
     )
 
 

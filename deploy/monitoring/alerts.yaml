@@ -96,7 +96,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The TLS certificate of {{ $labels.member }} of ensemble {{ $labels.ensemble }}, or that of its CA, ends soon."
-          description: "Renew the files, and call concoord.restart(). `concoord status` has the date."
+          description: "Renew the files, and call concoord.restart(ENSEMBLE). `concoord status` has the date."
 
       - alert: ConcoordMemoryLow
         expr: max by (ensemble, member) (2 * ray_concoord_memory_used_bytes - ray_concoord_memory_left_bytes) > 0

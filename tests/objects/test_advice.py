@@ -67,3 +67,16 @@ def test_leaving_an_attribute_out_of_snapshots_says_that_it_is_lost(concoord_loc
     feed = concoord.replicated(WithoutRows).remote()
     concoord_local.restart()
     assert feed.attributes() == ["title"]
+
+
+def test_a_lock_that_is_replaced_with_its_condition_still_excludes_the_holders_of_that() -> None:
+    old = concoord.RLock.options(name="lock").remote()
+    changed = concoord.Condition.options(name="changed").remote(old)
+    with pytest.raises(concoord.UpgradeRefused, match="each Condition and MultiLock of it anew"):
+        concoord.upgrade(old, concoord.Lock)
+    concoord.delete(old)
+    with (new := concoord.Lock.options(name="lock").remote()):
+        assert changed.acquire(blocking=False), "the old condition has the old lock"
+        changed.release()
+        concoord.delete(changed)
+        assert not concoord.Condition.options(name="changed").remote(new).acquire(blocking=False)

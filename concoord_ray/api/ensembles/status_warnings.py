@@ -89,8 +89,8 @@ def _stall_warnings(reports: Collection[MemberReport]) -> list[str]:
 def _release_warnings(reports: Iterable[MemberReport]) -> list[str]:
     """Return a warning if Ray has restarted a member with a package that was updated on its node meanwhile."""
     releases = sorted({report.release for report in reports if report.member.role is not Role.GATEWAY})
-    text = f"Members have the releases {' and '.join(releases)}, and refuse each other. Call concoord.restart()."
-    return [text] if len(releases) > 1 else []
+    text = f"Members have the releases {' and '.join(releases)}, and refuse each other."
+    return [f"{text} Call concoord.restart(ENSEMBLE)."] if len(releases) > 1 else []
 
 
 def _slow_method_notes(load: ExecutorLoad) -> list[str]:
@@ -152,7 +152,7 @@ def starvation_notes(run: Run, nodes: Collection[str]) -> list[str]:
         if starved.niceness > 0:
             remedy = (
                 f"They run at niceness {starved.niceness}, and may not change that. Set RAY_worker_niceness=0 where "
-                f"Ray starts, or in the env_vars of concoord.init(runtime_env=...)."
+                f"Ray starts, or in the env_vars of concoord.restart(ENSEMBLE, runtime_env=...)."
             )
         notes.append(f"Other processes on node {starved.node_id:.8} starve {', '.join(members)} of CPU. {remedy}")
     return notes

@@ -129,7 +129,7 @@ def _one_at_a_time(name: str, until_s: float) -> Iterator[None]:
             turn = turns.remote()
         except ValueError:  # The name is taken.
             if time.monotonic() > until_s:
-                raise CallTimeout(f"Another call is still restarting {name!r}. Call restart() again later.") from None
+                raise CallTimeout(f"Another call is still restarting {name!r}. Repeat this call later.") from None
             time.sleep(_ASK_AGAIN_S)
     try:
         yield
@@ -218,7 +218,7 @@ def _finish_last_restart(name: str, until_s: float) -> None:
         reconcilers = filter(None, map(named_actors.find_actor, actor_names))
         calls = [reconciler.wake.remote() for reconciler in reconcilers]  # It answers only after ``_switch``.
         if len(member_requests.wait_for_all(calls, _left_s(until_s))) < len(calls):
-            raise CallTimeout(f"A restart of {name!r} has not ended yet, and goes on. Call restart() again later.")
+            raise CallTimeout(f"A restart of {name!r} has not ended yet, and goes on. Repeat this call later.")
         _finish_or_undo(beside)
     members.sweep(name)
 

@@ -23,13 +23,13 @@ _NEEDLESS = frozenset(
     max_task_retries _labels""".split()  # noqa: SIM905
 )
 _NO_RESOURCES = "objects share the replicas' processes, and reserve nothing. Keep heavy work in a Ray actor"
-_NO_NODE = "an object is on every replica. Choose the replicas' nodes by concoord.init(label_selector=...)"
+_NO_NODE = "an object is on every replica. Choose the replicas' nodes by concoord.init(ENSEMBLE, label_selector=...)"
 #: Ray's options for an actor's own process, which a class may have. They have no effect; each has advice.
 _OF_A_PROCESS = {
     **dict.fromkeys(("num_cpus", "memory", "object_store_memory"), _NO_RESOURCES),
     **dict.fromkeys(("resources", "label_selector", "fallback_strategy", "scheduling_strategy"), _NO_NODE),
     **{f"placement_group{rest}": _NO_NODE for rest in ("", "_bundle_index", "_capture_child_tasks")},
-    "runtime_env": "objects share the replicas' environment. Write concoord.init(runtime_env=...)",
+    "runtime_env": "objects share the replicas' environment. Write concoord.init(ENSEMBLE, runtime_env=...)",
 }
 #: Ray's other options, each with the reason why it cannot work, and with advice.
 _ADVICE = {
@@ -38,7 +38,7 @@ _ADVICE = {
         ("num_gpus", "accelerator_type"), "replicas have no GPUs. Remove it; keep that work in a Ray actor"
     ),
     **dict.fromkeys(("tensor_transport", "enable_tensor_transport"), "tensors are pickled into the log. Remove it"),
-    "max_pending_calls": "the limit is for each process. Write concoord.init(max_calls_per_process=...)",
+    "max_pending_calls": "the limit is for each process. Write concoord.init(ENSEMBLE, max_calls_per_process=...)",
     "num_returns": "a method has a fixed number of results. Give that number, or return a list",
     "retry_exceptions": "an exception is a call's result. Remove it, and retry in the caller's try and except",
 }

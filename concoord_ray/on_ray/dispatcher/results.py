@@ -35,7 +35,7 @@ def encode_outcome(outcome: Future[Any], referred: list[Reference], most_bytes: 
         return _failed(
             ResultTooLarge(
                 f"The result has {len(payload)} bytes, and at most {most_bytes} fit, so it is lost. For the next call, "
-                f"pass the ref on without awaiting it, or raise max_frame_bytes with concoord.restart()."
+                f"pass the ref on without awaiting it, or raise max_frame_bytes with concoord.restart(ENSEMBLE, ...)."
             )
         )
     return RefResult(kind, payload, text)

@@ -385,7 +385,7 @@ class Connection(asyncio.Protocol):
             return ValueError("an empty payload is not a frame: send at least one byte.")
         return FrameTooLarge(
             f"a message of {length} bytes to {self.peer} is above max_frame_bytes={self._max_frame_bytes}; nothing was "
-            "sent. Pass less data in one call, or raise max_frame_bytes with concoord.restart()."
+            "sent. Pass less data in one call, or raise max_frame_bytes with concoord.restart(ENSEMBLE, ...)."
         )
 
     def _abort(self, reason: str, *, is_bug: bool = False) -> None:

@@ -364,10 +364,12 @@ class Archiver:
         )
         if not self._saved_to:
             return f"{text} Its state is being saved."
-        recover = advise("recover", self._messenger.boot.name, source=..., force=True)
+        name = self._messenger.boot.name
+        recover = advise("recover", name, source=..., force=True)
         return (
-            f"{text} Its state is in {self._saved_to}: give that as source= (--source) to concoord.restore(), to copy "
-            f"an object. In the other cluster, {recover} takes all of it, and loses the calls since the takeover."
+            f"{text} Its state is in {self._saved_to}: give that as source= (--source) to concoord.restore(..., "
+            f"ensemble={name!r}), to copy an object. In the other cluster, {recover} takes all of it, and loses the "
+            f"calls since the takeover."
         )
 
     def _log(self, text: str) -> None:

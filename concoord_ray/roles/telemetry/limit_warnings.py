@@ -19,7 +19,7 @@ _LIFE_SHARE = 0.9
 #: By limit: what can be done instead of raising it.
 _REMEDIES = {
     "max_objects": ("Delete objects, or give families an idle_ttl, which deletes idle keys with their data"),
-    "max_idempotency_keys": "Shorten idempotency_ttl_s",
+    "max_idempotency_keys": "Shorten idempotency_ttl_s, after which a repeated call is executed again",
     "max_parked_calls": "Let fewer calls wait",
     "max_calls_per_process": "Keep fewer calls of one process in flight",
     "max_bytes_per_process": "Keep fewer large calls of one process in flight",
@@ -54,7 +54,7 @@ def _limit_warning(name: str, share: float, config: Config) -> str:
     limit = getattr(config, name)
     remedy = _REMEDIES[name]
     if name in config.__struct_fields__:  # The other limits are not settings.
-        remedy += f", or raise it with concoord.restart({name}={2 * limit})"
+        remedy += f", or raise it with concoord.restart(ENSEMBLE, {name}={2 * limit})"
     return f"{share:.0%} of {name}={limit} is in use, and calls fail at that limit. {remedy}."
 
 
@@ -63,5 +63,5 @@ def _certificate_warning(report: MemberReport) -> str:
     end = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(first_end_s))
     return (
         f"The TLS certificate on node {report.node_id:.8}, or that of its CA, ends at {end}. "
-        "No connection can be opened after that. Renew the files, and call concoord.restart()."
+        "No connection can be opened after that. Renew the files, and call concoord.restart(ENSEMBLE)."
     )

@@ -48,10 +48,10 @@ def test_options_that_cannot_work_are_refused_at_the_decorator(options: dict[str
     ("option", "values", "instead"),
     [
         ("num_cpus", (2, 4), "reserve nothing"),
-        ("runtime_env", ({"pip": ["x"]}, {"env_vars": {"A": "1"}}), r"init\(runtime_env"),
-        ("scheduling_strategy", ("SPREAD", NodeAffinitySchedulingStrategy("a" * 56, soft=False)), r"init\(label_sel"),
-        ("label_selector", ({"zone": "a"}, {"zone": "b"}), r"init\(label_selector"),
-        ("resources", ({"node:__internal_head__": 0.001}, {"disk": 1}), r"init\(label_selector"),
+        ("runtime_env", ({"pip": ["x"]}, {"env_vars": {"A": "1"}}), r"init\(ENSEMBLE, runtime_env"),
+        ("scheduling_strategy", ("SPREAD", NodeAffinitySchedulingStrategy("a" * 56, soft=False)), "label_selector"),
+        ("label_selector", ({"zone": "a"}, {"zone": "b"}), r"init\(ENSEMBLE, label_selector"),
+        ("resources", ({"node:__internal_head__": 0.001}, {"disk": 1}), r"init\(ENSEMBLE, label_selector"),
     ],
 )
 def test_options_for_an_actors_process_draw_one_warning(option: str, values: tuple[Any, ...], instead: str) -> None:

@@ -58,7 +58,7 @@ def test_the_status_warns_from_four_fifths_of_a_limit_and_stays_ready() -> None:
         created = [here.create(Counter) for _ in range(4)]
         (warning,) = until(lambda: status().near_limits)
         assert warning.startswith("80% of max_objects=5 is in use")
-        assert warning.endswith("concoord.restart(max_objects=10).")
+        assert warning.endswith("concoord.restart(ENSEMBLE, max_objects=10).")
         assert until(lambda: status().is_ready)
         assert warning in status().warnings
         report = here.roles[Role.REPLICA, 0].messenger.own_report()
@@ -100,5 +100,5 @@ def test_a_certificate_is_warned_of_in_the_last_tenth_of_its_life(
     for share, count in ((0.89, 0), (0.91, 1)):
         monkeypatch.setattr(time, "time", lambda: report.certificates[0][0] + share * 2 * 86_400)  # noqa: B023
         warnings = limit_warnings([report, report], Config())
-        assert ["Renew the files, and call concoord.restart()" in each for each in warnings] == [True] * count
+        assert ["Renew the files, and call concoord.restart(ENSEMBLE)" in each for each in warnings] == [True] * count
         assert with_limits(Meter(), report).gauges[CERTIFICATE_LIFE, ""] == pytest.approx(share, abs=0.005)

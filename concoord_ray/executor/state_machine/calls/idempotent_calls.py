@@ -89,8 +89,8 @@ class IdempotentCalls:
         text = (
             f"The ensemble has {n_keys} idempotency keys, and max_idempotency_keys is {limit}. This call was not "
             f"executed. Try again when older keys have expired; or raise the limit with "
-            f"concoord.restart(max_idempotency_keys=...). A shorter idempotency_ttl_s makes room too, but a call that "
-            f"is repeated after that time is executed again."
+            f"concoord.restart(ENSEMBLE, max_idempotency_keys=...). A shorter idempotency_ttl_s makes room too, but a "
+            f"call that is repeated after that time is executed again."
         )
         return refuse(Overloaded(text))
 

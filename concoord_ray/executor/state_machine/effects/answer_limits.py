@@ -69,7 +69,7 @@ class AnswerLimits:
             text = (
                 f"Call {seq} was executed, and its changes stay, but its result is lost: it has {size} bytes, and at "
                 f"most {config.max_payload_bytes} fit. Return less at a time, or raise max_frame_bytes with "
-                f"concoord.restart(). Items that it took from a queue go back there."
+                f"concoord.restart(ENSEMBLE, ...). Items that it took from a queue go back there."
             )
             return refuse(ResultTooLarge(text))
         if session.kept_bytes + size > config.max_kept_bytes or kept_bytes + size > _EXCESS * config.max_kept_bytes:

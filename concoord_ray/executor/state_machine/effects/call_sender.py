@@ -73,7 +73,7 @@ class CallSender:
         if len(entry.command) > self._max_payload_bytes:
             raise FrameTooLarge(
                 f"The arguments have over {self._max_payload_bytes} bytes, so the call was not made. Pass less at a "
-                f"time, or raise max_frame_bytes with concoord.restart()."
+                f"time, or raise max_frame_bytes with concoord.restart(ENSEMBLE, ...)."
             )
         if self._state.sent_calls.held and type(command) is Call:
             self._warn_if_held(object_id)

@@ -468,7 +468,7 @@ class OutgoingCalls:
     def _refuse(self, outbox: CallOutbox, call: OutboxCall) -> None:
         text = (
             f"The call of {call.label} has over {self._order_bytes} bytes, with the values of its refs, so it was not "
-            f"made. Pass fewer at a time, or raise max_frame_bytes with concoord.restart()."
+            f"made. Pass fewer at a time, or raise max_frame_bytes with concoord.restart(ENSEMBLE, ...)."
         )
         with entered(CallContext(self._effects, session=0, seq=0, caller="", object_id=outbox.object_id)):
             outbox.fail(call, RefResult(ResultKind.FAILED, encode(FrameTooLarge(text)), text))

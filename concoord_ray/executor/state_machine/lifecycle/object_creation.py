@@ -145,7 +145,7 @@ class Creation:
         if count + n_new <= self._max_objects:
             return None
         text = f"There are {count} objects in the ensemble, and max_objects is {self._max_objects}."
-        advice = "Raise it with concoord.restart(max_objects=...), or delete objects whose data you no longer need."
+        advice = "Raise it with concoord.restart(ENSEMBLE, max_objects=...), or delete objects with their data."
         return refuse(Overloaded(f"{text} {advice}"))
 
     def _delete_leftover(self, command: Create) -> None:

@@ -62,8 +62,8 @@ class Deletion:
         if info is not None and info.key_text:
             # The holder's release would reach the key's next object, and free another caller's grant.
             advice = (
-                "Even force=True does not delete the object of a key then: release it, or do so with kill_session "
-                "(or: concoord kill-session)"
+                "Even force=True does not delete the object of a key then: release it, or do so with "
+                "concoord.kill_session(ID, ensemble=ENSEMBLE) (or: concoord kill-session ID --name ENSEMBLE)"
             )
             refusal = self.refuse_if_held(command.object_id, advice, counts_expired=True)
         elif not command.force:

@@ -79,7 +79,7 @@ def refuse_command(fault: FaultRecord, command: Command | None) -> Answer:
                 f"The object stays quarantined: {text} Install what is missing, restart the replicas and try again; "
                 f"or use concoord.upgrade; or lose its data with concoord.delete. If answered calls cannot be "
                 f"replayed, concoord.resume(..., discard_calls=True) (--discard-calls) drops them, and loses their "
-                f"changes."
+                f"changes. Give each of them this object's ensemble as ensemble= (--name)."
             )
         )
     if fault.is_missing_code:

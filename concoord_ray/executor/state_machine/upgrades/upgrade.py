@@ -164,7 +164,9 @@ def _refuse_if_shared(record: Record) -> None:
     if len(record.group.objects) > 1 or record.group.deleted:
         raise UpgradeRefused(
             f"{named(record.info)} cannot be upgraded, since a Condition or a MultiLock has made it share state with "
-            f"another lock or condition. Nothing has changed. Delete it, and create it anew with the new class."
+            f"another lock or condition. Nothing has changed. Delete it, and create it anew with the new class. "
+            f"Then make each Condition and MultiLock of it anew too: an old Condition keeps the old lock, which does "
+            f"not exclude the holders of the new one."
         )
 
 

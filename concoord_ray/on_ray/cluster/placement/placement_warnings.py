@@ -76,8 +76,8 @@ def notes_of(seen: Observed) -> Iterator[str]:
         disk = " Its disk has the only copy of the data." if seen.config.storage and not seen.nodes_kept_alive else ""
         yield (
             f"members stay on the head node, so that the autoscaler can remove idle workers.{disk} To spread them, "
-            f"call concoord.restart() with placement='STRICT_SPREAD', label_selector or failure_domain, or make "
-            f"Ray's GCS fault-tolerant."
+            f"call concoord.restart(ENSEMBLE, ...) with placement='STRICT_SPREAD', label_selector or failure_domain, "
+            f"or make Ray's GCS fault-tolerant."
         )
     if kept := seen.nodes_kept_alive:
         if seen.stays_on_head:
