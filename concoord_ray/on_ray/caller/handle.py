@@ -852,9 +852,9 @@ class SpreadHandle(_FamilyHandle):
         """Return the handle of one shard, as if that were a whole family."""
         if not self._info.shards or self._ensemble_name not in self._info.ensembles:
             raise ConfigurationError(
-                f"{self!r} is not complete, or is a copy. Create it with keyed(), restore it in each of these "
-                f"ensembles, or erase it and its keys with concoord.delete({self.name!r}, "
-                f"ensemble={self._ensemble_name!r})."
+                f"{self!r} is not complete, or is a copy. Restore it in each of these ensembles; or create it with "
+                f"keyed(), and the missing keys begin empty; or erase it and its keys with "
+                f"concoord.delete({self.name!r}, ensemble={self._ensemble_name!r})."
             )
         ensemble, family_id = self._info.shards[self._info.ensembles.index(name)]
         info = replace(self._info, object_id=family_id, family=family_id, ensembles=(), shards=())
