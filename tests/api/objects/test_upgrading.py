@@ -898,6 +898,15 @@ def test_a_field_that_is_renamed_while_its_class_moves_is_missed_too(release: Re
     assert concoord.upgrade(budget, moved.Budget, convert).show() == (900, 900)
 
 
+def test_a_value_of_a_moved_class_is_not_mended_by_renaming_its_field_in_place(release: Release) -> None:
+    budget = release(BUDGET).Budget.remote()
+    budget.spend(900)
+    moved = release(BUDGET, "n_words", "spent", name="billing")
+    with pytest.raises(concoord.UpgradeRefused, match="replace each such value"):
+        concoord.upgrade(budget, moved.Budget, release(in_manual("def rename_n_words"), name="steps").rename_n_words)
+    assert budget.show() == (900, 900)
+
+
 def test_a_value_in_a_map_is_checked_only_if_the_upgrade_opens_it(release: Release) -> None:
     accounts = concoord.Map.remote({"ann": release(BUDGET).Account(900)})
     new = release(BUDGET, *NEW_FIELD).Account

@@ -150,9 +150,9 @@ class Checks:
         values = instances_in((*instances, *pending), {change.cls for change in changes}.union(rebuild.left_behind))
         reasons = []
         for old, new in rebuild.left_behind.items():
-            fields = constructor_fields(new)
-            missing = {name for value in values if type(value) is old for name in fields if not _has(value, name)}
-            if missing:
+            # The class counts, and not the value: one to which ``migrate`` has added a field still has its old methods.
+            missing = set(constructor_fields(new)).difference(known_fields(old), dir(old))
+            if missing and any(type(value) is old for value in values):
                 reasons.append(_explain_move(old, new, sorted(missing)))
         for change in changes:
             missing = {name for value in values if type(value) is change.cls for name in change.missing_in(value)}
