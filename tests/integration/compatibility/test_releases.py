@@ -87,7 +87,7 @@ def test_callers_of_both_releases_use_the_ensembles_of_both(releases: Releases) 
         assert staying.line(PATIENCE_S) == "new"
         shown = re.compile(f"Release {NEXT_RELEASE}; callers: [0-9]+ of {RELEASE}")
         until(lambda: shown.search(releases.command(new, "status", "--wait-ready", "--name", "new")))
-    releases.command(old, "shutdown", "--name", "old")
+    releases.command(old, "shutdown", "--name", "old", "--yes")
     releases.command(new, "shutdown", "--name", "new", "--yes")
 
 
