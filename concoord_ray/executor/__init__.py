@@ -12,7 +12,7 @@ The replica keeps consensus, the log and the leases, so these go on whatever use
 
 1. Before user code runs, the executor writes slot, entry and object to shared memory (``protocol.execution_marker``).
 2. It dies twice in one place, or its marker stands still for ``method_timeout_s``, or it takes too much memory
-   (``process.memory_monitor``). ``supervision.supervisor`` wakes the standby, replays the log up to that slot, and
+   (``memory_monitor``). The replica's ``supervisor`` wakes the standby, replays the log up to that slot, and
    waits.
 3. If another replica has survived the slot, the fault is local: that one leads, and this one takes its snapshot.
    Otherwise the leader proposes a fault record, "this object is quarantined from slot s, entry i"

@@ -1,4 +1,4 @@
-"""All that puts an ensemble on Ray. The folders below this one work without Ray.
+"""All that puts an ensemble on Ray. The members, the client and the executor themselves work without Ray.
 
 - ``cluster``: the acceptors, replicas and registries as Ray actors (``cluster.actors``), in placement groups.
 - ``caller``: handles and their ``ObjectRef``s, in a driver, a task or an actor.
