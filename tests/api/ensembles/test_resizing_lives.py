@@ -17,7 +17,7 @@ from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.layout import PendingResize
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.testing import local
-from tests.api.ensembles.conftest import Cluster
+from tests.support.fake_cluster import Cluster
 
 
 def begin(plan: Plan) -> Plan:

@@ -24,7 +24,7 @@ from concoord_ray.on_ray.handover import observer
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role, View
 from concoord_ray.protocol.net.handshake import Address
-from tests.api.ensembles.conftest import Cluster, Died, Paused, die, holder
+from tests.support.fake_cluster import Cluster, Died, Paused, die, holder
 
 
 def cannot_be_placed() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from concoord_ray.on_ray.cluster.records import gcs_register
 from concoord_ray.on_ray.cluster.records.gcs_register import Register, register_names
-from tests.api.ensembles.conftest import Store
+from tests.support.fake_cluster import Store
 
 REGISTER = Register("plan", "here")
 

@@ -25,7 +25,7 @@ from concoord_ray.roles.persistence.archiver import run_info
 from concoord_ray.storage.archive.chain import Chain
 from concoord_ray.storage.archive.manifest import Manifest, ManifestKind, RunInfo
 from concoord_ray.storage.archive.ownership import DesiredState, OwnershipRecord, OwnershipState, Reason
-from tests.api.ensembles.conftest import Cluster, Died, die
+from tests.support.fake_cluster import Cluster, Died, die
 
 #: An owner that counts as silent at once, and whose clock was far ahead.
 GENERATION = 4 * 10**15

@@ -21,7 +21,7 @@ from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.snapshots import header
 from concoord_ray.storage.disk.decided_log_files import read_saved
 from concoord_ray.storage.disk.snapshot_format import write_file
-from tests.api.ensembles.conftest import Cluster, Died, Elsewhere, Paused, die, holder, state
+from tests.support.fake_cluster import Cluster, Died, Elsewhere, Paused, die, holder, state
 
 OLD = "e" * 32
 

@@ -21,7 +21,7 @@ from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role, View
-from tests.api.ensembles.conftest import Cluster
+from tests.support.fake_cluster import Cluster
 from tests.support.releases import LAST_RELEASE, accept_last_release
 
 pytestmark = pytest.mark.usefixtures("cluster")

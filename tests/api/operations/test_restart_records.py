@@ -16,7 +16,7 @@ from concoord_ray.on_ray.cluster.records.gcs import Phase, Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.version_compatibility import RELEASE
-from tests.api.ensembles.conftest import Cluster, holder, state
+from tests.support.fake_cluster import Cluster, holder, state
 from tests.support.releases import LAST_RELEASE, accept_last_release
 
 
