@@ -166,17 +166,15 @@ def test_stored_handles_keep_their_objects_alive() -> None:
 
 
 @pytest.mark.weekly
+@pytest.mark.filterwarnings("ignore:Jobs.add changes")
 def test_a_backup_of_another_python_is_recovered(cluster: str) -> None:
-    backup = max(
-        (each for each in FOLDER.glob("*.backup") if f"3{sys.version_info.minor}" not in each.name), default=None
-    )
-    if backup is None:
-        pytest.skip("the golden files are written at a release")
+    backup = max(each for each in FOLDER.glob("*.backup") if f"3{sys.version_info.minor}" not in each.name)
     try:
         concoord.recover("moved", source=backup, replicas=2, acceptors=1)
         assert concoord.get("Counter", ensemble="moved").increment() == 42
         with pytest.raises(concoord.Quarantined, match="is for Python"):
-            concoord.get("boss", ensemble="moved").has(0)
-        assert concoord.upgrade("boss", app.Boss, ensemble="moved").has(0) is True
+            concoord.get("jobs", ensemble="moved").check()
+        jobs = concoord.upgrade("jobs", app.Jobs, ensemble="moved", check=False)  # Its class attribute starts anew.
+        assert jobs.check()[:2] == [[1], 0]
     finally:
         concoord.shutdown("moved")

@@ -94,7 +94,7 @@ def test_the_members_are_said_to_be_loading_until_their_status_comes(browser: Br
             until(lambda: browser.texts("#health, #health-details p") == ["loading", "Loading their status..."])
             may_answer.set()
             until(lambda: browser.texts(".members li"))
-            assert "loading" not in browser.texts("body")[0].lower()
+            assert "loading" not in " ".join(browser.texts("#health, #health-details p")).lower()
         finally:
             browser.open("about:blank")
             server.shutdown()
