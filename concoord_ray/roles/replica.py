@@ -323,7 +323,8 @@ class ReplicaRole(MessageHandler):
             self._archiver.tick(now_s)
         store = self._snapshot_store
         store.tick(now_s)
-        store.schedule.record_memory(supervisor.status.used_bytes, core.applied_slot, is_at_rest=was_resting)
+        if not self._is_ending:  # The pause of a restart looks like rest, but callers wait for the leader's snapshot.
+            store.schedule.record_memory(supervisor.status.used_bytes, core.applied_slot, is_at_rest=was_resting)
         self._take_snapshot_if_needed()
         if supervisor.is_idle and not self._is_displaced:
             self._rest.begin_if_quiet(core, now_s)

@@ -100,3 +100,18 @@ def test_a_rest_ends_when_something_is_due(due: str) -> None:
         return role
 
     assert next_tick_s(make) == pytest.approx(0.05, abs=SLACK_S)
+
+
+@pytest.mark.parametrize("is_serving", [True, False])
+def test_grown_memory_makes_no_snapshot_due_in_the_pause_of_a_restart(is_serving: bool) -> None:
+    record_memory = Mock()
+
+    def make(now_s: float) -> Any:
+        role = follower(now_s)
+        role._snapshot_store.schedule.record_memory = record_memory
+        if not is_serving:
+            role.stop_serving()
+        return role
+
+    next_tick_s(make)
+    assert record_memory.called == is_serving
