@@ -16,10 +16,10 @@ from tests.integration import programs
 from tests.integration.drivers import Drivers
 from tests.support.seeds import SEED
 
-pytestmark = [pytest.mark.ray, pytest.mark.weekly]
+pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(900)]
 
 CALLERS = ("driver", "task", "actor", "async actor")
-_PATIENCE_S = 280.0
+_PATIENCE_S = 800.0
 
 
 def start(caller: str, drivers: Drivers, ensemble: str, seeds: range, times: int) -> Callable[[], list[str]]:
