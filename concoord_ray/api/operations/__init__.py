@@ -1,4 +1,4 @@
-"""What an operator does to a running ensemble.
+"""The operator's functions for a running ensemble.
 
 ``inspection`` and ``deadlocks`` show why a job is stuck, ``sessions`` takes from a process what it holds, and
 ``resuming`` ends a quarantine. ``draining`` and ``restart_members`` replace members.

@@ -1,4 +1,4 @@
-"""What becomes of a call, apart from running its method.
+"""The steps of a call, apart from running its method.
 
 ``method_results`` turns a result into an answer. ``idempotent_calls`` executes a call with an idempotency key once.
 ``object_calls`` offers the calls between objects to the leader, executes them, and delivers their answers.

@@ -1,4 +1,4 @@
-"""What a method can ask of the state machine while it runs. It sees only ``effects``, and the others serve that.
+"""The state machine's services to a running method. The method sees only ``effects``, and the others serve that.
 
 - ``outbox`` collects replies and reports for the replica, within ``answer_limits``, and with ``printed_text_buffer``.
 - ``parked_calls`` records which calls wait; ``async_calls`` runs the event loop.
