@@ -83,7 +83,8 @@ def _refuse_old_release(module: str) -> None:
 
     raise OtherVersion(
         f"A handle, a proxy or a process of concoord_ray 0.7.0 or earlier asks for {module}, and cannot work with "
-        f"{RELEASE}. Install that everywhere, and write proxies again with 'concoord object'. {CARRY_OVER}"
+        f"{RELEASE}. Install that everywhere, and write proxies again with 'concoord object'. The sample objects are "
+        f"now in {_PACKAGE}.cli.classic.samples. {CARRY_OVER}"
     )
 
 
