@@ -1,8 +1,8 @@
 """``make bench``: what calls, locks, a start and a failover cost, next to Ray actors, etcd, ZooKeeper and Redis.
 
-Prints one table, and writes its figures to ``bench.json`` and a plot to ``bench.svg``. It takes some five minutes, and
-means little while the machine does anything else. The targets of the rows that ``--floor`` prints are goals. Each of
-the others is what an earlier release has reached on two cores, with a margin for the noise between runs.
+Prints one table, and writes its figures to ``bench.json`` and a plot to ``bench.svg``. It takes a quarter of an hour,
+and means little while the machine does anything else. Some of the targets are goals that no release has reached, so
+"missed" need not mean that something has become slower. To see that, compare the ratios with ``docs/speed.md``.
 With ``--network`` it runs ``network.py`` instead.
 """
 
