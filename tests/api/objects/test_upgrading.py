@@ -821,7 +821,7 @@ def test_a_field_in_a_slot_is_renamed_in_two_upgrades(release: Release) -> None:
     budget = release(BUDGET, *edits).Budget.remote()
     budget.spend(900)
     renamed = release(BUDGET, *edits, "n_words", "spent", "self.spent", "self.n_words").Budget
-    with pytest.raises(concoord.UpgradeRefused, match=r"'n_words'\. Nothing has changed.*keep an old slot"):
+    with pytest.raises(concoord.UpgradeRefused, match=r"'n_words'.* Nothing has changed.*keep an old slot"):
         concoord.upgrade(budget, renamed)
     concoord.upgrade(budget, release(BUDGET, *edits, ": int", ": int\n    spent: int").Budget, move)
     assert concoord.upgrade(budget, renamed).show() == (900, 900)
