@@ -35,29 +35,44 @@ class _InMethods:
         self._ray = ray
         self._name = name
         self._replacement = replacement
-        self._outer = getattr(ray, name)
+        self.outer = getattr(ray, name)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        return (self._outer if sandboxed_call() is None else self._replacement)(*args, **kwargs)
+        return (self.outer if sandboxed_call() is None else self._replacement)(*args, **kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return getattr, (self._ray, self._name)
 
+
+class _RayPatch:
+    """Puts an ``_InMethods`` in the place of a function of Ray.
+
+    Meanwhile another thread may replace the function too, as ``local()`` and ``mock.patch`` do. That thread keeps the
+    wrapper, and puts it back later. So no wrapper is used twice: it could come to wrap itself.
+    """
+
+    def __init__(self, ray: Any, name: str, replacement: Callable[..., Any]) -> None:
+        self._functions = vars(ray)
+        self._name = name
+        self._new_wrapper = partial(_InMethods, ray, name, replacement)
+        self._wrapper = self._new_wrapper()
+
     def apply(self) -> None:
-        self._outer = getattr(self._ray, self._name)  # A local ensemble has replaced some of them too.
-        setattr(self._ray, self._name, self)
+        wrapper = self._wrapper = self._new_wrapper()
+        # This statement calls nothing, so no other thread can replace the function between the read and the write.
+        wrapper.outer, self._functions[self._name] = self._functions[self._name], wrapper
 
     def undo(self) -> None:
-        if getattr(self._ray, self._name) is self:
-            setattr(self._ray, self._name, self._outer)
+        if self._functions[self._name] is self._wrapper:
+            self._functions[self._name] = self._wrapper.outer
 
 
 def ray_patches(ray: Any) -> Iterator[Patch]:
     """Yield the patches for the module ``ray``."""
-    yield _InMethods(ray, "cancel", cancel_call)
-    yield _InMethods(ray, "kill", kill_actor)
+    yield _RayPatch(ray, "cancel", cancel_call)
+    yield _RayPatch(ray, "kill", kill_actor)
     for name, text in _REFUSALS.items():
-        yield _InMethods(ray, name, partial(_refuse, text))
+        yield _RayPatch(ray, name, partial(_refuse, text))
 
 
 def _refuse(text: str, /, *_: Any, **__: Any) -> NoReturn:
