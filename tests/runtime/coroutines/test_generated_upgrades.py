@@ -258,11 +258,13 @@ class Story:
         if refusal:
             self.check_that_it_breaks(module, migrate)
             self.compare()
-            pasted = re.search(r"^    def migrate.*?(?=\n\n)", refusal, re.DOTALL | re.MULTILINE)
-            if pasted is None or "is gone" in refusal:
-                assert "is gone" in refusal
+            if "is gone" in refusal:
                 return
-            module = self.module_of(release, textwrap.dedent(pasted[0]))
+            # The refusal has to name all that is missing, since ``migrate`` sets nothing else.
+            missing = sorted(set(re.findall(r"self\.(attribute\d+)", refusal)))
+            assert missing, refusal
+            assignments = "".join(f"    self.{name} = [{name!r}]\n" for name in missing)
+            module = self.module_of(release, f"def migrate(self):\n{assignments}")
             migrate = module.migrate
             assert not self.send_upgrade(module, migrate)
         self.release = release
@@ -304,8 +306,14 @@ def story(request: pytest.FixtureRequest, load: Load, tmp_path: Path) -> Iterato
     story.model.close()
 
 
+#: The story of seed 26 needs a ``migrate`` for a new attribute.
+SEEDS_FOR_EACH_CHANGE = (18, 19, 20, 26)
+
+
 @pytest.mark.parametrize(
-    "story", [*range(18, 21), *(pytest.param(seed, marks=pytest.mark.weekly) for seed in range(21, 120))], indirect=True
+    "story",
+    [pytest.param(seed, marks=[pytest.mark.weekly] * (seed not in SEEDS_FOR_EACH_CHANGE)) for seed in range(18, 120)],
+    indirect=True,
 )
 def test_each_upgrade_is_refused_or_does_what_plain_python_does(story: Story) -> None:
     story.tell(n_upgrades=5)
