@@ -205,6 +205,13 @@ class LocalTasks:
             threading.Thread(target=self._run_tasks, name="concoord-task", daemon=True).start()
         return refs
 
+    def cancel(self, ref: Any, **keywords: bool) -> None:
+        """Cancel a local call, or the call of a real actor."""
+        if isinstance(ref, LocalRef):
+            ref.cancel()  # The block may have ended, and ``ray.cancel`` would then start Ray.
+        else:
+            ray.cancel(ref, **keywords)
+
     def _new_refs(self, count: int) -> list[LocalTaskRef]:
         refs = [LocalTaskRef(self._clock) for _ in range(count)]
         futures = [ref.future() for ref in refs]

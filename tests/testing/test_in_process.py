@@ -386,3 +386,30 @@ def test_real_time_does_not_end_the_timeout_of_a_method() -> None:
         assert ray.wait([waiting], timeout=0)[0] == []
         ensemble.advance(0.02)
         assert ray.get(waiting) is False
+
+
+def test_a_task_that_is_cancelled_after_the_block_does_not_start_ray() -> None:
+    has_begun = threading.Event()
+    may_end = threading.Event()
+
+    @ray.remote
+    def work() -> None:
+        has_begun.set()
+        may_end.wait(PATIENCE_S)
+
+    @concoord.replicated
+    class Job(concoord.Typed):
+        def start(self) -> None:
+            self.ref = work.remote()
+
+    earlier_threads = set(threading.enumerate())
+    with mock.patch.object(ray, "cancel") as of_ray:  # The real function would call ray.init.
+        with local():
+            job = Job.remote()
+            job.start()
+            assert has_begun.wait(PATIENCE_S)
+            (dispatcher,) = (each for each in set(threading.enumerate()) - earlier_threads if "dispatcher" in each.name)
+        dispatcher.join(PATIENCE_S)
+    may_end.set()
+    assert not dispatcher.is_alive()
+    of_ray.assert_not_called()

@@ -99,6 +99,9 @@ class _RayBackend:
             raise ray.exceptions.RayTaskError("", text, ray.exceptions.TaskPlacementGroupRemoved())
         self._known_groups.add(group.id)
 
+    def cancel(self, ref: Any, **keywords: bool) -> None:
+        ray.cancel(ref, **keywords)
+
     def kill(self, actor: Any, *, no_restart: bool) -> None:
         ray.kill(actor, no_restart=no_restart)
 

@@ -68,6 +68,9 @@ class Backend(ActorBackend, Protocol):
     def submit(self, callee: Any, args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
         """Call a remote function, or the class or a method of an actor, and return what its ``.remote()`` returns."""
 
+    def cancel(self, ref: Any, **keywords: bool) -> None:
+        """Cancel a call, with the keywords and the errors of ``ray.cancel``."""
+
     def measure(self, ref: Any, then: Callable[[int], None]) -> None:
         """Call ``then`` on any thread, with the size of a call's result, when that is there. Do not fetch it."""
 
@@ -161,7 +164,7 @@ class Submitter:
                 self._backend.flush()
                 self._is_flushed = True
             try:
-                ray.cancel(ref, **keywords)
+                self._backend.cancel(ref, **keywords)
             except (TypeError, ValueError) as error:  # The call has failed before it was submitted.
                 logger.info("a call was not cancelled: %s", error)
                 return False

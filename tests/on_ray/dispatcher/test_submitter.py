@@ -108,9 +108,8 @@ def test_a_suspect_is_given_up_only_if_dispatchers_have_died_while_they_unpickle
     assert "have crashed" in str(submit_lost(CrashCounts(saved[-1]), n_losses=2).backend.put.call_args.args[0])
 
 
-def test_ray_has_taken_up_a_call_before_it_is_cancelled(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ray_has_taken_up_a_call_before_it_is_cancelled() -> None:
     rig = Rig()
-    monkeypatch.setattr(ray, "cancel", rig.backend.cancel)
     rig.run(*pickled_call(echo, 1))
     rig.backend.reset_mock()
     rig.submitter.carry_out(Orders([Order(1, "call", 2, None, {}, {"force": False})], deleted=[1]))
