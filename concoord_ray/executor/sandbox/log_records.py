@@ -12,9 +12,10 @@ from __future__ import annotations
 import json
 import logging
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
-from concoord_ray.executor.sandbox.stdlib_patches import Assignment, Patch
+from concoord_ray.executor.sandbox.stdlib_patches import Patch
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.runtime.context import CallContext, sandboxed_call
 
@@ -28,10 +29,29 @@ _ADDED_BY = "_concoord_added_by"
 _IS_BASIC = "_concoord_is_basic"
 
 
+class _LoggerPatch(NamedTuple):
+    """Replaces a method of ``logging.Logger``, but never a mock, which a test's thread may begin or end at any time."""
+
+    name: str
+    real: Callable[..., object]
+    replacement: Callable[..., object]
+
+    def apply(self) -> None:
+        if vars(logging.Logger)[self.name] is self.real:
+            setattr(logging.Logger, self.name, self.replacement)
+
+    def undo(self) -> None:
+        if vars(logging.Logger)[self.name] is self.replacement:
+            setattr(logging.Logger, self.name, self.real)
+
+
 def logging_patches() -> list[Patch]:
     """Return the patches of ``logging.Logger``."""
-    methods = {"addHandler": _add_handler, "callHandlers": _call_handlers, "isEnabledFor": _is_enabled_for}
-    return [Assignment(logging.Logger, name, method) for name, method in methods.items()]
+    return [
+        _LoggerPatch("addHandler", _real_add_handler, _add_handler),
+        _LoggerPatch("callHandlers", _real_call_handlers, _call_handlers),
+        _LoggerPatch("isEnabledFor", _real_is_enabled_for, _is_enabled_for),
+    ]
 
 
 def _add_handler(logger: logging.Logger, hdlr: logging.Handler) -> None:

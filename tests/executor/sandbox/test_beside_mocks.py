@@ -1,9 +1,10 @@
-"""A test may replace Ray's functions while a thread of a local ensemble is inside the sandbox."""
+"""A test may replace functions while a thread of a local ensemble is inside the sandbox."""
 
 from __future__ import annotations
 
 import contextlib
 import itertools
+import logging
 from functools import partial
 from typing import Any
 from unittest import mock
@@ -24,6 +25,7 @@ NAMES = ("get", "wait", "put", "cancel", "kill", "init")
 def _fake_ray(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in NAMES:
         monkeypatch.setattr(ray, name, lambda *_, **__: "of Ray")
+    monkeypatch.setattr(logging.Logger, "isEnabledFor", logging.Logger.isEnabledFor)  # No mock may reach other tests.
 
 
 def call(name: str) -> Any:
@@ -39,6 +41,7 @@ def test_a_mock_and_the_sandbox_begin_and_end_in_any_order(begin: int, end: int)
     with contextlib.ExitStack() as sandbox, contextlib.ExitStack() as mocks:
         for step in range(N_STEPS):
             if step == begin:
+                mocks.enter_context(mock.patch.object(logging.Logger, "isEnabledFor", return_value="mocked"))
                 for name in NAMES:
                     mocks.enter_context(mock.patch.object(ray, name, partial(spy, getattr(ray, name))))
             elif step == end:
@@ -47,7 +50,9 @@ def test_a_mock_and_the_sandbox_begin_and_end_in_any_order(begin: int, end: int)
                 sandbox.close()
             else:
                 sandbox.enter_context(SANDBOX)
-            assert set(map(call, NAMES)) == {"seen of Ray" if begin <= step < end else "of Ray"}
+            is_mocked = begin <= step < end
+            assert set(map(call, NAMES)) == {"seen of Ray" if is_mocked else "of Ray"}
+            assert logging.root.isEnabledFor(logging.CRITICAL) == ("mocked" if is_mocked else True)
 
 
 def test_a_local_ensemble_begins_while_another_executes_a_slot() -> None:
