@@ -219,7 +219,7 @@ def _leads_on(original: Any, self: Replica, *more: Any) -> None:
         original(self, *more)
 
 
-@mutant(Replica, "confirm", Kind.FULL, "Linearizable", seeds=400, first_seed=1000)  # About one seed in 500 finds it.
+@mutant(Replica, "confirm", Kind.FULL, "Linearizable", seeds=1500)  # About one seed in 500 finds it.
 def _reads_unconfirmed(original: Any, self: Replica, now_s: float) -> int:
     """A read is served without a confirmation round."""
     self.quorum_check.confirmed_nonce = original(self, now_s)

@@ -348,7 +348,7 @@ def _drops(self: Any, items: Any, *_: Any, **__: Any) -> None:
         self._end_delivery(item)
 
 
-@mutant(WaitingKeys, "add", Kind.WORK, "EveryJobIsDoneOnce", seeds=20)
+@mutant(WaitingKeys, "add", Kind.WORK, "EveryJobIsDoneOnce", seeds=100)
 def _forgets_the_key(self: WaitingKeys, waiting: Any) -> None:
     """A put that has waited does not use up its key."""
 
