@@ -176,6 +176,8 @@ class AntiEntropy:
 
     def _report(self, replica: Replica, stopping_fault: FaultRecord | None, now_s: float) -> None:
         """Tell the leader which objects have other states here than the log says, and which have replied otherwise."""
+        if replica.progress.is_wrong:  # It is out of step (Rule R23), so even a deterministic object differs here.
+            return
         faults = list(self.differences[:_MOST_REPORTED])
         if stopping_fault is not None and may_follow_from_difference(stopping_fault):
             faults.append(stopping_fault)

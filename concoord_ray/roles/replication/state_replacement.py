@@ -118,6 +118,7 @@ class StateReplacement:
             self._in_step_from = next_slot
             self._out_of_step_at_s = now_s
             self._source.drop()
+            replica.progress.is_wrong = True  # At once, since the same results may lead to a report of differences.
             replica.election.is_barred = True
             if replica.is_leader or replica.leader.is_scouting:  # Its answers may be wrong.
                 replica.abdicate(now_s)

@@ -16,7 +16,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import NotLeader, Read, Reply, Request
 from concoord_ray.protocol.commands import Outcome
 from concoord_ray.protocol.decoding import decode_batch
-from concoord_ray.protocol.user_code_faults import FaultRecord
+from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
 from concoord_ray.roles.replication.anti_entropy import AntiEntropy
 from concoord_ray.roles.replication.repair_pauses import RepairPauses
 from concoord_ray.roles.replication.snapshot_transfer import Snapshot
@@ -282,6 +282,20 @@ def test_a_candidate_that_is_out_of_step_gives_up_and_asks_for_a_snapshot_with_t
     assert not one.leader.is_scouting
     state.tick(0.3)
     assert [message.above for _, message in sent(one.outputs) if isinstance(message, SnapshotPull)] == [39]
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_follower_that_is_out_of_step_reports_no_difference(is_late: bool) -> None:
+    """It has executed a call that the others have skipped, which says nothing about the object's class."""
+    one = follower(0)
+    one.election.leader = replica(1)
+    anti_entropy = AntiEntropy(CONFIG)
+    difference = FaultRecord((1,), "self.total", "differs", slot=39, kind=FaultKind.STATE)
+    anti_entropy.note_differences((difference,), rollback_slot=0)
+    StateReplacement(one, CONFIG).obey(LATE, 40, is_late=is_late, now_s=0.2)
+    anti_entropy.executed(Applied(40, [], []), one, 0.2)
+    anti_entropy.tick(one, None, 0.2)
+    assert [to for to, _ in sent(one.outputs)] == ([] if is_late else [replica(1)])
 
 
 def test_a_leader_that_is_out_of_step_sends_no_results() -> None:
