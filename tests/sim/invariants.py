@@ -557,7 +557,8 @@ class Watch:
         self.compared = ComparedInTime()
         self.reports = ReportsFollowTheRules()
         self.counts: Counter[str] = Counter()
-        self.fault_records: dict[FaultRecord, None] = {}
+        #: The fault records in the log, each with the slot that carries it.
+        self.fault_records: dict[FaultRecord, int] = {}
         #: Whether user code fails by chance, so that replicas differ between a fault and its fault record.
         self.is_flaky = False
         #: Whether methods are random, so that executions differ in their replies.

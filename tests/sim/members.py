@@ -358,13 +358,13 @@ class WatchedMachine(StateMachine):
     def apply_batch(self, slot: int, batch: Any, fault_records: Any = ()) -> None:
         before = len(self.outbox.applied.replies)
         super().apply_batch(slot, batch, fault_records)
+        self._watch.fault_records.update(dict.fromkeys(batch.fault_records, slot))
         if not self.is_watched:
             return
         now = self.state
         state = (now.clock.time_ns, now.clock.wall_ns, now.tokens.last_token, now.sessions.next_id, len(now.sessions))
         for ended in self.outbox.applied.events_of(SessionEnded):
             self._watch.ended_sessions_ns.setdefault(ended.session, self._scheduler.now_ns)
-        self._watch.fault_records.update(dict.fromkeys(batch.fault_records))
         for logged in batch.digests:
             self._watch.compared.checked(self._me, logged, self._scheduler.now_s)
         self._watch.counts["reports"] += len(batch.differences)
@@ -373,7 +373,18 @@ class WatchedMachine(StateMachine):
             raise Broken(CheckpointsAgree(), f"{self._me} differs in slot {slot}: {differences or 'the rest'}")
         self._watch.reports.check(slot, batch, now)
         NoLostWakeups().check(self._me, self)
-        self._watch.executed(self._me, slot, encode_message(batch), self.outbox.applied.replies[before:], state)
+        replies = [] if self._has_missed_fault(slot) else self.outbox.applied.replies[before:]
+        self._watch.executed(self._me, slot, encode_message(batch), replies, state)
+
+    def _has_missed_fault(self, slot: int) -> bool:
+        """Return whether this replica has survived a call that a later fault record skips (Rule R23).
+
+        Its replies may differ until it goes back. ``ExactlyOnce.received`` fails if a client gets such a reply.
+        """
+        return self._watch.is_flaky and any(
+            fault.slot <= slot < logged_slot and fault not in self.state.quarantines.pending
+            for fault, logged_slot in self._watch.fault_records.items()
+        )
 
     def save(self, *arguments: Any, **more: Any) -> Written:
         from_s, until_s = Process.current.unsaved_s
