@@ -61,6 +61,8 @@ class _RayPatch:
         wrapper = self._wrapper = self._new_wrapper()
         # This statement calls nothing, so no other thread can replace the function between the read and the write.
         wrapper.outer, self._functions[self._name] = self._functions[self._name], wrapper
+        if type(wrapper.outer) is _InMethods:  # A mock has put it back. Such wrappers must not pile up.
+            wrapper.outer = wrapper.outer.outer
 
     def undo(self) -> None:
         if self._functions[self._name] is self._wrapper:

@@ -61,3 +61,13 @@ def test_a_local_ensemble_begins_while_another_executes_a_slot() -> None:
             stack.enter_context(local())
         assert ray.get(concoord.Counter.remote().increment.remote()) == 1
     assert set(map(call, NAMES)) == {"of Ray"}
+
+
+def test_wrappers_that_mocks_put_back_do_not_pile_up() -> None:
+    original = ray.get
+    for _ in range(3):
+        with contextlib.ExitStack() as mocks, SANDBOX:
+            mocks.enter_context(mock.patch.object(ray, "get"))
+    with SANDBOX:
+        pass
+    assert ray.get is original
