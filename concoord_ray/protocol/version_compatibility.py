@@ -23,7 +23,7 @@ from concoord_ray.errors import OtherVersion
 from concoord_ray.protocol.commands import Create, ObjectInfo
 
 #: The release of this package.
-RELEASE = "0.8.0"
+RELEASE = "0.9.0"
 #: The oldest release whose snapshots this one reads, and whose callers it serves. As a rule that is the one before it.
 OLDEST_RELEASE = "0.8.0"
 #: The advice for the state, or the ensemble, of a release before that.
