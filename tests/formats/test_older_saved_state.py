@@ -36,9 +36,9 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.saved_state import SavedState
-from concoord_ray.protocol.snapshots import format_of
+from concoord_ray.protocol.snapshots import OLDEST_FORMAT, format_of
 from concoord_ray.protocol.user_code_faults import FaultRecord
-from concoord_ray.protocol.version_compatibility import RELEASE
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
 from concoord_ray.storage.archive.chain import Chain
 from concoord_ray.storage.archive.manifest import RunInfo
 from concoord_ray.storage.disk.acceptor_storage import read_votes
@@ -51,22 +51,16 @@ from tests.executor.state_machine.quarantine.test_quarantine import JudgedLog, W
 from tests.formats.write import write_directories
 from tests.storage.disk.pieces import accepted, opened
 from tests.storage.disk.remnants import FIRST, NAME, Disk
-from tests.support.releases import LAST_FORMAT, LAST_RELEASE, accept_last_release
 
-NEEDS_LOG = f"has calls in the log of an earlier release.*Nothing was changed.*with concoord_ray {LAST_RELEASE}"
-TOO_OLD = f"by a release before {LAST_RELEASE}.*Nothing was changed.*read them with the old release"
-
-
-@pytest.fixture(autouse=True)
-def _with_a_last_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    accept_last_release(monkeypatch)
+NEEDS_LOG = f"has calls in the log of an earlier release.*Nothing was changed.*with concoord_ray {OLDEST_RELEASE}"
+TOO_OLD = f"by a release before {OLDEST_RELEASE}.*Nothing was changed.*read them with the old release"
 
 
 def slot_at(second: float, *commands: Command, **fields: Any) -> bytes:
     """Return the value of a slot as the last release's leader has logged it."""
     entries = tuple(Entry(1, 1, (), encode_message(command)) for command in commands)
     time_ns = round(second * SECOND_NS)
-    return encode_message(Batch(time_ns, time_ns, entries, rules_version=LAST_FORMAT, **fields))
+    return encode_message(Batch(time_ns, time_ns, entries, rules_version=OLDEST_FORMAT, **fields))
 
 
 #: Logs after the last snapshot. A shutdown can leave the first kind, and only a crash the second.
@@ -104,7 +98,7 @@ def snapshot() -> bytes:
     """A snapshot with the last release's format."""
     client = Log().open()
     client.create(Worker, name="worker")
-    return in_format(bytes(client.log.machines[0].snapshot()), LAST_FORMAT)
+    return in_format(bytes(client.log.machines[0].snapshot()), OLDEST_FORMAT)
 
 
 @pytest.fixture
@@ -112,7 +106,7 @@ def crashed(tmp_path: Path, snapshot: bytes, monkeypatch: pytest.MonkeyPatch) ->
     """A folder with an archive and the directories of two members, in which the last release has left a log."""
     with monkeypatch.context() as patch:
         for module in ("acceptor_storage", "watermark", "snapshot_format"):
-            patch.setattr(f"concoord_ray.storage.disk.{module}.FILE_FORMAT", LAST_FORMAT)
+            patch.setattr(f"concoord_ray.storage.disk.{module}.FILE_FORMAT", OLDEST_FORMAT)
         write_directories(tmp_path, snapshot, [slot_at(0)] * SavedState.of(snapshot).next_slot + OF_A_CRASH["a call"])
     return tmp_path
 
@@ -149,16 +143,16 @@ def test_the_log_of_the_last_release_is_refused_in_every_source(crashed: Path) -
 def test_a_backup_is_read_only_if_it_is_of_the_last_release(snapshot: bytes, tmp_path: Path) -> None:
     backup = tmp_path / "backup"
     backup_writer(backup)(snapshot)
-    assert backup.read_bytes()[8:10] == struct.pack(">H", LAST_FORMAT), "that release reads it too"
+    assert backup.read_bytes()[8:10] == struct.pack(">H", OLDEST_FORMAT), "that release reads it too"
     assert read_source(backup, "default", None, ignore_progress).saved.snapshot == snapshot
-    backup_writer(backup)(in_format(snapshot, LAST_FORMAT - 1))
+    backup_writer(backup)(in_format(snapshot, OLDEST_FORMAT - 1))
     with pytest.raises(OtherVersion, match=TOO_OLD):
         read_source(backup, "default", None, ignore_progress)
 
 
 def test_the_log_in_an_archive_follows_a_snapshot_of_its_own_release(snapshot: bytes, tmp_path: Path) -> None:
     chain = Chain(f"file://{tmp_path}", "default")
-    old = RunInfo("old", "here", 1, "here", 3, "3.12", release=LAST_RELEASE)
+    old = RunInfo("old", "here", 1, "here", 3, "3.12", release=OLDEST_RELEASE)
     assert chain.claim(old, None, seed=snapshot)
     machine = StateMachine("here")
     machine.restore(snapshot, load=False)
@@ -185,12 +179,14 @@ def test_calls_that_the_last_release_has_kept_for_a_quarantined_object_are_not_r
     machine = log.machines[0]
     own = bytes(machine.snapshot())
     check_kept_calls(SavedState.of(own), "it")
-    with pytest.raises(OtherVersion, match=f"only concoord_ray {LAST_RELEASE} can replay.*worker.*Nothing was changed"):
-        check_kept_calls(SavedState.of(in_format(own, LAST_FORMAT)), "it")
+    with pytest.raises(
+        OtherVersion, match=f"only concoord_ray {OLDEST_RELEASE} can replay.*worker.*Nothing was changed"
+    ):
+        check_kept_calls(SavedState.of(in_format(own, OLDEST_FORMAT)), "it")
 
     # A hand-over takes such a state all the same.
     for incident in machine.state.quarantines.incidents.values():
-        incident.batches = [replace(batch, rules_version=LAST_FORMAT) for batch in incident.batches]
+        incident.batches = [replace(batch, rules_version=OLDEST_FORMAT) for batch in incident.batches]
     with pytest.raises(CannotExecute, match="another release"):
         machine.apply_batch(machine.next_slot, Batch(0, 0, (client.entry(Resume(worker)),)))
 
@@ -202,7 +198,7 @@ def test_an_acceptor_does_not_open_the_votes_of_the_last_release(crashed: Path, 
     before = contents(crashed)
     votes = read_votes(crashed / "acceptor-0")
     assert votes is not None
-    assert votes.format == LAST_FORMAT
+    assert votes.format == OLDEST_FORMAT
     assert votes.needed_below > SavedState.of(snapshot).next_slot
     with (
         pytest.raises(OtherFormat, match="an earlier release"),
@@ -237,7 +233,7 @@ class Stopped:
     def scan(self) -> disk_scan.Finds:
         return [("node", data) for data in node_disk.scan_disk(str(self._disk.root), NAME, math.inf)]
 
-    def write(self, values: Sequence[bytes], version: int = LAST_FORMAT) -> None:
+    def write(self, values: Sequence[bytes], version: int = OLDEST_FORMAT) -> None:
         """Write the snapshots, and votes for ``values`` after the last. The first acceptor has missed these."""
         client = Log().open()
         client.create(Worker, name="worker")
@@ -293,9 +289,9 @@ def test_after_a_crash_the_disks_are_refused(stopped: Stopped, case: str) -> Non
 def test_the_disks_of_a_release_before_the_last_are_refused(
     stopped: Stopped, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_node_old: bool
 ) -> None:
-    stopped.write([], LAST_FORMAT - 1)
+    stopped.write([], OLDEST_FORMAT - 1)
     if is_node_old:
-        monkeypatch.setattr("concoord_ray.storage.disk.snapshot_format.OLDEST_FORMAT", LAST_FORMAT - 1)
+        monkeypatch.setattr("concoord_ray.storage.disk.snapshot_format.OLDEST_FORMAT", OLDEST_FORMAT - 1)
     with pytest.raises(OtherVersion, match=TOO_OLD):
         stopped.update()
     with pytest.raises(OtherVersion, match=TOO_OLD):
@@ -310,7 +306,7 @@ def test_a_node_with_the_last_release_cannot_vouch_for_its_votes(
     stopped.write(OF_A_CRASH["a call"])
     ((node, data),) = stopped.scan()
     as_it_reports = {
-        index: votes and replace(votes, reader_format=LAST_FORMAT, needed_below=0)
+        index: votes and replace(votes, reader_format=OLDEST_FORMAT, needed_below=0)
         for index, votes in data.acceptors.items()
     }
     monkeypatch.setattr(stopped, "scan", lambda: [(node, replace(data, acceptors=as_it_reports))])

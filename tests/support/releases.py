@@ -1,4 +1,4 @@
-"""Other releases of the package: the next one, a pretended last one, and the real one that is too old."""
+"""Other releases of the package: the next one, and the real one that is too old."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import io
 import re
 import shutil
 import subprocess
-import sys
 import zipfile
 from pathlib import Path
 
@@ -18,8 +17,6 @@ from concoord_ray.protocol.version_compatibility import RELEASE
 
 _MAJOR, _MINOR = map(int, RELEASE.split(".")[:2])
 NEXT_RELEASE = f"{_MAJOR}.{_MINOR + 1}.0"
-LAST_RELEASE = f"{_MAJOR}.{_MINOR - 1}.0"
-LAST_FORMAT = RULES_VERSION - 1
 TOO_OLD_RELEASE = "0.7.0"
 _TOO_OLD_COMMIT = "26d5dcf169e706da3dd4af93b03322adca7b8f4d"
 _ROOT = Path(__file__).resolve().parents[2]
@@ -63,11 +60,3 @@ def _as_installed(folder: Path, release: str) -> str:
     about.mkdir(exist_ok=True)
     (about / "METADATA").write_text(f"Metadata-Version: 2.1\nName: concoord_ray\nVersion: {release}\n")
     return str(folder)
-
-
-def accept_last_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have the loaded modules accept ``LAST_RELEASE`` and ``LAST_FORMAT``, with which a test labels its own data."""
-    for name, module in list(sys.modules.items()):
-        for constant, value in (("OLDEST_RELEASE", LAST_RELEASE), ("OLDEST_FORMAT", LAST_FORMAT)):
-            if name.startswith("concoord_ray.") and constant in vars(module):
-                monkeypatch.setattr(module, constant, value)
