@@ -31,6 +31,7 @@ import ray.util.queue
 import concoord_ray as concoord
 from tests.bench import network
 from tests.bench.async_methods import async_methods
+from tests.bench.comparisons import comparisons
 from tests.bench.durable_maps import durable_maps
 from tests.bench.floor import DIRECT_CALL_TARGET, next_to_the_floor
 from tests.bench.many import many_callers, many_objects
@@ -421,6 +422,7 @@ def main() -> None:
                 found += remote_calls("bench", rounds)
                 found += _goals(rounds)
                 found += ordinary_values("bench", rounds)
+                found += comparisons()
                 found += many_callers("bench", rounds)
                 found += _keys(rounds)
                 found += _queues(rounds)

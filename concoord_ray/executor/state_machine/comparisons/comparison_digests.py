@@ -73,7 +73,7 @@ def digest_states(state: ReplicatedState, batch: Batch, applied: Applied, *, sam
             check(digester.sample_variables, record)
 
     if is_regular:
-        state.comparisons.pause(digester.n_values, state.next_slot)
+        state.comparisons.pause(digester.work, state.next_slot)
         if not state.quarantines.pending:  # Else calls are being skipped that the leader may have executed.
             digester.add_counters(state)
     if digester.states:
@@ -122,17 +122,17 @@ class _Digester:
         #: The ``SlotDigests.states`` and the ``OwnDigests.names``.
         self.states: dict[int, tuple[int, bytes]] = {}
         self.names: dict[int, tuple[str, ...]] = {}
-        #: How many values were read. Examinations do not count, since the replica limits their share of the time.
-        self.n_values = 0
+        #: The ``Sampler.work`` so far. Examinations do not count, since the replica limits their share of the time.
+        self.work = 0
 
     def sample(self, record: Record, budget: int) -> None:
         """Digest about ``budget`` values of an object."""
         self._add_object(record, budget, self._sampler.digest_of_state(record.instance, budget))
-        self.n_values += self._sampler.n_values
+        self.work += self._sampler.work
 
     def sample_variables(self, record: Record) -> None:
         """Digest a few values of each variable of an object's code."""
-        self.n_values += self._add_variables(record, is_examined=False)
+        self.work += self._add_variables(record, is_examined=False)
 
     def examine(self, record: Record) -> None:
         """Digest all of an object, and much of each variable of its code."""
@@ -165,18 +165,18 @@ class _Digester:
         self.states[COUNTERS] = 0, self._sampler.digest(counters, _COUNTERS_BUDGET)
 
     def _add_variables(self, record: Record, *, is_examined: bool) -> int:
-        """Digest the variables of an object's code, and return how many values that has read."""
+        """Digest the variables of an object's code, and return how much work that was."""
         sampler = self._sampler
         budget = _EXAMINED_VARIABLE_BUDGET if is_examined else _VARIABLE_BUDGET
         variables, n_names = _find_variables(record, is_examined=is_examined)
-        n_values = _VALUES_PER_NAME * n_names
+        work = _VALUES_PER_NAME * n_names
         for name, item_key, value in _choose_values(variables, is_examined=is_examined):
             name_digest = sampler.digest((record.info.object_id, name, item_key), _SHARED_BUDGET)
             key = key_of_variable(name_digest)
             self.states[key] = budget, sampler.digest_of_state(value, budget)
             self.names[key] = (name.partition("/")[0],)
-            n_values += len(sampler.tokens)
-        return n_values
+            work += sampler.work
+        return work
 
 
 class _ComparedValue(NamedTuple):

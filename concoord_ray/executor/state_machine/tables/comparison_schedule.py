@@ -20,10 +20,11 @@ from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES
 
 #: The methods of shipped classes that call a function of the caller's.
 CALLING_BACK = frozenset({"alter_and_get", "apply", "get_and_alter"})
-#: The pause after a comparison, for each value that it has read: some fifty times what that takes.
+#: The pause after a comparison, for each plain value that it has read: some fifty times what that takes.
 _PAUSE_NS_PER_VALUE = 100_000
 _SHORTEST_PAUSE_NS = 30_000_000
-_LONGEST_PAUSE_NS = 1_000_000_000
+#: Enough for the costliest sample, which is that of many small tables.
+_LONGEST_PAUSE_NS = 3_000_000_000
 #: This many objects are compared without a pause, since calls wait while a comparison runs.
 _MANY_OBJECTS = 512
 #: A comparison takes this many of the objects in which only timers have run. For their sake alone it comes no sooner
@@ -81,9 +82,9 @@ class ComparisonSchedule(msgspec.Struct, kw_only=True):
             self.uncompared_timers.pop(object_id, None)
         return list(due)
 
-    def pause(self, n_values: int, next_slot: int) -> None:
-        """Begin the pause after a comparison that has read ``n_values`` values."""
-        pause_ns = min(max(n_values * _PAUSE_NS_PER_VALUE, _SHORTEST_PAUSE_NS), _LONGEST_PAUSE_NS)
+    def pause(self, work: int, next_slot: int) -> None:
+        """Begin the pause after a comparison that has taken as long as reading ``work`` plain values does."""
+        pause_ns = min(max(work * _PAUSE_NS_PER_VALUE, _SHORTEST_PAUSE_NS), _LONGEST_PAUSE_NS)
         self.compare_at_ns = None
         self.paused_until_ns = self.clock.time_ns + pause_ns
         if self.uncompared_timers:

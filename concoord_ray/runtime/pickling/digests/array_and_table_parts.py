@@ -18,12 +18,14 @@ from typing import Any, NamedTuple, cast
 
 from concoord_ray.runtime.pickling.class_versions.code_versions import LruCache
 from concoord_ray.runtime.pickling.function_caches import CommandCache
-from concoord_ray.runtime.pickling.value_parts import Hash, Reader
+from concoord_ray.runtime.pickling.value_parts import Hash, Reader, checksum_of
 from concoord_ray.runtime.safe_repr import type_name
 
 #: How many items cost one unit of a digest's budget: numbers that are hashed in bulk, and the columns of a table.
 _NUMBERS = 64.0
 _COLUMNS = 1 / 32
+#: What ``read_small_array`` costs besides the numbers, in units of a digest's budget.
+_SMALL_ARRAY_UNITS = 8
 _PICKLING_METHODS = frozenset({"__reduce__", "__reduce_ex__", "__getstate__"})
 
 
@@ -79,6 +81,21 @@ def _array(value: Any) -> list[Any]:
     own = None if type(value).__module__.startswith("numpy") else getattr(value, "__dict__", None)
     items = plain.reshape(-1) if plain.flags.c_contiguous else plain.flat  # A slice of ``flat`` is slow.
     return [*_array_contents(plain.dtype, plain.shape, lambda start, stop: items[start:stop]), own or None]
+
+
+def read_small_array(value: Any, budget: int) -> tuple[bytes, int] | None:
+    """Return one token for an ordinary array of numbers, and its cost. None for other values, or beyond the budget.
+
+    A model has hundreds of small arrays, and taking one apart costs several times as much as hashing its numbers.
+    """
+    if type(value) is not getattr(sys.modules.get("numpy"), "ndarray", None):
+        return None
+    dtype = value.dtype
+    cost = _SMALL_ARRAY_UNITS + int(value.size / _NUMBERS)
+    if cost > budget or dtype.kind not in "biuf" or dtype.char == "g":
+        return None
+    about = f"array{value.shape}{dtype.kind}{dtype.itemsize}"
+    return about.encode() + _numpy_items(value.ravel(), checksum_of), cost
 
 
 def _masked_array(value: Any) -> list[Any]:

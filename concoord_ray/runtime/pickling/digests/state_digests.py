@@ -21,7 +21,13 @@ import msgspec
 from typing_extensions import override
 
 from concoord_ray.runtime.context import CallContext
-from concoord_ray.runtime.pickling.digests.array_and_table_parts import REPLICA_READERS, Items, counts_as, reader_of
+from concoord_ray.runtime.pickling.digests.array_and_table_parts import (
+    REPLICA_READERS,
+    Items,
+    counts_as,
+    read_small_array,
+    reader_of,
+)
 from concoord_ray.runtime.pickling.garbage_collector import without_collections
 from concoord_ray.runtime.pickling.paths import attributes_of
 from concoord_ray.runtime.pickling.sampled_walk import SampledWalk, can_read_in_order, hash_tokens, spread
@@ -45,6 +51,14 @@ from concoord_ray.runtime.stack_and_memory_limits import is_out_of_memory, or_no
 WHOLE = 1 << 60
 #: The fixed cost of reading items of an array, however few, in units of the budget.
 _CUT_COST = 16
+#: What the sampler's steps take, as a number of plain values that take as long: to enter a container or an object, to
+#: take an object apart, and to ask a library for the parts or the items of an array or a table.
+#: ``python -m tests.bench.comparisons`` shows whether they are right.
+_ENTERING_WORK = 4
+_PARTS_WORK = 6
+_LIBRARY_WORK = 35
+#: Describing a class takes as long as taking this many of its instances apart.
+_DESCRIBING_FACTOR = 6
 #: The look at the ends of a large state covers this many of the last items of each container.
 _LAST_ITEMS = 32
 #: To name the attribute that differs, this many parts of an object get a checksum of this size each.
@@ -95,23 +109,21 @@ class Sampler(SampledWalk):
     def __init__(self, seed: int) -> None:
         super().__init__(seed, _describe)
         self._looks_at_ends = False
-        #: The budget that the last ``digest_of_state`` has spent on arrays, of which a whole window is one token.
-        self._spent_on_arrays = 0
+        #: The work of the last ``digest_of_state``, as a number of plain values that take as long.
+        #: It sets the pause after a comparison, so it must not depend on what is shared, nor on the order of a set.
+        self.work = 0
+        #: The token of each class whose description has been counted as work.
+        self._described: set[bytes] = set()
         #: The identity and the checksum of each part that the last ``digest_of_state`` has read of its object itself.
         self._own_parts: list[tuple[int, int]] = []
         self._texts = LongTexts(checksum_of)
-
-    @property
-    def n_values(self) -> int:
-        """How much work the last ``digest_of_state`` was, as a number of values."""
-        return max(len(self.tokens), self._spent_on_arrays)
 
     def digest_of_state(self, instance: Any, budget: int) -> bytes:
         """Return ``digest``, but spend the budget a second time on a large object: on the ends of all its containers.
 
         That is where a call usually adds something, and a random sample of a large container would miss it.
         """
-        self._spent_on_arrays = 0
+        self.work = 0
         self._own_parts = []
         used = self._walk(instance, budget)
         is_large = 2 * used >= budget
@@ -121,6 +133,7 @@ class Sampler(SampledWalk):
             self._walk(instance, budget)
             self._looks_at_ends = False
             self.tokens = sample + self.tokens
+        self.work += len(self.tokens)
         return hash_tokens(self.tokens)
 
     def attribute_checksums(self, instance: Any) -> tuple[bytes, tuple[str, ...]]:
@@ -137,7 +150,14 @@ class Sampler(SampledWalk):
 
     @override
     def _parts(self, value: Any, info: TypeInfo, budget: int) -> list[Any]:
-        return self._once(_parts_in_state, value, info) if budget else []
+        work = _PARTS_WORK if info.read is None else _LIBRARY_WORK
+        if info.token not in self._described:
+            self._described.add(info.token)
+            self.work += _DESCRIBING_FACTOR * work
+        if not budget:
+            return []
+        self.work += work
+        return self._once(_parts_in_state, value, info)
 
     @override
     def _member_tokens(self, members: list[Any]) -> list[bytes]:
@@ -149,20 +169,26 @@ class Sampler(SampledWalk):
     def _add(self, value: Any, budget: int) -> int:
         if type(value) is Items:
             return self._add_window(value, budget)
-        is_own_part = len(self._open) == 1
-        if not is_own_part or len(self._own_parts) == _MOST_CHECKSUMS:
-            return super()._add(value, budget)
         first_token = len(self.tokens)
-        used = super()._add(value, budget)
-        self._own_parts.append((identity(value), zlib.crc32(b"".join(self.tokens[first_token:]))))
+        if identity(type(value)) in PLAIN:
+            used = self._add_plain(value, budget)
+        elif small := read_small_array(value, budget):
+            token, used = small
+            self.tokens.append(token)
+            self.work += used
+        else:
+            self.work += _ENTERING_WORK
+            used = super()._add(value, budget)
+        is_own_part = len(self._open) == 1
+        if is_own_part and len(self._own_parts) < _MOST_CHECKSUMS:
+            self._own_parts.append((identity(value), zlib.crc32(b"".join(self.tokens[first_token:]))))
         return used
 
     def _add_window(self, items: Items, budget: int) -> int:
         """Add as many consecutive items of an array or a table as the budget allows."""
         self.tokens.append(b"%d:" % items.size)
         count = min(items.size, math.ceil(budget * items.per_unit))
-        if items.per_unit > 1:
-            self._spent_on_arrays += int(count / items.per_unit)
+        self.work += _LIBRARY_WORK + int(2 * count / items.per_unit)  # They may have to be gathered first.
         last_start = items.size - count
         if self._looks_at_ends:
             start = last_start

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import warnings
+from datetime import date, timedelta
 from functools import lru_cache, partial
 from typing import Any, cast
 
@@ -162,6 +163,26 @@ def test_a_large_array_earns_a_pause_as_a_large_list_does(log: Log, client: Clie
     compared(log)
     client.call(worker, "add")
     assert cast("int", log.machines[0].state.comparisons.compare_at_ns) - log.time_ns > 0.1 * SECOND_NS
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: [np.ones((16, 16)) for _ in range(200)],
+        lambda: [np.float32(1) for _ in range(50)],
+        lambda: {date(2026, 1, 1) + timedelta(days) for days in range(100)},
+    ],
+)
+def test_values_that_are_costly_to_read_earn_a_longer_pause_however_they_are_shared(
+    log: Log, client: Client, make: Any
+) -> None:
+    worker = client.create(Worker)
+    first, second = (machine.objects[worker].instance for machine in log.machines)
+    first.weights = [make()] * 2
+    second.weights = [make(), make()]
+    compared(log)
+    (paused_until_ns,) = {machine.state.comparisons.paused_until_ns for machine in log.machines}
+    assert paused_until_ns - log.time_ns > 0.25 * SECOND_NS
 
 
 def test_called_objects_are_compared_after_a_pause(log: Log, client: Client) -> None:

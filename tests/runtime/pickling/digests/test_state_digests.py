@@ -6,6 +6,7 @@ import collections
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
 import pytest
 
 from concoord_ray.runtime.pickling.digests import state_digests
@@ -78,3 +79,16 @@ def test_a_difference_is_found_however_far_into_a_cycle_or_a_chain() -> None:
 @pytest.mark.parametrize("make", [lambda: [[1]], lambda: "x".ljust(9999), lambda: ring(range(3))])
 def test_a_shared_value_counts_as_equal_copies_do(make: Callable[[], Any]) -> None:
     assert whole([make()] * 2) == whole([make(), make()])
+
+
+def test_a_sample_finds_a_difference_in_any_of_many_small_arrays() -> None:
+    def samples(arrays: list[Any]) -> list[bytes]:
+        return [state_digests.Sampler(seed).digest_of_state(arrays, 2000) for seed in range(6)]
+
+    weights = np.arange(256.0).reshape(16, 16)
+    usual = samples([weights] * 200)
+    assert samples([np.asfortranarray(weights).astype(">f8")] * 200) == usual
+    other_item = weights.copy()
+    other_item[7, 7] = 0
+    for index, other in ((0, other_item), (100, weights.reshape(8, 32)), (199, weights.view("i8"))):
+        assert samples([*[weights] * index, other, *[weights] * (199 - index)]) != usual
