@@ -12,10 +12,13 @@ from typing import Any, NamedTuple
 
 from concoord_ray.protocol.user_code_faults import BEFORE_ENTRIES, OUTSIDE_LOG, FaultKind, FaultRecord
 
-#: Step, slot, entry, object, method, kind and session. ``Marker.collecting`` sets the last byte; a mark clears it.
-_LAYOUT = struct.Struct("=4q126sBqx")
+#: Step, slot, entry, object, method, kind, session, task, and whether the garbage collector runs.
+_LAYOUT = struct.Struct("=4q126sBqq?")
 SIZE_BYTES = _LAYOUT.size
-_pack_into = _LAYOUT.pack_into
+#: A mark clears the last two.
+_pack_into = struct.Struct("=4q126sBq9x").pack_into
+_TASK = struct.Struct("=q")
+_TASK_OFFSET = struct.calcsize("=4q126sBq")
 #: The step alone, and the method with the kind.
 _STEP = struct.Struct("=q")
 _BLAME = struct.Struct("=126sB")
@@ -44,6 +47,8 @@ class Position(NamedTuple):
     is_collecting: bool
     #: The session whose entry or read is being executed; 0 if there is none.
     session: int = 0
+    #: The number of the task whose step runs; 0 for all other code.
+    task: int = 0
 
     @property
     def activity(self) -> str:
@@ -64,6 +69,7 @@ class Position(NamedTuple):
             entry=self.entry,
             kind=self.kind,
             is_missing_code=is_missing_code,
+            task=self.task,
         )
 
 
@@ -110,6 +116,10 @@ class Marker:
             self._step = self._extended_step = self._step + 1
             _STEP.pack_into(self.memory, 0, self._step)
 
+    def name_task(self, number: int) -> None:
+        """Record that the marked code is a step of this task."""
+        _TASK.pack_into(self.memory, _TASK_OFFSET, number)
+
     def narrow(self, method: str, kind: FaultKind) -> None:
         """Blame a part of the marked code, until ``restore``. Its time goes on, since it may be a loop's body."""
         _BLAME.pack_into(self.memory, _BLAME_OFFSET, method.encode(), kind)
@@ -143,7 +153,7 @@ class Marker:
 
 def position_in(memory: Any) -> Position:
     """Decode the memory of a ``Marker``, which says what user code was started last."""
-    step, slot, entry, object_id, method, kind, session = _LAYOUT.unpack_from(memory)
+    step, slot, entry, object_id, method, kind, session, task, is_collecting = _LAYOUT.unpack_from(memory)
     return Position(
         step=step,
         slot=slot,
@@ -151,8 +161,9 @@ def position_in(memory: Any) -> Position:
         object_id=object_id,
         method=method.rstrip(b"\0").decode(errors="ignore"),  # A long name may be cut in the middle of a character.
         kind=FaultKind(kind),
-        is_collecting=bool(memory[SIZE_BYTES - 1]),
+        is_collecting=is_collecting,
         session=session,
+        task=task,
     )
 
 

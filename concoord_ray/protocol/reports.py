@@ -239,7 +239,8 @@ class UpgradeReport:
     skips_migrate: bool = False
     #: The calls and tasks that go on with older code.
     older: tuple[OlderTasks, ...] = ()
-    #: The number of calls and tasks that are cancelled, since another version of Python has suspended them.
+    #: The number of calls and tasks that are cancelled: those that another version of Python has suspended, and one
+    #: that has hung or crashed and would keep older code.
     n_cancelled: int = 0
     #: Whether the object has had this version of its class, or of one in ``classes``, and keeps its later one.
     keeps_later: bool = False
@@ -261,7 +262,7 @@ class UpgradeReport:
                 "migrate would be skipped, though it has not run for this class. To run it, pass force=True (--force)."
             )
         if self.n_cancelled:
-            lines.append(f"Calls and tasks of another version of Python would be cancelled: {self.n_cancelled:,}.")
+            lines.append(f"Calls and tasks that cannot go on would be cancelled: {self.n_cancelled:,}.")
         if self.older:
             lines += "These would go on with older code:", *(f"  {tasks}" for tasks in self.older)
         return "\n".join(lines)

@@ -77,6 +77,8 @@ class FaultRecord(msgspec.Struct, frozen=True, array_like=True, tag=17, tag_fiel
     keeps_calls: bool = False
     #: The replica whose state all others restore (Rule R23), or None.
     source: Member | None = None
+    #: The number of the task whose step is at fault; 0 for all other code.
+    task: int = 0
 
     def __str__(self) -> str:
         where = "" if self.slot == OUTSIDE_LOG else f" in slot {self.slot}"

@@ -642,6 +642,9 @@ class Effects(Protocol):
     def find_object(self, id_or_name: int | str) -> ObjectInfo | None:
         """Return the description of an object; None if it does not exist."""
 
+    def has_had_method(self, object_id: int, method: str) -> bool:
+        """Return whether an upgrade has removed this method from an object."""
+
     def ensemble_id(self) -> str:
         """Return the id of the ensemble."""
 

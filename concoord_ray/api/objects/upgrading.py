@@ -260,9 +260,13 @@ def _warnings(info: ObjectInfo, cancelled: dict[str, int], report: UpgradeReport
         )
     if cancelled:
         places = "; ".join(f"{count} in {place}" for place, count in cancelled.items())
+        method = places.partition(" at ")[0].rpartition(" ")[2].rpartition(".")[2]
         yield (
-            f"The upgrade of {named(info)} has cancelled calls and tasks that could not go on: {places}. Start a task "
-            f"again in migrate, or in a method."
+            f"The upgrade of {named(info)} has cancelled calls and tasks that could not go on: {places}. Unless "
+            f"migrate has started such a task again, do that in a method, or upgrade once more with force=True "
+            f"(--force) and only this as migrate, with the task's arguments:\n"
+            f"def migrate(self):\n"
+            f"    self.task = asyncio.create_task(self.{method}())"
         )
     if report.older:
         text = f"After the upgrade of {named(info)}, these go on with older code: {'; '.join(map(str, report.older))}."

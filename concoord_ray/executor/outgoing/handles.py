@@ -3,6 +3,9 @@
 A handle has only an id or a key. It asks the table of objects for all else, so it never goes stale in a snapshot. Its
 calls go into the ``mailbox`` of the object whose code is running.
 
+If a callee is deleted, or an upgrade has removed its method, the call is made all the same, and the log refuses it.
+With an error at once, a loop that catches errors would never wait, and would hold up every call of the ensemble.
+
 A suspended coroutine of this module is in snapshots, and goes on using the module's globals by their names.
 """
 
@@ -40,6 +43,10 @@ _GIVES_BACK = int(MethodFlag.GIVES_BACK)
 _FAMILY_METHODS = {"contains": CONTAINS, "configure": CONFIGURE}
 #: Options of Ray that make no difference to a call that executes exactly once.
 _IGNORED_OPTIONS = frozenset({"concurrency_group", "enable_task_events", "max_task_retries", "name"})
+#: The methods whose results are for ``async with``. Of a deleted object, the table cannot tell them.
+_BLOCK_METHODS = frozenset({"holding", "leading", "processing", "read", "write"})
+#: The block over a deleted object. The log refuses its first call, whichever that is.
+_REFUSED_BLOCK = BlockCalls("acquire", "release")
 _IN_A_TASK = "Do that in a function with @ray.remote, and write 'await task.remote(...)'."
 
 
@@ -104,10 +111,10 @@ class StoredHandle(Reference, AlwaysPicklable):
             return StoredMethod(self, name)
         if self._is_family(info):
             return self._method_of_family(name)
-        if name not in info.methods:
+        if name not in info.methods and not current().effects.has_had_method(info.object_id, name):
             raise AttributeError(
-                f"{no_method(info, name)}\nA handle has no attributes of its object: give the class a method that "
-                f"returns the value, and write 'await handle.method.remote()'."
+                f"{no_method(info, name)}\nIf you meant an attribute: a handle has no attributes of its object. Give "
+                f"the class a method that returns the value, and write 'await handle.method.remote()'."
             )
         declared = info.about.in_caller.get(name)
         if isinstance(declared, BlockCalls):
@@ -135,7 +142,7 @@ class StoredHandle(Reference, AlwaysPicklable):
         return self._for_key if info is not None and self._is_family(info) else StoredMethod(self, "__getitem__")
 
     def _for_key(self, key: str | int) -> StoredHandle:
-        return StoredHandle(self._lineage, (self.concoord_existing().object_id, text_of_key(key)))
+        return StoredHandle(self._lineage, (self.concoord_key()[0], text_of_key(key)))
 
     @property
     def __contains__(self) -> Any:  # noqa: PLE0302
@@ -163,7 +170,9 @@ class StoredHandle(Reference, AlwaysPicklable):
     __exit__ = __enter__
 
     def __aenter__(self) -> Awaitable[Any]:
-        info = self.concoord_existing()
+        info = self.concoord_callable()
+        if info is None:
+            return StoredBlock(self, _REFUSED_BLOCK).enter(self)
         if self._is_family(info):
             raise TypeError(f"{self!r} is not a context manager: enter the object for one key, with family[key]")
         return StoredBlock(self, block_calls.default_block(self, info)).enter(self)
@@ -195,13 +204,6 @@ class StoredHandle(Reference, AlwaysPicklable):
             raise ValueError(OF_ANOTHER_ENSEMBLE)
         if info is not None and info.ensembles and self._is_family(info):
             raise ValueError(f"A replicated method cannot use {info.name!r}, which has several ensembles. {_IN_A_TASK}")
-        return info
-
-    def concoord_existing(self) -> ObjectInfo:
-        """Return ``concoord_callable``, but raise NoSuchObject in place of None."""
-        info = self.concoord_callable()
-        if info is None:
-            raise NoSuchObject(f"The object of {self!r} does not exist: it was deleted.")
         return info
 
     def _is_family(self, info: ObjectInfo) -> bool:
@@ -267,9 +269,14 @@ class StoredMethod(AlwaysPicklable):
     timeout_s: float | None = None
     key: str | None = None
 
-    def __call__(self, *args: Any, **kwargs: Any) -> NoReturn:
-        """Raise TypeError, or NoSuchObject if that is the greater fault."""
-        self.handle.concoord_existing()
+    def __call__(self, *args: Any, **kwargs: Any) -> StoredHandle | StoredBlock:
+        """Raise TypeError, unless the object is deleted, and may have been a family or have had such a block."""
+        if self.handle.concoord_callable() is None:
+            if self.name == "__getitem__":
+                return self.handle._for_key(*args)
+            if self.name in _BLOCK_METHODS:
+                return StoredBlock(self.handle, _REFUSED_BLOCK)
+            raise NoSuchObject(f"The object of {self.handle!r} does not exist: it was deleted.")
         line = f"handle.{self.name.rpartition('.')[2]}.remote({'...' if args or kwargs else ''})"
         raise TypeError(
             f"A replicated method cannot block in a call of {self.handle!r}. Make the method async, and write "

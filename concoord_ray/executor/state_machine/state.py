@@ -233,6 +233,7 @@ class ReplicatedState(msgspec.Struct, kw_only=True):
         self.keyed_objects.forget_blueprint(object_id)
         self.given_up_checks.forget((object_id,), self.next_slot)
         self.differing.forget(object_id)
+        self.sent_calls.forget_callee(object_id)
         return self.objects.remove(object_id)
 
     def touch_later(self, object_id: int, delay_ns: int) -> None:

@@ -5,7 +5,8 @@ helpers and constants, and the new classes (``upgrades.class_replacement``). Onl
 is in snapshots for as long as the frame is. A frame moves to the new function only if that would do the same. It then
 no longer counts as older, and has the new line numbers and Ray tasks.
 
-Only another version of Python cancels tasks, because their frames of asyncio's functions cannot go on there.
+Another version of Python cancels all tasks, because their frames of asyncio's functions cannot go on there. Otherwise
+only a task that has hung or crashed is cancelled, if it would keep older code.
 """
 
 from __future__ import annotations

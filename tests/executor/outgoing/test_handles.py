@@ -15,7 +15,10 @@ import pytest
 import ray
 
 import concoord_ray
-from concoord_ray.executor.outgoing import mailbox
+from concoord_ray import objects
+from concoord_ray.executor.outgoing import handles, mailbox
+from concoord_ray.protocol.commands import BlockCalls
+from concoord_ray.runtime.methods import in_caller_methods, method_flags
 from concoord_ray.testing import LocalEnsemble, local
 
 concoord: Any = concoord_ray
@@ -217,6 +220,54 @@ def test_the_call_of_a_deleted_object_raises() -> None:
         runner.run(save)
     with pytest.raises(concoord.NoSuchObject):
         runner.do(lambda self: self.store).save(1)
+
+
+async def _enter(block: Any) -> None:
+    async with block:
+        pass
+
+
+async def _try_thrice(self: Any, use: Any, callee: Any) -> list[str]:
+    """Return what each use has raised, and whether other code has run before that."""
+    seen: list[str] = []
+    for _ in range(3):
+        asyncio.get_running_loop().call_soon(seen.append, "waited")
+        try:
+            await use(callee)
+        except Exception as error:
+            seen.append(type(getattr(error, "cause", error)).__name__)
+    return seen
+
+
+@pytest.mark.parametrize(
+    ("make", "use"),
+    [
+        (lambda: concoord.Lock.remote(), _enter),
+        (lambda: concoord.Lock.remote(), lambda lock: _enter(lock.holding(timeout=1, ttl=5))),
+        (lambda: concoord.WorkQueue.remote(), lambda jobs: _enter(jobs.processing())),
+        (lambda: concoord.Lock.options(name="locks").keyed(), lambda locks: _enter(locks["a"])),
+        (lambda: Store.options(name="stores").keyed(), lambda stores: stores[1].save.remote(1)),
+        (lambda: concoord.Map.remote(), lambda prices: prices.__getitem__.remote("tea")),
+    ],
+)
+def test_the_use_of_a_deleted_object_waits_before_it_fails(make: Any, use: Any) -> None:
+    runner, callee = Runner.remote(), make()
+    concoord.delete(callee)
+    assert runner.run(_try_thrice, use, callee) == ["waited", "NoSuchObject"] * 3
+
+
+def test_every_block_is_known_without_its_object() -> None:
+    classes = [cls for cls in vars(objects).values() if isinstance(cls, type)]
+    declared = [each for cls in classes for each in in_caller_methods(cls, method_flags(cls)).items()]
+    assert {name for name, calls in declared if type(calls) is BlockCalls} == {"__enter__", *handles._BLOCK_METHODS}
+
+
+def test_the_call_of_a_method_that_an_upgrade_has_removed_waits_before_it_fails() -> None:
+    stores = Store.options(name="stores").keyed()
+    concoord.upgrade(stores, concoord.replicated(type("_Store", (), {"keep": _Store.save})))
+    assert run(_try_thrice, lambda stores: stores[1].save.remote(1), stores) == ["waited", "AttributeError"] * 3
+    with pytest.raises(AttributeError, match=r"no public method 'saved'.*\nIf you meant an attribute"):
+        Runner.remote().do(lambda _, stores: stores[1].saved, stores)
 
 
 def test_a_constructor_and_a_timer_can_call_and_self_becomes_its_handle(ensemble: LocalEnsemble) -> None:

@@ -291,7 +291,7 @@ def test_no_task_runs_during_a_quarantine(client: Client, gate: int, is_frozen: 
         if is_frozen:
             machine.quarantine_modes.freeze(gate, value(None))
         else:
-            machine.quarantine_modes.suspend(machine.objects[gate], value(None), runs_releases=True)
+            machine.quarantine_modes.suspend(machine.objects[gate], value(None), runs_releases=True, task=0)
 
     client.park(gate, "enter", "a")
     client.call(gate, "start", "fail")

@@ -18,7 +18,7 @@ from concoord_ray.executor.state_machine.effects.execution_notes import Executio
 from concoord_ray.executor.state_machine.state import ReplicatedState
 from concoord_ray.executor.state_machine.tables.answers import run
 from concoord_ray.executor.state_machine.tables.deadlines import ON_HOLD_NS
-from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.context import Alarm, CallContext, Effects, Primitive, Waiter, current
@@ -110,6 +110,8 @@ class CallbackRunner:
         task = coroutines.task_of(callback)
         name = getattr(callback.function, "__name__", "a callback") if task is None else task.method
         mark(object_id, f"{state.objects.class_name(object_id)}.{name}")
+        if task is not None:
+            MARKER.name_task(task.number)
         state.touched.note(object_id)
         self._notes.note_run(object_id, name)
         if callback.lead_ns:  # The callback of a timer must not seem early to the code that has set it.

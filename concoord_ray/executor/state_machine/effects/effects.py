@@ -221,6 +221,10 @@ class LogEffects:
         objects = self.state.objects
         return objects.find(id_or_name) if isinstance(id_or_name, str) else objects.info(id_or_name)
 
+    def has_had_method(self, object_id: int, method: str) -> bool:
+        """Return whether an upgrade has removed this method from an object."""
+        return method in self.state.sent_calls.removed_methods.get(object_id, ())
+
     def ensemble_id(self) -> str:
         """Return the id of the ensemble."""
         return self.state.ensemble

@@ -56,7 +56,8 @@ class Upgrades:
         if not records:
             return no_such_id(command.object_id)
         outdated = [record for record in records if is_needed(record, command)]
-        old_version = records[0].info.version
+        old_info = records[0].info
+        old_version = old_info.version
         new_version = next_version(records[0], command) if records[0] in outdated else old_version
         skips_migrate = skips_migration(records[0], command)
         findings = Findings()
@@ -80,6 +81,7 @@ class Upgrades:
             keeps_later=not outdated and has_later_classes(records[0], command),
         )
         if not command.is_trial:
+            self._state.sent_calls.note_upgrade(old_info, info or old_info)
             self._finish(command, records, outdated)
         return value((info, dict(findings.cancelled), encode_message(report)))
 

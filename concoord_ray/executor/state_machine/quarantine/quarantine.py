@@ -87,7 +87,8 @@ class Quarantines:
         else:
             runs_releases = earlier is None or earlier.runs_releases
         self._state.quarantines.open_cases((object_id,), fault, component=object_id)
-        self._modes.suspend(record, refuse_quarantined(record.info, fault, n_others=0), runs_releases=runs_releases)
+        refusal = refuse_quarantined(record.info, fault, n_others=0)
+        self._modes.suspend(record, refusal, runs_releases=runs_releases, task=fault.task)
 
     def freeze(self, object_id: int, fault: FaultRecord) -> None:
         """Freeze the group of an object, which may be deleted.

@@ -53,14 +53,14 @@ class QuarantineModes:
         self._cancellation = cancellation
         self._idempotent_answers = idempotent_answers
 
-    def suspend(self, record: Record, answer: Answer, *, runs_releases: bool) -> None:
+    def suspend(self, record: Record, answer: Answer, *, runs_releases: bool, task: int) -> None:
         """Suspend an object whose group is not frozen. Its parked calls, and all later calls, get ``answer``.
 
         With ``runs_releases``, calls that give back a grant still run. The parked calls are withdrawn like cancelled
         ones, since they may wait in a lock that others share.
         """
         state = self._state
-        record.suspend(answer, runs_releases=runs_releases)
+        record.suspend(answer, runs_releases=runs_releases, task=task)
         self._effects.call_sender.note_change(record.info.object_id)
         waiters = state.sessions.parked_in((record.info.object_id,))
         self._cancellation.withdraw(waiters)

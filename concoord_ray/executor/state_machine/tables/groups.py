@@ -82,6 +82,8 @@ class Suspension(msgspec.Struct, frozen=True, array_like=True):
     payload: bytes
     #: Whether calls that give back a grant still run. False if such a call was itself at fault.
     runs_releases: bool
+    #: The number of the task whose step has hung or crashed; 0 if none has.
+    task: int = 0
 
 
 class KeptRelease(msgspec.Struct, frozen=True, array_like=True):
@@ -458,9 +460,12 @@ class Record:
         n_earlier = 0 if self.timer_failure is None else self.timer_failure.count
         self.timer_failure = TimerFailure(n_earlier + 1, at_s, traceback)
 
-    def suspend(self, answer: Answer, *, runs_releases: bool) -> None:
-        """Give the object's calls this answer."""
-        self.suspension = Suspension(answer.outcome, answer.payload, runs_releases)
+    def suspend(self, answer: Answer, *, runs_releases: bool, task: int) -> None:
+        """Give the object's calls this answer. ``task`` is the number of the task at fault, or 0."""
+        # A task that the undone call had started does not exist, and another may get its number.
+        if self.tasks is None or task not in self.tasks.pending:
+            task = 0 if self.suspension is None else self.suspension.task
+        self.suspension = Suspension(answer.outcome, answer.payload, runs_releases, task)
 
     def end_suspension(self) -> None:
         """Let the object's calls run again."""

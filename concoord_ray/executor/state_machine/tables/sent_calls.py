@@ -29,6 +29,8 @@ class SentCalls(msgspec.Struct):
     deleted: dict[int, int] = {}
     #: By the id of a frozen object: the callers and seqs of the calls whose answers only its replay can tell.
     kept: dict[int, dict[tuple[int, int], None]] = {}
+    #: By the id of a callee: the methods that upgrades have removed. Its callers may still have the old names.
+    removed_methods: dict[int, dict[str, None]] = {}
 
     def last_seq(self, object_id: int) -> int:
         """Return the seq of an object's last command."""
@@ -102,6 +104,16 @@ class SentCalls(msgspec.Struct):
     def take_kept(self, callee_id: int) -> Iterable[tuple[int, int]]:
         """Undo ``keep`` for all calls of an object, and return their callers and seqs."""
         return self.kept.pop(callee_id, ())
+
+    def note_upgrade(self, old: ObjectInfo, new: ObjectInfo) -> None:
+        """Record the methods that a callee has lost."""
+        for method in old.methods:
+            if method not in new.methods:
+                self.removed_methods.setdefault(old.object_id, {})[method] = None
+
+    def forget_callee(self, object_id: int) -> None:
+        """Undo ``note_upgrade`` for an object that is deleted."""
+        self.removed_methods.pop(object_id, None)
 
     def note_deleted(self, object_id: int, slot: int) -> None:
         """Record that a deleted object has nothing left to do."""

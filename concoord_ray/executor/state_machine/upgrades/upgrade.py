@@ -56,7 +56,7 @@ class Findings:
     """The effects of an upgrade on its objects, or of a trial on their copies."""
 
     n_migrated: int = 0
-    #: The number of tasks that were cancelled for another version of Python, by their await.
+    #: The number of tasks that were cancelled since they could not go on, by their await.
     cancelled: Counter[str] = field(default_factory=Counter)
     older: OlderCounts = field(default_factory=OlderCounts)
 
@@ -246,6 +246,7 @@ def _migrate(copy: _Migrating, command: Upgrade, library: Library, checks: Check
         old_class = _class_of(record.code, library) if n_cancels else None
         upgraded[identity(instance)] = Before(old_class, own_attributes(instance))
         findings.n_migrated += _migrate_object(copy, record, command)
+        _cancel_task_at_fault(copy, record, n_cancels, findings)
 
     going_on = _not_cancelled(n_cancels)
     if group.frozen is not None:  # The callers have had an error, so the thaw cancels their calls.
@@ -263,6 +264,19 @@ def _migrate(copy: _Migrating, command: Upgrade, library: Library, checks: Check
         mark(task.owner.object_id, "migrate")
         checks.check_task(task, upgraded)
     checks.check_timers((*loaded.targets, *copy.alarms), upgraded)
+
+
+def _cancel_task_at_fault(copy: _Migrating, record: Record, n_cancels: dict[Any, int], findings: Findings) -> None:
+    """Cancel the task that has put its object into quarantine, if it has older code. That would hang or crash again."""
+    object_id = record.info.object_id
+    tasks = copy.loaded.tasks.get(object_id)
+    task = None if tasks is None or record.suspension is None else tasks.pending.get(record.suspension.task)
+    if task is None or not coroutines.runs_older_code(task):
+        return
+    if task.cancelling() == n_cancels[task]:  # Otherwise ``migrate`` has seen to it.
+        findings.cancelled[task.frames[0].place] += 1
+        with entered(CallContext(copy, 0, 0, "", object_id)):
+            task.cancel("Its step has hung or crashed, and an upgrade has replaced its code.")
 
 
 def _check_values(copy: _Migrating, command: Upgrade, checks: Checks, tasks: Sequence[Any]) -> None:
