@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from typing_extensions import override
@@ -80,6 +81,20 @@ class Timer(Primitive):
         context.run(run_to_completion, (result,))
 
 
+def refuse_if_remote(callback: object, function: str, when: float) -> None:
+    """Raise TypeError for a handle's method or a Ray task as the callback of ``function``. Its call would only fail."""
+    target = callback.func if isinstance(callback, partial) else callback
+    if getattr(target, "__name__", "") == "aio":
+        target = getattr(target, "__self__", None)
+    if hasattr(type(target), "remote") and type(target).__module__.startswith(f"{PACKAGE}."):
+        name = getattr(target, "name", "method")
+        remote = f"handle.{name}.remote" if type(target).__name__.endswith("Method") else f"{name}.remote"
+        raise TypeError(
+            f"{function} cannot call {name} directly, since it runs elsewhere. Write "
+            f"'{function}({when!r}, {remote}, ...)', with the call's arguments in place of the dots."
+        )
+
+
 @stored("call_later")
 def call_later(seconds: float, callback: Callable[..., object], *args: Any) -> Timer:
     """Run ``callback(*args)`` once, after ``seconds``.
@@ -100,7 +115,8 @@ def call_later(seconds: float, callback: Callable[..., object], *args: Any) -> T
     print(Alarm.remote(0.01).wait())  # True
     ```
 
-    Call this function from a replicated method. The callback is usually a method of ``self``.
+    Call this function from a replicated method. The callback is usually a method of ``self``. To call another object
+    later, pass ``other.method.remote``.
 
     Every replica runs the callback in the same slot, like a call, even if members have failed in the meantime.
     The callback never runs early, and the time in which the whole ensemble was stopped is not counted. If the object
@@ -108,12 +124,14 @@ def call_later(seconds: float, callback: Callable[..., object], *args: Any) -> T
 
     The callback has no caller, so it cannot wait. If the callback raises, its changes remain and the object stays
     usable, as after a method that raises. The traceback is logged, and ``concoord.inspect`` shows it.
+    The status names the object.
 
     After ``concoord.upgrade``, a callback that is a method runs with the new code, while a lambda keeps its old code.
     An upgrade is refused if the new class lacks the method of a pending timer, or that method does not accept ``args``.
     """
     if inspect.iscoroutinefunction(callback) or not callable(callback):
         raise TypeError(f"call_later takes a function that is not async, such as self.expire; not {callback!r}")
+    refuse_if_remote(callback, "concoord.call_later", seconds)
     if not seconds <= LONGEST_DELAY_S:
         raise ValueError(f"call_later({seconds!r}, ...): give a number of seconds, at most {LONGEST_DELAY_S:.0e}")
     return Timer(max(0.0, float(seconds)), callback, args)

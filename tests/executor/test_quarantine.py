@@ -181,32 +181,28 @@ def test_a_bad_method_is_undone_and_its_object_resumed(here: Members, method: st
     until(lambda: not any(bad in each for each in quarantined(here)))
 
 
-class Looping:
-    """Has two tasks in one loop. The second crashes when it is woken."""
-
-    def __init__(self) -> None:
-        self.woken = asyncio.Event()
-        self.tasks = [asyncio.create_task(self._loop(bug)) for bug in ("", "crash")]
-
-    async def _loop(self, bug: str) -> None:
-        await self.woken.wait()
-        strike(bug)
-
-    def wake(self) -> list[bool]:
-        self.woken.set()
-        return [task.cancelled() for task in self.tasks]
-
-
-class FixedLooping(Looping):
-    async def _loop(self, bug: str) -> None:
-        await self.woken.wait()
-
-
 def test_an_upgrade_cancels_only_the_task_that_has_crashed(here: Members) -> None:
+    class Base:
+        def __init__(self) -> None:
+            self.woken = asyncio.Event()
+            self.tasks = [asyncio.create_task(self._loop(bug)) for bug in ("", "crash")]
+
+        async def _loop(self, bug: str) -> None:
+            await self.woken.wait()
+
+        def wake(self) -> list[bool]:
+            self.woken.set()
+            return [task.cancelled() for task in self.tasks]
+
+    class Looping(Base):
+        async def _loop(self, bug: str) -> None:
+            await self.woken.wait()
+            strike(bug)
+
     bad = here.create(Looping).object_id
     with pytest.raises(Quarantined, match=r"Looping\._loop "):
         call(here, bad, "wake")
-    here.client.call(upgrading(bad, FixedLooping))
+    here.client.call(upgrading(bad, Base))
     assert call(here, bad, "wake") == [False, True]
 
 

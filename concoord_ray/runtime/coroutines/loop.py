@@ -19,7 +19,7 @@ from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import Alarm, Primitive, current
 from concoord_ray.runtime.coroutines.asyncio_private import get_running_loop, set_running_loop
 from concoord_ray.runtime.coroutines.contexts import kept_for
-from concoord_ray.runtime.timer import LONGEST_DELAY_S
+from concoord_ray.runtime.timer import LONGEST_DELAY_S, refuse_if_remote
 
 
 @stored("Callback")
@@ -116,6 +116,7 @@ class _Loop(_AbstractLoop):  # type: ignore[misc]
     def call_later(self, delay: float, callback: Any, *args: Any, context: Context | None = None) -> Any:
         if math.isnan(delay):
             raise ValueError("Invalid delay: NaN (not a number)")
+        refuse_if_remote(callback, "loop.call_later", delay)
         handle = Callback(_owner_of(callback), callback, args, context)
         handle.set_alarm(delay, self.time() + delay)
         return handle

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import gc
 import queue
 import time
@@ -242,12 +243,12 @@ async def _try_thrice(self: Any, use: Any, callee: Any) -> list[str]:
 @pytest.mark.parametrize(
     ("make", "use"),
     [
-        (lambda: concoord.Lock.remote(), _enter),
-        (lambda: concoord.Lock.remote(), lambda lock: _enter(lock.holding(timeout=1, ttl=5))),
-        (lambda: concoord.WorkQueue.remote(), lambda jobs: _enter(jobs.processing())),
+        (concoord.Lock.remote, _enter),
+        (concoord.Lock.remote, lambda lock: _enter(lock.holding(timeout=1, ttl=5))),
+        (concoord.WorkQueue.remote, lambda jobs: _enter(jobs.processing())),
         (lambda: concoord.Lock.options(name="locks").keyed(), lambda locks: _enter(locks["a"])),
         (lambda: Store.options(name="stores").keyed(), lambda stores: stores[1].save.remote(1)),
-        (lambda: concoord.Map.remote(), lambda prices: prices.__getitem__.remote("tea")),
+        (concoord.Map.remote, lambda prices: prices.__getitem__.remote("tea")),
     ],
 )
 def test_the_use_of_a_deleted_object_waits_before_it_fails(make: Any, use: Any) -> None:
@@ -268,6 +269,20 @@ def test_the_call_of_a_method_that_an_upgrade_has_removed_waits_before_it_fails(
     assert run(_try_thrice, lambda stores: stores[1].save.remote(1), stores) == ["waited", "AttributeError"] * 3
     with pytest.raises(AttributeError, match=r"no public method 'saved'.*\nIf you meant an attribute"):
         Runner.remote().do(lambda _, stores: stores[1].saved, stores)
+
+
+def test_a_timer_refuses_the_method_of_a_handle_and_says_what_to_write(ensemble: LocalEnsemble) -> None:
+    async def remind(self: Any, store: Any) -> None:
+        for call_later in (concoord_ray.call_later, asyncio.get_running_loop().call_later):
+            for callback in (store.save, store.save.aio, functools.partial(store.save)):
+                with pytest.raises(TypeError, match=r"call_later\(1, handle\.save\.remote, \.\.\.\)"):
+                    call_later(1, callback, "refused")
+            call_later(1, store.save.remote, "reminder")
+
+    runner, store = Runner.remote(), Store.remote()
+    runner.run(remind, store)
+    ensemble.advance(1)
+    assert store.all() == ["reminder"] * 2
 
 
 def test_a_constructor_and_a_timer_can_call_and_self_becomes_its_handle(ensemble: LocalEnsemble) -> None:

@@ -86,7 +86,7 @@ class ExecutionNotes:
         self._outbox.applied.events.append(CallRaised(fault))
 
     def report_background_error(self, object_id: int, name: str, error: Answer) -> None:
-        """Record the exception of a timer or a task for ``inspect``, logging and the metrics. No caller gets it."""
+        """Record the exception of a timer or a task for ``inspect``, the status and the log. No caller gets it."""
         self.note_if_raised(object_id, name, error)
         events = self._outbox.applied.events
         traceback = error_text(error.payload)[-_TRACEBACK_CHARACTERS:]
@@ -98,4 +98,4 @@ class ExecutionNotes:
         last = record.timer_failure
         is_repeat = last is not None and last.traceback == traceback and abs(now_s - last.at_s) < _LOG_AGAIN_S
         events.append(TimerRaised(f"{name} of {named(record.info)}", "" if is_repeat else traceback))
-        record.note_timer_failure(now_s, traceback)
+        self._state.objects.note_failure(record, now_s, traceback)

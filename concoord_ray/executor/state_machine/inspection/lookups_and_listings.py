@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Iterable
+from datetime import datetime, timezone
+from itertools import islice
 from typing import Any
 
 from concoord_ray.errors import ConfigurationError, ProtocolViolation
@@ -50,6 +52,8 @@ from concoord_ray.runtime.context import Effects, Primitive
 
 #: The status has at most this many notes of each kind.
 _MOST_NOTES = 10
+#: It names this many of the objects whose background work has raised.
+_MOST_NAMED = 3
 
 
 def answer_read(state: ReplicatedState, command: Command) -> bytes | Answer:
@@ -84,7 +88,7 @@ def uses_of_session(
 
 
 def find_status_notes(state: ReplicatedState, effects: Effects) -> tuple[TimedNote, ...]:
-    """Return the notes on calls that hold up all others or are held, and on the keys that unfinished tasks keep."""
+    """Return the notes on calls that are stuck or held, on keys that tasks keep, and on work that has raised."""
     obstacles = [
         TimedNote(f"{effects.named(primitive.object_id)} is stuck. {note.text}", note.from_ns)
         for primitive in _find_awaited(state)
@@ -100,7 +104,22 @@ def find_status_notes(state: ReplicatedState, effects: Effects) -> tuple[TimedNo
         if rounds.with_tasks
     ]
     held = [TimedNote(f"{effects.named(copy_id)} {CALLS_ARE_HELD}") for copy_id in sorted(find_held_callers(state))]
-    return *obstacles[:_MOST_NOTES], *held[:_MOST_NOTES], *kept_keys[:_MOST_NOTES]
+    return *obstacles[:_MOST_NOTES], *held[:_MOST_NOTES], *kept_keys[:_MOST_NOTES], *_failure_notes(state, effects)
+
+
+def _failure_notes(state: ReplicatedState, effects: Effects) -> list[TimedNote]:
+    """Return the note on the objects whose background work has raised. The page shows it, so it has no error's text."""
+    objects = state.objects
+    latest = [
+        f"{effects.named(object_id)}, at {datetime.fromtimestamp(failure.at_s, timezone.utc):%Y-%m-%d %H:%M:%S} UTC"
+        for object_id in islice(reversed(objects.failed), _MOST_NAMED)
+        if (failure := objects[object_id].timer_failure) is not None
+    ]
+    text = (
+        f"Objects in which a task, a timer or an unawaited call has raised an exception: {len(objects.failed):,}. "
+        f"The latest: {'; '.join(latest)}. A task ends with its exception. 'concoord inspect' shows the traceback."
+    )
+    return [TimedNote(text)] if latest else []
 
 
 def _find_awaited(state: ReplicatedState) -> dict[Primitive, None]:

@@ -71,6 +71,8 @@ class ObjectTable:
         self._ids: list[int] = []
         #: The group of each deleted object that a group still lists, by object id.
         self._group_of_deleted: dict[int, Group] = {}
+        #: The ids of the objects that have a ``timer_failure``, the latest last.
+        self.failed: dict[int, None] = {}
 
     def restore(self, records: Iterable[Record], next_id: int) -> None:
         """Fill an empty table."""
@@ -81,6 +83,14 @@ class ObjectTable:
                 self._id_by_name[record.info.name] = record.info.object_id
         self._ids = list(self.by_id)
         self._group_of_deleted = {object_id: group for group in self.groups() for object_id in group.deleted}
+        failures = [(record.timer_failure.at_s, each) for each, record in self.by_id.items() if record.timer_failure]
+        self.failed = {object_id: None for _, object_id in sorted(failures)}
+
+    def note_failure(self, record: Record, at_s: float, traceback: str) -> None:
+        """Record an exception of an object's timer or task, which no caller has got."""
+        record.note_timer_failure(at_s, traceback)
+        self.failed.pop(record.info.object_id, None)  # It moves to the end.
+        self.failed[record.info.object_id] = None
 
     # Finding objects.
 
@@ -193,6 +203,7 @@ class ObjectTable:
         record = self.by_id.pop(object_id, None)
         if record is None:
             return False
+        self.failed.pop(object_id, None)
         if record.info.name is not None:
             del self._id_by_name[record.info.name]
         if len(self._ids) > 2 * len(self.by_id) + _SPARE_IDS:
@@ -268,6 +279,7 @@ class ObjectTable:
     def _insert(self, new: Group) -> None:
         """Enter the records of a group from another table."""
         self.by_id.update(new.objects)
+        self.failed.update((object_id, None) for object_id, record in new.objects.items() if record.timer_failure)
         self._group_of_deleted.update(dict.fromkeys(new.deleted, new))
 
     def _dissolve(self, group: Group) -> None:

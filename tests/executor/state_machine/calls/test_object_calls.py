@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 from typing import Any
 
 import pytest
@@ -234,6 +235,30 @@ def test_the_await_of_a_quarantined_callee_raises(log: JudgedLog, client: Client
     log.blame(event, kind=kind)
     settled(client, caller, "ask", Handle(event), "set")
     assert client.call(caller, "outcomes") == ["Quarantined"] * 2
+
+
+def test_the_status_counts_the_objects_whose_work_has_raised(log: JudgedLog, client: Client) -> None:
+    def notes() -> tuple[str, ...]:
+        kept, restored = (machine.usage().notes_at(0) for machine in log.machines)
+        assert kept == restored
+        return kept
+
+    counter = client.create(Counter)
+    callers = [client.create(Caller, name=name) for name in "abcd"]
+    assert notes() == ()
+    for caller in (*callers, callers[0]):
+        log.pass_time(60)
+        settled(client, caller, "send", Handle(counter), "increment", "secret")
+    (note,) = notes()
+    assert re.findall(r"'(.)', at 1970-01-01 (\S+) UTC", note) == [
+        ("a", "00:05:01"),
+        ("d", "00:04:01"),
+        ("c", "00:03:01"),
+    ]
+    assert "exception: 4." in note
+    for caller in callers:
+        client.ask(Delete(caller))
+    assert notes() == ()
 
 
 # Replays.
