@@ -35,8 +35,11 @@ class ProgressTracker:
 
     def __init__(self, index: int, config: Config) -> None:
         # This replica's own progress. The role and ``replication`` set these.
-        #: This replica has applied every slot below this one.
+        #: This replica has applied every slot below this one. It falls when a fault record or a snapshot sends the
+        #: executor back.
         self.applied_slot = 0
+        #: The highest ``applied_slot`` so far. Calls in the slots below it may have been answered.
+        self.reached_slot = 0
         #: This replica has the effects of every slot below this one on disk.
         self.durable_slot = 0
         #: The slot at which the executor waits because of a fault, or ``NEVER``. After a rollback it may be below

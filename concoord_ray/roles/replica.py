@@ -183,7 +183,7 @@ class ReplicaRole(MessageHandler):
         if self._core is None:
             return 0
         self._core.batcher.is_stopping = True
-        return self._core.applied_slot
+        return self._core.replica.progress.reached_slot
 
     async def save(self, slot: int) -> None:
         """At an orderly stop, write every slot below ``slot`` to disk: to the log files, and if possible a snapshot.
@@ -347,7 +347,7 @@ class ReplicaRole(MessageHandler):
             report,
             view=replica.view,
             is_leader=replica.is_leader,
-            applied_slot=core.applied_slot,
+            applied_slot=replica.progress.reached_slot,
             decided_slot=replica.read_barrier,
             durable_slot=replica.progress.durable_slot,
             lagging=replica.lagging,

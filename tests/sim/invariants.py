@@ -420,6 +420,8 @@ class ExactlyOnce:
         self.replies: dict[CallKey, list[bytes]] = {}
         #: The ``CloseSession`` commands, whose repetitions are rightly told SessionExpired.
         self.closings: set[CallKey] = set()
+        #: The other replies that a replay has rightly given to a command (``WatchedMachine._note_other_reply``).
+        self.replayed: dict[CallKey, set[bytes]] = {}
 
     def check_executed(self, by: Member, key: CallKey, slot: int, before: set[CallKey]) -> None:
         """``before`` are the calls that this executor has executed; a rollback begins another one."""
@@ -440,12 +442,16 @@ class ExactlyOnce:
     def replied(self, by: Member, reply: Reply) -> None:
         if reply.outcome is Outcome.REFUSED or reply.session == 0:
             return
+        if reply.payload in self.replayed.get((reply.session, reply.seq), ()):
+            return
         known = self.replies.setdefault((reply.session, reply.seq), [_comparable(reply.payload)])
         if known != [_comparable(reply.payload)]:
             raise Broken(self, f"{by} gave another reply to call {(reply.session, reply.seq)} than was given before")
 
     def received(self, key: CallKey, payload: bytes) -> None:
         """Check that a client's result is that of an execution. Entries of session 0 may be executed again."""
+        if payload in self.replayed.get(key, ()):
+            return
         if key[0] != 0 and self.replies.get(key) != [_comparable(payload)]:
             raise Broken(self, f"a client received a result for call {key} that no replica has produced")
 

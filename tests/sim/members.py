@@ -23,15 +23,30 @@ from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.executor.handler import _fault_of as real_fault_of
 from concoord_ray.executor.state_machine.effects.effects import LogEffects
 from concoord_ray.executor.state_machine.quarantine.quarantine import CannotExecute
+from concoord_ray.executor.state_machine.quarantine.quarantine_errors import CALL_IS_KEPT
 from concoord_ray.executor.state_machine.snapshots.snapshot import Written
 from concoord_ray.executor.state_machine.state_machine import StateMachine
+from concoord_ray.executor.state_machine.tables.answers import Answer, refuse
 from concoord_ray.executor.state_machine.tables.sessions import Session
 from concoord_ray.paxos.acceptor import Acceptor
 from concoord_ray.paxos.messages import Member, Outputs, Record, Role, Send, TakeOver, View, following_view
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.applied import RestDiffered, SessionEnded
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import AwaitOrders, Call, CloseSession, Command, Entry, encode_message
+from concoord_ray.protocol.commands import (
+    AwaitOrders,
+    Call,
+    Cancel,
+    CancelResult,
+    CloseSession,
+    Command,
+    EndSession,
+    Entry,
+    Outcome,
+    decode_refusal,
+    encode_message,
+    encode_plain,
+)
 from concoord_ray.protocol.log_segments import Segment
 from concoord_ray.protocol.net.frames import Payload
 from concoord_ray.protocol.net.handshake import Address
@@ -407,6 +422,30 @@ class WatchedMachine(StateMachine):
         if self.is_watched and not (is_deferred or is_repeatable):
             self._watch.once.check_executed(self._me, (session.id, entry.seq), self.next_slot, self._executed)
         self._watch.counts["deferred"] += is_deferred and self._me.index == 0
+        if self.is_watched and entry.seq in session.answers:
+            self._note_other_reply(session, entry.seq, command)
+
+    def _note_other_reply(self, session: Session, seq: int, command: Command) -> None:
+        """Allow a second reply to an answered command that is replayed after a quarantine has begun (Rules R21, R22).
+
+        Two commands tell of the quarantined object without calling it. ``EndSession`` lists what a session waits for.
+        ``Cancel`` finds that the quarantine has ended its call, and so leaves the caller with that error.
+        """
+        if not any(fault.slot <= self.next_slot < fault.answered_below for fault in self.state.quarantines.pending):
+            return
+        if type(command) is EndSession:
+            allowed = session.answers[seq].payload
+        elif type(command) is Cancel and _is_refused_by_quarantine(session.answers.get(command.seq)):
+            allowed = encode_plain(int(CancelResult.APPLIED))
+        else:
+            return
+        self._watch.once.replayed.setdefault((session.id, seq), set()).add(allowed)
+
+
+def _is_refused_by_quarantine(answer: Answer | None) -> bool:
+    if answer is None or answer.outcome is not Outcome.REFUSED:
+        return False
+    return answer == refuse(CALL_IS_KEPT) or decode_refusal(answer.payload).error == "Quarantined"
 
 
 class WatchedEffects(LogEffects):

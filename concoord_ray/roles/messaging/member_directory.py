@@ -168,7 +168,8 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     #: The newest view that the member knows, None before the first.
     view: View | None = None
     is_leader: bool = False
-    #: Replicas: every slot below this one is applied.
+    #: Replicas: every slot below this one has been applied. It does not fall while slots are executed again, since a
+    #: backup or a restart takes it for the end of the answered calls.
     applied_slot: int = 0
     #: Replicas: the user code that has been executing for longer than a moment, as "object.method"; else empty.
     executing: str = ""

@@ -106,7 +106,7 @@ class QuarantineProposer:
 
     def _answered_below(self) -> int:
         """Return the slot below which this leader, or an earlier one, may have answered calls."""
-        return max(self._replica.leader.adopted_below, self._replica.progress.applied_slot)
+        return max(self._replica.leader.adopted_below, self._replica.progress.reached_slot)
 
     def _has_waited(self, fault: FaultRecord, now_s: float) -> bool:
         """Return whether the other replicas have had enough time to execute the slot of ``fault`` without a fault.
@@ -137,7 +137,7 @@ class QuarantineProposer:
         batches = [decode_outline(decided.value) for decided in learner.page(fault.slot, learner.log_bytes)]
         if fault.kind is FaultKind.CONSTRUCTOR and has_raised(fault, batches):  # No caller has got the object.
             return fault
-        was_executed = self._replica.progress.applied_slot > fault.slot or _shows_execution(batches, fault.slot)
+        was_executed = self._replica.progress.reached_slot > fault.slot or _shows_execution(batches, fault.slot)
         return replace(fault, answered_below=answered_below, keeps_calls=was_executed or fault.is_missing_code)
 
 

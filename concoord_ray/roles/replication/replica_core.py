@@ -268,7 +268,9 @@ class ReplicaCore:
     def executed(self, applied: Applied, now_s: float) -> None:
         """Handle the executor's results for some slots, and send their replies."""
         replica = self.replica
-        replica.progress.applied_slot = applied.next_slot
+        progress = replica.progress
+        progress.applied_slot = applied.next_slot
+        progress.reached_slot = max(progress.reached_slot, applied.next_slot)
         if applied.time_ns > self.clock.now_ns(now_s):
             self.clock.set(applied.time_ns, now_s)
         if self.reads.awaiting_time:

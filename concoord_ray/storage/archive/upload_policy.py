@@ -458,7 +458,7 @@ class ChainWriter:
 
     def is_behind(self, replica: Replica) -> bool:
         """Return whether the archive may lack a slot that the replica has executed."""
-        return not self.is_released and self.next_slot < replica.progress.applied_slot
+        return not self.is_released and self.next_slot < replica.progress.reached_slot
 
     def missing_since_ns(self, log: Learner) -> int | None:
         """Return the ensemble time of the oldest slot that the archive lacks; None if that is unknown."""

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from concoord_ray.objects import Counter
+from concoord_ray.protocol.applied import Applied
 from concoord_ray.storage.archive.manifest import NO_STATE, Manifest, ManifestKind, RunInfo
 from concoord_ray.storage.archive.timeline import Timeline
 from concoord_ray.storage.archive.upload_policy import ChainWriter
@@ -146,3 +147,11 @@ def test_another_owner_ends_all_writes_and_may_show_a_release(ensemble: str, dis
     assert (writer.successor, writer.next_slot, writer.progress_at_s) == (claim, NO_STATE, None)
     assert not any((writer.has_written, writer.is_manifest_due(writing.replica, 1000.0), writing.upload()))
     assert writer.is_released == (has_stopped and (ensemble, disks) == ("here", "others"))
+
+
+def test_the_archive_stays_behind_while_the_slots_that_it_lacks_are_executed_again() -> None:
+    writing = Writing()
+    last = writing.manifest()
+    for next_slot in (last.next_slot + 5, last.next_slot):
+        writing.cluster.leader.core.executed(Applied(next_slot=next_slot), writing.cluster.now_s)
+        assert writing.writer.is_behind(writing.replica)
