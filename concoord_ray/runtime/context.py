@@ -371,6 +371,10 @@ class Primitive:
         """Handle a waiter that left the queue because its session ended."""
         self._gone(waiter)
 
+    def _quarantined(self, waiter: Waiter) -> None:
+        """Handle a waiter that left the queue because its caller or the called object was quarantined."""
+        self._gone(waiter)
+
     def _label_of(self, waiter: Waiter) -> str | None:
         """Return the name that reports show for a waiter whose caller has given none."""
         return None

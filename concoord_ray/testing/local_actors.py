@@ -65,7 +65,7 @@ class _Process:
 
     def _construct(self, cls: type, args: Any, kwargs: Any) -> None:
         def construct(*values: Any, **keywords: Any) -> None:
-            self._instance = self._invoke(cls, *values, **keywords)
+            self._instance = self._invoke(outcome, cls, *values, **keywords)
 
         outcome: Future[Any] = Future()
         self._of_test.run(construct, args, kwargs, {}, [outcome])
@@ -83,7 +83,8 @@ class _Process:
             loop.run_until_complete(asyncio.wait(tasks, timeout=1))
         loop.close()
 
-    def _invoke(self, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+    def _invoke(self, outcome: Future[Any], function: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Run a function of the actor. If it is async, it is cancelled when its call gets an ``outcome`` elsewhere."""
         if self._loop is None:
             return function(*args, **kwargs)
 
@@ -95,6 +96,7 @@ class _Process:
             if self.death:
                 return None
             running = asyncio.run_coroutine_threadsafe(on_loop(), self._loop)
+        outcome.add_done_callback(lambda _: running.cancel())
         return running.result()
 
     def call(self, name: str, args: Any, kwargs: Any, futures: list[Future[Any]]) -> None:
@@ -107,7 +109,7 @@ class _Process:
             instance = self._instance
             if self.death or name == "__ray_ready__":
                 return True
-            return self._invoke(getattr(instance, name), *values, **keywords)
+            return self._invoke(futures[0], getattr(instance, name), *values, **keywords)
 
         method.__name__ = name
         with self._lock:

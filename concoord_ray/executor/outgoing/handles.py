@@ -301,7 +301,10 @@ class StoredMethod(AlwaysPicklable):
     def remote(self, /, *args: Any, **kwargs: Any) -> CallRef:
         """Make the call, and return its ref."""
         caller = _running_caller(is_blocked=False, has_timeout=self.timeout_s is not None)
-        return self.send(caller, args, kwargs, is_direct=False)
+        ref = self.send(caller, args, kwargs, is_direct=False)
+        if self.key is None:  # With a key, the repeat of a cancelled caller wants this call's result.
+            ref.starter = current().effects.tasks_of(caller.mailbox.object_id).running_starter()
+        return ref
 
     def aio(self, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
         """Return a coroutine that makes the call. To cancel it cancels the call."""

@@ -70,7 +70,7 @@ class Sender(Protocol):
         """Add a call to the digests by which replicas and replays are compared."""
 
 
-@stored("CallRef")
+@stored("CallRef", version=2)
 class CallRef(Ref):
     """The ref of a call of a replicated object. Only the object that has made the call can use it."""
 
@@ -267,6 +267,11 @@ class Mailbox(AlwaysPicklable):
         if keywords["force"]:
             raise ValueError("force=True is not supported for the calls of replicated objects.")
         self.send_cancel(ref)
+
+    def cancel_unless_needed(self, ref: Any) -> None:
+        """Cancel a ref's call, unless another task awaits it."""
+        if not ref.is_needed:
+            self.send_cancel(ref)
 
     def note_read(self, ref: Ref) -> None:
         """Record that a ref's error need not be reported."""

@@ -207,6 +207,9 @@ class CallOutbox(Primitive):
                 f"generator. Return a list, or make one call for each item."
             )
         call = self.add_call(target, parts, objects, most_bytes, n_results=max(1, n_results))
+        starter = current().effects.tasks_of(self.object_id).running_starter()
+        for ref in call.results:
+            ref.starter = starter
         if n_results == 0:
             return None
         return call.results[0] if n_results == 1 else list(call.results)
@@ -288,6 +291,12 @@ class CallOutbox(Primitive):
             raise ValueError("force=True is not supported for the calls of actors.")
         call.cancel = keywords
         self._revise(call)
+
+    def cancel_unless_needed(self, ref: Ref) -> None:
+        """Cancel a ref's call, unless that was done before, or another task awaits one of its results."""
+        call = self.find_call(ref.id)
+        if call is not None and call.cancel is None and not any(result.is_needed for result in call.results):
+            self.cancel(ref, {"force": False, "recursive": True})
 
     def key_of(self, ref: Ref) -> str:
         """Return the key under which the dispatcher has a result."""

@@ -1,7 +1,8 @@
 """``Ref``: the ``ObjectRef`` that replicated code has, for the result of its own call or for a caller's value.
 
 Like Ray's, a ref is no future. Each await gets a future of its own, and a copy of the value. So a ``wait_for`` that
-times out leaves the call running, and the ref can be awaited again.
+times out leaves the call running, and the ref can be awaited again. Only a caller's cancellation goes on from an await
+to the ref's call (``coroutines.tasks``).
 """
 
 from __future__ import annotations
@@ -49,12 +50,15 @@ class RefSource(Protocol):
     def cancel(self, ref: Ref, keywords: dict[str, bool]) -> None:
         """Cancel the ref's call, unless it has ended."""
 
+    def cancel_unless_needed(self, ref: Ref) -> None:
+        """Cancel the ref's call, unless it has ended or one of its results ``is_needed``."""
 
-@stored("Ref")
+
+@stored("Ref", version=2)
 class Ref(ReplicatedRef):
     """A reference to a value. It is compared and hashed by its id, which is the same on all replicas."""
 
-    __slots__ = ("__weakref__", "_shared", "_waiting", "holder_id", "id", "is_passed_on", "name", "outcome", "source")
+    __slots__ = ("__weakref__", "_shared", "_waiting", "holder_id", "id", "is_passed_on", "name", "outcome", "source", "starter",)
     _IF_UNREADABLE = "Return plain data, or pass the ref on without awaiting it."
 
     def __init__(self, ref_id: str, name: str = "", source: RefSource | None = None) -> None:
@@ -62,6 +66,8 @@ class Ref(ReplicatedRef):
         #: The task or method whose result this is, and the outbox of the call. One that has arrived has neither.
         self.name = name
         self.source = source
+        #: The number of the async call that has made this one, and whose cancellation reaches it; or else 0.
+        self.starter = 0
         #: None while the call is unfinished.
         self.outcome: RefResult | None = None
         #: Whether another outgoing call has got the ref, and with it any error.
@@ -127,6 +133,8 @@ class Ref(ReplicatedRef):
         while self._waiting and self._waiting[-1].done():  # A loop may time out on one ref for days.
             self._waiting.pop()
         self._waiting.append(future)
+        if self.starter:
+            future.ref = self
         return future
 
     #: ``Tasks.create_task`` looks for the second name, so that ``gather`` needs no task for each ref.
@@ -147,6 +155,11 @@ class Ref(ReplicatedRef):
         call.effects.changing()
         source = call.effects.outbox_of(call.object_id) if self.source is None else self.source
         source.cancel(self, {"force": bool(force), "recursive": bool(recursive)})
+
+    def cancel_unless_needed(self) -> None:
+        """Pass on the cancellation of the call that has made this one, and that has awaited it."""
+        assert self.source is not None
+        self.source.cancel_unless_needed(self)
 
     # From Python 3.11 on, ``asyncio.wait`` takes what it is given for futures.
 
@@ -190,6 +203,11 @@ class Ref(ReplicatedRef):
         return not all(future.done() for future in self._waiting)
 
     @property
+    def is_needed(self) -> bool:
+        """Whether the value would wake some code. Unlike ``is_awaited``, a future that is merely left over does not count."""
+        return any(future.wakes_other_than(self) for future in self._waiting)
+
+    @property
     def has_failed(self) -> bool:
         """Whether the ref has an error."""
         return self.outcome is not None and self.outcome.kind in (ResultKind.RAISED, ResultKind.FAILED)
@@ -208,6 +226,7 @@ class Ref(ReplicatedRef):
         self._waiting = []
         for future in waiting:
             if not future.done():
+                future.ref = None  # A cycle would hide that the object has dropped the ref.
                 self._resolve(future)
 
     def _watch(self) -> None:
@@ -267,7 +286,8 @@ class Ref(ReplicatedRef):
 
     @override
     def reduce_to_store(self) -> tuple[Any, ...]:
-        return Ref, (self.id, self.name), (self.source, self.outcome, self.is_passed_on, self._waiting, self._shared)
+        state = self.source, self.outcome, self.is_passed_on, self._waiting, self._shared, self.starter
+        return Ref, (self.id, self.name), state
 
     @override
     def to_send(self) -> SentRef:
@@ -278,7 +298,9 @@ class Ref(ReplicatedRef):
         return SentRef(key, self.outcome, self.id)
 
     def __setstate__(self, state: tuple[Any, ...]) -> None:
-        self.source, self.outcome, self.is_passed_on, self._waiting, self._shared = state
+        self.source, self.outcome, self.is_passed_on, self._waiting, self._shared, *added = state
+        if added:  # Version 1 has no ``starter``.
+            (self.starter,) = added
         self._watch()
 
     def __copy__(self) -> Ref:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Collection, Sequence
 
 from concoord_ray.errors import CallCancelled, CallTimeout
@@ -23,6 +24,14 @@ _WAITS_NO_MORE = (
     "The call timed out; it is no longer waiting. A retry is safe if the method only waits, as acquire does: what it "
     "did before it began to wait remains in effect."
 )
+
+
+class Departure(enum.Enum):
+    """Why a waiter leaves its queue. The value is the name of the primitive's hook for it."""
+
+    CANCELLED = "_gone"
+    ABANDONED = "_abandoned"
+    QUARANTINED = "_quarantined"
 
 
 class Cancellation:
@@ -47,7 +56,7 @@ class Cancellation:
             return CancelResult.APPLIED
         refusal = refuse(_timeout_error(waiter) if command.timed_out else _CANCELLED)
         if waiter is not None:
-            self.withdraw((waiter,), is_abandoned=command.is_abandoned)
+            self.withdraw((waiter,), Departure.ABANDONED if command.is_abandoned else Departure.CANCELLED)
             if not command.timed_out:
                 self.give_back(self._state.grants.take(session.id, seq))
             self._outbox.reply_and_keep(session, seq, refusal)
@@ -90,11 +99,11 @@ class Cancellation:
             self._outbox.reply_to_abandoned(session, seq, refuse(_CANCELLED))
         return True
 
-    def withdraw(self, waiters: Collection[Waiter], *, is_abandoned: bool = False) -> None:
+    def withdraw(self, waiters: Collection[Waiter], why: Departure = Departure.CANCELLED) -> None:
         """Unpark waiters and remove them from their queues. This does not answer their calls.
 
         All waiters are removed before any primitive's ``_gone`` hook is called. Otherwise that primitive might grant
-        something to one of the waiters that are about to leave. ``is_abandoned`` means that their callers are gone.
+        something to one of the waiters that are about to leave.
         """
         for waiter in waiters:
             self._parked_calls.unpark(self._state.sessions[waiter.session], waiter.seq)
@@ -102,12 +111,11 @@ class Cancellation:
         with entered(self._effects.own_context()):
             for waiter in waiters:
                 if begin_hook(self._state, waiter.primitive, "gone"):
-                    hook = waiter.primitive._abandoned if is_abandoned else waiter.primitive._gone
-                    hook(waiter)
+                    getattr(waiter.primitive, why.value)(waiter)
 
-    def fail(self, waiters: Collection[Waiter], refusal: Answer, *, is_abandoned: bool = False) -> None:
+    def fail(self, waiters: Collection[Waiter], refusal: Answer, why: Departure = Departure.CANCELLED) -> None:
         """Withdraw waiting calls, and answer them with a refusal."""
-        self.withdraw(waiters, is_abandoned=is_abandoned)
+        self.withdraw(waiters, why)
         for waiter in waiters:
             self._outbox.reply_and_keep(self._state.sessions[waiter.session], waiter.seq, refusal)
 

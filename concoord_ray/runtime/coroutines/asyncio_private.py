@@ -189,6 +189,12 @@ def woken_by(future: Any) -> list[Any]:
     return woken
 
 
+def waking_callbacks(future: Any) -> list[Any]:
+    """Return a future's callbacks, without the one that a cancelled ``shield`` leaves to log an error (Python 3.13)."""
+    logs_error = vars(_asyncio.tasks).get("_log_on_exception")
+    return [callback for callback, _context in future._callbacks or () if callback is not logs_error]
+
+
 def is_unretrieved(future: Any) -> bool:
     """Return whether a future has an exception for which nobody has asked."""
     return bool(future._log_traceback)

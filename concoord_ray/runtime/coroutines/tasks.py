@@ -8,6 +8,11 @@ Invariants:
 - Between two commands, every frame of a task that has not ended is suspended or new, and can be pickled.
 - A task is in ``Tasks.pending`` exactly until it ends.
 - A call that is cancelled, or times out, leaves its queue at once, like any other. Its task then gets CancelledError.
+
+**A caller's cancellation** also reaches the calls whose refs the task awaits. asyncio finds the way there: ``gather`` and
+a ``TaskGroup`` pass a cancellation on, and ``shield`` does not. But a ``wait_for`` that times out cancels the same awaits,
+and must leave their calls running. So each task that the caller's cancellation reaches gets a ``_CallersCancellation``,
+and passes it on to what it cancels in turn.
 """
 
 from __future__ import annotations
@@ -16,7 +21,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from contextvars import Context, copy_context
 from types import CoroutineType
-from typing import Any, NoReturn, cast
+from typing import Any, NamedTuple, NoReturn, cast
 
 from typing_extensions import override
 
@@ -37,15 +42,46 @@ from concoord_ray.runtime.waiting import Raised, WaitQueue
 _MOST_TASKS = 500_000
 
 
-@stored("Future")
+@stored("CallersCancellation")
+class _CallersCancellation(NamedTuple):
+    """Says that a task is cancelled because a caller has cancelled its call."""
+
+    #: The number of the call's task.
+    call: int
+    #: The number of the object's newest future at that moment. Later ones belong to the task's cleanup.
+    last_number: int
+
+
+@stored("Future", version=2)
 class Future(asyncio.Future[Any]):
     """A future that hashes by a number and not by its address, so that a set of them has one order on all replicas."""
 
     number: int
+    #: While the future is pending: the ref for whose value it waits, if a caller's cancellation may reach that.
+    ref: Any = None
 
     @override
     def __hash__(self) -> int:
         return self.number
+
+    @override
+    def cancel(self, msg: Any = None) -> bool:
+        was_pending = super().cancel(msg)
+        if (ref := self.ref) is not None:
+            self.ref = None
+            if ref.starter == self._cancelled_call():
+                ref.cancel_unless_needed()
+        return was_pending
+
+    def _cancelled_call(self) -> int:
+        """Return the number of the call whose cancellation the running task passes on to this future; or else 0."""
+        cause: _CallersCancellation | None = getattr(asyncio.current_task(LOOP), "cancellation", None)
+        return cause.call if cause is not None and self.number <= cause.last_number else 0
+
+    def wakes_other_than(self, ref: object) -> bool:
+        """Return whether anything but a ref's own callback waits. A finished ``asyncio.wait`` leaves nothing that does."""
+        callbacks = asyncio_private.waking_callbacks(self)
+        return any(getattr(callback, "__self__", None) is not ref for callback in callbacks)
 
     @override
     def add_done_callback(self, fn: Any, /, *, context: Context | None = None) -> None:
@@ -58,7 +94,7 @@ class Future(asyncio.Future[Any]):
         return f"<{type(self).__name__} {self.number} {asyncio_private.state_of(self).state.lower()}>"
 
 
-@stored("Task")
+@stored("Task", version=2)
 class Task(Future, Owned):
     """Runs a coroutine. It has the methods of ``asyncio.Task``, and follows it step by step."""
 
@@ -68,6 +104,7 @@ class Task(Future, Owned):
     _must_cancel = False
     _message: Any = None
     _n_cancels = 0
+    cancellation: _CallersCancellation | None = None
     _name: str | None = None
     #: How many of the task's last steps have ended in ``sleep(0)``.
     n_spins = 0
@@ -135,6 +172,21 @@ class Task(Future, Owned):
 
     @override
     def cancel(self, msg: Any = None) -> bool:
+        call = self._cancelled_call()
+        return self.cancel_with_call(call, msg) if call else self._cancel(msg)
+
+    def cancel_with_call(self, call: int, msg: Any = None) -> bool:
+        """Cancel the task because the caller of a call has cancelled that."""
+        self.cancellation = _CallersCancellation(call, self.owner.last_number)
+        # This task passes the cancellation on, so what it awaits must find it as the running one.
+        with running():
+            outer = asyncio_private.swap_current_task(LOOP, self)
+            try:
+                return self._cancel(msg)
+            finally:
+                asyncio_private.swap_current_task(LOOP, outer)
+
+    def _cancel(self, msg: Any) -> bool:
         if self.done():
             return False
         current().effects.changing_tasks()
@@ -276,7 +328,7 @@ class Task(Future, Owned):
                 self._must_cancel = False
 
 
-@stored("CallTask")
+@stored("CallTask", version=2)
 class CallTask(Task):
     """The task of a call."""
 
@@ -339,6 +391,11 @@ class Tasks(Primitive):
         self._queue = WaitQueue()
         self._last_number = 0
 
+    @property
+    def last_number(self) -> int:
+        """The number of the newest future or task."""
+        return self._last_number
+
     def next_number(self) -> int:
         """Return the number for a new future or task."""
         self._last_number += 1
@@ -350,6 +407,11 @@ class Tasks(Primitive):
     def running() -> Any:
         """Return the task whose step is running; None in a plain method or a callback."""
         return asyncio.current_task(LOOP)
+
+    @staticmethod
+    def running_starter() -> int:
+        """Return the ``starter`` of the task whose step is running; 0 in a plain method or a callback."""
+        return getattr(asyncio.current_task(LOOP), "starter", 0)
 
     def create_future(self) -> Future:
         """Return a new future."""
@@ -458,6 +520,15 @@ class Tasks(Primitive):
 
     @override
     def _gone(self, waiter: Waiter) -> None:
+        task: CallTask = waiter.note
+        self._forget(waiter)
+        if not task.waiters:
+            with entered(CallContext(current().effects, 0, 0, "", self.object_id)):
+                task.cancel_with_call(task.number)
+
+    @override
+    def _quarantined(self, waiter: Waiter) -> None:
+        """Cancel only the task. One object's fault must not stop the work that it has given to others."""
         task: CallTask = waiter.note
         self._forget(waiter)
         if not task.waiters:

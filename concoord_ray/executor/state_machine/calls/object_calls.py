@@ -23,7 +23,7 @@ from itertools import islice
 from concoord_ray.config import Config
 from concoord_ray.errors import LOST_BY, Quarantined, SessionExpired
 from concoord_ray.executor.state_machine.calls.session_lifecycle import SessionLifecycle
-from concoord_ray.executor.state_machine.cancellation import Cancellation
+from concoord_ray.executor.state_machine.cancellation import Cancellation, Departure
 from concoord_ray.executor.state_machine.effects.call_sender import RECEIVING, find_mailbox
 from concoord_ray.executor.state_machine.effects.effects import LogEffects
 from concoord_ray.executor.state_machine.lifecycle.object_deletion import Deletion
@@ -232,7 +232,7 @@ class ObjectCalls:
         self._is_objects_slot = True
         if isinstance(command, WithdrawWaits):
             if session is not None:
-                self._cancellation.fail(self._find_acquiring(session), refuse(_WITHDRAWN))
+                self._cancellation.fail(self._find_acquiring(session), refuse(_WITHDRAWN), Departure.QUARANTINED)
             return
         self._faults.keep_if_recording(object_id)
         if isinstance(command, Deliver):

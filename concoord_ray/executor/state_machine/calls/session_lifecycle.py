@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 
 from concoord_ray.config import Config
 from concoord_ray.errors import CallCancelled, Overloaded
-from concoord_ray.executor.state_machine.cancellation import Cancellation
+from concoord_ray.executor.state_machine.cancellation import Cancellation, Departure
 from concoord_ray.executor.state_machine.effects.effects import LogEffects, begin_hook
 from concoord_ray.executor.state_machine.effects.outbox import SlotOutbox
 from concoord_ray.executor.state_machine.state import ReplicatedState
@@ -99,7 +99,7 @@ class SessionLifecycle:
         self._announce_loss(session, scopes)
         state.ended_sessions.add(session, was_idle=was_idle)
         waiters = list(session.parked.values())
-        self._cancellation.withdraw(waiters, is_abandoned=True)
+        self._cancellation.withdraw(waiters, Departure.ABANDONED)
         for waiter in waiters:
             expired = refuse(state.ended_sessions.error(session.id, waiter.seq))
             self._outbox.reply_to_abandoned(session, waiter.seq, expired)
@@ -112,7 +112,7 @@ class SessionLifecycle:
         """Release all that an object holds, and refuse some of its parked calls. Its session goes on."""
         state = self._state
         self._announce_loss(session, list(session.holdings))
-        self._cancellation.fail(find_waiters(), refusal, is_abandoned=True)
+        self._cancellation.fail(find_waiters(), refusal, Departure.ABANDONED)
         self._release_holdings(session, list(session.holdings))
         for frozen in state.frozen_records():
             frozen.revoke(session.id, state.next_slot)

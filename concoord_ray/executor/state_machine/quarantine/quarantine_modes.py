@@ -15,7 +15,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from concoord_ray.executor.state_machine.cancellation import Cancellation
+from concoord_ray.executor.state_machine.cancellation import Cancellation, Departure
 from concoord_ray.executor.state_machine.effects.effects import LogEffects
 from concoord_ray.executor.state_machine.effects.idempotent_answers import IdempotentAnswers
 from concoord_ray.executor.state_machine.effects.outbox import SlotOutbox
@@ -63,7 +63,7 @@ class QuarantineModes:
         record.suspend(answer, runs_releases=runs_releases, task=task)
         self._effects.call_sender.note_change(record.info.object_id)
         waiters = state.sessions.parked_in((record.info.object_id,))
-        self._cancellation.withdraw(waiters)
+        self._cancellation.withdraw(waiters, Departure.QUARANTINED)
         for waiter in waiters:
             self._cancellation.give_back(state.grants.take(waiter.session, waiter.seq))
             self._outbox.reply_and_keep(state.sessions[waiter.session], waiter.seq, answer)
@@ -139,7 +139,7 @@ class QuarantineModes:
             waiter.queue.remove(waiter)
         with entered(self._effects.own_context()):
             for waiter in frozen.waiters:
-                waiter.primitive._gone(waiter)
+                waiter.primitive._quarantined(waiter)
             self._cancellation.give_back(frozen.void_grants)
             for release in frozen.releases:
                 self._execute_release(group, release)
