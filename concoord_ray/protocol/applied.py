@@ -139,6 +139,12 @@ class Audited(_SlotEvent, frozen=True):
     text: str
 
 
+class EndedUnfinished(_SlotEvent, frozen=True):
+    """An object has ended with its handles or its creator, in the middle of some calls. ``text`` is for the log."""
+
+    text: str
+
+
 # Faults of user code.
 
 
@@ -226,6 +232,7 @@ SlotEvent = Union[
     Resized,
     Flushed,
     Audited,
+    EndedUnfinished,
     CallRaised,
     FaultRecordsExecuted,
     QuarantinesChanged,

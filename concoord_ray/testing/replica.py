@@ -16,7 +16,7 @@ from concoord_ray.executor.state_machine.effects.outbox import as_reply
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.executor.state_machine.tables import answers
 from concoord_ray.paxos.messages import Member, Role
-from concoord_ray.protocol.applied import Crowded, ObjectEntries, TimerRaised
+from concoord_ray.protocol.applied import Crowded, EndedUnfinished, ObjectEntries, TimerRaised
 from concoord_ray.protocol.batches import ENTROPY_BYTES, Batch
 from concoord_ray.protocol.client_messages import Burst, KeepAlive, Kept, Leading, Read, Reply, Request
 from concoord_ray.protocol.commands import Acknowledge, Entry
@@ -172,10 +172,10 @@ class InProcessReplica:
             replies = self._execute(entries, is_for_call=is_for_call)
             self._look_for_tasks_in_variables()
             return replies
-        self.restarts.begin_slot(self.machine, has_entries=bool(entries))
+        self.restarts.begin_slot(self.machine, len(entries))
         replies = list(self._execute(entries, is_for_call=is_for_call))
         while self.restarts.end_slot():
-            self.restarts.begin_slot(self.machine, has_entries=False)
+            self.restarts.begin_slot(self.machine, 0)
             replies += self._execute((), is_for_call=is_for_call)
         return replies
 
@@ -209,6 +209,8 @@ class InProcessReplica:
             for raised in errors:
                 if is_for_call and raised.traceback:  # Otherwise the clock moves, and reports what fails itself.
                     logger.error("%s has raised:\n%s", raised.timer, raised.traceback)
+            for ended in applied.events_of(EndedUnfinished):
+                logger.warning(ended.text)
             for job, record in self.machine.state.dispatchers.jobs.items():
                 if record.has_news:
                     self.on_orders(job)

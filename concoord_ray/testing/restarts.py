@@ -17,6 +17,7 @@ from typing_extensions import override
 
 from concoord_ray.executor.state_machine.snapshots.group_picklers import saving
 from concoord_ray.executor.state_machine.state_machine import StateMachine
+from concoord_ray.protocol.execution_marker import MARKER
 from concoord_ray.protocol.snapshots import SnapshotFailed
 from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.context import Alarm, Primitive, current
@@ -52,12 +53,14 @@ class Restarts:
         self._is_fresh = False
         self._has_put_off = False
         self._n_rounds = 0
+        self._n_entries = 0
 
-    def begin_slot(self, machine: StateMachine, *, has_entries: bool) -> None:
+    def begin_slot(self, machine: StateMachine, n_entries: int) -> None:
         """Prepare for a slot."""
         self._n_rounds = self._n_rounds + 1 if self._has_put_off else 0
         self._has_put_off = False
-        self._is_fresh = not has_entries
+        self._is_fresh = not n_entries
+        self._n_entries = n_entries
         machine.effects.callbacks.put_off = partial(self._put_off, machine)
 
     def end_slot(self) -> bool:
@@ -74,6 +77,8 @@ class Restarts:
         """Put a round off until after a restart, if that is of use. Return whether it is."""
         if self._is_fresh or self._n_rounds >= _MOST_ROUNDS:
             self._is_fresh = False
+            return False
+        if 0 <= MARKER.entry < self._n_entries - 1:  # The slot's next entry would come before the round.
             return False
         if all(task is not None and task.n_spins > _MOST_SPINS for task in map(coroutines.task_of, callbacks)):
             return False

@@ -46,6 +46,7 @@ _MOST_UNREAD = 1000
 _MOST_ACQUIRES = 1000
 #: The result of ``sys.getrefcount`` for a value that only one container has.
 _ONE_REFERENCE = 2
+_TAKES = int(MethodFlag.TAKES)
 _GIVES_BACK = int(MethodFlag.GIVES_BACK)
 _CANCELLED = CallCancelled("The call was cancelled.")
 _OF_OTHER_PAST = OutcomeUnknown(
@@ -166,6 +167,11 @@ class OpenCall(KeepsTimes):
     expects_release: bool = False
     #: Whether the object has cancelled the call, so that an error is no news.
     is_meant_to_fail: bool = False
+
+    @property
+    def takes(self) -> bool:
+        """Whether the call takes something for the object, such as an item or a lock."""
+        return bool(self.flags & _TAKES)
 
     @override
     def _shift_times(self, by_ns: int) -> None:
@@ -289,7 +295,7 @@ class Mailbox(AlwaysPicklable):
         if call is None:  # The log has the answer twice.
             return True
         call.ref.cancel_if_given_up()  # The callback that does this may have been put off.
-        if answer.outcome is Outcome.REFUSED and call.flags & MethodFlag.TAKES and call.ref.outcome is None:
+        if answer.outcome is Outcome.REFUSED and call.takes and call.ref.outcome is None:
             error = _refusal(answer.payload)
             if isinstance(error, (ResultTooLarge, OutcomeUnknown)):  # The object will never see what it has taken.
                 self.give_up(call.ref, error)

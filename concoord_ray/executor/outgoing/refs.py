@@ -58,7 +58,18 @@ class RefSource(Protocol):
 class Ref(ReplicatedRef):
     """A reference to a value. It is compared and hashed by its id, which is the same on all replicas."""
 
-    __slots__ = ("__weakref__", "_shared", "_waiting", "holder_id", "id", "is_passed_on", "name", "outcome", "source", "starter",)
+    __slots__ = (
+        "__weakref__",
+        "_shared",
+        "_waiting",
+        "holder_id",
+        "id",
+        "is_passed_on",
+        "name",
+        "outcome",
+        "source",
+        "starter",
+    )
     _IF_UNREADABLE = "Return plain data, or pass the ref on without awaiting it."
 
     def __init__(self, ref_id: str, name: str = "", source: RefSource | None = None) -> None:
@@ -204,7 +215,7 @@ class Ref(ReplicatedRef):
 
     @property
     def is_needed(self) -> bool:
-        """Whether the value would wake some code. Unlike ``is_awaited``, a future that is merely left over does not count."""
+        """Whether the value would wake some code. Unlike in ``is_awaited``, a left-over future does not count."""
         return any(future.wakes_other_than(self) for future in self._waiting)
 
     @property

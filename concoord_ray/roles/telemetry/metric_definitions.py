@@ -87,6 +87,7 @@ class EventKind(str, enum.Enum):
     MOVE = "move"
     ARCHIVE = "archive"
     SESSION_EXPIRED = "session expired"
+    OBJECT_ENDED = "object ended"
     QUARANTINE = "quarantine"
     TIMER_ERROR = "timer error"
     SLOW_METHOD = "slow method"

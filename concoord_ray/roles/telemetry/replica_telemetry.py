@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from concoord_ray.paxos.messages import Member, View, ordinal_of
 from concoord_ray.paxos.replica import Replica
-from concoord_ray.protocol.applied import Applied, Audited, Expiry, TimerRaised
+from concoord_ray.protocol.applied import Applied, Audited, EndedUnfinished, Expiry, TimerRaised
 from concoord_ray.protocol.client_messages import Busy, Reply
 from concoord_ray.protocol.clocks import SKEW_NS, jump_text
 from concoord_ray.protocol.commands import REFUSED, Call, Entry, Outcome, Quarantine, decode_refusal
@@ -119,6 +119,8 @@ class ReplicaMonitor:
                     self._log_or_keep_audit(event, applied.wall_ns, is_own=is_own)
                 case Expiry() if is_own:
                     self._log_expiry(event)
+                case EndedUnfinished() if is_own:
+                    log_event(EventKind.OBJECT_ENDED, self._boot.name, event.text)
                 case TimerRaised() if is_own:
                     self._log_timer_error(event)
         if not is_own:

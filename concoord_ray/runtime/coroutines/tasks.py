@@ -9,10 +9,10 @@ Invariants:
 - A task is in ``Tasks.pending`` exactly until it ends.
 - A call that is cancelled, or times out, leaves its queue at once, like any other. Its task then gets CancelledError.
 
-**A caller's cancellation** also reaches the calls whose refs the task awaits. asyncio finds the way there: ``gather`` and
-a ``TaskGroup`` pass a cancellation on, and ``shield`` does not. But a ``wait_for`` that times out cancels the same awaits,
-and must leave their calls running. So each task that the caller's cancellation reaches gets a ``_CallersCancellation``,
-and passes it on to what it cancels in turn.
+**A caller's cancellation** also reaches the calls whose refs the task awaits. asyncio finds the way there: ``gather``
+and a ``TaskGroup`` pass a cancellation on, and ``shield`` does not. But a ``wait_for`` that times out cancels the same
+awaits, and must leave their calls running. So each task that the caller's cancellation reaches gets a
+``_CallersCancellation``, and passes it on to what it cancels in turn.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class Future(asyncio.Future[Any]):
         return cause.call if cause is not None and self.number <= cause.last_number else 0
 
     def wakes_other_than(self, ref: object) -> bool:
-        """Return whether anything but a ref's own callback waits. A finished ``asyncio.wait`` leaves nothing that does."""
+        """Return whether anything but a ref's own callback waits. After an ``asyncio.wait``, nothing does."""
         callbacks = asyncio_private.waking_callbacks(self)
         return any(getattr(callback, "__self__", None) is not ref for callback in callbacks)
 

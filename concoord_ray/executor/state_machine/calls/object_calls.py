@@ -273,7 +273,8 @@ class ObjectCalls:
         state = self._state
         keeper = session_of(object_id)
         if state.has_open_calls(object_id):
-            return ()
+            is_kept = state.keepers.is_kept(object_id) or self._sender.is_kept_by_calls(object_id)
+            return () if is_kept else (object_id,)
         session = state.sessions.get(keeper)
         if session is not None and not state.has_grants(session):
             state.sessions.remove(session)

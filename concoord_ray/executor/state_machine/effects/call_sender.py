@@ -6,16 +6,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import takewhile
 from typing import Any
 
 from concoord_ray.config import Config
 from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
-from concoord_ray.executor.outgoing.mailbox import Mailbox
+from concoord_ray.executor.outgoing.mailbox import Mailbox, OpenCall
 from concoord_ray.executor.state_machine.effects.execution_notes import ExecutionNotes
 from concoord_ray.executor.state_machine.state import ReplicatedState
 from concoord_ray.executor.state_machine.tables.answers import Answer, refuse
 from concoord_ray.executor.state_machine.tables.groups import Record
-from concoord_ray.protocol.commands import PLAIN, Call, CloseSession, Command, Outcome, encode_message
+from concoord_ray.protocol.commands import PLAIN, Call, Cancel, CloseSession, Command, Outcome, encode_message
 from concoord_ray.protocol.object_sessions import object_of, session_of
 from concoord_ray.protocol.printed_text import TextKind
 from concoord_ray.runtime.context import CallContext, Effects, current, entered
@@ -126,10 +127,37 @@ class CallSender:
         """Record that an object is being deleted. Its calls still execute, unless they wait for a ``resume``."""
         sent = self._state.sent_calls
         object_id = record.info.object_id
+        if record.is_usable and (mailbox := find_mailbox(record)) is not None:
+            self._withdraw_takes(object_id, list(mailbox.calls.values()))
         if sent.is_held(record.info):
             sent.drop_waiting(object_id)
         if sent.last_seq(object_id) or self._state.keepers.kept_by(session_of(object_id)):
             self.note_change(object_id)
+
+    def _withdraw_takes(self, object_id: int, calls: list[OpenCall]) -> None:
+        """Cancel those of a deleted object's calls that take something, so that it goes back."""
+        # A user's own ``@takes`` method cannot put its item back, so it should not even begin. But a call of another
+        # kind may rely on those before it, as a release does.
+        for call in takewhile(lambda call: call.takes, reversed(calls)):
+            self._state.sent_calls.replace_waiting(object_id, call.ref.seq, Cancel(call.ref.seq))
+        for call in calls:
+            if call.takes:  # Also if it was replaced: a leader may have proposed it already.
+                self.send(object_id, Cancel(call.ref.seq))
+
+    def is_kept_by_calls(self, object_id: int) -> bool:
+        """Return whether an object has an open call that keeps it alive.
+
+        A call that takes something does not, or a worker without an owner would take items for ever. The exception is
+        one whose answer has an item that cannot go back.
+        """
+        state = self._state
+        if not state.has_open_calls(object_id):
+            return False
+        mailbox = find_mailbox(state.objects.find_usable(object_id))
+        if mailbox is None or not all(call.takes for call in mailbox.calls.values()):
+            return True
+        session = state.sessions.get(session_of(object_id))
+        return session is not None and not all(answer.grants for answer in session.answers.values())
 
     def restored(self) -> None:
         """Take up a state that has come from a snapshot."""

@@ -2,17 +2,18 @@
 
 - somebody asks for it;
 - it ends with the process that has created it, which has ended;
-- it has no name, and neither a handle nor a condition refers to it;
+- it has no name, neither a handle nor a condition refers to it, and no call of its own keeps it alive;
 - it is the object of a key, and is as new, or has been idle for too long (``idle_keys``).
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
-from itertools import chain
+from itertools import chain, islice
 
 from concoord_ray.config import Config
 from concoord_ray.errors import NoSuchObject, ObjectHeld
+from concoord_ray.executor.outgoing.actors import ActorLife
 from concoord_ray.executor.state_machine.cancellation import Cancellation
 from concoord_ray.executor.state_machine.effects.effects import LogEffects
 from concoord_ray.executor.state_machine.lifecycle.garbage_collection import find_dropped, find_garbage
@@ -21,6 +22,7 @@ from concoord_ray.executor.state_machine.state import ReplicatedState
 from concoord_ray.executor.state_machine.tables.answers import Answer, no_such_id, refuse, value
 from concoord_ray.executor.state_machine.tables.groups import Frozen, Record, object_id_of
 from concoord_ray.executor.state_machine.tables.handle_references import IN_DATA
+from concoord_ray.protocol.applied import EndedUnfinished
 from concoord_ray.protocol.commands import Delete, Ended, HandleRef, Keep, Keeping, shares_locks
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.object_sessions import session_of
@@ -31,6 +33,10 @@ from concoord_ray.runtime.waiting import WaitQueue
 
 #: The time after which a reply is probably acknowledged, so that its call can no longer be cancelled.
 _ACKNOWLEDGED_NS = 1_000_000_000
+_WITHOUT_HANDLE = "No handle of it is left. Give it a name if it should outlive its handles."
+_WITH_CREATOR = 'It has lifetime="non_detached", and the process that has created it has ended.'
+#: The log names so many different unfinished calls of an object.
+_NAMED_CALLS = 5
 
 
 class Deletion:
@@ -54,8 +60,11 @@ class Deletion:
 
     # On request.
 
-    def delete(self, command: Delete) -> Answer:
-        """Delete an object, and a nameless lock that only it had. A family goes with its keys."""
+    def delete(self, command: Delete, cause: str = "") -> Answer:
+        """Delete an object, and a nameless lock that only it had. A family goes with its keys.
+
+        ``cause`` is for the log, if nobody has asked for the deletion.
+        """
         objects = self._state.objects
         info = objects.info(command.object_id)
         refusal = None
@@ -78,7 +87,7 @@ class Deletion:
             records.pop(0).close()
         if not command.is_trial:
             object_ids = [record.info.object_id for record in records]
-            self._remove(object_ids)
+            self._remove(object_ids, cause)
             self.collect_garbage(object_ids)
         self.has_deleted = True
         return value(None)
@@ -151,7 +160,7 @@ class Deletion:
         """Delete the objects that end with the process of this session, or that only it had handles of."""
         for object_id, (creator_session, _) in list(self._state.non_detached.items()):
             if creator_session == session_id:
-                self.delete(Delete(object_id))
+                self.delete(Delete(object_id), _WITH_CREATOR)
         self.collect_garbage(self._state.keepers.end(session_id))
 
     def end_jobs(self, command: Ended) -> Answer:
@@ -159,7 +168,7 @@ class Deletion:
         state = self._state
         for object_id, (_, ends_with) in list(state.non_detached.items()):
             if ends_with in command.names:
-                self.delete(Delete(object_id))
+                self.delete(Delete(object_id), _WITH_CREATOR)
         self.collect_garbage([object_id for name in command.names for object_id in state.keepers.end_job(name)])
         return value(None)
 
@@ -178,10 +187,10 @@ class Deletion:
                 continue
             unreachable = find_garbage(objects, self._effects.own_context(), group, self._is_kept, n_lost)
             garbage.update(dict.fromkeys(unreachable))
-        self._remove(garbage)
+        self._remove(garbage, _WITHOUT_HANDLE)
 
     def _is_kept(self, object_id: int) -> bool:
-        if self._state.has_open_calls(object_id):
+        if self._effects.call_sender.is_kept_by_calls(object_id):
             return True
         return self._state.keepers.is_kept(object_id) and not self._is_as_new(object_id)
 
@@ -242,7 +251,7 @@ class Deletion:
 
     # The removal itself.
 
-    def _remove(self, object_ids: Collection[int]) -> None:
+    def _remove(self, object_ids: Collection[int], cause: str = "") -> None:
         """Remove objects from all parts of the state, and fail the calls that wait in them."""
         state = self._state
         deleted_ids = set()
@@ -250,6 +259,9 @@ class Deletion:
         for object_id in object_ids:
             mark(object_id, "__del__", FaultKind.FINALIZER)
             if (record := state.objects.record(object_id)) is not None:
+                if cause and (calls := _describe_unfinished(record)):
+                    text = f"{named(record.info)}, has ended with unfinished calls: {calls}. {cause}"
+                    self._effects.outbox.applied.events.append(EndedUnfinished(text))
                 self._effects.call_sender.note_deletion(record)
             if state.delete_object(object_id):
                 deleted_ids.add(object_id)
@@ -277,3 +289,15 @@ class Deletion:
                 if type(watchers) is WaitQueue:
                     waiters += filter(self._effects.waits, watchers)
         return list(dict.fromkeys(waiters))
+
+
+def _describe_unfinished(record: Record) -> str:
+    """Name an object's suspended methods and the calls that it has made. Return "" if it has neither."""
+    tasks = record.tasks
+    if tasks is None or not record.is_usable:
+        return ""
+    names = [f"its method {task.method}" for task in tasks.pending.values() if task.starter == task.number]
+    if tasks.mailbox is not None:
+        names += (f"its call of {call.ref.name}" for call in tasks.mailbox.calls.values())
+    names += (f"its call of {call.label}" for call in tasks.outbox or () if type(call) is not ActorLife)
+    return ", ".join(islice(dict.fromkeys(names), _NAMED_CALLS))

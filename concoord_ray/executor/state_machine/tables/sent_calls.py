@@ -44,6 +44,12 @@ class SentCalls(msgspec.Struct):
         """Let the result of ``next_entry`` wait to be proposed."""
         self.waiting.setdefault(object_id, {})[entry.seq] = entry
 
+    def replace_waiting(self, object_id: int, seq: int, command: Command) -> None:
+        """Have another command proposed in place of an entry, unless the log has executed that."""
+        waiting = self.waiting.get(object_id, {})
+        if seq in waiting:
+            waiting[seq] = Entry(session_of(object_id), seq, (), encode_message(command))
+
     def first_waiting(self, object_id: int, limit: int) -> list[Entry]:
         """Return the first of an object's waiting entries."""
         waiting = self.waiting.get(object_id, {})

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from concoord_ray import takes
 from concoord_ray.config import Config
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.objects import Counter, Event, Lock, Map, Queue
@@ -188,6 +189,48 @@ def test_a_deleted_objects_calls_execute_before_its_waits_and_grants_end(client:
     assert settled(client, counter, "getvalue") == 1
     assert not client.call(lock, "locked")
     assert list(client.log.machines[0].state.sessions) == [client.session]
+
+
+@pytest.mark.parametrize("get_is", ["waiting", "proposed", "parked", "answered"])
+def test_a_deleted_object_takes_no_item_with_it(log: Log, client: Client, caller: int, get_is: str) -> None:
+    items = client.create(Queue)
+    client.call(caller, "ask", Handle(items), "get")
+    proposed = list(log.offered)
+    if get_is in ("parked", "answered"):
+        log.decide(*proposed)
+    if get_is == "answered":
+        client.call(items, "put", "item")
+    client.ask(Delete(caller))
+    if get_is != "answered":
+        client.call(items, "put", "item")
+    if get_is == "proposed":
+        log.decide(*proposed)
+    assert settled(client, items, "get_nowait") == "item"
+    assert list(log.machines[0].state.sessions) == [client.session]
+
+
+class Booker:
+    async def book(self, confirmed: Any) -> None:
+        await confirmed.wait.remote()
+
+    @takes
+    async def take(self, confirmed: Any) -> None:
+        await confirmed.wait.remote()
+
+
+@BOTH_KINDS
+@pytest.mark.parametrize("method", ["book", "take"])
+def test_a_quarantine_cancels_nothing_down_the_chain(
+    log: JudgedLog, client: Client, caller: int, kind: FaultKind, method: str
+) -> None:
+    booker, confirmed = client.create(Booker), client.create(Event)
+    settled(client, caller, "ask", Handle(booker), method, Handle(confirmed))
+    quarantined = booker if method == "book" else caller
+    log.blame(quarantined, kind=kind)
+    log.settle()
+    client.ask(Resume(quarantined))
+    assert settled(client, caller, "outcomes") == ["Quarantined"]
+    assert len(client.call(confirmed, "inspect").waiting) == 1
 
 
 def test_an_undone_call_sends_nothing(log: JudgedLog, client: Client, caller: int) -> None:
