@@ -27,7 +27,8 @@ Exactly once:
   replicas to store all later replies for hours. A command that arrives again after its reply was acknowledged ends with
   ``OutcomeUnknown``.
 - R7. A cancellation is a command in the log. It takes a waiting call out of its queue, stops a call that has not
-  executed yet, and gives back a grant whose reply is not acknowledged. Any other effect of the call stays.
+  executed yet, and gives back a grant whose reply is not acknowledged. Any other effect of the call stays. An
+  async method passes the cancellation on to the calls that it has made and awaits (``runtime.coroutines.tasks``).
 - R8. A caller's calls take effect in the order in which it made them. Only the leader knows which client waits for
   which reply, so clients send unanswered calls again after a change of leader. The log may then have them in any order,
   as it may after ``Busy``. So an entry names those that it must follow, and is executed only after them; a waiting call
