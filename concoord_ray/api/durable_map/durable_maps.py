@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import importlib.util
 import inspect
@@ -12,7 +13,7 @@ import pickle
 import reprlib
 import sys
 import uuid
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
 from itertools import islice
 from numbers import Integral, Real
 from pathlib import Path
@@ -21,7 +22,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar, overload
 import ray
 
 from concoord_ray.api.durable_map import map_workers
-from concoord_ray.api.durable_map.map_hashes import MapItems, signature_of
+from concoord_ray.api.durable_map.map_hashes import NO_DIGEST, MapItems, digest_of, signature_of
 from concoord_ray.api.durable_map.map_progress import ProgressDisplay
 from concoord_ray.api.ensembles.ensemble import attach_or_init
 from concoord_ray.api.names import ensembles_in
@@ -42,6 +43,10 @@ _OBJECT_MODULE = "concoord_durable_map"
 _CLASS_NAME = "DurableMap"
 #: How often a caller fetches the outcomes so far.
 _POLL_S = 0.5
+#: One call brings or fetches at most this many bytes of records, or a quarter of a frame if that is less.
+_PAGE_BYTES = 1 << 20
+#: An offset and a digest take less than this in a pickle.
+_ACCEPTED_BYTES = 32
 #: One call adds at most this many chunks, since it may start them all.
 _CHUNKS_PER_PAGE = 2000
 #: The options for what a task or an actor holds while it runs, and all by which it may wait for ever in Ray's queue.
@@ -49,7 +54,7 @@ _HELD_RESOURCES = ("num_cpus", "num_gpus", "memory", "resources")
 _RESOURCES = (*_HELD_RESOURCES, "accelerator_type", "label_selector")
 #: The options that ``map_workers`` obeys itself, or that are about the user's function and not about its chunks.
 _NOT_FOR_CHUNKS = ("retry_exceptions", "num_returns", "max_concurrency", "concurrency_groups")
-#: An error lists items in full only if that takes at most so many characters.
+#: Advice lists keys in full only if that takes at most so many characters.
 _LISTED_CHARACTERS = 10_000
 #: Ray's default for ``max_retries``.
 _CRASH_RETRIES = 3
@@ -75,7 +80,7 @@ def durable_map(
     *,
     name: str,
     key: Callable[[Item], Key],
-    redo: Iterable[Item] | bool | None = None,
+    redo: Iterable[Item | Key] | bool | None = None,
     max_in_flight: int | None = None,
     retries: int = 0,
     timeout: float | None = None,
@@ -87,7 +92,7 @@ def durable_map(
     *,
     name: str,
     key: Callable[[Item], Hashable] | None = None,
-    redo: Iterable[Item] | bool | None = None,
+    redo: Iterable[Any] | bool | None = None,
     max_in_flight: int | None = None,
     retries: int = 0,
     timeout: float | None = None,
@@ -102,10 +107,11 @@ def durable_map(
     ``function`` is a function or a Ray task. It may also be a class, with or without ``@ray.remote``, or a
     ``functools.partial`` of one: then up to ``max_in_flight`` actors each have an instance, and call it with the items.
     An item is known by its value, or by ``key(item)``, which is then the key of its result too. That has to be
-    hashable. Results are kept in the replicas' memory.
+    hashable. Results are kept in the replicas' memory. A plain item that has changed under its key keeps its old
+    result, and a warning is logged at the end.
 
-    ``redo`` lists items whose results are to be forgotten, and computed again. True forgets all results of the name.
-    False keeps all, even if they are those of another function.
+    ``redo`` lists items, or their keys, whose results are to be forgotten, and computed again. True forgets all results
+    of the name. False keeps all, and from then on takes them to be those of this function and of these items.
 
     One call of Ray runs ``chunksize`` items, and ``max_in_flight`` such calls are under way at once. By default that
     follows the cluster's CPUs. An item that raises, or runs for more than ``timeout`` seconds from its own start, is
@@ -128,8 +134,7 @@ def durable_map(
     settings = _settings_for(function, own.classes, timeout) | _limit_settings(max_in_flight)
     settings["retries"] = int(retries)
     handle = _begin_run(name, settings, redo=to_redo, has_items=bool(own.labels))
-    is_checked = bool(own.labels) and redo is not False
-    return _MapCaller(name, handle, own, int(chunksize), settings["signature"] if is_checked else None).finish()
+    return _MapCaller(name, handle, own, int(chunksize), settings, accepts_changes=redo is False).finish()
 
 
 def _check_numbers(max_in_flight: Any, retries: Any, timeout: Any, chunksize: Any) -> None:
@@ -141,13 +146,23 @@ def _check_numbers(max_in_flight: Any, retries: Any, timeout: Any, chunksize: An
         raise ValueError(f"timeout={timeout!r}: give a positive number of seconds, at most 1e8, or None.")
 
 
+def _first_of(labels: Collection[Any]) -> str:
+    return ", ".join([*map(reprlib.repr, islice(labels, 10)), *(["..."] if len(labels) > 10 else [])])
+
+
+def _advise_redo(labels: Collection[Any]) -> str:
+    listed = repr(list(labels))
+    if len(listed) > _LISTED_CHARACTERS:
+        return "pass redo=True, once, to delete all results and start over"
+    return f"compute them again with redo={listed}"
+
+
 def _failure_text(name: str, failures: dict[Any, str], n_items: int) -> str:
     first, traceback = next(iter(failures.items()))
-    listed = ", ".join([*map(reprlib.repr, islice(failures, 10)), *(["..."] if len(failures) > 10 else [])])
     return (
-        f"{len(failures):,} of the {n_items:,} items of {name!r} have failed: {listed}. Run it again, without redo, "
-        f"to retry only these. This error's failures has all their tracebacks, and its results has the other results. "
-        f"The traceback of {reprlib.repr(first)}:\n\n{traceback}"
+        f"{len(failures):,} of the {n_items:,} items of {name!r} have failed: {_first_of(failures)}. Run it again, "
+        f"without redo, to retry only these. This error's failures has all their tracebacks, and its results has the "
+        f"other results. The traceback of {reprlib.repr(first)}:\n\n{traceback}"
     )
 
 
@@ -168,12 +183,11 @@ def _raise_pool_failure(name: str, traceback: str, pickled_error: bytes) -> NoRe
 
 
 def _limit_settings(max_in_flight: int | None) -> dict[str, Any]:
-    """Return the class attributes that say how many chunks a ``MapOfChunks`` runs at once."""
-    is_local = stand_in() is not None
-    if not is_local:
-        attach_or_init(*ensembles_in(None))  # That starts Ray too.
-    count_cpus = _count_local_cpus if is_local else map_workers.count_cpus
+    """Return the class attributes that say how many chunks a ``MapOfChunks`` runs at once, and how large pages are."""
+    config = attach_or_init(*ensembles_in(None)).plan.config  # That starts Ray too.
+    count_cpus = map_workers.count_cpus if stand_in() is None else _count_local_cpus
     return {
+        "page_bytes": min(_PAGE_BYTES, config.max_frame_bytes // 4),
         "max_in_flight": None if max_in_flight is None else int(max_in_flight),
         "first_n_cpus": count_cpus(),
         "count_cpus": ray.remote(num_cpus=0)(count_cpus),
@@ -293,14 +307,26 @@ class _RunStatus(NamedTuple):
 class _MapCaller:
     """All that one caller has read of the object, as far as it concerns its own items."""
 
-    def __init__(self, name: str, handle: Any, items: MapItems, chunksize: int, signature: Any) -> None:
-        """With a ``signature``, the caller takes no results of a function that has another."""
+    def __init__(
+        self,
+        name: str,
+        handle: Any,
+        items: MapItems,
+        chunksize: int,
+        settings: dict[str, Any],
+        *,
+        accepts_changes: bool,
+    ) -> None:
+        """With ``accepts_changes``, results count as this caller's even if their function or item was another."""
         self._name = name
         self._handle = handle
         self._items = items
         self._labels = items.labels
         self._chunksize = chunksize
-        self._signature = signature
+        self._page_bytes: int = settings["page_bytes"]
+        self._accepts_changes = accepts_changes
+        #: Unless this is None, the caller takes no results of a function that has another.
+        self._signature = settings["signature"] if items.labels and not accepts_changes else None
         self._status = _RunStatus()
         self._start_over()
 
@@ -313,6 +339,10 @@ class _MapCaller:
         self._unparsed = [bytearray(), bytearray(), bytearray()]
         #: The keys of the items that have neither a result nor a claim.
         self._unclaimed = dict.fromkeys(self._labels)
+        #: The keys of the items that this caller has added. Their results cannot be those of other items.
+        self._added: set[bytes] = set()
+        #: The keys, the digests and the end's offset of each record of results that is yet to be compared.
+        self._uncompared: list[tuple[list[bytes], list[bytes], int]] = []
 
     def finish(self) -> dict[Any, Any]:
         """Have the items run that lack a result, and return or raise what ``durable_map`` does."""
@@ -328,6 +358,7 @@ class _MapCaller:
                 if self._add_unclaimed():
                     self._handle.wait(_POLL_S)
                 self._read()
+        self._warn_of_changed_items()  # Only now, so that the start need not wait for it.
         if self._status.n_bad_ends:
             logger.warning(
                 "%d of the actors of %r have failed while they ended, or were killed after %d s. Output that they had "
@@ -347,21 +378,25 @@ class _MapCaller:
         is_all = False
         while not is_all:
             pages, status = self._handle.read(self._status.run, self._starts)
-            is_all = max(map(len, pages)) < _object_module().PAGE_BYTES
+            is_all = sum(map(len, pages)) < self._page_bytes
             self._note_status(_RunStatus(**status))
             results, claims, failures = map(self._parse, range(len(pages)), pages)
-            for keys, data in results:
+            for keys, data, end in results:
+                if self._items.label_of is not None and (digests := map_workers.digests_in(data, len(keys))):
+                    self._uncompared.append((keys, digests, end))
                 try:
                     self._results |= self._own(keys, functools.partial(pickle.loads, data))
                 except Exception as error:  # Unpickling runs user code, which may raise anything.
                     self._unreadable |= dict.fromkeys(keys, error)
-            for keys, data in failures:
+            for keys, data, _ in failures:
                 self._tracebacks |= self._own(keys, functools.partial(_load_tracebacks, data, len(keys)))
-            for keys, _ in (*results, *claims) if self._unclaimed else ():
+            for keys, _, _ in (*results, *claims) if self._unclaimed else ():
                 for key in keys:
                     self._unclaimed.pop(key, None)
         if self._unreadable:
             self._raise_unreadable()
+        if self._accepts_changes:
+            self._accept_changed_items()
 
     def _note_status(self, status: _RunStatus) -> None:
         if self._signature not in (None, status.signature):
@@ -373,12 +408,14 @@ class _MapCaller:
             self._start_over()
         self._status = status
 
-    def _parse(self, which: int, page: bytes) -> list[tuple[list[bytes], bytes]]:
-        """Return the records that a page completes."""
+    def _parse(self, which: int, page: bytes) -> list[tuple[list[bytes], bytes, int]]:
+        """Return the keys and the data of each record that a page completes, and the offset at which it ends."""
         self._starts[which] += len(page)
-        self._unparsed[which] += page
-        records = iter(functools.partial(_object_module().take_record, self._unparsed[which]), None)
-        return [(_object_module().split_keys(keys), data) for keys, data in records]
+        unparsed = self._unparsed[which]
+        unparsed += page
+        records = iter(functools.partial(_object_module().take_record, unparsed), None)
+        split_keys = _object_module().split_keys
+        return [(split_keys(keys), data, self._starts[which] - len(unparsed)) for keys, data in records]
 
     def _own(self, keys: list[bytes], load: Callable[[], list[Any]]) -> dict[bytes, Any]:
         """Return the values for those of these keys that are this caller's. Others' values are not even loaded."""
@@ -389,17 +426,41 @@ class _MapCaller:
     def _raise_unreadable(self) -> NoReturn:
         errors = self._items.labelled(self._unreadable)
         first = next(iter(errors.values()))
-        listed = repr(list(errors))
-        if len(listed) > _LISTED_CHARACTERS:
-            remedy = f"pass redo=True, once, to delete all results and start over. They are {reprlib.repr([*errors])}"
-        elif self._items.label_of is None:
-            remedy = f"compute them again with redo={listed}"
-        else:
-            remedy = f"compute them again with redo=[item for item in items if key(item) in {listed}]"
         raise UnreadableValue(
-            f"{len(errors):,} of the results of {self._name!r} cannot be unpickled in this process: {first!r}. Define "
-            f"or install what they need; or leave out their items, to get the other results; or {remedy}."
+            f"{len(errors):,} of the results of {self._name!r} cannot be unpickled in this process: {first!r}. They "
+            f"are those of {_first_of(errors)}. Define or install what they need; or leave out their items, to get the "
+            f"other results; or {_advise_redo(errors)}."
         ) from first
+
+    def _changed_items(self) -> Iterator[tuple[bytes, int, bytes]]:
+        """Yield the key, the old digest's offset and the new digest of each item that has changed since its result."""
+        while self._uncompared:
+            keys, digests, end = self._uncompared.pop()
+            for key, old, offset in zip(keys, digests, map_workers.digest_offsets(end, len(keys)), strict=True):
+                if key in self._labels and key not in self._added and old != NO_DIGEST:
+                    new = digest_of(self._items.by_label[self._labels[key]])
+                    if new not in (old, NO_DIGEST):
+                        yield key, offset, new
+
+    def _warn_of_changed_items(self) -> None:
+        if keys := {key: None for key, _, _ in self._changed_items()}:
+            changed = self._items.labelled(keys)
+            logger.warning(
+                "%s of the %s items of %r differ from those that had their keys before, and have got the old results: "
+                "%s. Pass redo=False, once, if those results are still right; or %s.",
+                f"{len(changed):,}",
+                f"{len(self._labels):,}",
+                self._name,
+                _first_of(changed),
+                _advise_redo(changed),
+            )
+
+    def _accept_changed_items(self) -> None:
+        digests = ((offset, digest) for _, offset, digest in self._changed_items())
+        while page := dict(islice(digests, self._page_bytes // _ACCEPTED_BYTES)):
+            # A caller of 0.8.0 may have begun a run meanwhile, with a class that lacks this method.
+            with contextlib.suppress(AttributeError):
+                self._handle.accept(self._status.run, page)
 
     def _add_unclaimed(self) -> bool:
         """Add the items that nobody has claimed. Return False if another caller has got ahead, and must be read."""
@@ -410,25 +471,33 @@ class _MapCaller:
             self._starts[1] += len(_object_module().make_record(joined, b""))  # It need not read its own claim.
             for key in keys:
                 del self._unclaimed[key]
+            self._added.update(keys)
         return True
 
     def _pages_to_add(self) -> Iterator[tuple[list[bytes], list[bytes]]]:
-        """Yield unclaimed keys, with the records of their chunks."""
+        """Yield unclaimed keys, with the records of their chunks. Only a single chunk may be larger than a page."""
         unclaimed = list(self._unclaimed)
         chunks: list[bytes] = []
         first = size_bytes = 0
         for start in range(0, len(unclaimed), self._chunksize):
-            end = start + self._chunksize
-            keys = unclaimed[start:end]
-            items = [self._items.by_label[self._labels[key]] for key in keys]
-            data = map_workers.dump_values(items, self._items.classes)
-            chunks.append(_object_module().make_record(b"".join(keys), data))
-            size_bytes += len(chunks[-1])
-            if size_bytes >= _object_module().PAGE_BYTES or len(chunks) >= _CHUNKS_PER_PAGE or end >= len(unclaimed):
-                yield unclaimed[first:end], chunks
+            chunk = self._make_chunk(unclaimed[start : start + self._chunksize])
+            if chunks and (size_bytes + len(chunk) > self._page_bytes or len(chunks) >= _CHUNKS_PER_PAGE):
+                yield unclaimed[first:start], chunks
                 chunks = []
-                first = end
+                first = start
                 size_bytes = 0
+            chunks.append(chunk)
+            size_bytes += len(chunk)
+        if chunks:
+            yield unclaimed[first:], chunks
+
+    def _make_chunk(self, keys: list[bytes]) -> bytes:
+        items = [self._items.by_label[self._labels[key]] for key in keys]
+        data = map_workers.dump_values(items, self._items.classes)
+        if self._items.label_of is not None:
+            data = map_workers.with_digests(data, list(map(digest_of, items)))
+        record: bytes = _object_module().make_record(b"".join(keys), data)
+        return record
 
 
 def _load_tracebacks(data: bytes, count: int) -> list[str]:

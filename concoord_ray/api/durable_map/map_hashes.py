@@ -8,6 +8,8 @@ import dataclasses
 import datetime as dt
 import functools
 import inspect
+import marshal
+import math
 import reprlib
 from collections.abc import Callable, Iterable
 from enum import Enum
@@ -17,7 +19,7 @@ from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
-from concoord_ray.api.durable_map.map_workers import classes_of_script
+from concoord_ray.api.durable_map.map_workers import DIGEST_BYTES, classes_of_script
 from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
 from concoord_ray.runtime.pickling.sampled_walk import hash_tokens
 
@@ -27,13 +29,19 @@ _ITEMS_PER_HASHER = 1000
 _KNOWN_BY_TEXT = (str, Number, PurePath, UUID, range, dt.date, dt.time, dt.timedelta)
 #: Stands for a value such as a client or a model, which may differ between two runs that mean the same.
 _NOT_PLAIN = "<not plain>"
+#: The digest of an item that is not plain.
+NO_DIGEST = bytes(DIGEST_BYTES)
+#: Later versions of ``marshal`` also write which values are shared or interned, and equal items may differ in that.
+_MARSHAL_VERSION = 2
+_NEED_NO_CONVERSION = frozenset({int, str, bytes, type(None)})
 
 
 class MapItems:
     """The different items of one call.
 
     An item's **label** is its key in the call's result: the item itself, or what the user's ``key`` returns for it.
-    The label's hash is its key in the replicated object.
+    The label's hash is its key in the replicated object. With a ``key``, an item may change and keep its label. So its
+    **digest**, a hash of the whole item, goes to the worker, and is kept with its result.
     """
 
     def __init__(self, items: Iterable[Any], label_of: Callable[[Any], Any] | None) -> None:
@@ -65,26 +73,50 @@ class MapItems:
                     f"durable_map cannot know {reprlib.repr(label)} by its value: {error}. Give it a key= that returns "
                     f"an item's id."
                 ) from None
-            if labels.setdefault(key, label) is not label:
+            first = labels.setdefault(key, label)
+            if first is not label and not self._is_listed_twice(first, label):
                 raise TypeError(
                     f"durable_map knows items by their value, and two that are not equal have the same: "
                     f"{reprlib.repr(label)}. Give it a key= that returns an item's id."
                 )
         return labels
 
+    def _is_listed_twice(self, first: Any, second: Any) -> bool:
+        """Return whether two labels with one hash are those of the same item. A dict tells them apart by a NaN."""
+        return _are_equal(self.by_label[first], self.by_label[second])
+
     def keys_to_redo(self, redo: Iterable[Any] | None) -> bytes:
-        """Return the joined keys of some of the items."""
+        """Return the joined keys of some of the items. ``redo`` has those items, or their labels."""
         if redo is None:
             return b""
         if isinstance(redo, (str, bytes)) or not isinstance(redo, Iterable):
-            raise TypeError(f"redo={reprlib.repr(redo)}: give a list of items, True, False or None.")
-        try:
-            chosen = _by_label(list(redo), self.label_of)
-        except (TypeError, LookupError, AttributeError) as error:
-            raise TypeError("redo takes a list of whole items, and not their keys or a single item.") from error
-        if unknown := [label for label in chosen if label not in self.by_label]:
-            raise ValueError(f"redo has {reprlib.repr(unknown)}, and the items do not. List only items of this run.")
+            raise TypeError(f"redo={reprlib.repr(redo)}: give a list of items or keys, True, False or None.")
+        chosen = {label for entry in redo for label in self._labels_named_by(entry)}
         return b"".join([key for key, label in self.labels.items() if label in chosen])
+
+    def _labels_named_by(self, entry: Any) -> list[Any]:
+        """Return the labels for an entry of ``redo``: two, if it is one item and the label of another."""
+        try:
+            labels = [entry] if entry in self.by_label else []
+        except TypeError:  # It is not hashable.
+            labels = []
+        cause = None
+        if self.label_of is not None:
+            try:
+                label = self.label_of(entry)
+                item = self.by_label[label]
+            except Exception as error:  # The user's ``key`` may raise anything for what is no item.
+                cause = error
+            else:
+                # A label is no item merely because ``key`` accepts it: ``row[0]`` also takes the label "ab" to "a".
+                if not labels or _are_equal(item, entry):
+                    labels.append(label)
+        if not labels:
+            raise ValueError(
+                f"redo has {reprlib.repr(entry)}, which is neither an item of this run nor the key of one. Give a list "
+                f"of those."
+            ) from cause
+        return labels
 
     def labelled(self, by_key: dict[bytes, Any]) -> dict[Any, Any]:
         """Return results or tracebacks by their labels, in the order of the items."""
@@ -111,10 +143,48 @@ def _by_label(items: list[Any], label_of: Callable[[Any], Any] | None) -> dict[A
 
 
 def _are_equal(first: Any, second: Any) -> bool:
+    """Return whether two items are equal. In plain items NaN equals NaN, as in the empty cells of a table."""
+    with contextlib.suppress(ValueError, RuntimeError):  # Arrays and tensors do not say.
+        if first is second or first == second:
+            return True
+    return type(first) is type(second) and digest_of(first) == digest_of(second) != NO_DIGEST
+
+
+def digest_of(item: Any) -> bytes:
+    """Return a hash that equal plain items share, or ``NO_DIGEST`` if any part of the item is not plain."""
     try:
-        return bool(first == second)
-    except (ValueError, RuntimeError):  # Arrays and tensors do not say.
-        return False
+        return hash_tokens((_as_bytes(item),))[:DIGEST_BYTES]
+    except (NoFingerprint, RecursionError):  # A value that contains itself is not plain either.
+        return NO_DIGEST
+
+
+def _as_bytes(value: Any) -> bytes:
+    return marshal.dumps(_in_one_form(value), _MARSHAL_VERSION)
+
+
+def _in_one_form(value: Any) -> Any:
+    """Return the same builtin value for all plain values that are equal. Raises NoFingerprint for any other value.
+
+    An ``ExactHasher`` takes many times as long, which would hold up a run with a million rows.
+    """
+    kind = type(value)
+    if kind in _NEED_NO_CONVERSION:
+        return value
+    if kind is float:
+        if value.is_integer():
+            return int(value)
+        return ... if math.isnan(value) else value  # NaNs differ in their bits.
+    if kind is list or kind is tuple:
+        return [part if type(part) in _NEED_NO_CONVERSION else _in_one_form(part) for part in value]
+    if kind is dict:
+        is_sortable = set(map(type, value)) <= {str}
+        keys = sorted(value) if is_sortable else sorted(value, key=_as_bytes)
+        return keys if is_sortable else _in_one_form(keys), _in_one_form([value[key] for key in keys])
+    if kind is set:
+        return (sorted(map(_as_bytes, value)),)
+    if (plain := _as_plain(value)) is _NOT_PLAIN:
+        raise NoFingerprint("it is not plain")
+    return _in_one_form(plain)
 
 
 def _as_compared(value: Any) -> Any:

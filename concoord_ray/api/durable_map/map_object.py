@@ -3,6 +3,7 @@
 It knows an item only by a **key** of 16 bytes, and never unpickles an item or a result. It keeps them as **records** in
 a few byte arrays, since an upgrade copies the state and replicas compare it, and a million values would make both slow.
 A record has the keys of some items, and a pickle for them. The callers (``durable_maps``) work out what is left to do.
+Callers of the last release upgrade it to their own class, so both classes have the same attributes and records.
 
 Each call of ``durable_map`` begins a **run**. That upgrades the object to a subclass with the run's settings, and
 forgets the failures and the chunks that wait. Every caller that is still there then reads all anew, and adds those of
@@ -28,8 +29,6 @@ import concoord_ray as concoord
 KEY_BYTES = 16
 #: In a record of results, this replaces the key of one that is forgotten.
 _NO_KEY = bytes(KEY_BYTES)
-#: One call brings or fetches about this many bytes of records.
-PAGE_BYTES = 1 << 20
 #: The start of a record: the sizes of its keys and of its data.
 _HEADER = "<QQ"
 _HEADER_BYTES = struct.calcsize(_HEADER)
@@ -310,6 +309,8 @@ class MapOfChunks:
     count_cpus: Any = None
     retries = 0
     timeout_s: float | None = None
+    #: One call fetches at most this many bytes of records.
+    page_bytes = 0
 
     def __init__(self) -> None:
         self.progress = _MapProgress(0, 0)
@@ -378,14 +379,20 @@ class MapOfChunks:
 
     @concoord.readonly
     def read(self, run: int, starts: list[int]) -> tuple[list[bytes], dict[str, Any]]:
-        """Return a page each of results, claims and failures; and the fields of a ``durable_maps._RunStatus``."""
+        """Return one page of results, claims and failures; and the fields of a ``durable_maps._RunStatus``.
+
+        Claims get only the room that results leave. So a caller that has read all claims has missed no result of an
+        earlier run, and ``add`` refuses one that has stopped reading too soon because it expects larger pages.
+        """
         if run != self._run:
             starts = [0, 0, 0]
         pages = []
+        room_bytes = self.page_bytes
         for records, start in zip((self._results, self._claims, self._failures), starts, strict=True):
             if start > len(records):
                 raise concoord.ConcoordError("The map has gone back to an earlier state. Call durable_map again.")
-            pages.append(bytes(records[start : start + PAGE_BYTES]))
+            pages.append(bytes(records[start : start + room_bytes]))
+            room_bytes -= len(pages[-1])
         return pages, {
             "run": self._run,
             "signature": self._signature,
@@ -394,6 +401,12 @@ class MapOfChunks:
             "n_bad_ends": self._pool.n_bad_ends,
             "pool_failure": self._pool_failure,
         }
+
+    def accept(self, run: int, digests: dict[int, bytes]) -> None:
+        """Overwrite the digests of changed items, at these offsets in the results. Those hold only within one run."""
+        if run == self._run:
+            for offset, digest in digests.items():
+                self._results[offset : offset + len(digest)] = digest
 
     async def wait(self, timeout_s: float) -> None:
         """Return when no chunk and no actor is left, or after this time."""

@@ -33,6 +33,9 @@ _GRACE_S = 5.0
 #: A longer traceback is cut to its end.
 _TRACEBACK_CHARACTERS = 8000
 _SCRIPT = "__main__"
+#: The size of an item's digest (``map_hashes``), and the last byte of a pickle with digests. No pickle ends like that.
+DIGEST_BYTES = 8
+_HAS_DIGESTS = b"#"
 
 
 class _ChunkPickler(_cloudpickle.Pickler):  # type: ignore[misc]
@@ -70,6 +73,24 @@ def dump_values(values: list[Any], names: Collection[str]) -> bytes:
     buffer = io.BytesIO()
     _ChunkPickler(buffer, names).dump(values)
     return buffer.getvalue()
+
+
+def with_digests(pickled: bytes, digests: list[bytes]) -> bytes:
+    """Append the items' digests, if any, to the pickle of those items or of their results. Unpickling ignores them."""
+    return b"".join((pickled, *digests, _HAS_DIGESTS)) if digests else pickled
+
+
+def digests_in(data: bytes, count: int) -> list[bytes]:
+    """Return the digests that follow a pickle of so many values, if it has any."""
+    if not data.endswith(_HAS_DIGESTS):
+        return []
+    return [data[start : start + DIGEST_BYTES] for start in digest_offsets(len(data), count)]
+
+
+def digest_offsets(end: int, count: int) -> range:
+    """Return where each of so many digests starts, in data that end at this offset."""
+    end -= len(_HAS_DIGESTS)
+    return range(end - count * DIGEST_BYTES, end, DIGEST_BYTES)
 
 
 def load_tracebacks(data: bytes) -> list[str]:
@@ -144,6 +165,8 @@ class ChunkRunner:
                 except BaseException:
                     failures[position] = _traceback_text()
         pickled = self._dump_results(results, failures)
+        if digests := digests_in(data, count):
+            pickled = with_digests(pickled, [digests[each] for each in results if each not in failures])
         if not failures:
             return pickled, [], b"", []
         failed = sorted(failures)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import itertools
+import math
 import os
 import pickle
 import sys
@@ -22,7 +23,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.api.durable_map import durable_maps
-from concoord_ray.api.durable_map.map_hashes import signature_of
+from concoord_ray.api.durable_map.map_hashes import NO_DIGEST, MapItems, digest_of, signature_of
 from concoord_ray.executor.sandbox.sandbox import SANDBOX
 from concoord_ray.executor.state_machine.effects.effects import LogEffects
 from concoord_ray.testing import LocalEnsemble, local
@@ -260,7 +261,7 @@ def test_each_remedy_for_results_that_cannot_be_read_costs_no_other_chunk(key: A
     with pytest.raises(concoord.UnreadableValue, match=r"4 of the results.*leave out") as raised:
         run(lambda _: "new", items)
     assert list(run(lambda _: "new", [0, 1]).values()) == ["old"] * 2
-    advised = eval(str(raised.value).partition("redo=")[2].rstrip("."), {"items": items, "key": key})
+    advised = eval(str(raised.value).partition("redo=")[2].rstrip("."))
     assert list(run(lambda _: "new", items, redo=advised).values()) == ["old"] * 2 + ["new"] * 4
 
 
@@ -303,8 +304,8 @@ def test_wrong_arguments_are_refused_before_anything_changes() -> None:
         (abs, [[1]], {}, "hashable key.*key="),
         (abs, [[1], [2]], {"key": len}, "Two different items have the key 1"),
         (abs, ["ab"], {"redo": "ab"}, "list of items"),
-        (abs, [1], {"redo": [2]}, r"redo has \[2\]"),
-        (abs, [{"id": 1}], {"key": itemgetter("id"), "redo": [1]}, "not their keys"),
+        (abs, [1], {"redo": [2]}, "redo has 2, which is neither"),
+        (abs, [{"id": 1}], {"key": itemgetter("id"), "redo": {"id": 1}}, "redo has 'id'"),
         (abs, [object(), object()], {}, "not equal"),
         (Shard, [1], {}, "__call__"),
         (asynchronous, [1], {}, "async"),
@@ -431,6 +432,97 @@ def test_a_key_names_an_item_its_result_and_its_failure() -> None:
     rows = [{"id": "a", "n": 2}, {"id": "b", "n": 3}]
     assert run(rows) == {"a": 6, "b": 2}
     assert run(rows, redo=rows[:1]) == {"a": 3, "b": 2}
+
+
+def test_redo_takes_keys_too() -> None:
+    def redone(items: list[Any], key: Any, redo: Any) -> list[Any]:
+        own = MapItems(items, key)
+        return [label for hashed, label in own.labels.items() if hashed in own.keys_to_redo(redo)]
+
+    rows = [{"id": number} for number in range(3)]
+    assert redone(rows, itemgetter("id"), {0: "a traceback"}) == [0]
+    assert redone(rows, itemgetter("id"), [rows[0], 2]) == [0, 2]
+    assert redone([1, 2, 3], lambda item: item + 1, [2]) == [2, 3]
+    assert redone([("ab", 1), ("a", 2)], itemgetter(0), ["ab"]) == ["ab"]
+
+
+def test_changed_items_get_one_warning_and_each_remedy_ends_it(caplog: pytest.LogCaptureFixture) -> None:
+    def run(texts: str, **keywords: Any) -> tuple[str, list[str]]:
+        caplog.clear()
+        rows = enumerate(texts)
+        results = concoord.durable_map(lambda row: row[1], rows, name="map", key=itemgetter(0), chunksize=3, **keywords)
+        return "".join(results.values()), caplog.messages
+
+    assert run("abcd") == ("abcd", [])
+    results, (warning,) = run("abXcd")
+    assert results == "abcdd"
+    assert warning.startswith("2 of the 5 items of 'map' differ")
+    assert warning.endswith("redo=[2, 3].")
+    assert run("abXcd", redo=[2, 3]) == ("abXcd", [])
+    assert run("aYXcZ", redo=False) == run("aYXcZ", redo=[0]) == ("abXcd", [])
+    assert run("abXcZ")[1][0].endswith("redo=[1].")
+
+
+def test_an_item_is_compared_although_it_was_running_or_another_of_its_chunk_has_failed(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    gate = threading.Event()
+
+    def work(row: tuple[int, int]) -> int:
+        assert gate.wait(60)
+        return 6 // row[1]
+
+    first = in_background(work, [(0, 0), (1, 1), (2, 2)], key=itemgetter(0), chunksize=3)
+    until(lambda: concoord.list_objects() and "3 running" in text())
+    second = in_background(work, [(1, 1), (2, 3), (3, 6)], key=itemgetter(0))
+    until(lambda: "4 running" in text())
+    gate.set()
+    assert second.result(60) == {1: 6, 2: 3, 3: 1}
+    assert isinstance(first.exception(60), concoord.ItemsFailed)
+    (warning,) = caplog.messages
+    assert warning.endswith("redo=[2].")
+
+
+def test_only_plain_items_are_compared_and_equal_ones_have_one_digest() -> None:
+    text = "".join(["a", "b"])
+    row = {"n": 1, "empty": math.nan, "tags": {0, 8}, "texts": [text, text], 5: Shard("mon", frozenset()), "x": 1e30}
+    same = {
+        "x": 1e30,
+        5: Shard("mon", frozenset()),
+        "texts": ["ab", "ab"],
+        "tags": {8, 0},
+        "empty": -math.nan,
+        "n": 1.0,
+    }
+    assert digest_of(row) == digest_of(same) != NO_DIGEST
+    edits: list[Any] = [{"n": "1"}, {"empty": None}, {"tags": {0}}, {5: Shard("tue", frozenset())}, {"y": None}, {}]
+    assert len({digest_of(row | edit) for edit in edits}) == len(edits)
+    cyclic: list[Any] = []
+    cyclic.append(cyclic)
+    assert digest_of(row | {"client": object()}) == digest_of(cyclic) == NO_DIGEST
+    # Results keep their digests through releases and versions of Python.
+    assert digest_of({"id": 1, "text": "a", "scores": [0.5, None]}).hex() == "0cb57e06dfaf0eb7"
+
+
+def test_items_that_are_not_plain_never_warn(caplog: pytest.LogCaptureFixture) -> None:
+    for value in (1, io.StringIO("a")), (io.StringIO("b"), 2):
+        concoord.durable_map(len, enumerate(value), name="map", key=itemgetter(0))
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("key", [None, itemgetter(0)])
+def test_a_row_with_nan_may_be_listed_twice(key: Any) -> None:
+    rows = [("a", float("nan")), ("a", float("nan"))]
+    assert list(concoord.durable_map(len, rows, name="map", key=key).values()) == [2]
+
+
+def test_pages_fit_into_small_frames(caplog: pytest.LogCaptureFixture) -> None:
+    with local(max_frame_bytes=1 << 20):
+        for redo, letter in (None, "a"), (False, "b"), (None, "b"):
+            rows = [(number, letter * size) for number, size in enumerate([200_000, 400_000] * 4)]
+            results = concoord.durable_map(lambda row: row[1], rows, name="map", key=itemgetter(0), redo=redo)
+            assert results == {number: "a" * len(letters) for number, letters in rows}
+    assert not [message for message in caplog.messages if "differ" in message]
 
 
 def test_a_path_with_its_mtime_runs_again_when_the_file_changes(tmp_path: Path) -> None:
