@@ -7,8 +7,8 @@ the hook is installed as soon as both are imported, and loads the rest of the pa
 from __future__ import annotations
 
 import sys
-from importlib.machinery import ModuleSpec, PathFinder
-from types import ModuleType
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
 from typing import Any
 
 
@@ -21,20 +21,38 @@ def install() -> None:
 
 
 class _RayFinder:
-    """Finds Ray as Python does, with a loader that also installs the hook."""
+    """Asks the other finders for Ray, since tracing agents hook into imports too, and wraps their loader."""
 
-    def find_spec(self, name: str, path: Any = None, target: ModuleType | None = None) -> ModuleSpec | None:
-        spec: Any = PathFinder.find_spec(name, path, target) if name == "ray" else None
+    #: Other finders ask all finders in turn too, and so come back to this one.
+    _is_asking = False
+
+    def find_spec(self, name: str, *_: Any) -> ModuleSpec | None:
+        if name != "ray" or self._is_asking or name in sys.modules:  # A reload needs no second hook.
+            return None
+        self._is_asking = True
+        try:
+            spec: Any = find_spec(name)
+        finally:
+            self._is_asking = False
         if spec is None or spec.origin is None:
             return None
-        execute = spec.loader.exec_module
-
-        def execute_and_hook(module: ModuleType) -> None:
-            execute(module)
-            _hook_into_ray()
-
-        spec.loader.exec_module = execute_and_hook
+        spec.loader = _HookingLoader(spec.loader)
         return spec  # type: ignore[no-any-return]
+
+
+class _HookingLoader:
+    """Stands for another finder's loader, which may be shared or a proxy, and so must not be changed."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: Any) -> None:
+        module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        _hook_into_ray()
 
 
 def _hook_into_ray() -> None:

@@ -10,6 +10,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from concoord_ray.protocol.deliveries import Delivery
 from concoord_ray.runtime.pickling.values.exceptions import encode_exception
 from concoord_ray.runtime.pickling.values.opaque_values import encode_result
@@ -159,3 +161,38 @@ def test_an_executor_loads_neither_ray_nor_connections() -> None:
         "state_machine",
     }
     assert not loaded & {"ray", "asyncio", "ssl", "sqlite3", "concoord_ray.protocol.net.connection"}
+
+
+#: An import hook as tracing agents have it: it asks all finders, and wraps their loader in one that has only slots.
+_AGENT = """
+import importlib.util, sys
+calls = []
+class Loader:
+    __slots__ = ["inner"]
+    def __init__(self, inner): self.inner = inner
+    def create_module(self, spec): return None
+    def exec_module(self, module):
+        self.inner.exec_module(module)
+        calls.append("agent")
+class Agent:
+    is_asking = False
+    def find_spec(self, name, path, target=None):
+        if name == "ray" and not self.is_asking:
+            self.is_asking = True
+            spec = importlib.util.find_spec(name)
+            spec.loader = Loader(spec.loader)
+            return spec
+"""
+
+
+@pytest.mark.parametrize("position", [0, 1], ids=["before ours", "after ours"])
+def test_the_import_hook_of_a_tracing_agent_runs_beside_ours(position: int, tmp_path: Path) -> None:
+    (tmp_path / "ray.py").touch()  # The real one takes a second to import.
+    loaded_after(
+        f"{_AGENT}\nsys.path.insert(0, {str(tmp_path)!r})\n"
+        f"from concoord_ray import exit_hook\n"
+        f"exit_hook._hook_into_ray = lambda: calls.append('ours')\n"
+        f"sys.meta_path.insert({position}, Agent())\n"
+        f"import ray\n"
+        f"assert sorted(calls) == ['agent', 'ours'], calls"
+    )
