@@ -177,7 +177,9 @@ class Demo:
 
         def restarted() -> concoord.MemberStatus | None:
             replica = next(replica for replica in ensemble.status().replicas if replica.index == old.index)
-            return replica if replica.alive and replica.pid != old.pid and replica.applied_slot else None
+            # The workers go on, so it has to reach only the slot at which its successor was seen to lead.
+            has_caught_up = (replica.applied_slot or 0) >= max(old.applied_slot or 1, new.applied_slot or 1)
+            return replica if replica.alive and replica.pid != old.pid and has_caught_up else None
 
         back = self._wait(restarted, f"replica {old.index} did not come back")
         self.say(f"BACK       replica {old.index}, pid {back.pid}: it has caught up to slot {back.applied_slot:,}")
