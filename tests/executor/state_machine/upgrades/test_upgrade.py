@@ -154,7 +154,11 @@ def test_repeated_and_outdated_upgrades_do_nothing_unless_they_are_forced(client
     [
         pytest.param(
             "ids = itertools.count(1)\ndef count(): return next(ids)",
-            marks=pytest.mark.skipif(sys.version_info >= (3, 14), reason="itertools cannot be pickled, and is refused"),
+            marks=[
+                pytest.mark.skipif(sys.version_info >= (3, 14), reason="itertools cannot be pickled, and is refused"),
+                # Python 3.12 and 3.13 announce that.
+                pytest.mark.filterwarnings("ignore:Pickle, copy, and deepcopy support:DeprecationWarning"),
+            ],
         ),
         "def make(n):\n def count():\n  nonlocal n; n += 1; return n\n return count\ncount = make(0)",
         "def count(one=1, seen=[], last=0): seen.append(one); return sum(seen) + last",
