@@ -4,6 +4,13 @@ from __future__ import annotations
 
 import shlex
 
+#: For a class that is refused because of a helper, such as its project's ``get_logger()``.
+ADVICE_ON_HELPERS = (
+    "A helper from another package than the class's is neither sent nor scanned once that package is installed, here "
+    "and on all nodes (pip install, without -e). It must still be deterministic in all that reaches the object's state "
+    "or results. For a logger you can instead use logging.getLogger(__name__), in a global or an attribute."
+)
+
 
 def advise(function: str, ensemble: str, **options: object) -> str:
     """Return a call and its command, as in ``concoord.shutdown('shop') (or: concoord shutdown --name shop)``.

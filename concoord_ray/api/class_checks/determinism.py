@@ -23,6 +23,7 @@ from typing import Literal
 
 import ray.util.metrics  # noqa: F401  # The check knows only imported modules, and a method may import this one itself.
 
+from concoord_ray.advice import ADVICE_ON_HELPERS
 from concoord_ray.api.class_checks.determinism_rules import RAYS_METRICS
 from concoord_ray.api.class_checks.determinism_scan import findings
 from concoord_ray.errors import ConfigurationError, NotDeterministic
@@ -53,6 +54,8 @@ def check_determinism(cls: type, methods: Mapping[str, int], determinism: Determ
         message = "\n".join(map(str, certain))
         if all(finding.rule.can_run for finding in certain):
             message += '\nIf this is harmless, decorate the class with @concoord.replicated(determinism="warn").'
+        if any(finding.is_in_helper and finding.rule.can_run for finding in certain):
+            message += f"\n{ADVICE_ON_HELPERS}"
         raise NotDeterministic(message)
     of_metrics = [finding for finding in all_findings if finding.rule is RAYS_METRICS]
     for finding in all_findings:

@@ -59,6 +59,8 @@ class Finding(NamedTuple):
     #: The offending code, such as ``os.getpid()``.
     code_text: str
     rule: Rule
+    #: Whether the line is outside of the class, in a function or another class that the method uses.
+    is_in_helper: bool = False
 
     def __str__(self) -> str:
         instead = self.rule.instead[0].upper() + self.rule.instead[1:]
@@ -149,6 +151,7 @@ class _ClassScan:
         self.cls = cls
         #: The method that is being read, as "Class.method".
         self._method = ""
+        self._is_in_helper = False
         self._package = str(cls.__module__).partition(".")[0]
         self._seen: set[CodeType] = set()
 
@@ -163,7 +166,7 @@ class _ClassScan:
 
     def report(self, file: str, line: int, code_text: str, rule: Rule) -> None:
         """Record a finding for the method that is being read."""
-        finding = Finding(method=self._method, file=file, line=line, code_text=code_text, rule=rule)
+        finding = Finding(self._method, file, line, code_text, rule, is_in_helper=self._is_in_helper)
         self.findings.setdefault((file, line, code_text), finding)
 
     def read(self, member: Any, cls: type | None) -> None:
@@ -177,7 +180,12 @@ class _ClassScan:
             variables = {name: cell.cell_contents for name, cell in cells if cell != CellType()}  # Skip empty cells.
             if cls is not None and code.co_argcount and not isinstance(member, staticmethod):
                 variables[code.co_varnames[0]] = cls if isinstance(member, classmethod) else _Instance(cls, cls.__mro__)
-            _FunctionScan(self, code, function.__globals__, variables).read()
+            was_in_helper = self._is_in_helper
+            self._is_in_helper = cls is not self.cls
+            try:
+                _FunctionScan(self, code, function.__globals__, variables).read()
+            finally:
+                self._is_in_helper = was_in_helper
 
     def has_read(self, member: Any) -> bool:
         """Return whether the scan has come to a member of the class."""

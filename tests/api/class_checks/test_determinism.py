@@ -706,3 +706,21 @@ def test_an_unknown_option_is_refused() -> None:
     policy: Determinism = wrong
     with pytest.raises(concoord.ConfigurationError, match="determinism='maybe'"):
         concoord.replicated(determinism=policy)(Clock)
+
+
+def test_a_refusal_for_a_helper_says_how_else_to_keep_a_logger() -> None:
+    def get_logger() -> logging.Logger:
+        return logging.getLogger(os.environ["LOGGER"])
+
+    class Helped:
+        def work(self) -> None:
+            get_logger().info("working")
+
+    class Direct:
+        def work(self) -> None:
+            logging.getLogger(os.environ["LOGGER"]).info("working")
+
+    with pytest.raises(concoord.NotDeterministic, match=r"neither sent nor scanned.*be deterministic.*getLogger"):
+        concoord.replicated(Helped)
+    with pytest.raises(concoord.NotDeterministic, match=r'determinism="warn"\)\.$'):
+        concoord.replicated(Direct)

@@ -38,6 +38,7 @@ from weakref import WeakKeyDictionary
 import cloudpickle
 from typing_extensions import override
 
+from concoord_ray.advice import ADVICE_ON_HELPERS
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import PLAIN_TYPES
 from concoord_ray.protocol.payloads import PAYLOAD_FIELDS, Closed
@@ -353,6 +354,8 @@ class _ClassPickler(CodePickler):
 
     #: The object that was pickled last. After an error it is the one at fault.
     last: Any = None
+    #: Otherwise it takes a lock only as a class attribute.
+    takes_any_lock = False
     #: Returns the replicated objects that may be in the value. The reader gets handles of them.
     objects: Callable[[], Objects] = dict
 
@@ -367,7 +370,8 @@ class _ClassPickler(CodePickler):
             return self._reduce_handle(obj)
         if issubclass(type(obj), Closed):
             return obj.reduce_to_send()
-        if issubclass(type(obj), (thread_locks.Lock, thread_locks.RLock)) and self._is_class_attribute(obj):
+        is_lock = issubclass(type(obj), (thread_locks.Lock, thread_locks.RLock))
+        if is_lock and (self.takes_any_lock or self._is_class_attribute(obj)):
             return thread_locks.reduce_as_new(obj)
         return super().reducer_override(obj)
 
@@ -478,7 +482,7 @@ _encoded_classes: WeakKeyDictionary[type, _EncodedClass] = WeakKeyDictionary()
 
 SENT_WITH_CLASS = (
     "A class is sent with all that it uses of your own modules. Pass the method just the values that it needs, or "
-    "create that object where it is used."
+    f"create that object where it is used. {ADVICE_ON_HELPERS}"
 )
 
 
@@ -494,13 +498,29 @@ def encode_class(cls: type) -> bytes:
     except MemoryError:
         raise
     except Exception as error:  # Whatever a user's type raises when it is pickled.
+        culprit, cause = _fault_besides_locks(cls) or (pickler.last, error)
         raise TypeError(
-            f"The class {cls.__qualname__} cannot go to replicas: {where_used(cls, pickler.last)}, which cannot be "
-            f"pickled ({type(error).__name__}: {text_of(error)}). {SENT_WITH_CLASS}"
-        ) from error
+            f"The class {cls.__qualname__} cannot go to replicas: {where_used(cls, culprit)}, which cannot be "
+            f"pickled ({type(cause).__name__}: {text_of(cause)}). {SENT_WITH_CLASS}"
+        ) from cause
     if goes_by_value(cls):
         _encoded_classes[cls] = _EncodedClass(version_of(cls), buffer.getvalue())
     return buffer.getvalue()
+
+
+def _fault_besides_locks(cls: type) -> tuple[Any, Exception] | None:
+    """Return a value of a class that cannot be pickled and is no lock, with its error; None if there is none.
+
+    A lock may be kept in an attribute. So an error that blamed the lock of a console would mislead, if the console
+    could not be kept there either.
+    """
+    pickler = _ClassPickler(io.BytesIO())
+    pickler.takes_any_lock = True
+    try:
+        pickler.dump(cls)
+    except Exception as error:  # Whatever a user's type raises when it is pickled.
+        return pickler.last, error
+    return None
 
 
 @stored("class_of")

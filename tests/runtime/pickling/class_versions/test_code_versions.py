@@ -494,6 +494,7 @@ class Shop:
         ("class A:\n    def f(self): return LOCK", ", which A.f uses, is a _thread.lock"),
         ("class A:\n    locks = [LOCK]", "has a _thread.lock at A.locks[0]"),
         ("class A:\n    def f(self, locks={'a': LOCK}): pass", "A.f has a _thread.lock at locks['a']"),
+        ("CONSOLE = [LOCK, threading.local()]\nclass A:\n    def f(self): return CONSOLE", "_local at CONSOLE[1]"),
         ("import weakref\nclass A:\n    all = weakref.WeakValueDictionary()", "the attribute A.all of the module"),
     ],
 )
@@ -502,6 +503,7 @@ def test_the_error_for_a_class_that_cannot_be_pickled_names_the_cause(load: Load
     with pytest.raises(TypeError, match=r"The class A cannot go to replicas: .* cannot be pickled") as caught:
         values.encode_class(module.A)
     assert told in str(caught.value)
+    assert "neither sent nor scanned" in str(caught.value)
 
 
 _SETTINGS = """
