@@ -14,6 +14,7 @@ from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.on_ray.cluster.node_disks.disk_scan import count_nodes
 from concoord_ray.on_ray.cluster.placement.ray_nodes import find_nodes
+from concoord_ray.on_ray.cluster.records import gcs_notes
 from concoord_ray.on_ray.cluster.records.settings import config_of, parse, with_environment
 
 _DEFAULTS = Config()
@@ -88,7 +89,7 @@ def _init(options: argparse.Namespace) -> int:
     until_s = time.monotonic() + options.timeout
     connect(options.address)
     if options.wait_for_nodes:
-        _wait_for_nodes(options.wait_for_nodes, config, until_s)
+        _wait_for_nodes(options.name, options.wait_for_nodes, config, until_s)
     left_s = max(1.0, until_s - time.monotonic())
     start = ensemble.take_over if options.take_over else ensemble.init
     started = start(options.name, timeout_s=left_s, **given)
@@ -108,19 +109,23 @@ def _settings_as_text(config: Config) -> str:
     return ", ".join(f"{name} {getattr(config, name)}" for name in names if getattr(config, name))
 
 
-def _wait_for_nodes(wanted: int, config: Config, until_s: float) -> None:
-    """Wait until so many nodes fit the label selector, and print their number whenever it changes."""
+def _wait_for_nodes(name: str, wanted: int, config: Config, until_s: float) -> None:
+    """Wait until so many nodes fit the label selector, and print their number. Errors for the ensemble show it too."""
     n_printed = -1
-    while True:
-        nodes = [node.id for node in find_nodes().values() if not config.label_selector or node.fits(config)]
-        n_joined = len(nodes)
-        if n_joined >= wanted > 1:  # A restarted Ray may list nodes that are gone, so count those that answer.
-            n_joined = count_nodes(nodes)
-        if n_joined >= wanted:
-            return
-        if time.monotonic() > until_s:
-            raise ConfigurationError(f"{n_joined} of {wanted} nodes have joined the cluster before the timeout.")
-        if n_joined != n_printed:
-            print(f"{n_joined} of {wanted} nodes have joined.", file=sys.stderr, flush=True)
-            n_printed = n_joined
-        time.sleep(_POLL_INTERVAL_S)
+    try:
+        while True:
+            nodes = [node.id for node in find_nodes().values() if not config.label_selector or node.fits(config)]
+            n_joined = len(nodes)
+            if n_joined >= wanted > 1:  # A restarted Ray may list nodes that are gone, so count those that answer.
+                n_joined = count_nodes(nodes)
+            if n_joined >= wanted:
+                return
+            if time.monotonic() > until_s:
+                raise ConfigurationError(f"{n_joined} of {wanted} nodes have joined the cluster before the timeout.")
+            gcs_notes.note_waiting_start(name, n_joined, wanted)
+            if n_joined != n_printed:
+                print(f"{n_joined} of {wanted} nodes have joined.", file=sys.stderr, flush=True)
+                n_printed = n_joined
+            time.sleep(_POLL_INTERVAL_S)
+    finally:
+        gcs_notes.forget_waiting_start(name)

@@ -11,6 +11,7 @@ from typing import Any
 from concoord_ray.api.names import or_default
 from concoord_ray.api.objects import lookup
 from concoord_ray.errors import ConfigurationError, NoSuchObject
+from concoord_ray.on_ray.caller.ensemble_connection import explain_missing
 from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
@@ -85,10 +86,7 @@ def existing_plan(name: str) -> Plan:
     """Return the identity and settings of the ensemble called ``name``. Raises ConfigurationError if there is none."""
     plan = gcs.find_plan(name)
     if plan is None:
-        raise ConfigurationError(
-            f"There is no ensemble called {name!r} on this cluster; those that exist: "
-            f"{', '.join(gcs.plan_names()) or 'none'}."
-        )
+        raise explain_missing(name)
     return plan
 
 

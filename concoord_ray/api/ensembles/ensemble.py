@@ -345,11 +345,8 @@ def status(name: str | None = None) -> EnsembleStatus:
     """
     check_has_members("status()")
     name = or_default(name)
-    plan = current_plan(name)
-    if plan is None:
-        connection_to(name)  # Raises an error that says why there is none.
-        raise ConfigurationError(f"There is no ensemble called {name!r}.")
-    return gather_status(plan)
+    # Without a plan, the connection raises an error that says why there is none, unless one has just begun.
+    return gather_status(current_plan(name) or connection_to(name).plan)
 
 
 def attach_or_init(ensemble: str) -> EnsembleConnection:
@@ -362,9 +359,14 @@ def attach_or_init(ensemble: str) -> EnsembleConnection:
         _start_ray()  # The cluster that this connects to may have the ensemble.
         connection = find_connection(ensemble)
     if connection is None:
-        check_implicit_start(ensemble)
-        if (relay := find_relay()) is not None:
-            relay.run(check_implicit_start, ensemble)
+        try:
+            check_implicit_start(ensemble)
+            if (relay := find_relay()) is not None:
+                relay.run(check_implicit_start, ensemble)
+        except ConfigurationError:
+            if has_ray() and current_plan(ensemble) is not None:  # It is being recovered or stopped, so it does exist.
+                return connection_to(ensemble)
+            raise
         if has_ray() and not with_environment({}).get("archive"):
             in_cluster(_check_has_not_left, ensemble)
         init(ensemble)

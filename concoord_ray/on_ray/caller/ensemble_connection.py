@@ -57,6 +57,7 @@ from concoord_ray.on_ray.cluster.discovery import RayDiscovery
 from concoord_ray.on_ray.cluster.member_requests import describe
 from concoord_ray.on_ray.cluster.named_actors import find_actor
 from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records.gcs_notes import explain_waiting_start
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.ray_private.local_processes import is_client_server
 from concoord_ray.on_ray.ray_private.refs_without_tasks import OwnRefs, own_refs
@@ -483,13 +484,16 @@ def connection_to(name: str, ensemble: str | None = None, clients_id: str | None
         and known.is_usable()
     ):
         return known  # Every call takes this path.
-    connection = find_connection(name, ensemble, clients_id)
-    if connection is None:
-        raise _explain_missing(name)
+    if (connection := find_connection(name, ensemble, clients_id)) is not None:
+        return connection
+    error = explain_missing(name)
+    # A recovery may have given the name to its new run just now. The error would then be about another moment.
+    if (connection := find_connection(name, ensemble, clients_id)) is None:
+        raise error
     return connection
 
 
-def _explain_missing(name: str) -> ConcoordError:
+def explain_missing(name: str) -> ConcoordError:
     """Return the error that says why this process finds no ensemble with this name."""
     if not ray.is_initialized():
         return ConfigurationError(
@@ -501,13 +505,13 @@ def _explain_missing(name: str) -> ConcoordError:
         if known is not None and known.client.tracker.is_recovered:
             return known.client.tracker.closed_error(may_have_run=False)
         return ConfigurationError(
-            f"The ensemble {name!r} is being stopped. Call {advise('init', name)} to start it again after that. "
-            f"It starts empty unless it gets the storage or the archive that it had."
+            f"The ensemble {name!r} is being stopped. If that is for a recovery, call again in a moment. After a "
+            f"shutdown, {advise('init', name)} starts it again: empty, unless it gets the storage or the archive that "
+            f"it had."
         )
-    return NoEnsemble(
-        f"There is no ensemble called {name!r} on this Ray cluster. Start it with {advise('init', name)}; those that "
-        f"exist: {', '.join(gcs.plan_names()) or 'none'}."
-    )
+    others = ", ".join(other for other in gcs.plan_names() if other != name) or "none"
+    advice = explain_waiting_start(name) or f"Start it with {advise('init', name)}; those that exist: {others}."
+    return NoEnsemble(f"There is no ensemble called {name!r} on this Ray cluster. {advice}")
 
 
 def ask(

@@ -1,22 +1,23 @@
 """Small facts that processes leave for one another in Ray's GCS, apart from the records of runs (``gcs``).
 
-They are about nodes (drains, the autoscaler), Ray itself, ensembles that have left, families, and jobs. Each has a key
-of its own, which needs no compare-and-set. Other releases read and write the same keys.
+They are about nodes (drains, the autoscaler), Ray itself, ensembles that wait or have left, families, and jobs. Each
+has a key of its own, which needs no compare-and-set. Other releases read and write the same keys.
 
 Every function here blocks until the GCS answers. Never call one on a role's event loop.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+import time
+from typing import NamedTuple
 
 import msgspec
 
 from concoord_ray.on_ray.ray_private.key_value_store import records
 from concoord_ray.on_ray.ray_private.local_processes import MonitorMode
 
-if TYPE_CHECKING:
-    pass
+#: The note of a start that waits for nodes is renewed while it waits. It counts this long, since its process may die.
+_WAITING_VALID_S = 60.0
 
 
 # Nodes.
@@ -62,7 +63,31 @@ def set_losses(losses: list[str]) -> None:
     records().put("losses", msgspec.msgpack.encode(losses), overwrite=True)
 
 
-# Ensembles that have left.
+# Ensembles that wait for nodes, or have left.
+
+
+def explain_waiting_start(name: str) -> str:
+    """Return the sentences that say for how many nodes a start of this ensemble is waiting; empty if none is."""
+    encoded = records().get(f"waiting:{name}")
+    if encoded is None:
+        return ""
+    n_joined, n_wanted, noted_s = msgspec.msgpack.decode(encoded)
+    if time.time() > noted_s + _WAITING_VALID_S:
+        return ""
+    return (
+        f"A start of it is waiting for nodes: {n_joined} of {n_wanted} have joined the cluster. Wait for it with "
+        f"'concoord status --name {name} --wait-ready', or see with 'ray status' why the others are missing."
+    )
+
+
+def note_waiting_start(name: str, n_joined: int, n_wanted: int) -> None:
+    """Record, or renew, that a start is waiting for nodes."""
+    _put_or_delete(f"waiting:{name}", msgspec.msgpack.encode((n_joined, n_wanted, time.time())))
+
+
+def forget_waiting_start(name: str) -> None:
+    """Record that a start waits for nodes no longer."""
+    _put_or_delete(f"waiting:{name}", None)
 
 
 def find_departure(name: str) -> str | None:

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import ray
 from msgspec.structs import replace
 from ray.runtime_env import RuntimeEnv
 
@@ -21,6 +22,7 @@ from concoord_ray.advice import advise
 from concoord_ray.config import USER_SETTINGS, Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.cluster.records.gcs import Run
+from concoord_ray.on_ray.cluster.records.gcs_notes import explain_waiting_start
 from concoord_ray.protocol.net.handshake import Address
 from concoord_ray.storage.archive.bucket import checked_url
 
@@ -229,8 +231,9 @@ def check_implicit_start(name: str) -> None:
     """Raise ConfigurationError if ``CONCOORD_IMPLICIT_START`` forbids starting an ensemble on first use."""
     if read_switch("implicit_start") is False:
         variable = variable_of("implicit_start")
+        advice = explain_waiting_start(name) if ray.is_initialized() else ""
+        advice = advice or "Wait for it with 'concoord status --wait-ready', or start it with 'concoord init'."
         raise ConfigurationError(
             f"There is no ensemble called {name!r} on this Ray cluster yet, and {variable}={os.environ[variable]} "
-            f"forbids starting one here. Wait for it with 'concoord status --wait-ready', or start it with 'concoord "
-            f"init'."
+            f"forbids starting one here. {advice}"
         )

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import pytest
 
-from concoord_ray.api.ensembles.ensemble import init, shutdown, status
+from concoord_ray.api.ensembles.ensemble import attach_or_init, init, shutdown, status
 from concoord_ray.api.operations import draining
 from concoord_ray.api.saved_state.recovery import recover
+from concoord_ray.cli import init as init_command
+from concoord_ray.cli.options import existing_plan
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError, OtherVersion
+from concoord_ray.on_ray.caller import ensemble_connection
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to
-from concoord_ray.on_ray.cluster.records import gcs
+from concoord_ray.on_ray.cluster.records import gcs, gcs_notes
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.paxos.membership import Size
@@ -82,6 +87,55 @@ def test_attaching_to_an_ensemble_that_is_being_stopped_fails() -> None:
     gcs.mark_ending(begun(plan_of()))
     with pytest.raises(ConfigurationError, match="'here' is being stopped"):
         connection_to("here")
+
+
+def test_an_ensemble_that_is_being_recovered_is_never_said_to_be_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+    old = begun(plan_of())
+    gcs.mark_ending(old)
+    monkeypatch.setattr("concoord_ray.api.ensembles.ensemble.connection_to", connection_to)  # Not the fake one.
+    monkeypatch.setenv("CONCOORD_IMPLICIT_START", "0")
+    with pytest.raises(ConfigurationError, match="If that is for a recovery, call again"):
+        attach_or_init("here")
+
+    def find_while_the_name_passes(name: str, *_: object) -> Any:
+        found = ensemble_connection._look_up(name)
+        gcs.erase(old, Run(plan_of("f" * 32)))
+        return found
+
+    monkeypatch.setattr(ensemble_connection, "find_connection", find_while_the_name_passes)
+    assert connection_to("here").plan.ensemble == "f" * 32
+
+
+@pytest.mark.parametrize("use", [status, attach_or_init, existing_plan])
+def test_errors_tell_of_a_start_that_waits_for_nodes(
+    use: Callable[[str], Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def error_text() -> str:
+        with pytest.raises(ConfigurationError) as raised:
+            use("here")
+        return str(raised.value)
+
+    texts = []
+
+    def find_one_node() -> dict[str, Any]:
+        texts.append(error_text())
+        if len(texts) == 2:
+            raise KeyboardInterrupt
+        return {"head": SimpleNamespace(id="head")}
+
+    monkeypatch.setenv("CONCOORD_IMPLICIT_START", "0")
+    monkeypatch.setattr("concoord_ray.api.ensembles.ensemble.connection_to", connection_to)  # Not the fake one.
+    monkeypatch.setattr(init_command, "_POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr(init_command, "find_nodes", find_one_node)
+    with pytest.raises(KeyboardInterrupt):
+        init_command._wait_for_nodes("here", 3, Config(), math.inf)
+    before, meanwhile = texts
+    assert "is waiting for nodes: 1 of 3 have joined" in meanwhile
+    assert "concoord init" not in meanwhile
+    assert error_text() == before
+    gcs_notes.note_waiting_start("here", 1, 3)
+    monkeypatch.setattr(gcs_notes, "_WAITING_VALID_S", -1.0)  # Its process was killed long ago.
+    assert error_text() == before
 
 
 @pytest.mark.parametrize(("first", "second"), [(gcs.mark_running, gcs.give_up), (gcs.give_up, gcs.mark_running)])
