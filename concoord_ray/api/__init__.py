@@ -5,7 +5,7 @@
 - ``ensembles``: ``init``, ``status``, resizing and ``shutdown``.
 - ``operations``: what an operator does to a running ensemble, such as ``ps`` and ``restart``.
 - ``saved_state``: ``backup``, ``recover`` and ``restore``.
-- ``durable_map`` is written on top of these, as a user could.
+- ``durable_map``: its replicated class uses only what a user's can. Its caller's side also uses private parts.
 
 A process that only calls objects imports none of this. Its handles are those of ``on_ray.caller.handle``.
 """

@@ -15,7 +15,7 @@ One call:
 - ``pending_call``: its record and its states. ``calls``: its arguments, and its result or exception.
 - ``caller_names``: the thread or task that makes it. ``call_sites``: the line that makes it.
 - ``call_timeouts``: when it is given up. ``in_flight_limit``: how many there may be. ``sleep_and_wake``: waits for it.
-- ``idempotency_keys``: its fingerprint. ``tracing``: its span. ``printed_text_display``: what it has printed.
+- ``tracing``: its span. ``printed_text_display``: what it has printed.
 
 The process:
 

@@ -53,9 +53,10 @@ _RULES = (
          "callers hold it between calls, give them a concoord.Lock.remote()",
          "multiprocessing: Lock RLock", can_run=False),
     *(Rule("uses a synchronization primitive of its own process",
-           f"write 'from concoord_ray.threadingobject import D{name}', keep one of those instead, mark the method that "
-           f"waits @concoord.blocking, and end it with 'return self.<attribute>.{waits}()', without await; or give "
-           f"callers a concoord.{name}.remote(...)",
+           f"use asyncio.{name}, and await it in an async method. For a plain method, write 'from "
+           f"concoord_ray.threadingobject import D{name}', keep one of those instead, mark the method that waits "
+           f"@concoord.blocking, and end it with 'return self.<attribute>.{waits}()', without await. Or give callers a "
+           f"concoord.{name}.remote(...)",
            f"threading: {name}; multiprocessing: {name}; queue: {name}", can_run=False)
       for names, waits in (("Semaphore BoundedSemaphore", "acquire"), ("Event Condition Barrier", "wait"),
                            ("Queue LifoQueue PriorityQueue", "get")) for name in names.split()),
