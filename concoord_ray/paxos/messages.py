@@ -283,8 +283,8 @@ class Progress(_Message, frozen=True, array_like=True, tag=11):
     epoch: int
     applied_slot: int
     durable_slot: int
-    #: Whether the replica's state is known to be wrong. It can then neither lead nor give others a snapshot.
-    is_wrong: bool = False
+    #: Whether the replica's state contradicts a fault record. It can then neither lead nor give others a snapshot.
+    contradicts_log: bool = False
     #: How long the replica usually takes to reach a majority of the acceptors. Infinite if unknown, or if it lags.
     majority_s: float = math.inf
     #: The share of the time for which the leader's executor should work at most, so that this replica can catch up.

@@ -45,12 +45,12 @@ class ProgressTracker:
         #: The slot at which the executor waits because of a fault, or ``NEVER``. After a rollback it may be below
         #: ``applied_slot``.
         self.stopped_slot = NEVER
-        #: Whether this replica's state is known to be wrong.
-        self.is_wrong = False
+        #: Whether this replica's state is wrong, because it contradicts a fault record in the log.
+        self.contradicts_log = False
         #: Whether this follower lags behind the leader's executor (``replication.catching_up``).
         self.is_lagging = False
         #: Whether this follower has yet to take the leader's state, because its own differs.
-        self.differs = False
+        self.differs_from_leader = False
         #: For ``Progress.pace`` and ``Progress.is_slow``.
         self.asked_pace = 1.0
         self.is_slow = False
@@ -71,7 +71,9 @@ class ProgressTracker:
     def make_report(self, epoch: int) -> Progress:
         """Return this replica's own report."""
         applied_slot = min(self.applied_slot, self.stopped_slot)
-        return Progress(epoch=epoch, applied_slot=applied_slot, durable_slot=self.durable_slot, is_wrong=self.is_wrong)
+        return Progress(
+            epoch=epoch, applied_slot=applied_slot, durable_slot=self.durable_slot, contradicts_log=self.contradicts_log
+        )
 
     # Events.
 
@@ -139,7 +141,7 @@ class ProgressTracker:
         return {
             replica: report
             for replica, report in self.reports.items()
-            if report.applied_slot > slot and not report.is_wrong and replica.index in view.replicas
+            if report.applied_slot > slot and not report.contradicts_log and replica.index in view.replicas
         }
 
     def has_caught_up(self, index: int, view: View, truncated_below: int, *, or_is_slow: bool = False) -> bool:

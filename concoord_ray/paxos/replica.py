@@ -312,7 +312,7 @@ class Replica:
             self.election.patience.expect_election()
             # The replica after the lost leader tries first. But one that lags would serve late, and one that differs
             # may lack what callers were told. So these try last.
-            last = self.me if self.progress.is_lagging or self.progress.differs else member
+            last = self.me if self.progress.is_lagging or self.progress.differs_from_leader else member
             self.election.schedule_candidacy(now_s, len(self.view.replicas), first_ordinal=ordinal_of(last.index) + 1)
 
     def tick(self, now_s: float) -> None:

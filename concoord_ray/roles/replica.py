@@ -133,9 +133,9 @@ class ReplicaRole(MessageHandler):
             self._archiver = Archiver(self.messenger, core, self._process)
         first_state = self.seeding.snapshot if saved is None else saved
         if first_state is not None:
-            core.state.go_on_from(first_state, now_s)
+            core.state.restore_if_useful(first_state, now_s)
         if first_state is self.seeding.snapshot and self.seeding.loaded is not None:
-            core.state.install = None  # The executor has that state already.
+            core.state.to_restore = None  # The executor has that state already.
             self._executed(self.seeding.loaded, [])
         self.seeding.finish()
         self._connect_to_members(replica.view)
@@ -197,7 +197,7 @@ class ReplicaRole(MessageHandler):
         until_s = time.monotonic() + _CATCH_UP_S
         while time.monotonic() < until_s:
             # A difference has the slot at which it was found, and may have begun earlier.
-            has_difference = core.anti_entropy.differences or core.state.differs
+            has_difference = core.anti_entropy.differences or core.state.differs_from_leader
             if core.checked_slot >= slot and not (has_difference or core.state.fault_records.fault):
                 break
             core.state.repairs.skip()
@@ -207,7 +207,7 @@ class ReplicaRole(MessageHandler):
         store.schedule.want(slot)
         self.messenger.fail_stop.step(self._wake)
         while not store.has(slot):
-            cannot_take = core.state.is_wrong or core.state.fault_records.fault or core.state.trials.failure
+            cannot_take = core.state.contradicts_log or core.state.fault_records.fault or core.state.trials.failure
             cannot_write = store.fault or self.messenger.fault
             if cannot_take or cannot_write:
                 return
@@ -436,8 +436,8 @@ class ReplicaRole(MessageHandler):
             if outputs.send:
                 self._peer_sender.send(outputs.send, time.monotonic())
                 self._coalescer.flush()  # The acceptors can begin while this step ends.
-        if core.state.install is not None:
-            self._replace_state(core, supervisor, core.state.install)
+        if core.state.to_restore is not None:
+            self._replace_state(core, supervisor, core.state.to_restore)
         if self._held or replica.learner.next_slot < replica.leader.adopted_below:
             decisions = self._hold(decisions, replica)
         if decisions or core.reads.ready:
@@ -474,7 +474,7 @@ class ReplicaRole(MessageHandler):
     def _replace_state(self, core: ReplicaCore, supervisor: Supervisor, snapshot: ChunkedBytes) -> None:
         """Restore a snapshot. If it is another replica's, write one soon, since the disk may have a wrong state."""
         supervisor.restore(snapshot)
-        core.state.install = None
+        core.state.to_restore = None
         self._held = []
         self._snapshot_store.schedule.want(header(snapshot).next_slot)
 

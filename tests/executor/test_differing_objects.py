@@ -120,7 +120,7 @@ def followers_object(here: Members, object_id: int) -> Any:
     """Return the follower's instance of an object, as soon as that replica has no repair to wait for."""
     await_checks(here)
     index = 1 - leader_of(here)
-    until(lambda: not here.roles[Role.REPLICA, index]._core.state.differs)
+    until(lambda: not here.roles[Role.REPLICA, index]._core.state.differs_from_leader)
     return here.state(index, load=True).objects[object_id].instance
 
 

@@ -22,7 +22,7 @@ def test_a_replica_that_gets_no_heartbeats_is_allowed_more_silence() -> None:
 def test_only_replicas_of_the_view_with_a_good_state_count_as_beyond_a_slot() -> None:
     progress = ProgressTracker(0, CONFIG)
     progress.record_report(replica(1), Progress(0, 8, 0), 0.0)
-    progress.record_report(replica(2), Progress(0, 9, 0, is_wrong=True), 0.0)
+    progress.record_report(replica(2), Progress(0, 9, 0, contradicts_log=True), 0.0)
     progress.record_report(replica(102), Progress(0, 9, 0), 0.0)
     assert [list(progress.replicas_beyond(slot, view())) for slot in (7, 8)] == [[replica(1)], []]
 

@@ -33,7 +33,7 @@ class StuckLeaderHandsOver:
         if self._stalled and self._slot is None:
             self._slot = replica.learner.next_slot
         is_overtaken = self._slot is not None and any(
-            each.applied_slot > self._slot and each.epoch == replica.view.epoch and not each.is_wrong
+            each.applied_slot > self._slot and each.epoch == replica.view.epoch and not each.contradicts_log
             for peer, each in replica.progress.reports.items()
             if peer.index in replica.view.replicas
         )

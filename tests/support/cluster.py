@@ -55,9 +55,9 @@ class Node:
         replica.outputs.decisions = []
         if self.is_stuck:
             return
-        if core.state.install is not None:
-            self.executor.restore(core.state.install)
-            core.state.install = None
+        if core.state.to_restore is not None:
+            self.executor.restore(core.state.to_restore)
+            core.state.to_restore = None
         reads, core.reads.ready = core.reads.ready, []
         for slot, value in self._undone:
             core.anti_entropy.decided(decode_outline(value))
@@ -71,7 +71,7 @@ class Node:
         applied = self.executor.take_applied()
         core.anti_entropy.note_differences(applied.differences, rollback_slot=0)
         core.executed(applied, now_s)
-        is_due = self._schedule.is_due(replica) and not core.state.is_wrong and not core.state.trials.failure
+        is_due = self._schedule.is_due(replica) and not core.state.contradicts_log and not core.state.trials.failure
         if core.state.wants_snapshot or core.state.wants_trial or is_due:
             self._take_snapshot(now_s)
         for reading in reads:

@@ -83,7 +83,7 @@ class SnapshotRequests:
             supervisor.take_snapshot(partial(self._taken, core, archiver))
 
     def _is_needed(self, core: ReplicaCore, archiver: Archiver | None) -> bool:
-        if time.monotonic() < self._not_before_s or core.state.is_wrong:
+        if time.monotonic() < self._not_before_s or core.state.contradicts_log:
             return False
         if archiver is not None and archiver.wants_snapshot(core.applied_slot):
             return True
@@ -110,7 +110,9 @@ class SnapshotRequests:
         # The faults of a snapshot from before the last fault record may be over, so the next attempt need not wait.
         if snapshot.faults and snapshot.slot >= self._fault_record_slot:
             self._note_failure(core, str(snapshot.faults[0]), snapshot.faults)
-        if core.state.differs and core.replica.election.leader is not None:  # Its next repair may be minutes away.
+        if (
+            core.state.differs_from_leader and core.replica.election.leader is not None
+        ):  # Its next repair may be minutes away.
             self._fail_requests(ConcoordError("an object differs between the replicas, and the leader's state counts"))
         self._answer_requests(snapshot.data, min(snapshot.slot, attempt.checked_slot))
         if snapshot.faults or snapshot.is_in_doubt:  # It is only good for a backup or a recovery.
@@ -153,7 +155,7 @@ class SnapshotRequests:
 
 def _is_useless(result: Snapshot | SnapshotFailed, core: ReplicaCore) -> bool:
     """Return whether the result is that of a wrong state, or of one that a leader may still overrule."""
-    if core.state.is_wrong:
+    if core.state.contradicts_log:
         return True
     is_in_doubt = isinstance(result, Snapshot) and result.is_in_doubt
     return is_in_doubt and core.replica.election.leader is not None

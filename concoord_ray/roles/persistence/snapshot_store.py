@@ -84,7 +84,7 @@ class SnapshotStore:
         if isinstance(self._files, TempSnapshots) and self.fault:
             has_lasted = self._ticked_at_s - self._was_sound_at_s > _DISK_RETRIES * self._check_interval_s
             progress = replica.progress.make_report(replica.view.epoch)
-            if (has_lasted or is_long(replica.learner.log_bytes, self._boot.config)) and not progress.is_wrong:
+            if (has_lasted or is_long(replica.learner.log_bytes, self._boot.config)) and not progress.contradicts_log:
                 return max(self.schedule.durable_slot, progress.applied_slot)
         return self.schedule.durable_slot
 

@@ -117,12 +117,13 @@ class AntiEntropy:
                 case ReplyDiffered(object_id):
                     self._other_replies[object_id] = None
                     has_other_reply = True
+        # The next tick would report too. But the sooner the log has a difference, the fewer calls build on it.
         if (self.differences or has_other_reply) and now_s >= self._report_at_s:
             self._report(replica, None, now_s)
 
     def tick(self, replica: Replica, fault: FaultRecord | None, now_s: float) -> None:
         """Repeat the report, which may be lost. ``fault`` is the one at which the executor waits, if any."""
-        if not replica.is_leader:
+        if not replica.is_leader:  # Only a leader can have objects examined, and followers report to the next one.
             self._examinations.clear()
         self._examinations.note_executed(replica.progress.applied_slot, now_s)
         if (self.differences or self._other_replies or self._unlogged or fault) and now_s >= self._report_at_s:
@@ -176,7 +177,7 @@ class AntiEntropy:
 
     def _report(self, replica: Replica, stopping_fault: FaultRecord | None, now_s: float) -> None:
         """Tell the leader which objects have other states here than the log says, and which have replied otherwise."""
-        if replica.progress.is_wrong:  # It is out of step (Rule R23), so even a deterministic object differs here.
+        if replica.progress.contradicts_log:  # Then even a deterministic object differs here (Rule R23).
             return
         faults = list(self.differences[:_MOST_REPORTED])
         if stopping_fault is not None and may_follow_from_difference(stopping_fault):

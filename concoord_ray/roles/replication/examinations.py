@@ -42,7 +42,7 @@ class Examinations:
         """Queue the objects of a replica that is at ``applied_slot``, unless an examination lies ahead of it."""
         for object_id in object_ids:
             examined_slot = self._examined_slots.get(object_id)
-            if examined_slot is not None and examined_slot >= applied_slot:
+            if examined_slot is not None and examined_slot >= applied_slot:  # That one will show the same difference.
                 continue
             queue = self._first if examined_slot is None else self._repeated
             if len(queue) < _MOST_OBJECTS:
@@ -64,7 +64,7 @@ class Examinations:
 
     def take(self, slot: int, now_s: float) -> tuple[int, ...]:
         """Return the ``Batch.examines`` of the leader's next slot."""
-        if self._slot is not None:
+        if self._slot is not None:  # One at a time, since the pause follows from how long each has taken.
             return ()
         if self._first:
             queue = self._first

@@ -71,6 +71,7 @@ class Announcer:
 
     def tell_slow_method(self, method: str, now_s: float) -> None:
         """Tell the clients which slow method their calls wait behind, if that has changed. Empty means none."""
+        # Every client gets a message, so methods that take turns at being slow must not cause one each.
         if method == self._slow_method or now_s < self._tell_again_at_s:
             return
         self._slow_method = method

@@ -58,7 +58,7 @@ class Stall:
             self._overtaken_at_s = None
             return
         ahead = replica.progress.replicas_beyond(self.slot, replica.view)
-        if not ahead:
+        if not ahead:  # The slot is slow everywhere, so another leader would not help.
             self._overtaken_at_s = None
         elif self._overtaken_at_s is None:
             self._overtaken_at_s = now_s
@@ -94,11 +94,12 @@ class SlowLink:
         self._notice_recovery()
         nearer = self._compare_links(now_s) if replica.is_leader else []
         untried = [other.member for other in nearer if now_s >= self._not_before_s.get(other.member, now_s)]
+        # The leader's own traffic may be what slows its pings, so it proposes nothing while it measures again.
         if not replica.is_pausing:
             self._paused_at_s = self._quiet_at_s = now_s
         replica.is_pausing = bool(untried)
         if untried:
-            self._make_way(untried[0], now_s)
+            self._hand_over_if_still_slow(untried[0], now_s)
 
     def _notice_recovery(self) -> None:
         """Forget that this replica's link was slow, if its latest ping was much quicker."""
@@ -120,7 +121,7 @@ class SlowLink:
         nearer = sorted(
             _NearerReplica(report.majority_s, peer)
             for peer, report in replica.progress.reports.items()
-            if _MUCH * report.majority_s + NEAR_S < own_s and not report.is_wrong and replica.view.has(peer)
+            if _MUCH * report.majority_s + NEAR_S < own_s and not report.contradicts_log and replica.view.has(peer)
         )
         if nearer:
             other_s, other = nearer[0]
@@ -128,7 +129,7 @@ class SlowLink:
             replica.slow_link = f"a majority answers it in {own_s:.3f} s, and replica {other.index} in {other_s:.3f} s"
         return nearer
 
-    def _make_way(self, to: Member, now_s: float) -> None:
+    def _hand_over_if_still_slow(self, to: Member, now_s: float) -> None:
         """Hand over once the link has stayed slow without any traffic. Give up if the pause takes too long."""
         replica = self._replica
         timeout_s = replica.election.patience.timeout_s

@@ -147,6 +147,7 @@ class Reads:
         self._unanswered_bytes -= size_bytes
         self._running.discard(call_id)
         if self._max_running < _MAX_RUNNING or result_bytes > self._result_bytes:
+            # Running reads hold their results in memory. So the estimate rises at once, and falls only slowly.
             self._result_bytes = max(result_bytes, _ESTIMATE_DECAY * self._result_bytes, 1.0)
             self._max_running = max(1, min(_MAX_RUNNING, int(_READ_RESULTS_BYTES / self._result_bytes)))
 

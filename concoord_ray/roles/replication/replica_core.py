@@ -307,7 +307,7 @@ class ReplicaCore:
                 case QuarantinesChanged(quarantined):
                     self.quarantined = quarantined
                 case FaultRecordsExecuted(records, is_late):
-                    self.state.obey(records, applied.next_slot, is_late=is_late, now_s=now_s)
+                    self.state.note_fault_records(records, applied.next_slot, is_late=is_late, now_s=now_s)
                 case RestDiffered(slot):
                     self.state.note_difference(slot)
                 case ObjectDiffered(slot, is_first):

@@ -86,6 +86,8 @@ class SnapshotSchedule:
             self._memory = None
             return
         least_bytes, most_bytes = self._memory or (used_bytes, used_bytes)
+        # The disk gets back what was deleted only by a snapshot. Growth only outdates the sizes in the status, which
+        # can wait until the replica is at rest.
         fallen_bytes = most_bytes - used_bytes
         grown_bytes = used_bytes - least_bytes if is_at_rest else 0
         if max(fallen_bytes, grown_bytes) >= max(_CHANGE_BYTES, most_bytes // _CHANGE_PARTS):

@@ -4,11 +4,12 @@ A replica asks for a snapshot (``snapshot_transfer``) for one of five reasons:
 
 - It **is behind**: it needs slots that no log has any more. Its log then continues from the snapshot. In the other
   cases it keeps its log, and executes the slots after the snapshot again.
-- It **is out of step** (Rule R23): it has executed calls that a fault record skips, or a fault record has chosen
+- It **contradicts the log** (Rule R23): it has executed calls that a fault record skips, or a fault record has chosen
   another replica's state. Its state is wrong then, so it does not lead, and does not send or save its state.
 - It **is stopped**: its executor waits at a fault, which another replica may not have.
-- It **differs** from the leader, in an object that the log has reported, or in its variables, sessions, tokens or time
-  (Rule R26). Only the leader's snapshot repairs that, and ``repair_pauses`` says how often.
+- It **differs from the leader**, in an object that the log has reported, or in its variables, sessions, tokens or time
+  (Rule R26). Neither state is wrong, and the leader's counts only because it leads. So only the leader's snapshot
+  repairs that, and ``repair_pauses`` says how often.
 - It **lags** so far that a snapshot is quicker than the log (``catching_up``).
 """
 
@@ -33,8 +34,8 @@ from concoord_ray.roles.replication.trial_snapshots import Trials
 
 logger = logging.getLogger(__name__)
 
-#: A replica that is out of step does not try to lead until there has been no leader for this many election timeouts.
-_OUT_OF_STEP_ELECTIONS = 3
+#: A replica that contradicts the log tries to lead only when there has been no leader for this many election timeouts.
+_LEADERLESS_ELECTIONS = 3
 #: One failed snapshot leads to this many fault records at most. The next snapshot follows at once, and finds the rest.
 _MOST_FAULT_RECORDS = 256
 
@@ -49,7 +50,7 @@ class StateReplacement:
 
     def __init__(self, replica: Replica, config: Config) -> None:
         #: A snapshot that the executor has to restore before it executes any further slot. The role takes it.
-        self.install: ChunkedBytes | None = None
+        self.to_restore: ChunkedBytes | None = None
         self.fault_records = QuarantineProposer(replica, config)
         self.lag = Lag(replica, config)
         #: Schedules trial snapshots, and records why the last snapshot has failed, if it has.
@@ -58,38 +59,38 @@ class StateReplacement:
         self._config = config
         self._source = SnapshotSource()
         self._sink = SnapshotSink(config)
-        #: While this replica is out of step: the lowest ``Snapshot.slot`` that repairs its state (else 0), and the time
-        #: since which it has been out of step without a leader.
-        self._in_step_from = 0
-        self._out_of_step_at_s = 0.0
+        #: While this replica contradicts the log: the lowest ``Snapshot.slot`` that repairs its state (else 0), and the
+        #: time since which it has known no leader.
+        self._consistent_from = 0
+        self._leaderless_since_s = 0.0
         #: While this follower differs from the leader: the lowest ``Snapshot.slot`` that repairs its state; else 0.
-        self.differs_at = 0
+        self.leaders_state_from = 0
         self.repairs = RepairPauses()
 
     @property
-    def is_wrong(self) -> bool:
-        """Whether this replica is out of step: its state contradicts a fault record."""
-        return self._in_step_from > 0
+    def contradicts_log(self) -> bool:
+        """Whether this replica's state is wrong, because it contradicts a fault record in the log."""
+        return self._consistent_from > 0
 
     @property
-    def differs(self) -> bool:
+    def differs_from_leader(self) -> bool:
         """Whether this follower has to take the leader's state."""
-        return self.differs_at > 0 and not self._replica.is_leader
+        return self.leaders_state_from > 0 and not self._replica.is_leader
 
     @property
     def has_work(self) -> bool:
         """Whether this replica has to take a snapshot for another, or to get one because its state is wrong."""
-        return self._source.is_wanted or self.is_wrong
+        return self._source.is_wanted or self.contradicts_log
 
     @property
     def wants_snapshot(self) -> bool:
         """Whether another replica waits for a snapshot of this one's state."""
-        return self._source.is_wanted and not self.is_wrong
+        return self._source.is_wanted and not self.contradicts_log
 
     @property
     def wants_trial(self) -> bool:
         """Whether to take a snapshot as a trial."""
-        return self.trials.is_wanted and not self.is_wrong
+        return self.trials.is_wanted and not self.contradicts_log
 
     # Events.
 
@@ -103,22 +104,26 @@ class StateReplacement:
             snapshot, pulls = self._sink.receive(source, message, self._useful_above(), now_s)
             self._send_all(pulls)
             if snapshot is not None:
-                self.go_on_from(snapshot.data, now_s)
+                self.restore_if_useful(snapshot.data, now_s)
         elif message.kind is FaultKind.CACHE:  # It quarantines nothing, so the follower's word is enough.
             self.fault_records.report(message)
         else:  # A follower's snapshot has failed, maybe only on its node. Try one here.
             self.trials.request()
 
-    def obey(self, fault_records: Sequence[FaultRecord], next_slot: int, *, is_late: bool, now_s: float) -> None:
+    def note_fault_records(
+        self, fault_records: Sequence[FaultRecord], next_slot: int, *, is_late: bool, now_s: float
+    ) -> None:
         """Handle executed fault records. ``is_late`` says that this replica had executed calls that one skips."""
         replica = self._replica
         self.trials.retry()
         chooses_other_state = any(record.source not in (None, replica.me) for record in fault_records)
         if is_late or chooses_other_state:
-            self._in_step_from = next_slot
-            self._out_of_step_at_s = now_s
+            self._consistent_from = next_slot
+            self._leaderless_since_s = now_s
             self._source.drop()
-            replica.progress.is_wrong = True  # At once, since the same results may lead to a report of differences.
+            replica.progress.contradicts_log = (
+                True  # At once, since the same results may lead to a report of differences.
+            )
             replica.election.is_barred = True
             if replica.is_leader or replica.leader.is_scouting:  # Its answers may be wrong.
                 replica.abdicate(now_s)
@@ -127,24 +132,25 @@ class StateReplacement:
         """Record that this replica differs from the leader after ``slot``. ``is_first`` is as in ``ObjectDiffered``."""
         if is_first:
             self.repairs.start_over()
-        if not self.differs_at:  # A later slot would restart the transfer that is under way.
-            self.differs_at = slot + 1
+        if not self.leaders_state_from:  # A later slot would restart the transfer that is under way.
+            self.leaders_state_from = slot + 1
 
     def tick(self, now_s: float) -> None:
         """Request missing chunks, drop a snapshot that nobody pulls, and decide whether this replica may lead."""
         replica = self._replica
-        replica.progress.is_wrong = self.is_wrong
-        replica.progress.differs = self.differs
+        # Consensus knows nothing of states. It needs these two to prefer a replica with a good one as the next leader.
+        replica.progress.contradicts_log = self.contradicts_log
+        replica.progress.differs_from_leader = self.differs_from_leader
         self._source.tick(now_s)
         self.trials.tick(replica, now_s)
         self.fault_records.tick(now_s)
         if replica.is_leader:
-            self.differs_at = 0  # The leader's state is the one that counts.
+            self.leaders_state_from = 0  # The leader's state is the one that counts.
             self.repairs.end(now_s)
             # Another replica has no such fault, so it can go on without a quarantine (Rule R21).
-            if self.fault_records.is_survived():
+            if self.fault_records.has_another_passed_fault():
                 replica.abdicate(now_s)
-        if self.is_wrong:
+        if self.contradicts_log:
             self._lead_if_alone(now_s)
         self._pull_if_needed(now_s)
 
@@ -156,19 +162,19 @@ class StateReplacement:
         replica = self._replica
         if replica.is_leader:
             logger.critical("%s leads with its own state of quarantined objects: no other replica has led", replica.me)
-            self._in_step_from = 0
+            self._consistent_from = 0
             self.fault_records.report(FaultRecord(objects=(), method="", cause="", source=replica.me))
         elif replica.election.leader is not None:
-            self._out_of_step_at_s = now_s
+            self._leaderless_since_s = now_s
             replica.election.is_barred = True
-        elif now_s - self._out_of_step_at_s >= _OUT_OF_STEP_ELECTIONS * self._config.election_timeout_s:
+        elif now_s - self._leaderless_since_s >= _LEADERLESS_ELECTIONS * self._config.election_timeout_s:
             replica.election.is_barred = False
 
     # This replica's snapshots.
 
     def offer_snapshot(self, snapshot: Snapshot, now_s: float) -> None:
         """Send a new snapshot of this replica's state to all that wait for one."""
-        if not self.is_wrong:
+        if not self.contradicts_log:
             self._send_all(self._source.offer(snapshot, now_s))
             self.trials.succeeded(snapshot, now_s)
             self.lag.state_bytes = len(snapshot.data)
@@ -190,9 +196,11 @@ class StateReplacement:
 
     def _answer_pull(self, receiver: Member, pull: SnapshotPull, now_s: float) -> SnapshotChunk | SnapshotComing:
         """Answer a request for a chunk. This replica offers only a state that it has, or will soon have."""
-        if self.is_wrong:
+        if self.contradicts_log:  # The receiver would take over the error.
             return make_refusal(pull.above)
         replica = self._replica
+        # A replica that lags, or is stopped at a fault, will not soon reach the end of its log. The receiver had better
+        # ask another one than wait for that.
         is_lagging = replica.progress.is_lagging and not replica.is_leader
         reachable_slot = replica.progress.applied_slot if is_lagging else replica.learner.next_slot
         next_slot = min(reachable_slot, replica.progress.stopped_slot)
@@ -200,13 +208,13 @@ class StateReplacement:
 
     # Other replicas' snapshots.
 
-    def go_on_from(self, snapshot: bytes | ChunkedBytes, now_s: float) -> None:
+    def restore_if_useful(self, snapshot: bytes | ChunkedBytes, now_s: float) -> None:
         """Restore a snapshot, unless this replica's own state is correct and more recent."""
         replica = self._replica
         header = snapshot_header(snapshot)
         view = following_view(header.extra) or replica.view
         only_lags = self._only_lags()
-        may_go_back = self.is_wrong or self._stopped_slot() is not None or self.differs or only_lags
+        may_go_back = self.contradicts_log or self._stopped_slot() is not None or self.differs_from_leader or only_lags
         self.lag.record_snapshot()
         if only_lags and header.gaps:  # The log still has what this snapshot lacks.
             return
@@ -224,9 +232,9 @@ class StateReplacement:
 
     def _begin_restore(self, snapshot: Snapshot, now_s: float) -> None:
         """Leave a snapshot for the executor, and forget all that was wrong with the state which it replaces."""
-        self.install = snapshot.data
+        self.to_restore = snapshot.data
         self.trials.succeeded(snapshot, now_s)
-        self.differs_at = self._in_step_from = 0
+        self.leaders_state_from = self._consistent_from = 0
         self.fault_records.stopped_at(None, now_s)
         self._replica.election.is_barred = False
 
@@ -236,9 +244,9 @@ class StateReplacement:
         # The record of a fault, or the report of a difference, normally arrives within an election timeout.
         has_waited = now_s - self.fault_records.fault_at_s >= self._config.election_timeout_s
         is_stopped = self._stopped_slot() is not None and has_waited
-        if replica.is_behind or self.is_wrong or is_stopped or self._only_lags():
+        if replica.is_behind or self.contradicts_log or is_stopped or self._only_lags():
             sources = sorted(replica.peers, key=lambda peer: (peer == leader, peer.index))  # The leader has other work.
-        elif self.differs and leader is not None and self.repairs.begin_if_due(now_s):
+        elif self.differs_from_leader and leader is not None and self.repairs.begin_if_due(now_s):
             sources = [peer for peer in replica.peers if peer == leader]
         else:
             self._sink.stop()
@@ -251,15 +259,15 @@ class StateReplacement:
         If this replica's state is wrong, the snapshot may be older than that state. But it must cover the slots that
         went wrong, which would else go wrong here again.
         """
-        if self.is_wrong:
-            return self._in_step_from - 1
+        if self.contradicts_log:
+            return self._consistent_from - 1
         if (stopped_slot := self._stopped_slot()) is not None:
             return stopped_slot
         if not self._replica.is_behind:
             if self.lag.skip_above is not None:
                 return self.lag.skip_above
-            if self.differs_at:
-                return self.differs_at - 1
+            if self.leaders_state_from:
+                return self.leaders_state_from - 1
         return self._replica.learner.next_slot
 
     def _stopped_slot(self) -> int | None:
@@ -269,7 +277,7 @@ class StateReplacement:
 
     def _only_lags(self) -> bool:
         """Return whether this replica wants a snapshot only because that is quicker than the log."""
-        needs_snapshot = self._replica.is_behind or self.is_wrong or self._stopped_slot() is not None
+        needs_snapshot = self._replica.is_behind or self.contradicts_log or self._stopped_slot() is not None
         return self.lag.skip_above is not None and not needs_snapshot
 
     def _send_all(self, messages: Sequence[tuple[Member, Any]]) -> None:

@@ -40,6 +40,7 @@ class Trials:
         """Return whether a follower's pause is over, and its last trial has failed or it has applied new slots."""
         if replica.is_leader or replica.is_ending or now_s < self._not_before_s:
             return False
+        # Only a new slot can spoil a state, but the cause of a failure may pass without one.
         return bool(self.failure) or replica.progress.applied_slot > self.seen_slot
 
     def tick(self, replica: Replica, now_s: float) -> None:

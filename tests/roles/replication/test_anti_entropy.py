@@ -253,7 +253,7 @@ def test_a_leader_that_is_being_stopped_compares_without_a_pause(monkeypatch: py
 LATE = (FaultRecord((1,), "Careless.add", "crashed"),)
 
 
-def test_a_replica_that_is_out_of_step_sends_no_snapshot() -> None:
+def test_a_replica_that_contradicts_the_log_sends_no_snapshot() -> None:
     """Not even one that it made before the fault record."""
     one = follower(0)
     one.learner.jump(50)
@@ -262,43 +262,43 @@ def test_a_replica_that_is_out_of_step_sends_no_snapshot() -> None:
     state.receive(replica(2), pull, 0.0)
     state.offer_snapshot(Snapshot(50, ChunkedBytes.of(b"wrong")), 0.1)
     assert any(isinstance(message, SnapshotChunk) and message.data for _, message in sent(one.outputs))
-    state.obey(LATE, 40, is_late=True, now_s=0.2)
+    state.note_fault_records(LATE, 40, is_late=True, now_s=0.2)
     state.receive(replica(2), pull, 0.3)
     state.offer_snapshot(Snapshot(50, ChunkedBytes.of(b"wrong")), 0.3)  # Begun before the fault record.
     ((_, answer),) = sent(one.outputs)
     assert isinstance(answer, SnapshotChunk)
     assert (answer.slot, answer.data) == (10, b""), "another is to be asked"
-    state._in_step_from = 0
+    state._consistent_from = 0
     state.receive(replica(2), pull, 0.4)
     ((_, again),) = sent(one.outputs)
     assert isinstance(again, SnapshotComing), "it is made anew, of a state that is right"
 
 
-def test_a_candidate_that_is_out_of_step_gives_up_and_asks_for_a_snapshot_with_the_fault_record() -> None:
+def test_a_candidate_that_contradicts_the_log_gives_up_and_asks_for_a_snapshot_with_the_fault_record() -> None:
     one = follower(0)
     one._scout(0.0)
     state = StateReplacement(one, CONFIG)
-    state.obey(LATE, 40, is_late=True, now_s=0.2)
+    state.note_fault_records(LATE, 40, is_late=True, now_s=0.2)
     assert not one.leader.is_scouting
     state.tick(0.3)
     assert [message.above for _, message in sent(one.outputs) if isinstance(message, SnapshotPull)] == [39]
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-def test_a_follower_that_is_out_of_step_reports_no_difference(is_late: bool) -> None:
+def test_a_follower_that_contradicts_the_log_reports_no_difference(is_late: bool) -> None:
     """It has executed a call that the others have skipped, which says nothing about the object's class."""
     one = follower(0)
     one.election.leader = replica(1)
     anti_entropy = AntiEntropy(CONFIG)
     difference = FaultRecord((1,), "self.total", "differs", slot=39, kind=FaultKind.STATE)
     anti_entropy.note_differences((difference,), rollback_slot=0)
-    StateReplacement(one, CONFIG).obey(LATE, 40, is_late=is_late, now_s=0.2)
+    StateReplacement(one, CONFIG).note_fault_records(LATE, 40, is_late=is_late, now_s=0.2)
     anti_entropy.executed(Applied(40, [], []), one, 0.2)
     anti_entropy.tick(one, None, 0.2)
     assert [to for to, _ in sent(one.outputs)] == ([] if is_late else [replica(1)])
 
 
-def test_a_leader_that_is_out_of_step_sends_no_results() -> None:
+def test_a_leader_that_contradicts_the_log_sends_no_results() -> None:
     cluster, client, _ = started()
     core = cluster.leader.core
     core.receive_client(client.me, Read(entry_of(client, 7, b"read")), cluster.now_s)

@@ -148,7 +148,7 @@ def test_a_far_leader_pauses_and_hands_over_to_the_nearest_replica_that_it_has_n
     assert [each for _, each in far.run(10) if type(each) is int] == [2]
 
 
-@pytest.mark.parametrize("reported", [{"majority_s": 0.12}, {"is_wrong": True}])
+@pytest.mark.parametrize("reported", [{"majority_s": 0.12}, {"contradicts_log": True}])
 def test_a_far_leader_stays_unless_a_sound_replica_is_much_nearer(reported: dict[str, Any]) -> None:
     assert FarLeader(**reported).run(10) == []
 

@@ -53,8 +53,8 @@ def test_a_leader_with_a_fault_steps_down_only_for_a_sound_replica_that_has_pass
     one, leads = leader(), []
     state = StateReplacement(one, CONFIG)
     state.fault_records.stopped_at(FAULT, 0.0)
-    for index, applied_slot, is_wrong in ((1, 1, False), (1, 2, True), (101, 2, False), (1, 2, False)):
-        one.progress.record_report(replica(index), Progress(0, applied_slot, 0, is_wrong), 0.0)
+    for index, applied_slot, contradicts_log in ((1, 1, False), (1, 2, True), (101, 2, False), (1, 2, False)):
+        one.progress.record_report(replica(index), Progress(0, applied_slot, 0, contradicts_log), 0.0)
         state.tick(0.0)
         leads.append(one.is_leader)
     assert leads == [True, True, True, False]

@@ -39,9 +39,9 @@ def test_a_follower_that_lags_skips_to_a_snapshot_if_that_is_quicker_and_lacks_n
         state.lag.record_heartbeat(slot, slot * CONFIG.heartbeat_interval_s)
     state.tick(10.0)
     assert sent(one.outputs) == [(ONE, SnapshotPull(state.lag.skip_above or 0, -1, 0))] * asks
-    state.go_on_from(encode_header(SnapshotHeader("here", 97, gaps=gaps)), 10.0)
+    state.restore_if_useful(encode_header(SnapshotHeader("here", 97, gaps=gaps)), 10.0)
     skips = asks and not gaps
-    assert (state.install is not None) == skips
+    assert (state.to_restore is not None) == skips
     assert [each.slot for each in one.outputs.decisions] == [97, 98, 99] * skips
     assert (one.learner.first_slot, state.lag.skip_above) == (97 * skips, None)
 
@@ -69,11 +69,11 @@ class Following:
             self.state.lag._skip_above = 99
         if "behind" in troubles:
             self.replica.receive(ONE, Behind(1, 20), 0.0)
-        if "out of step" in troubles:
-            self.state.obey([FaultRecord((), "", "", source=ONE)], 15, is_late=False, now_s=0.0)
+        if "contradicts" in troubles:
+            self.state.note_fault_records([FaultRecord((), "", "", source=ONE)], 15, is_late=False, now_s=0.0)
         if "stopped" in troubles:
             self.state.fault_records.stopped_at(FaultRecord((1,), "it", "crashed", 14), 0.0)
-        self.state.differs_at = 15 if "differs" in troubles else 0
+        self.state.leaders_state_from = 15 if "differs" in troubles else 0
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ class Following:
     [
         ("behind, slow, differs", OTHER, 20),
         ("differs", ONE, 14),
-        ("out of step", OTHER, 14),
+        ("contradicts", OTHER, 14),
         ("stopped, slow, differs", OTHER, 14),
     ],
 )
@@ -89,13 +89,13 @@ def test_a_follower_pulls_a_snapshot_beyond_its_trouble_and_goes_on_from_it(
     troubles: str, asked: Any, above: int
 ) -> None:
     one, data = Following(), encode_header(SnapshotHeader("here", above + 1))
-    one.state.go_on_from(encode_header(SnapshotHeader("here", 19)), 0.0)
-    assert (one.tick(0.0), one.state.install, one.state.wants_trial) == ([], None, True)
+    one.state.restore_if_useful(encode_header(SnapshotHeader("here", 19)), 0.0)
+    assert (one.tick(0.0), one.state.to_restore, one.state.wants_trial) == ([], None, True)
     one.suffer(troubles)
     assert one.tick(9.0) == [(asked, SnapshotPull(above, -1, 0))]
-    assert one.state.has_work == one.replica.progress.is_wrong == (troubles == "out of step")
+    assert one.state.has_work == one.replica.progress.contradicts_log == (troubles == "contradicts")
     one.state.receive(asked, SnapshotChunk(above + 1, 1, 0, len(data), data), 9.0)
-    assert one.state.install == ChunkedBytes.of(data)
+    assert one.state.to_restore == ChunkedBytes.of(data)
     assert [each.slot for each in one.replica.outputs.decisions] == list(range(above + 1, 20))
     assert (one.state.wants_trial, one.replica.election.is_barred) == (False, False)
     one.replica.election.leader = OTHER
@@ -122,10 +122,10 @@ def test_a_follower_offers_only_a_state_that_it_will_soon_have_and_says_if_it_ca
     ]
 
 
-def test_a_replica_that_is_out_of_step_leads_only_if_nobody_else_does_and_then_its_state_counts() -> None:
+def test_a_replica_that_contradicts_the_log_leads_only_if_nobody_else_does_and_then_its_state_counts() -> None:
     one = follower()
     state, patience_s = StateReplacement(one, CONFIG), 3 * CONFIG.election_timeout_s
-    state.obey((), 10, is_late=True, now_s=0.0)
+    state.note_fault_records((), 10, is_late=True, now_s=0.0)
     barred = []
     for now_s in (0.99 * patience_s, patience_s):
         state.tick(now_s)
@@ -136,5 +136,5 @@ def test_a_replica_that_is_out_of_step_leads_only_if_nobody_else_does_and_then_i
     assert one.election.is_barred
     one.leader.is_leading = True
     state.tick(patience_s)
-    assert not state.is_wrong
+    assert not state.contradicts_log
     assert [each.source for each in state.fault_records.take_due(patience_s)] == [one.me]

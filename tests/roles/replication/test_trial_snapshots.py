@@ -33,5 +33,5 @@ def test_a_fault_record_ends_the_pause_after_a_trial_only_if_that_has_failed(has
     if has_failed:
         state.snapshot_failed("a generator", (), 0.0)
     assert next_trial_s(state.trials) == (trial_snapshots.SNAPSHOT_RETRY_S if has_failed else 1.0)
-    state.obey((), 10, is_late=False, now_s=0.0)
+    state.note_fault_records((), 10, is_late=False, now_s=0.0)
     assert next_trial_s(state.trials) == (0.0 if has_failed else 1.0)
