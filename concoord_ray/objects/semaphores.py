@@ -65,11 +65,17 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     ``ttl``, and only warns. A release beyond those adds a permit. With ``holders_only=True`` a process or Ray task can
     release only what it holds.
 
+    **A semaphore that was created with 0 counts signals,** until it is resized: a plain ``acquire`` uses its permit up,
+    and leaves no holder. A block, a ``ttl``, ``detach`` and ``holders_only`` still make holders. So open a pool that
+    begins empty with ``resize``, and not with ``release``.
+
     In the result of ``inspect``, a holder's ``depth`` is how many permits its call took.
     """
 
     #: Whether a caller has been warned that its release came too late.
     _has_warned = False
+    #: Whether it was created with 0, and never resized. One that 0.8.0 has saved lacks this, and keeps its holders.
+    _counts_signals = False
 
     def __init__(self, value: int = 1, holders_only: bool = False) -> None:
         self._value = _checked_permits(value)
@@ -81,6 +87,8 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         #: Calls of ``lost``, each with the ``GrantKey`` of the grant that it watches.
         self._watchers = WaitQueue()
         self._holdings = Holdings(self, by_anyone=not holders_only)
+        if not self._value and not holders_only:
+            self._counts_signals = True
 
     def __repr__(self) -> str:
         return f"<{self._shown_name()} count={self._value}>"
@@ -230,6 +238,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         value = _checked_permits(value)
         current().effects.changing()
         current().effects.settings_changed(self.object_id)
+        self._counts_signals = False
         if self._bound is not None:
             self._bound = value
             for waiter in self._queue.take_if(lambda waiter: waiter.note.n > value):
@@ -256,6 +265,12 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         return repr(self)
 
     # The hooks of ``Primitive``.
+
+    @property
+    @override
+    def _GETS_ITEMS_BACK(self) -> bool:  # type: ignore[override]
+        """A cancelled ``acquire`` returns a signal. A family of 0.8.0 asks this of an unused semaphore of its own."""
+        return self._counts_signals or not (self._value or self._holdings.total)
 
     @override
     def _held(self) -> tuple[int, Iterable[Held]]:
@@ -284,7 +299,7 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         first = self._queue.first()
         total = self._value + self._holdings.total
         # A semaphore without any permits waits for signals, or is closed on purpose.
-        if first is None or not 0 < total < first.note.n:
+        if first is None or self._counts_signals or not 0 < total < first.note.n:
             return None
         return first, f"asks for {first.note.n:,} permits, but the semaphore has only {total:,}"
 
@@ -302,6 +317,9 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
     def _give_back(self, grant: Any) -> None:
         """Free the permits of a cancelled call, even if a release was matched to its grant meanwhile."""
         current().effects.changing()
+        if type(grant) is int:  # So many signals were used up. A ``resize`` since has set the total regardless of them.
+            self._free_permits(grant if self._counts_signals else 0)
+            return
         permits, unmatched = self._holdings.undo(grant)
         settled = self._holdings.settle(unmatched)
         # Without this grant, these semaphores would have refused the other releases that now match nothing.
@@ -322,6 +340,8 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         expiries = self._holdings.expiries
         is_used = self._holdings.total or self._holdings.reclaimed or self._queue or self._watchers
         if is_used or (expiries is not None and not expiries.is_empty):
+            return False
+        if new._counts_signals and not self._counts_signals:
             return False
         return (self._value, self._bound, self._holders_only) == (new._value, new._bound, new._holders_only)
 
@@ -360,6 +380,9 @@ class Semaphore(ShippedPrimitive, Enterable[bool]):
         effects = current().effects
         effects.changing()
         self._value -= n
+        if self._counts_signals and ttl_s is None and not is_detached and not block_of(call.owner).is_named:
+            effects.granted(call.session, call.seq, self, n)
+            return
         holder = detached(call.owner) if is_detached else call.owner
         effects.granted(call.session, call.seq, self, self._holdings.add(holder, n, ttl_s))
 

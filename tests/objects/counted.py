@@ -38,7 +38,7 @@ class CountedSemaphore(DSemaphore):
             super().release(n=n, name=name)
 
     def _give_back(self, grant: Any) -> None:
-        self._expected += self._granted.pop(grant.number)
+        self._expected += grant if type(grant) is int else self._granted.pop(grant.number)
         with self._watching_the_total():
             super()._give_back(grant)
 
@@ -51,7 +51,8 @@ class CountedSemaphore(DSemaphore):
     def _grant(self, call: Any, n: int, ttl_s: float | None, *, is_detached: bool) -> None:
         super()._grant(call, n, ttl_s, is_detached=is_detached)
         self._expected -= n
-        self._granted[next(reversed(list(self._holdings))).number] = n
+        if is_detached or not self._counts_signals:
+            self._granted[next(reversed(list(self._holdings))).number] = n
 
     @contextmanager
     def _watching_the_total(self) -> Iterator[None]:

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 import concoord_ray as concoord
 from concoord_ray.objects import Event, Map, Queue, RateLimiter, Semaphore, Set
 from concoord_ray.protocol.callers import BlockId
-from concoord_ray.protocol.commands import Acknowledge, CloseSession
+from concoord_ray.protocol.commands import Acknowledge, Cancel, CloseSession
 from tests.executor.state_machine.families.test_families import ask, family, names, of_key
 from tests.executor.state_machine.log import Log
 
@@ -28,6 +28,8 @@ from tests.executor.state_machine.log import Log
         (Queue, (), [("get",)], None),
         (Queue, (), [("shutdown",)], None),
         (Semaphore, (1,), [("resize", 2)], ("resize", 1)),
+        (Semaphore, (0,), [("release",)], ("acquire",)),
+        (Semaphore, (0,), [("resize", 0)], None),
         (RateLimiter, (1, 2), [("set_rate", 2)], ("set_rate", 1)),
         (RateLimiter, (1, 2), [("charge", 9)], ("refund", 9)),
     ],
@@ -55,6 +57,16 @@ def test_a_key_goes_when_a_process_has_died_in_its_block(options: dict[str, Any]
     holder.send(CloseSession())
     log.pass_time(1.5)
     assert names(log) == ["all"]
+
+
+def test_a_key_stays_while_its_last_signal_may_come_back() -> None:
+    client = Log().open()
+    gates = family(client, Semaphore, 0)
+    ask(client, gates, 1, "release")
+    assert ask(client, gates, 1, "acquire") is True
+    client.log.pass_time(1.5)
+    client.send(Cancel(client.seq))
+    assert ask(client, gates, 1, "value") == 1
 
 
 def test_a_watched_map_stays_until_it_is_idle_and_the_next_has_later_versions() -> None:

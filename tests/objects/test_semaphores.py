@@ -8,9 +8,10 @@ import threading
 import pytest
 
 from concoord_ray.objects import BoundedSemaphore, Semaphore
+from concoord_ray.protocol.callers import BlockId
 from concoord_ray.protocol.commands import Cancel, CloseSession, EndTask
 from tests.executor.state_machine.log import Log, calling, result
-from tests.objects.calls import Story
+from tests.objects.calls import RestoredStory, Story
 from tests.objects.counted import Signals
 
 
@@ -206,6 +207,75 @@ def test_every_permit_is_accounted_for_after_random_calls(seed: int) -> None:
             client.send(rng.choice((EndTask("task"), CloseSession())))
             clients[place] = log.open()
         assert result(clients[0].read(signals, "is_exact"))
+
+
+# Signals.
+
+
+@pytest.mark.parametrize("kind", [Story, RestoredStory])
+def test_one_release_of_a_semaphore_that_began_with_0_lets_one_task_through(kind: type[Story]) -> None:
+    story = kind(Semaphore, 0)
+    for name in "abc":
+        assert story.does(f"{name}:1@task", "acquire", name=name) == {}
+    assert story.does("sender", "release") == {"a:1@task": True, "sender": None}
+    assert story.read("inspect").holders == ()
+    assert (story.end("a", "task"), story.end("a")) == ({}, {})
+    assert story.does("sender", "release", 4) == {"b:1@task": True, "c:1@task": True, "sender": None}
+    assert story.does("d", "acquire", n=2) == {"d": True}
+    for name in "bcd":
+        story.end(name)
+    assert story.read("value") == 0
+
+
+@pytest.mark.parametrize("kind", [Story, RestoredStory])
+def test_a_cancelled_acquire_returns_its_signal_unless_a_resize_has_set_the_total(kind: type[Story]) -> None:
+    story = kind(Semaphore, 0)
+    story.does("sender", "release", 2)
+    assert [story.does(name, "acquire", n=2) for name in "ab"] == [{"a": True}, {}]
+    assert story.cancel("a") == {"b": True}
+    story.does("sender", "resize", 5)
+    story.cancel("b")
+    assert story.read("value") == 5
+
+
+@pytest.mark.parametrize("kind", [Story, RestoredStory])
+@pytest.mark.parametrize("how", ["block", "ttl", "resize", "resize to 0", "began with 1", "saved by 0.8.0"])
+def test_other_permits_still_come_back_with_their_holders_end(kind: type[Story], how: str) -> None:
+    story = kind(Semaphore, int(how == "began with 1"))
+    if how == "began with 1":
+        story.does("sender", "acquire")
+    elif how == "resize to 0":
+        story.does("sender", "resize", 0)
+    elif how == "saved by 0.8.0":
+        for machine in story.log.machines:
+            del machine.objects[story.object_id].instance._counts_signals
+    block = BlockId("main", 1, is_named=True) if how == "block" else None
+    assert story.does("a", "acquire", within=block, ttl=60 if how == "ttl" else None) == {}
+    assert story.does("sender", "resize" if how == "resize" else "release", 1)["a"] is True
+    assert len(story.read("inspect").holders) == 1
+    story.end("a")
+    assert story.read("value") == 1
+
+
+def test_a_semaphore_with_holders_only_counts_no_signals() -> None:
+    story = Story(Semaphore, 0, holders_only=True)
+    assert story.does("a", "release") == {"a": RuntimeError}
+
+
+def test_an_acquire_inside_of_a_block_uses_its_signal_up() -> None:
+    story = Story(Semaphore, 0)
+    story.does("sender", "release", 2)
+    for block in (BlockId("main", 1, is_named=True), BlockId("main", 1)):
+        assert story.does("a", "acquire", within=block) == {"a": True}
+    story.end("a")
+    assert story.read("value") == 1
+
+
+def test_a_semaphore_in_an_attribute_counts_signals_too() -> None:
+    story = Story(Signals)
+    assert [story.does(name, "acquire") for name in "ab"] == [{}, {}]
+    assert story.does("sender", "release") == {"a": True, "sender": None}
+    assert (story.end("a"), story.read("value")) == ({}, 0)
 
 
 # Many at once.
