@@ -163,9 +163,11 @@ class CallTracker(LeaderConnection):
             return
         if call.deadline_s is not None:
             self.timeouts.watch_deadline(call)
-        if call.lacks_arguments or (self._held_calls.queues and self._held_calls.holds_back(call)):
+        held = self._held_calls
+        # A call that the fast path has sent is ahead of those that were held since.
+        if call.lacks_arguments or (held.queues and not call.may_be_sent and held.holds_back(call)):
             call.state = QUEUED
-            self._held_calls.add(call)
+            held.add(call)
         else:
             self._start(call)
 
@@ -598,7 +600,7 @@ class CallTracker(LeaderConnection):
         for call in (*queued, *self._sent.values(), *self.gateway.calls.values()):
             if self.is_gone and call.flags & AWAITS_LOSS:
                 call.end(_IS_LOST)
-            may_have_run = call.entry is not None and self.requests.may_have_run(call.entry.session, call.entry.seq)
+            may_have_run = call.may_have_run(self.requests)
             call.fail(error or self.closed_error(may_have_run=may_have_run, gives_back=bool(call.flags & GIVES_BACK)))
             self._leave_state(call)
             self._order.remove(call)
@@ -606,7 +608,7 @@ class CallTracker(LeaderConnection):
 
     def _give_up(self, call: PendingCall) -> None:
         """Fail a call that has timed out. Cancel it if it may have run."""
-        may_have_run = call.entry is not None and self.requests.may_have_run(call.entry.session, call.entry.seq)
+        may_have_run = call.may_have_run(self.requests)
         error = self.timeouts.timeout_error(may_have_run=may_have_run, waits_for_refs=call in self._held_calls)
         if may_have_run:
             self.cancel(call, error)

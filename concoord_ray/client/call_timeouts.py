@@ -24,7 +24,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from concoord_ray.client.pending_call import DONE, GIVES_BACK, PendingCall
+from concoord_ray.client.pending_call import DONE, GIVES_BACK, NEW, PendingCall
 from concoord_ray.client.request_retries import RequestSender
 from concoord_ray.config import Config
 from concoord_ray.errors import CallTimeout, ConcoordError, OutcomeUnknown
@@ -97,13 +97,15 @@ class CallTimeouts:
         if call.ending is not None:
             return
         entry = call.entry
-        if call.flags & GIVES_BACK and time.monotonic() < self._patient_until_s:
+        if call.state is NEW:  # Its own thread may yet send it, so it times out when it has begun.
+            call.deadline_s = time.monotonic()
+        elif call.flags & GIVES_BACK and time.monotonic() < self._patient_until_s:
             call.deadline_s = self._patient_until_s
             call.timer = None
             self.watch_deadline(call)
         elif call.flags & GIVES_BACK:
             call.fail(self.late_release_error())
-        elif entry is not None and self._requests.may_have_run(entry.session, entry.seq):
+        elif entry is not None and call.may_have_run(self._requests):
             self._timed_out[call] = time.monotonic() + _GIVE_UP_AT * self._config.cancel_timeout_s
             self._send_own(Cancel(entry.seq, timed_out=True), entry.session)
         else:

@@ -16,7 +16,7 @@ from concoord_ray.client import caller_names
 from concoord_ray.client.call_sites import SourceLine, call_site, calling_line
 from concoord_ray.client.caller_names import current_owner
 from concoord_ray.client.calls import unpack
-from concoord_ray.client.request_retries import Ending, Failed
+from concoord_ray.client.request_retries import Ending, Failed, RequestSender
 from concoord_ray.client.sleep_and_wake import Sleeper, waker_of
 from concoord_ray.errors import ConcoordError
 from concoord_ray.protocol.callers import IN_TASK
@@ -178,6 +178,11 @@ class PendingCall:
     def caller(self) -> str:
         """The thread or task that has made the call, as ``current_owner`` names it. Only set with ``about``."""
         return self.command.owner if type(self.command) is Call else self._caller
+
+    def may_have_run(self, requests: RequestSender) -> bool:
+        """Return whether a leader may have executed the call: the copy of the fast path, or one from ``requests``."""
+        entry = self.entry
+        return self.may_be_sent or (entry is not None and requests.may_have_run(entry.session, entry.seq))
 
     def send_through_log(self) -> None:
         """Turn the call of a ``@readonly`` method into a command for the log."""

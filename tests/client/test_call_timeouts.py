@@ -14,7 +14,7 @@ from concoord_ray.client import call_lifecycle, call_timeouts
 from concoord_ray.client.pending_call import PARKS, PendingCall
 from concoord_ray.errors import OutcomeUnknown
 from concoord_ray.protocol.client_messages import HeldUp
-from concoord_ray.protocol.commands import Cancel, EndWait
+from concoord_ray.protocol.commands import Cancel, EndWait, ObjectInfo
 from tests.client.test_call_lifecycle import Process, acquire
 from tests.support.roles import Sent
 
@@ -127,3 +127,36 @@ def test_many_late_timeouts_cause_few_commands(sent: Sent, monkeypatch: pytest.M
         caller.run(3)
     assert [command for _, command in caller.commands() if type(command) is EndWait] == [EndWait(1), EndWait(2)]
     assert (rest[0].ending is None) is is_answered
+
+
+def _send_by_fast_path(caller: Caller, call: PendingCall) -> int:
+    entry = caller.tracker.assign_seq(call)
+    assert entry is not None
+    call.may_be_sent = True
+    return entry.seq
+
+
+def test_a_call_that_the_fast_path_has_sent_is_not_held_back_and_gets_its_result(caller: Caller) -> None:
+    plain = ObjectInfo(1, None, "Plain", {})
+    slow = PendingCall(acquire("1"), about=plain)
+    slow.deadline_s = caller.now_s + 0.2
+    seq = _send_by_fast_path(caller, slow)
+    with_ref = PendingCall(acquire("2"), is_blocked=False, about=plain)
+    caller.tracker.await_arguments(with_ref)
+    for call in (with_ref, slow):
+        caller.tracker.begin(call)
+    caller.run(0.3)
+    assert slow.ending is None
+    caller.answer(seq, "done")
+    assert slow.result() == "done"
+
+
+def test_a_call_that_times_out_while_its_own_thread_still_has_it_is_cancelled_by_the_log(caller: Caller) -> None:
+    """A local ensemble's clock may move on just before that thread executes the call."""
+    call = PendingCall(acquire("1"), flags=PARKS)
+    caller.tracker.timeouts.time_out(call)
+    seq = _send_by_fast_path(caller, call)
+    caller.tracker.begin(call)
+    caller.run(0.01)
+    assert call.ending is None
+    assert caller.commands()[-1][1] == Cancel(seq, timed_out=True)
