@@ -103,7 +103,11 @@ class SessionExpired(ConcoordError):
 
 
 class OutcomeUnknown(ConcoordError):
-    """The call may or may not have been executed, or may still be. Check the object before a retry."""
+    """The call may or may not have been executed, or may still be. Check the object before a retry.
+
+    It is also raised if a method has begun, and has not caught an error such as NoSuchObject or CallTimeout from a call
+    of its own. That error is then the ``__cause__``, and a repeat with the same idempotency key gets this one again.
+    """
 
 
 class GrantLost(ConcoordError, RuntimeError):
@@ -112,7 +116,8 @@ class GrantLost(ConcoordError, RuntimeError):
     Another caller may have had it since, so the holder's last work may have overlapped with that caller's. The end of
     a ``with`` block raises this, as do a late ``release`` and a late ``extend``. Do not release again.
 
-    If the cause is itself an error, such as SessionExpired, the exception is an instance of that class too.
+    If the cause is itself an error, such as SessionExpired, the exception is an instance of that class too. If it
+    escapes from a replicated method, that method's caller gets only a GrantLost.
     """
 
 
@@ -145,6 +150,12 @@ def not_held(text: str) -> RuntimeError:
     """
     error = RuntimeError(text)
     vars(error)["is_not_held"] = True
+    return error
+
+
+def inner(error: BaseException) -> BaseException:
+    """Return an error, marked as that of one step of a method. ``executor.outgoing.inner_errors`` says why."""
+    vars(error)["is_inner"] = True
     return error
 
 

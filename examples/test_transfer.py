@@ -2,7 +2,7 @@
 
 import pytest
 import ray
-from transfer import Account, DeclinedError, open_bank
+from transfer import Account, DeclinedError, Transfer, open_bank
 
 import concoord_ray as concoord
 from concoord_ray.testing import LocalEnsemble, local
@@ -48,3 +48,20 @@ def test_a_declined_deposit_is_refunded_despite_a_restart_at_every_step() -> Non
         with pytest.raises(DeclinedError, match="bob accepts no payments"):
             transfers["rent"].run("alice", "bob", 300)
         assert balances(accounts) == (1000, 1000)
+
+
+@pytest.mark.parametrize("refusal", [concoord.Overloaded, concoord.Quarantined])
+def test_a_deposit_that_the_ensemble_refuses_is_refunded(refusal: type[Exception]) -> None:
+    @concoord.replicated
+    class Refusing:
+        def deposit(self, cents: int) -> None:
+            raise refusal(f"{cents} cents were not deposited")
+
+    with local(restart_every_call=True):
+        accounts = open_bank()[0]
+        payees = {"alice": accounts["alice"], "bob": Refusing.remote()}  # type: ignore[attr-defined]
+        transfer = Transfer.remote(payees, concoord.Semaphore.remote(1))  # type: ignore[arg-type]
+        for _ in range(2):
+            with pytest.raises(DeclinedError, match="refunded: 300 cents"):
+                transfer.run("alice", "bob", 300)
+            assert accounts["alice"].balance() == 1000

@@ -15,6 +15,10 @@ class DeclinedError(Exception):
     """The bank has said no, and has changed nothing."""
 
 
+#: After these errors a deposit has changed nothing. For the last two, that needs a ``deposit`` that never awaits.
+_REFUSALS = (DeclinedError, concoord.Overloaded, concoord.Quarantined)
+
+
 @ray.remote
 def is_suspicious(cents: int) -> bool:
     """Stand in for a slow service that checks for fraud. Unlike a method, a task may use the network."""
@@ -71,10 +75,10 @@ class Transfer(concoord.Typed):
                 raise DeclinedError(f"a payment of {cents} cents is suspicious")
         await payer.withdraw.remote(cents)
         try:
-            await payee.deposit.remote(cents)
-        except DeclinedError:  # Not any error: after a timeout, for example, the money may have arrived.
+            await payee.deposit.aio(cents)
+        except _REFUSALS as refusal:  # Not any error: after a timeout, for example, the money may have arrived.
             await payer.deposit.remote(cents, is_refund=True)
-            raise
+            raise DeclinedError(f"the payment was refunded: {refusal}") from refusal
 
 
 def open_bank() -> tuple[concoord.Family[Account], concoord.Family[Transfer]]:

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 import msgspec
 
 from concoord_ray.cli.options import OBJECT_OR_KEY_HELP, add_command, find_handle
-from concoord_ray.errors import ConcoordError, ConfigurationError
+from concoord_ray.errors import ConcoordError, ConfigurationError, OutcomeUnknown
 from concoord_ray.logs import printable
 from concoord_ray.on_ray.caller.handle import Handle, Method
 from concoord_ray.on_ray.caller.ray_connection import connect
@@ -59,9 +59,12 @@ def _call(options: argparse.Namespace) -> int:
     try:
         result = method(*args, **kwargs)
     except Exception as error:
-        if not isinstance(error.__cause__, RemoteTraceback):  # The method has not raised this.
+        cause = error.__cause__
+        if isinstance(error, OutcomeUnknown) and cause is not None:  # It may be the error of the method's own call.
+            cause = cause.__cause__ or cause
+        if not isinstance(cause, RemoteTraceback):  # The method has not raised this.
             raise
-        print(printable(error.__cause__.text.rstrip(), "\n\t"), file=sys.stderr)
+        print(printable(cause.text.rstrip(), "\n\t"), file=sys.stderr)
         return 1
     if options.json:
         print(_as_json(result), file=options.results, flush=True)

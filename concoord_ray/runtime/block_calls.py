@@ -6,7 +6,7 @@ import numbers
 from collections.abc import Mapping
 from typing import Any
 
-from concoord_ray.errors import CallTimeout
+from concoord_ray.errors import CallTimeout, inner
 from concoord_ray.protocol.commands import BlockCalls, ObjectInfo
 from concoord_ray.protocol.receipts import REASON_CHARACTERS, receipt_of
 from concoord_ray.runtime.safe_repr import summary_of
@@ -56,10 +56,11 @@ def is_grant(calls: BlockCalls, result: Any) -> bool:
     return not (calls.grant and result == 0)  # In place of a token, 0 is a refusal.
 
 
-def not_entered(handle: object, kwargs: Mapping[str, Any]) -> CallTimeout:
+def not_entered(handle: object, kwargs: Mapping[str, Any]) -> BaseException:
     """Return the error of a block whose acquire has got no grant."""
     within = f" within {kwargs['timeout']} s" if kwargs.get("timeout") else ""
-    return CallTimeout(f"{handle!r} was not acquired{within}, so the block was not entered. A retry is safe.")
+    text = f"{handle!r} was not acquired{within}, so the block was not entered. It is safe to try the block again."
+    return inner(CallTimeout(text))
 
 
 def release_arguments(

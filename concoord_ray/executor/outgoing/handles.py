@@ -21,7 +21,7 @@ from typing import Any, NoReturn
 import msgspec
 from typing_extensions import override
 
-from concoord_ray.errors import LOST_BY, ConfigurationError, GrantLost, NoSuchObject, UnknownName
+from concoord_ray.errors import LOST_BY, ConfigurationError, GrantLost, NoSuchObject, UnknownName, inner
 from concoord_ray.executor.outgoing.call_arguments import call_key, check_key, sent_arguments
 from concoord_ray.executor.outgoing.mailbox import Acquire, CallRef, Mailbox
 from concoord_ray.executor.outgoing.outbox import calling_line
@@ -220,7 +220,7 @@ def look_up(name: str, ensemble: object) -> StoredHandle:
     effects = current().effects
     info = effects.find_object(name)
     if info is None:
-        raise UnknownName(f"No object is called {name!r}. concoord.list_objects() lists those that exist.")
+        raise inner(UnknownName(f"No object is called {name!r}. concoord.list_objects() lists those that exist."))
     return handle_for(effects.ensemble_id(), info)
 
 
@@ -276,7 +276,7 @@ class StoredMethod(AlwaysPicklable):
                 return self.handle._for_key(*args)
             if self.name in _BLOCK_METHODS:
                 return StoredBlock(self.handle, _REFUSED_BLOCK)
-            raise NoSuchObject(f"The object of {self.handle!r} does not exist: it was deleted.")
+            raise inner(NoSuchObject(f"The object of {self.handle!r} does not exist: it was deleted."))
         line = f"handle.{self.name.rpartition('.')[2]}.remote({'...' if args or kwargs else ''})"
         raise TypeError(
             f"A replicated method cannot block in a call of {self.handle!r}. Make the method async, and write "

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, NoReturn, Protocol
 
 from typing_extensions import override
 
-from concoord_ray.errors import CallCancelled, OutcomeUnknown, Overloaded, ResultTooLarge, error_called
+from concoord_ray.errors import CallCancelled, OutcomeUnknown, Overloaded, ResultTooLarge, error_called, inner
 from concoord_ray.executor.outgoing.refs import Ref
 from concoord_ray.protocol.callers import CallSite
 from concoord_ray.protocol.commands import (
@@ -113,7 +113,7 @@ class CallRef(Ref):
             error = super().error()
             if type(error) is CallCancelled and not self.is_direct:
                 cancelled: BaseException = errors_of_ray().TaskCancelledError(None, str(error))
-                return cancelled
+                return inner(cancelled)
         if self.is_direct:
             return error
         combined = task_error(self.name, self.outcome.text, error)
@@ -217,10 +217,11 @@ class Mailbox(AlwaysPicklable):
         room_bytes = _room_for(command)
         # A release is never refused: the open calls may be waiting for it.
         if self.calls and self._used_bytes + room_bytes > MOST_BYTES and not flags & _GIVES_BACK:
-            raise Overloaded(
+            text = (
                 f"This object has {len(self.calls)} open calls of other objects, and no room for more, so {label} was "
                 f"not called. Await some of them first, or limit them with an asyncio.Semaphore."
             )
+            raise inner(Overloaded(text))
         after: tuple[int, ...] = ()
         if releases is not None:
             after = (releases.seq if releases.era == self.era else 0,)

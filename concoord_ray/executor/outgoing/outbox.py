@@ -11,7 +11,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from concoord_ray.errors import FrameTooLarge, Overloaded
+from concoord_ray.errors import FrameTooLarge, Overloaded, inner
 from concoord_ray.executor.outgoing.refs import Ref
 from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
 from concoord_ray.protocol.outgoing import (
@@ -229,10 +229,11 @@ class CallOutbox(Primitive):
         refs: list[Any] = []
         arguments = encode(parts, refs, objects, _ArgumentPickler)
         if len(arguments) > most_bytes:
-            raise FrameTooLarge(
+            text = (
                 f"The arguments of {target.name} have over {most_bytes} bytes, so it was not called. Pass bulk data "
                 f"by a ref: that of a task which loads them, or a caller's ray.put, which it passes inside a list."
             )
+            raise inner(FrameTooLarge(text))
         call = self._add(target.name, n_results, kind, None if is_task else target.actor._actor_id)
         call.target = target.digest if is_task else target.actor._fields
         call.code = target.code if is_task else b""
@@ -257,10 +258,11 @@ class CallOutbox(Primitive):
         self, name: str, n_results: int, kind: type[OutboxCall] = OutboxCall, actor_id: bytes | None = None
     ) -> OutboxCall:
         if len(self._calls) >= MOST_CALLS:
-            raise Overloaded(
+            text = (
                 f"This object has {MOST_CALLS} unfinished calls of Ray, and cannot make more until some have ended. "
                 f"Limit them with an asyncio.Semaphore."
             )
+            raise inner(Overloaded(text))
         effects = current().effects
         self._n_made += 1
         if not self._n_made % MADE_PER_TIMEOUT:

@@ -17,6 +17,7 @@ from weakref import WeakValueDictionary
 from typing_extensions import override
 
 from concoord_ray.errors import UnreadableValue
+from concoord_ray.executor.outgoing.inner_errors import mark_denials
 from concoord_ray.protocol.outgoing import RefKey, RefResult, ResultKind, SentRef, keys_in
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import current, executing
@@ -249,7 +250,7 @@ class Ref(ReplicatedRef):
         if self.has_failed:
             if self.source is not None:
                 self.source.note_read(self)
-            future.set_exception(self.error())
+            future.set_exception(mark_denials(self.error()))
             return
         try:
             future.set_result(self._load())

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple, NoReturn, cast
 
 from typing_extensions import override
 
-from concoord_ray.errors import CallCancelled, Overloaded
+from concoord_ray.errors import CallCancelled, Overloaded, inner
 from concoord_ray.protocol.commands import CallKey
 from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
 from concoord_ray.protocol.tags import stored
@@ -436,7 +436,7 @@ class Tasks(Primitive):
             coroutine = _await(wrapped)  # Up to Python 3.11, asyncio's own wrapper is a generator.
         if len(self.pending) >= _MOST_TASKS:
             coroutine.close()
-            raise Overloaded(f"This object has {_MOST_TASKS} tasks, and cannot start more until some have ended.")
+            raise inner(Overloaded(f"This object has {_MOST_TASKS} tasks, and can start no more until some end."))
         task = Task(self, coroutine, coroutine.__name__)
         starter: Any = asyncio.current_task(LOOP)
         if isinstance(starter, Task):
@@ -458,11 +458,11 @@ class Tasks(Primitive):
         if not task.done():
             try:
                 return self.park(task)
-            except (Overloaded, RuntimeError):
+            except (Overloaded, RuntimeError) as error:
                 # It may not have to wait at all, as in ``wait_for(queue.get(), 1)`` with an item in the queue.
                 current().effects.run_callbacks()
                 if task.cancel():
-                    raise
+                    raise (inner(error) if type(error) is Overloaded else error) from None  # The method has begun.
         outcome = task.outcome()
         if type(outcome) is Raised:
             raise outcome.error

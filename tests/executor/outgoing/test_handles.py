@@ -217,7 +217,7 @@ def test_the_call_of_a_deleted_object_raises() -> None:
     runner, store = Runner.remote(), Store.options(name="catalog").remote()
     runner.do(lambda self, store: setattr(self, "store", store), store)
     concoord.delete("catalog")
-    with pytest.raises(concoord.NoSuchObject):
+    with pytest.raises(concoord.OutcomeUnknown, match="NoSuchObject"):
         runner.run(save)
     with pytest.raises(concoord.NoSuchObject):
         runner.do(lambda self: self.store).save(1)
@@ -372,7 +372,7 @@ def test_a_timeout_goes_by_the_ensembles_clock_and_a_key_counts_once(ensemble: L
     ref = runner.run.remote(wait, event, store)
     assert store.save.options(idempotency_key="once")(runner) == 1
     ensemble.advance(60)
-    with pytest.raises(concoord.CallTimeout):
+    with pytest.raises(concoord.OutcomeUnknown, match="CallTimeout"):
         ray.get(ref, timeout=5)
     assert concoord.ps().n_waiting == 0
 
@@ -390,7 +390,7 @@ def test_only_ray_cancel_ends_a_call_that_takes_nothing(ensemble: LocalEnsemble)
     runner.run.remote(give_up, concoord.Event.remote())
     ensemble.advance(2)
     assert concoord.ps().n_waiting == 1
-    with pytest.raises(ray.exceptions.TaskCancelledError):
+    with pytest.raises(concoord.OutcomeUnknown, match="TaskCancelledError"):
         runner.run(cancel)
     assert concoord.ps().n_waiting == 0
 
@@ -415,7 +415,7 @@ def test_open_calls_are_bounded_but_a_release_is_sent(monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(mailbox, "MOST_BYTES", 1 << 18)
     lock, store = concoord.Lock.remote(), Store.remote()
-    with pytest.raises(concoord.Overloaded):
+    with pytest.raises(concoord.OutcomeUnknown, match="Overloaded"):
         run(flood, lock, store)
     assert len(store.all()) == 4
     assert not lock.locked()
@@ -563,7 +563,7 @@ def test_kill_session_ends_grants_and_a_late_release_frees_nothing(kind: str, ho
     runner, lock, until = Runner.remote(), getattr(concoord, kind).remote(), concoord.Event.remote()
     holder, waiter = (runner.run.remote(holding, lock, until) for _ in range(2))
     concoord.kill_session(lock.inspect().holders[0].session)
-    with pytest.raises(concoord.SessionExpired):
+    with pytest.raises(concoord.OutcomeUnknown, match="SessionExpired"):
         ray.get(waiter, timeout=5)
     with lock:
         until.set()

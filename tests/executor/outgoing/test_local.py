@@ -125,8 +125,9 @@ def _load_outside_of_replicas() -> Any:
 
 def test_a_bad_result_is_an_error_at_its_await(ensemble: LocalEnsemble) -> None:
     runner = Runner.remote()
-    with pytest.raises(ResultTooLarge, match="without awaiting"):
+    with pytest.raises(concoord.OutcomeUnknown, match=ResultTooLarge.__name__) as caught:
         runner.call(zeros, 3 << 20)
+    assert "without awaiting" in str(caught.value.__cause__)
     with pytest.raises(UnreadableValue, match="missing_library"):
         runner.call(remote(lambda: [Fragile()]))
     with pytest.raises(UnreadableValue, match="cannot pickle"):
@@ -250,8 +251,9 @@ def test_an_objects_calls_are_bounded(ensemble: LocalEnsemble, monkeypatch: pyte
     monkeypatch.setattr(outbox, "MOST_CALLS", 1)
     runner = Runner.remote()
     runner.start(await_file, str(tmp_path / "open"))
-    with pytest.raises(concoord.Overloaded, match="Semaphore"):
+    with pytest.raises(concoord.OutcomeUnknown, match="Overloaded") as caught:
         runner.drop(echo, 1)
+    assert "Semaphore" in str(caught.value.__cause__)
     (tmp_path / "open").touch()
     assert (runner.finish(), runner.call(echo, 2)) == ("opened", 2)
 

@@ -198,7 +198,7 @@ def test_the_limit_on_waiting_calls_refuses_only_those_that_have_to_wait() -> No
     client = log.open()
     gate = client.create(Gate)
     client.park(gate, "enter", "a")
-    assert type(error(client.ask(calling(gate, "enter", "b")))).__name__ == "Overloaded"
+    assert type(error(client.ask(calling(gate, "enter", "b")))).__name__ == "OutcomeUnknown"
     client.call(gate, "put", 7)
     assert client.call(gate, "get") == 7
     assert client.call(gate, "state")[0] == ["came a", "came b", "cancelled b"]

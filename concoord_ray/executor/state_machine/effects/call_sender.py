@@ -10,7 +10,7 @@ from itertools import takewhile
 from typing import Any
 
 from concoord_ray.config import Config
-from concoord_ray.errors import FrameTooLarge, OutcomeUnknown
+from concoord_ray.errors import FrameTooLarge, OutcomeUnknown, inner
 from concoord_ray.executor.outgoing.mailbox import Mailbox, OpenCall
 from concoord_ray.executor.state_machine.effects.execution_notes import ExecutionNotes
 from concoord_ray.executor.state_machine.state import ReplicatedState
@@ -72,10 +72,11 @@ class CallSender:
         """Have a command proposed, and return its seq. Raises FrameTooLarge."""
         entry = self._state.sent_calls.next_entry(object_id, command, after)
         if len(entry.command) > self._max_payload_bytes:
-            raise FrameTooLarge(
+            text = (
                 f"The arguments have over {self._max_payload_bytes} bytes, so the call was not made. Pass less at a "
                 f"time, or raise max_frame_bytes with concoord.restart(ENSEMBLE, ...)."
             )
+            raise inner(FrameTooLarge(text))
         if self._state.sent_calls.held and type(command) is Call:
             self._warn_if_held(object_id)
         self._state.sent_calls.add(object_id, entry)

@@ -148,7 +148,7 @@ class LogEffects:
             answer = result.answer
             result = result.result
         elif type(result) is Raised:
-            answer = raised(result.error)
+            answer = raised(result.error, waiter.method)
         else:
             answer = methods.encode_result(waiter.object_id, result)
         self.notes.note_reply(waiter.object_id, waiter.method, answer, result)
@@ -207,7 +207,10 @@ class LogEffects:
 
     def store_result(self, object_id: int, method: str, key: CallKey, result: Any) -> None:
         """Store the result of an async call that was suspended, for the repeats of its idempotency key."""
-        answer = raised(result.error) if type(result) is Raised else self.state.methods.encode_result(object_id, result)
+        if type(result) is Raised:
+            answer = raised(result.error, method)
+        else:
+            answer = self.state.methods.encode_result(object_id, result)
         self.idempotent_answers.store(object_id, method, key, answer)
 
     # Calls of other objects.

@@ -7,11 +7,12 @@ step, or something could be granted to a call that is gone (Rule R17).
 from __future__ import annotations
 
 from concoord_ray.config import Config
-from concoord_ray.errors import Overloaded
+from concoord_ray.errors import Overloaded, inner
 from concoord_ray.executor.state_machine.effects.outbox import SlotOutbox
 from concoord_ray.executor.state_machine.state import ReplicatedState
 from concoord_ray.executor.state_machine.tables.idempotency_keys import WaitingKey
 from concoord_ray.executor.state_machine.tables.sessions import Session
+from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.context import Waiter
 
 
@@ -31,10 +32,11 @@ class ParkedCalls:
             raise RuntimeError("this call is already waiting: a replicated method can block once, as its last act")
         if state.sessions.n_parked >= self._max_parked_calls:
             # Only calls that have to wait are refused: any other call may be the release that the waiters need.
-            raise Overloaded(
+            error = Overloaded(
                 f"{state.sessions.n_parked} calls wait in the ensemble already, and max_parked_calls is "
                 f"{self._max_parked_calls}. This one cannot wait too; try again when some have ended."
             )
+            raise error if coroutines.Tasks.running() is None else inner(error)
         state.sessions.add_parked(session, waiter.seq, waiter)
         state.timers.set(waiter)
 

@@ -19,6 +19,7 @@ from types import CoroutineType, FunctionType, MethodType
 from typing import Any, NamedTuple
 
 from concoord_ray.errors import ConcoordError, NoSuchObject
+from concoord_ray.executor.outgoing.inner_errors import for_caller
 from concoord_ray.protocol.commands import (
     PLAIN,
     PLAIN_TYPES,
@@ -82,7 +83,7 @@ def run(context: CallContext, code: Callable[..., Any], arguments: tuple[Any, ..
     except BaseException as error:  # An exception is an answer too.
         if is_out_of_memory(error):
             raise
-        return raised(error)
+        return raised(error, context.method)
 
 
 def value(result: Any, objects: Callable[[], values.Objects] = dict) -> Answer:
@@ -109,8 +110,8 @@ def value(result: Any, objects: Callable[[], values.Objects] = dict) -> Answer:
         return raised(TypeError(f"{text}: {type(error).__name__}: {text_of(error)}"))
 
 
-def raised(error: BaseException) -> Answer:
-    """Encode an exception as an answer.
+def raised(error: BaseException, method: str = "") -> Answer:
+    """Encode an exception as an answer. ``method`` is given if it has escaped from the call of that method.
 
     MissingCode is raised again instead, because it depends on what this replica has installed, and not on the log.
     """
@@ -122,7 +123,7 @@ def raised(error: BaseException) -> Answer:
         error = RuntimeError(f"a replicated method raised {type(error).__name__}({text_of(error)})")
     if type(error) is AttributeError and error.name in _OF_HANDLES and issubclass(type(error.obj), _CALLABLES):
         error.args = (_explain_missing(error.name, error.obj),)
-    return Answer(Outcome.RAISED, encode_exception(error))
+    return Answer(Outcome.RAISED, encode_exception(for_caller(error, method) if method else error))
 
 
 def _explain_missing(attribute: str, called: Any) -> str:

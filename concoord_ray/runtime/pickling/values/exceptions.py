@@ -20,6 +20,7 @@ from typing import Any
 
 import msgspec
 
+from concoord_ray.errors import OutcomeUnknown
 from concoord_ray.runtime.brief_repr import is_repr_affordable
 from concoord_ray.runtime.pickling.ray_types.task_errors import ErrorOfTask
 from concoord_ray.runtime.pickling.tracebacks import format_traceback
@@ -40,7 +41,7 @@ _MRO: Any = vars(type)["__mro__"]
 #: MemoryError instances.
 _NOT_SENT = frozenset({"obj", "__suppress_context__"})
 #: Python 3.10 has no exception groups.
-_GROUP: Any = getattr(builtins, "BaseExceptionGroup", None)
+GROUP: Any = getattr(builtins, "BaseExceptionGroup", None)
 #: A class that defines one of these methods says itself how it is pickled.
 _PICKLING = frozenset({"__reduce__", "__reduce_ex__", "__setstate__"})
 #: The lines of one frame in the text of a traceback.
@@ -56,10 +57,12 @@ class _SentException(msgspec.Struct, array_like=True):
     own_pickle: bytes = b""
     #: The members of an exception group. Each is encoded by itself, so that a bad one does not spoil the others.
     members: tuple[_SentException, ...] = ()
+    #: The error that has led to an OutcomeUnknown. Other causes travel only as text.
+    cause: _SentException | None = None
 
 
 class RemoteTraceback(Exception):
-    """The traceback of an exception on the replica. It is the ``__cause__`` of the exception in the caller."""
+    """The traceback of an exception on the replica. In the caller it ends the exception's chain of causes."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
@@ -103,22 +106,31 @@ def error_summary(data: bytes) -> str:
     return " ".join(_FRAME.split(error_text(data))[-1].split())
 
 
+def unwrapped(error: BaseException) -> BaseException:
+    """Return what a task or a callee has raised, if ``error`` is the RayTaskError for that; and else ``error``."""
+    raised: BaseException = _DICT.__get__(error)["cause"] if issubclass(type(error), ErrorOfTask) else error
+    return raised
+
+
 def _encoded(error: BaseException) -> _SentException:
     text = _traceback_of(error).encode("utf-8", "backslashreplace").decode()  # A message may hold a lone surrogate.
-    if issubclass(type(error), ErrorOfTask):  # An actor, too, passes on what the task has raised.
-        error = _DICT.__get__(error)["cause"]
+    error = unwrapped(error)  # An actor, too, passes on what the task has raised.
     own_pickle = None
     if _pickles_itself(error):
         own_pickle = _attempt(lambda: encode((error, _DICT.__get__(error).get("__notes__"))))
     members = None
-    if _is_group(error):
-        members = _attempt(lambda: tuple(map(_encoded, _GROUP.exceptions.__get__(error))))
+    if is_group(error):
+        members = _attempt(lambda: tuple(map(_encoded, GROUP.exceptions.__get__(error))))
     parts = (
         _attempt(lambda: encode(_exact_parts(error)))
         or _attempt(lambda: encode(_parts_with_reprs(error)))
         or encode(_parts_of_text_only(error))
     )
-    return _SentException(parts=parts, traceback=text, own_pickle=own_pickle or b"", members=members or ())
+    sent = _SentException(parts=parts, traceback=text, own_pickle=own_pickle or b"", members=members or ())
+    cause = error.__cause__ if type(error) is OutcomeUnknown else None
+    if cause is not None and type(cause) not in (RemoteTraceback, OutcomeUnknown):
+        sent.cause = _attempt(lambda: _encoded(cause))
+    return sent
 
 
 def _attempt(step: Callable[[], Any]) -> Any:
@@ -146,7 +158,10 @@ def _decoded(encoded: _SentException, load: Callable[[bytes], Any]) -> BaseExcep
                 f"The method raised an exception that cannot be unpickled in this process: "
                 f"{why_unreadable(another)}\n{encoded.traceback.rstrip()}"
             )
-    _CAUSE.__set__(error, RemoteTraceback(encoded.traceback))
+    cause: BaseException = RemoteTraceback(encoded.traceback)
+    if encoded.cause is not None:  # The whole traceback includes that of the cause.
+        cause = _decoded(msgspec.structs.replace(encoded.cause, traceback=encoded.traceback), load)
+    _CAUSE.__set__(error, cause)
     return error
 
 
@@ -179,13 +194,14 @@ def _unpickled(error: Any, notes: Any) -> Exception:
     return error
 
 
-def _is_group(error: BaseException) -> bool:
-    return _GROUP is not None and issubclass(type(error), _GROUP)
+def is_group(error: BaseException) -> bool:
+    """Return whether an error is an exception group."""
+    return GROUP is not None and issubclass(type(error), GROUP)
 
 
 def _exact_parts(error: BaseException) -> tuple[Any, Any, Any]:
     """Return an exception's class, ``args`` and attributes. The members of a group are sent apart."""
-    args = (_GROUP.message.__get__(error),) if _is_group(error) else _ARGS.__get__(error)
+    args = (GROUP.message.__get__(error),) if is_group(error) else _ARGS.__get__(error)
     return type(error), args, {**_slot_values(error), **_DICT.__get__(error)}
 
 
@@ -200,7 +216,7 @@ def _parts_of_text_only(error: BaseException) -> tuple[Any, Any, Any]:
 
 def _slots(cls: type) -> dict[str, Any]:
     """Return the descriptors of the attributes outside of ``__dict__``: ``__slots__``, an OSError's file name, ..."""
-    bases = (base for base in reversed(cls.__mro__) if base is not _GROUP)
+    bases = (base for base in reversed(cls.__mro__) if base is not GROUP)
     members = ((name, member) for base in bases for name, member in vars(base).items())
     return {name: member for name, member in members if type(member) is MemberDescriptorType}
 
@@ -236,7 +252,7 @@ def _or_repr(value: Any) -> Any:
 
 def _rebuilt(cls: Any, args: Any, state: dict[str, Any], *, members: list[BaseException]) -> BaseException:
     """Put an exception together from its parts, and from the decoded members if it is a group."""
-    if members and issubclass(cls, _GROUP):
+    if members and issubclass(cls, GROUP):
         args = (*args, members)
     try:
         error: BaseException = rebuild_error(cls, args)
@@ -265,7 +281,7 @@ def as_cause(error: BaseException, reduced: tuple[Any, ...]) -> BaseException:
     """
     cls = type(error)
     try:
-        if not _is_group(error):  # Ray knows their constructor.
+        if not is_group(error):  # Ray knows their constructor.
             cls.__new__(cls, error)
         if _pickles_itself(error):
             encode(error)

@@ -1,0 +1,63 @@
+"""Keep the error of a method's own call from passing for that of the call which runs the method.
+
+Say that ``deposit`` adds to a balance, and then awaits an audit object that was deleted. If its caller got that
+NoSuchObject, it would refund coins that have arrived. So an error that **denies** a call any effect is marked as
+**inner** where a method gets it: from a call, a block, a lookup or a task. If it escapes, it becomes OutcomeUnknown.
+
+What the user raises has no mark, and passes. So does the error of a constructor, which is undone with its calls.
+"""
+
+from __future__ import annotations
+
+from concoord_ray import errors
+from concoord_ray.errors import GrantLost, OutcomeUnknown
+from concoord_ray.runtime.pickling.values.exceptions import GROUP, is_group, unwrapped
+
+_DENIALS = (
+    errors.CallCancelled,
+    errors.CallTimeout,
+    errors.FrameTooLarge,
+    errors.IdempotencyError,
+    errors.NoSuchObject,
+    errors.Overloaded,
+    errors.Quarantined,
+    errors.QuorumLost,
+    errors.SessionExpired,
+)
+
+
+def mark_denials(error: BaseException) -> BaseException:
+    """Return the error of a ref, marked as inner if it is a denial. In a group, each member is treated so."""
+    raised = unwrapped(error)
+    if is_group(raised):
+        for member in GROUP.exceptions.__get__(raised):
+            mark_denials(member)
+    elif issubclass(type(raised), _DENIALS):  # Not isinstance: that would run code of a user's class.
+        errors.inner(raised)
+    return error
+
+
+def for_caller(error: BaseException, method: str) -> BaseException:
+    """Return the error that the caller gets if ``error`` escapes from ``method``."""
+    raised = unwrapped(error)
+    told: BaseException
+    if is_group(raised):
+        members = GROUP.exceptions.__get__(raised)
+        replaced = [for_caller(member, method) for member in members]
+        if all(new is old for new, old in zip(replaced, members, strict=True)):
+            return error
+        told = GROUP(GROUP.message.__get__(raised), replaced)
+    elif issubclass(type(raised), tuple(errors.LOST_BY.values())):  # Its other class speaks of the release.
+        told = GrantLost(*raised.args)
+        told.__cause__ = error
+    elif "is_inner" in vars(BaseException)["__dict__"].__get__(raised):
+        told = OutcomeUnknown(
+            f"The call of {method} has begun, and what it did remains in effect. The method did not catch the "
+            f"{type(raised).__name__} of one of its steps, which is this error's cause. Check the object before a "
+            f"retry. A repeat with the same idempotency key gets this error again."
+        )
+        told.__cause__ = error
+    else:
+        return error
+    # Replicas compare errors by the class that follows the last frame, and a snapshot drops the frames of the cause.
+    return told.with_traceback(vars(BaseException)["__traceback__"].__get__(error))
