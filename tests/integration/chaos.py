@@ -3,7 +3,8 @@
 Every few hundred milliseconds a member of some role is killed or paused, as long as a majority of the acceptors and one
 complete replica are left; meanwhile Ray's own RPCs fail now and then. Clients call on all three paths, and objects
 move money between each other under a semaphore. In the end the history must be linearizable with every call answered;
-the counter, the money and the permits exact; and the ensemble at full strength.
+the counter, the money and the permits exact; and the ensemble at full strength. Other calls are made to fail, and no
+error may deny an effect that its call has had.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from concoord_ray import EnsembleStatus, MemberStatus
 from tests.integration.load import Load
 from tests.integration.members import await_full_strength
 from tests.integration.workflows.bank import Bank
+from tests.integration.workflows.errands import Errands
 from tests.sim.linearizability import assert_linearizable
 from tests.sim.models import Counter
 from tests.support.ray_private import fail_calls
@@ -88,6 +90,7 @@ def run_chaos(name: str, duration_s: float, seed: int) -> str:
     counter = concoord.Counter.options(name="chaos", ensemble=name, get_if_exists=True).remote()
     load = Load(counter, "chaos")
     bank = Bank(name)
+    errands = Errands(name, seed)
     nemesis = Nemesis(name, seed)
     nemesis.start()
     until_s = time.monotonic() + duration_s
@@ -95,16 +98,17 @@ def run_chaos(name: str, duration_s: float, seed: int) -> str:
         while time.monotonic() < until_s:
             load.run(_CALLS_A_ROUND, lambda: None)
             bank.visit()
+            errands.visit()
     finally:
         nemesis.stop()
-    n_payments = bank.close()
+    workflows = f"{bank.close()} payments; {errands.close()} true errors"
     operations = load.operations()
     assert all(operation.returned_ns is not None for operation in operations), "a call was never answered"
     assert_linearizable(operations, Counter())
     assert counter.getvalue() == load.increments
     status = await_full_strength(name)
     struck = ", ".join(f"{count} x {what}" for what, count in sorted(nemesis.struck.items()))
-    return f"seed {seed}: {len(operations)} calls, 0 undecided; {n_payments} payments; {struck}; epoch {status.epoch}"
+    return f"seed {seed}: {len(operations)} calls, 0 undecided; {workflows}; {struck}; epoch {status.epoch}"
 
 
 def main() -> int:

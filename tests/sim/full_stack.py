@@ -24,6 +24,7 @@ from tests.sim.async_workload import AsyncScripts
 from tests.sim.bugs_workload import BugScripts, FlakyScripts
 from tests.sim.clients import ClientProcess, RemoteCalls
 from tests.sim.cluster import Cluster, describe
+from tests.sim.errors_workload import ErrandScripts
 from tests.sim.expiry_workload import ExpiryScripts, IdleScripts
 from tests.sim.fickle_workload import FickleScripts
 from tests.sim.host import Crashed, Host, HostState
@@ -326,6 +327,7 @@ class FullStack(Cluster[Life]):
             Kind.DEPOSED: ReadingScripts,
             Kind.ASYNC: AsyncScripts,
             Kind.OUTBOX: OutboxScripts,
+            Kind.ERRORS: ErrandScripts,
             Kind.TRANSFERS: TransferScripts,
             Kind.FLAKY_TRANSFERS: FlakyTransferScripts,
         }

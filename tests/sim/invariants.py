@@ -46,6 +46,7 @@ from concoord_ray.protocol.commands import Outcome, decode_refusal
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord, may_follow_from_difference
 from concoord_ray.runtime.context import Primitive
+from concoord_ray.runtime.pickling.values.exceptions import error_summary
 from concoord_ray.storage.disk.decided_log_files import read_saved
 from concoord_ray.threadingobject import (
     DBarrier,
@@ -458,6 +459,8 @@ class ExactlyOnce:
 
 def _comparable(payload: bytes) -> bytes:
     """Return a reply as it can be compared. After a snapshot, records share other strings than before."""
+    if payload[:1] != b"\x80" and b"Traceback (most recent call last)" in payload:
+        return error_summary(payload).encode()  # A snapshot drops an exception's frames, and may rename their files.
     records = (b"ObjectInfo", b"concoord_ray.protocol.tags", b"Books")
     if payload[:1] != b"\x80" or not any(name in payload for name in records):
         return payload

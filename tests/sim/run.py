@@ -11,6 +11,7 @@ from functools import partial
 
 from tests.sim.archive import ArchivedStack
 from tests.sim.clock import Livelock
+from tests.sim.errors_workload import ErrorsAreTrue
 from tests.sim.faults import Nemesis, Plan, make_plan, shrink
 from tests.sim.final_checks import (
     AnswersStayTrue,
@@ -156,6 +157,7 @@ def _check_full(cluster: FullStack, scenario: Scenario, outcome: Outcome) -> Non
     operations = record.operations(ended_ns.keys())
     for lock in ("lock", "rlock"):
         MutualExclusion(lock).check(record, ended_ns)
+    ErrorsAreTrue().check(record, operations, cluster.watch)
     NothingIsLeftHeld().check(operations)
     BarrierRoundsAreComplete().check(operations)
     EveryJobIsDoneOnce().check(operations)

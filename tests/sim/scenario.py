@@ -70,6 +70,8 @@ class Kind(Enum):
     TRANSFERS = "transfers"
     #: TRANSFERS with crashes that strike only in replays.
     FLAKY_TRANSFERS = "flaky-transfers"
+    #: Objects whose own calls, blocks and lookups fail after their methods have had an effect.
+    ERRORS = "errors"
 
     @property
     def has_clients(self) -> bool:
@@ -170,7 +172,10 @@ def draw(seed: int, kind: Kind) -> Scenario:
         return replace(scenario, faults=replace(scenario.faults, clock_jump=0.0, clock_drift=0.0))
     if kind is Kind.ORDER and seed % 2 and not scenario.is_calm:  # A few results are too many, so calls are deferred.
         return replace(scenario, config=msgspec.structs.replace(scenario.config, max_unacknowledged_bytes=1500))
-    if kind in (Kind.TRANSFERS, Kind.FLAKY_TRANSFERS):  # Their entries are large: each would lead to a snapshot.
+    if kind is Kind.ERRORS and seed % 2 and not scenario.is_calm:  # A call that has begun may find no room to wait.
+        scenario = replace(scenario, config=msgspec.structs.replace(scenario.config, max_parked_calls=4))
+    # Their entries are large: each would lead to a snapshot.
+    if kind in (Kind.TRANSFERS, Kind.FLAKY_TRANSFERS, Kind.ERRORS):
         config = msgspec.structs.replace(scenario.config, snapshot_log_bytes=rng.choice((5000, 20_000)))
         scenario = replace(scenario, config=config)
     if kind is Kind.FULL:

@@ -12,6 +12,7 @@ import pytest
 
 from tests.sim import (
     archive_mutants,
+    errors_mutants,
     mutants,
     order_mutants,
     outbox_mutants,
@@ -32,6 +33,7 @@ MODULES = (
     order_mutants,
     outbox_mutants,
     transfers_mutants,
+    errors_mutants,
 )
 MUTANTS = [each for module in MODULES for each in vars(module).values() if isinstance(each, Mutant)]
 

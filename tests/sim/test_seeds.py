@@ -51,6 +51,7 @@ def counts_of_sound_runs(kind: Kind, seeds: int) -> Counter[str]:
         (Kind.ASYNC, WHOLE // 4),
         (Kind.OUTBOX, max(1, WHOLE // 8)),
         (Kind.TRANSFERS, WHOLE // 2),
+        (Kind.ERRORS, max(1, WHOLE // 8)),
         pytest.param(Kind.FLAKY_TRANSFERS, WHOLE // 4, marks=pytest.mark.weekly),
     ],
 )
@@ -62,6 +63,8 @@ def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:
     assert counts["commands"] > least * seeds, "clients make hardly any calls: the run proves nothing"
     if kind in (Kind.TRANSFERS, Kind.FLAKY_TRANSFERS):
         assert counts["payments"] > 5 * seeds, "hardly any money moves"
+    if kind is Kind.ERRORS:
+        assert counts["errands"] > 10 * seeds, "hardly any errand is done"
     assert counts["undecided"] <= seeds // 100, "too many histories are too long to be judged"
 
 

@@ -32,6 +32,7 @@ from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from tests.sim.call_history import UNKNOWN, CallHistory, Operation, Raised
 from tests.sim.clients import ClientProcess, SimulatedCall
 from tests.sim.clock import Scheduler
+from tests.sim.errands import denies_effect
 from tests.sim.register import Clock, Register
 
 PERMITS = 2
@@ -156,6 +157,8 @@ class Record:
     #: The flags of each object's methods.
     methods: dict[int, dict[str, int]] = field(default_factory=dict)
     executions: list[Execution] = field(default_factory=list)
+    #: The calls whose errors have denied them any effect.
+    denials: list[tuple[Ask, SimulatedCall, ConcoordError]] = field(default_factory=list)
     calls: int = 0
     lost: dict[str, int] = field(default_factory=dict)
 
@@ -297,7 +300,7 @@ class Thread:
         if call.is_abandoned:
             return
         now_ns = self._environment.scheduler.now_ns
-        result = _result_of(call)
+        result = self._result_of(ask, call)
         if isinstance(result, ObjectInfo):
             self._record.methods[result.object_id] = result.methods
             result = result.object_id
@@ -319,15 +322,16 @@ class Thread:
             self._record.history.returned(number, result, now_ns)
         self._go_on(result)
 
-
-def _result_of(call: SimulatedCall) -> Any:
-    try:
-        return call.result()
-    except ConcoordError as error:
-        lost = _lost(error)
-        return Raised(type(error).__name__) if lost is None else lost
-    except Exception as error:  # Raised by the method.
-        return Raised(type(error).__name__)
+    def _result_of(self, ask: Ask, call: SimulatedCall) -> Any:
+        try:
+            return call.result()
+        except ConcoordError as error:
+            if denies_effect(error):
+                self._record.denials.append((ask, call, error))
+            lost = _lost(error)
+            return Raised(type(error).__name__) if lost is None else lost
+        except Exception as error:  # Raised by the method.
+            return Raised(type(error).__name__)
 
 
 def _lost(error: ConcoordError) -> Lost | None:
