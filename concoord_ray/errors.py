@@ -176,7 +176,7 @@ class Overloaded(ConcoordError):
 
 
 class CallCancelled(ConcoordError):
-    """The call was cancelled. If it was already waiting, the changes that its method made before are not undone."""
+    """The call was cancelled. If it had begun or even ended by then, its method's changes are not undone."""
 
 
 class CallTimeout(ConcoordError, TimeoutError):

@@ -103,6 +103,9 @@ _LET_GO_AT_ONCE = 1000
 #: The result of ``lost()``, for when this process knows of the loss by itself.
 _IS_LOST = own_reply(result=True)
 
+_NOT_SENT = "The call was cancelled before it was sent."
+_MAY_HAVE_RUN = "The call was cancelled. If its method had run by then, what it did remains in effect."
+
 
 class CallTracker(LeaderConnection):
     """The unfinished calls of this process to one ensemble."""
@@ -196,18 +199,17 @@ class CallTracker(LeaderConnection):
         entry = call.entry
         if call.flags & GIVES_BACK:
             self.begin(call)
-        elif entry is None or call.readonly or entry.session != self.session_id:
+            return
+        if entry is None or call.readonly or entry.session != self.session_id:
             self._finish(call)
-            call.fail(error or CallCancelled("The call was cancelled before it was sent, or left nothing to undo."))
-        else:
-            if call.state is not CANCELLING and call.state is not DONE:
-                self._leave_state(call)
-                call.state = CANCELLING
-                self._cancelling[entry.session, entry.seq] = call
-                self._send_own(Cancel(entry.seq, is_abandoned=is_abandoned), entry.session)
-                self._order.remove(call)  # After the ``Cancel``, for which later calls wait in its place.
-            # Wake the caller last, or its next call could take effect before this one.
-            call.fail(error or CallCancelled("The call was cancelled."))
+        elif call.state is not CANCELLING and call.state is not DONE:
+            self._leave_state(call)
+            call.state = CANCELLING
+            self._cancelling[entry.session, entry.seq] = call
+            self._send_own(Cancel(entry.seq, is_abandoned=is_abandoned), entry.session)
+            self._order.remove(call)  # After the ``Cancel``, for which later calls wait in its place.
+        # Wake the caller last, or its next call could take effect before this one.
+        call.fail(error or CallCancelled(_NOT_SENT if entry is None else _MAY_HAVE_RUN))
 
     def interrupt(self, call: PendingCall) -> None:
         """End a condition's wait early. Its caller goes on waiting until it has the lock again."""

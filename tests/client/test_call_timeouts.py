@@ -12,7 +12,7 @@ import pytest
 
 from concoord_ray.client import call_lifecycle, call_timeouts
 from concoord_ray.client.pending_call import PARKS, PendingCall
-from concoord_ray.errors import OutcomeUnknown
+from concoord_ray.errors import CallCancelled, OutcomeUnknown
 from concoord_ray.protocol.client_messages import HeldUp
 from concoord_ray.protocol.commands import Cancel, EndWait, ObjectInfo
 from tests.client.test_call_lifecycle import Process, acquire
@@ -160,3 +160,11 @@ def test_a_call_that_times_out_while_its_own_thread_still_has_it_is_cancelled_by
     caller.run(0.01)
     assert call.ending is None
     assert caller.commands()[-1][1] == Cancel(seq, timed_out=True)
+
+
+def test_a_call_that_is_cancelled_after_its_session_has_ended_may_have_run(caller: Caller) -> None:
+    call = caller.begin()
+    caller.tracker.sessions.forget()
+    caller.tracker.cancel(call)
+    with pytest.raises(CallCancelled, match="remains in effect"):
+        call.result()
