@@ -5,8 +5,9 @@ goes back, and stands still while the whole ensemble is stopped. It measures eve
 clock of the leader's node shows. Their difference, the **offset**, stays about the same until somebody sets that clock,
 or a replica with another clock takes over. A change of the offset by more than ``SKEW_NS`` is a **jump**.
 
-Users' code expects time to pass between two calls, as in ``self.events[time.time_ns()] = event``. So what it reads has
-a **lead** over the batch's stamps. Each entry adds ``TICK_NS`` to it, and the time until the next batch uses it up.
+Users' code expects time to pass between two calls, as in ``self.events[time.time_ns()] = event``. But the calls of a
+batch share its stamps. So the clocks that they read run **ahead** of the stamps, by ``TICK_NS`` more after each entry.
+The stamps catch up again as real time passes.
 """
 
 from __future__ import annotations

@@ -91,12 +91,12 @@ class CallContext:
     @property
     def wall_ns(self) -> int:
         """The Unix time of this call, which is later than that of the call before."""
-        return self.effects.wall_ns + self.effects.lead_ns(self.object_id)
+        return self.effects.wall_ns + self.effects.clock_ahead_ns(self.object_id)
 
     @property
     def monotonic_ns(self) -> int:
         """The ensemble time of this call, which is later than that of the call before."""
-        return self.effects.time_ns + self.effects.lead_ns(self.object_id)
+        return self.effects.time_ns + self.effects.clock_ahead_ns(self.object_id)
 
     def name_caller(self, name: str | None) -> None:
         """Set the name that ``inspect()`` shows for the caller, while this call waits and while it holds a grant."""
@@ -568,7 +568,7 @@ class Effects(Protocol):
     #: Seeds the generators of libraries, for the user code that a call is about to run.
     on_user_code: Callable[[CallContext], None]
 
-    def lead_ns(self, object_id: int) -> int:
+    def clock_ahead_ns(self, object_id: int) -> int:
         """Return how far the clocks of an object's code are ahead of ``time_ns`` and ``wall_ns``."""
 
     def may_store(self) -> bool:

@@ -61,7 +61,7 @@ class ReadOnlyEffects(Effects):
     holds = pin = _refusal("hold anything")
     holds_no_more = has_task_ended = released = _refusal("release anything")
     time_ns, wall_ns = map(_noted_clock, ("time_ns", "wall_ns"))
-    lead_ns, caches, can_snapshot = map(_passed_on, ("lead_ns", "caches", "can_snapshot"))
+    clock_ahead_ns, caches, can_snapshot = map(_passed_on, ("clock_ahead_ns", "caches", "can_snapshot"))
     find_object, has_had_method, ensemble_id = map(_passed_on, ("find_object", "has_had_method", "ensemble_id"))
     keeps_variable, may_write = map(_passed_on, ("keeps_variable", "may_write"))
     describe, is_object, copy, named = map(_passed_on, ("describe", "is_object", "copy", "named"))

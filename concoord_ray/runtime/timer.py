@@ -42,12 +42,12 @@ class Timer(Primitive):
     ```
     """
 
-    #: The ``Effects.lead_ns`` of the call that has set the timer.
+    #: The ``Effects.clock_ahead_ns`` of the call that has set the timer.
     _lead_ns = 0
 
     def __init__(self, seconds: float, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
         effects = current().effects
-        self._lead_ns = effects.lead_ns(self.object_id)
+        self._lead_ns = effects.clock_ahead_ns(self.object_id)
         self._callback = callback
         self._args = args
         self._alarm = effects.alarm(self, seconds)

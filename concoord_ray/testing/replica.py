@@ -251,7 +251,7 @@ class InProcessReplica:
     def move_to(self, time_ns: int) -> None:
         """Set the time, and handle the deadlines that are due."""
         with self._executing():
-            # Keep the lead, so that at least this much time passes between the calls before and after.
+            # The clocks of users' code stay as far ahead, so at least this much time passes between two calls.
             self.machine.state.clock.tick_all(max(0, time_ns - self.time_ns))
             self.time_ns = time_ns
             self.decide()

@@ -385,9 +385,13 @@ class StateMachine:
             self._end_slot_of_objects(batch)
 
     def _digest_states(self, batch: Batch, *, samples_all: bool) -> None:
-        """Digest states after a slot. Now and then, also forget what was noted of objects that are gone."""
+        """Digest states after a slot, so that a replica that has come to differ finds out.
+
+        ``samples_all`` comes at the same slots on every replica. So those also serve to drop notes that have become
+        useless, which would cost too much after every slot.
+        """
         state = self.state
-        self._marker.entry = AFTER_ENTRIES
+        self._marker.entry = AFTER_ENTRIES  # A crash from here on is not the fault of the slot's last call.
         state.keys.expire(state.clock.time_ns, self._config.idempotency_ttl_s)  # Even if no more calls with keys come.
         with saving(self.effects):
             digest_states(state, batch, self.outbox.applied, samples_all=samples_all)
@@ -401,6 +405,7 @@ class StateMachine:
         outbox = self.outbox
         applied = outbox.applied
         outbox.applied = Applied()
+        # The replica's process has no copy of the state, so these are all that it can base its proposals on.
         applied.next_slot = state.next_slot
         applied.time_ns = state.clock.time_ns
         applied.waiters = state.sessions.n_parked

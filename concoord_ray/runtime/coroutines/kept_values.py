@@ -182,7 +182,10 @@ def _replace_variables(frames: list[Frame], replacements: Replacements) -> bool:
 
 
 def _losses_of(frame: Frame, holders: list[Frame]) -> list[_Loss]:
-    """Return the unpicklable values of a frame, and of the generators that it holds. Those in ``holders`` are done."""
+    """Return the unpicklable values of a frame, and of the generators that it holds. Those in ``holders`` are done.
+
+    A loss that is not ``is_needed`` is merely unbound. Any other refuses the await, since the code would miss it later.
+    """
     values: list[tuple[str | int, Any]] = []
     for name, value in _variables(frame):
         if _is_trusted(type(value)):
@@ -196,11 +199,12 @@ def _losses_of(frame: Frame, holders: list[Frame]) -> list[_Loss]:
         if _is_trusted(type(value)):
             continue
         found = _search(value)
+        # A number stands for a part of the expression that has awaited, and that expression is yet to be finished.
         is_needed = isinstance(key, int) or key in frame.site.read_later
         if (culprit := _unpicklable_type(found.opaque)) is not None:
             losses.append(_Loss(frame, key, _complaint(frame, _described(key), culprit), is_needed))
         for inner in found.generators:
-            if inner not in holders:
+            if inner not in holders:  # Generators may hold each other.
                 _replace_iterators([*holders, inner])
                 inner_losses = _losses_of(inner, [*holders, inner])
                 losses += (loss._replace(is_needed=is_needed and loss.is_needed) for loss in inner_losses)

@@ -28,7 +28,7 @@ class Callback(Primitive):
 
     _alarm: Alarm | None = None
     _when_s = 0.0
-    #: The ``Effects.lead_ns`` of the code that has set the alarm.
+    #: The ``Effects.clock_ahead_ns`` of the code that has set the alarm.
     lead_ns = 0
     #: The context variables that the function will see, if there are any.
     context: Context | None = None
@@ -49,7 +49,7 @@ class Callback(Primitive):
         """Have the callback scheduled after a delay."""
         effects = current().effects
         self._when_s = when_s
-        self.lead_ns = effects.lead_ns(self.object_id)
+        self.lead_ns = effects.clock_ahead_ns(self.object_id)
         if delay_s <= LONGEST_DELAY_S:  # Programs wait for ever by ``sleep(math.inf)``.
             # Rounding must not decide between two timers for the same moment.
             self._alarm = effects.alarm(self, (round(max(0.0, delay_s) * 1e9) + 0.5) / 1e9)

@@ -148,7 +148,7 @@ class ObjectCalls:
         record = state.objects.record(object_id)
         session = state.sessions.get(session_of(object_id))
         if record is not None and record.is_usable:
-            yield from map(_without_session, self._news_for(object_id, session))
+            yield from map(_without_session, self._answers_to_deliver(object_id, session))
         elif record is not None and session is not None and self._find_acquiring(session):
             yield _without_session(WithdrawWaits(object_id))
         elif record is None and session is not None and object_id not in sent.waiting:
@@ -156,13 +156,15 @@ class ObjectCalls:
         if record is None or not sent.is_held(record.info):
             yield from sent.first_waiting(object_id, n_calls)
 
-    def _news_for(self, object_id: int, session: Session | None) -> Iterator[Command]:
+    def _answers_to_deliver(self, object_id: int, session: Session | None) -> Iterator[Command]:
+        """Yield the commands that give an object its answers, and that report the errors which it has not read."""
         sent = self._state.sent_calls
         mailbox = find_mailbox(self._state.objects[object_id])
         executed_seq = sent.executed.get(object_id, 0)
         for seq, answer in () if session is None else session.answers.items():
+            # A ``Cancel`` that is still on its way may change the answer.
             is_final = mailbox is None or mailbox.accepts(seq, executed_seq)
-            if is_final and not (sent.kept and sent.is_kept(object_id, seq)):
+            if is_final and not (sent.kept and sent.is_held_back(object_id, seq)):
                 yield Deliver(object_id, seq, executed_seq, answer.outcome, answer.payload)
         if mailbox is not None and mailbox.unread:
             yield from (ReportError(object_id, ref_id) for ref_id in mailbox.find_unheeded())

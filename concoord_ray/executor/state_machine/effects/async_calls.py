@@ -115,7 +115,7 @@ class CallbackRunner:
         state.touched.note(object_id)
         self._notes.note_run(object_id, name)
         if callback.lead_ns:  # The callback of a timer must not seem early to the code that has set it.
-            state.clock.tick_until(object_id, callback.lead_ns)
+            state.clock.tick_until_ahead(object_id, callback.lead_ns)
         context = CallContext(self._effects, session=0, seq=0, caller="", object_id=object_id)
         context.begin_user_code()
         self.resumed = None if task is None else task.owner.waiter_of(task)

@@ -173,15 +173,19 @@ class CallSender:
 
     # Objects whose data are of another time than their sessions.
 
-    def look_at(self, object_ids: Iterable[int]) -> None:
+    def take_up_calls(self, object_ids: Iterable[int]) -> None:
         """Take up the calls of objects whose data are new here, or whose quarantine has ended."""
         for record in filter(None, map(self._state.objects.find_usable, object_ids)):
             self.note_change(record.info.object_id)
-            if not self._is_in_step(record):
+            if not self._agrees_with_session(record):
                 self.start_over(record.info.object_id)
 
-    def _is_in_step(self, record: Record) -> bool:
-        """Return whether an object's data know of all its commands, and each open call can still get its answer."""
+    def _agrees_with_session(self, record: Record) -> bool:
+        """Return whether an object's data know of all its commands, and each open call can still get its answer.
+
+        A restore or the end of a quarantine may bring data of another time than the session. Their calls would then
+        wait for ever, or get the answers to other calls.
+        """
         sent = self._state.sent_calls
         object_id = record.info.object_id
         mailbox = find_mailbox(record) or Mailbox(object_id)
@@ -192,7 +196,7 @@ class CallSender:
         return all(session is not None and (seq in session.answers or seq in session.parked) for seq in executed)
 
     def start_over(self, object_id: int) -> None:
-        """Fail an object's open calls, and have its grants ended. For a quarantined one, ``look_at`` will do so."""
+        """Fail an object's open calls, and have its grants ended. If it is quarantined, ``take_up_calls`` will."""
         if (record := self._state.objects.find_usable(object_id)) is not None:
             self._notes.note_run(object_id, RECEIVING)
             with entered(CallContext(self._effects, session=0, seq=0, caller="", object_id=object_id)):

@@ -107,9 +107,9 @@ class LogEffects:
         """The Unix time."""
         return self.state.clock.wall_ns
 
-    def lead_ns(self, object_id: int) -> int:
+    def clock_ahead_ns(self, object_id: int) -> int:
         """Return how far the clocks of an object's code are ahead."""
-        return self.state.clock.lead_ns_of(object_id)
+        return self.state.clock.ahead_ns_of(object_id)
 
     def alarm(self, primitive: Primitive, seconds: float) -> Alarm:
         """Set an alarm. It rings in a later slot, however short the delay."""

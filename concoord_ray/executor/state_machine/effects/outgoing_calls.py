@@ -110,7 +110,7 @@ class OutgoingCalls:
         tasks = self._effects.tasks_of(object_id)
         if tasks.outbox is None:
             tasks.outbox = CallOutbox(object_id)
-            self.look_at((object_id,))
+            self.take_up_calls((object_id,))
         outbox: CallOutbox = tasks.outbox
         return outbox
 
@@ -215,11 +215,11 @@ class OutgoingCalls:
             if table.job_of[member_id] != job:
                 table.expect(job, environment)
                 table.change_job(member_id, job)
-        self.look_at(member_ids)
+        self.take_up_calls(member_ids)
         self.report_unserved()
         return value(job)
 
-    def look_at(self, object_ids: Iterable[int]) -> None:
+    def take_up_calls(self, object_ids: Iterable[int]) -> None:
         """Take up the calls of objects whose data are new here, whose quarantine has ended, or that have a new job."""
         for record in filter(None, map(self._state.objects.record, object_ids)):
             if not record.group.is_running:  # Only some replicas may have its data. The thaw brings it here again.
@@ -290,14 +290,14 @@ class OutgoingCalls:
     def release(self, object_id: int) -> None:
         """Let the calls of an object leave, with those of its keys."""
         records = self._state.keyed_objects.with_members(object_id)
-        self.look_at(self._state.dispatchers.release(record.info.object_id for record in records))
+        self.take_up_calls(self._state.dispatchers.release(record.info.object_id for record in records))
 
     def forget(self, object_ids: Collection[int]) -> None:
         """Have the calls of deleted objects cancelled."""
         table = self._state.dispatchers
         table.release(object_ids)
         for object_id in self.enlisted_among(object_ids):
-            for job in table.discharge(object_id):
+            for job in table.remove(object_id):
                 self._make_due(job, object_id)
                 if not job.objects:
                     table.forget_unused()
@@ -307,8 +307,8 @@ class OutgoingCalls:
         """Note that a dispatcher is dead or silent. Its term goes on until another attaches, so it may come back."""
         for job in list(self._state.dispatchers.jobs.values()):
             if job.session == session.id:
-                self._wake(job)
-                job.reach_at(NO_SESSION)
+                self._answer_await_orders(job)
+                job.set_session(NO_SESSION)
                 self._state.dispatchers.forget_unused()
                 self.report_unserved()
 
@@ -325,15 +325,15 @@ class OutgoingCalls:
 
     def _make_due(self, job: JobRecord, object_id: int) -> None:
         if not job.has_news:
-            self._wake(job)
+            self._answer_await_orders(job)
         job.make_due(object_id, is_news=True)
 
-    def _wake(self, job: JobRecord) -> None:
+    def _answer_await_orders(self, job: JobRecord) -> None:
         """Answer a dispatcher's ``AwaitOrders``, unless its client has given that up."""
         session = self._state.sessions.get(job.session)
         if job.awaiting_seq and session is not None and not session.has_executed((job.awaiting_seq,)):
             self._replies.reply_and_keep(session, job.awaiting_seq, value(None))
-        job.reach_at(job.session)
+        job.set_session(job.session)
 
     # The dispatchers' commands.
 
@@ -343,9 +343,9 @@ class OutgoingCalls:
         if command.site in table.former_sites:
             return value(NO_TERM)
         job = table.begin_term(command.job, command.site, command.environment)
-        self._wake(job)
+        self._answer_await_orders(job)
         self._find_job(session, command.job, job.term)
-        self.look_at(list(job.objects))
+        self.take_up_calls(list(job.objects))
         return value(job.term)
 
     def _find_job(self, session: Session, name: str, term: int) -> JobRecord | None:
@@ -354,8 +354,8 @@ class OutgoingCalls:
         if job is None or job.term != term or term == NO_TERM:
             return None
         if job.session != session.id:
-            self._wake(job)
-            job.reach_at(session.id)
+            self._answer_await_orders(job)
+            job.set_session(session.id)
             self.report_unserved()
         return job
 
@@ -364,31 +364,33 @@ class OutgoingCalls:
         job = self._find_job(session, command.job, command.term)
         if job is None or job.has_news:
             return value(None)
-        job.reach_at(session.id, max(seq, job.awaiting_seq))
+        job.set_session(session.id, max(seq, job.awaiting_seq))
         return None
 
     def exchange(self, run_ready: Callable[[], None], session: Session, _seq: int, command: Exchange) -> Answer:
         """Give the objects their results, let their code go on by ``run_ready``, and answer with the next orders."""
         job = self._find_job(session, command.job, command.term)
-        if job is None:
+        if job is None:  # This dispatcher's term is over, so its news must not count.
             return value(None)
+        # The objects that a result has handles of must not be collected before the result's reader gets them.
         for object_id, news in command.news.items():
             for _, _, result in news.results:
                 self._state.keep_handles(object_id, ids_of_handles(result.payload))
         job.begin_exchange(command.news)
+        # The news for a quarantined object go on waiting, since its code must not run.
         for object_id in list(filter(self._state.objects.find_usable, job.waiting)):
             for term, news in job.take_waiting(object_id):
                 self._deliver(job, object_id, term, news)
-        run_ready()
+        run_ready()  # Before the orders are collected, so that the calls which follow from a result leave at once.
         if command.is_last:
-            self._wake(job)
+            self._answer_await_orders(job)
             job.end_term(is_orderly=True)
             return value(None)
         orders = self._collect_orders(command.job, job, command.known_code)
         job.end_exchange()
         return value(encode_message(orders))
 
-    def _open(self, job: JobRecord, object_id: int, term: int) -> CallOutbox | None:
+    def _outbox_to_change(self, job: JobRecord, object_id: int, term: int) -> CallOutbox | None:
         """Return the outbox of an object that may act, ready to be changed for a dispatcher."""
         state = self._state
         outbox = find_outbox(state.objects.find_usable(object_id))
@@ -409,7 +411,7 @@ class OutgoingCalls:
         is_former = name != table.job_of[object_id]
         if object_id in table.held or (not is_former and table.waits_for_files(family_or_own_id(record.info))):
             return None
-        outbox = self._open(job, object_id, job.term)
+        outbox = self._outbox_to_change(job, object_id, job.term)
         if outbox is None:
             return None
         calls = outbox.next_calls(EXCHANGE_CALLS, name if is_former else None)
@@ -426,7 +428,7 @@ class OutgoingCalls:
             call.use_task(task)
 
     def _deliver(self, job: JobRecord, object_id: int, term: int, news: CallNews) -> None:
-        outbox = self._open(job, object_id, term)
+        outbox = self._outbox_to_change(job, object_id, term)
         if outbox is None:
             return
         with entered(CallContext(self._effects, session=0, seq=0, caller="", object_id=object_id)):
@@ -441,7 +443,7 @@ class OutgoingCalls:
             if object_id not in job.objects:
                 answer.deleted.append(object_id)
                 continue
-            job.end_turn(object_id)
+            job.clear_due(object_id)
             if (found := self._next_calls(name, job, object_id)) is None:
                 continue
             outbox, calls = found

@@ -148,6 +148,7 @@ class IdleKeys:
         rounds = None if record is None else state.rounds.get(record.info.family)
         if record is None or rounds is None:
             return False
+        # Without its object a retry would execute again, and work that is under way would be lost.
         if state.keys.has_any(object_id) or _has_tasks(record) or _has_calls(record) or state.has_open_calls(object_id):
             return False
         return rounds.number - rounds.called.get(object_id, rounds.number) >= _IDLE_ROUNDS

@@ -26,7 +26,8 @@ _DETAILS_CHARACTERS = 300
 
 
 def list_page(objects: ObjectTable, command: ListObjects) -> bytes:
-    """Answer ``ListObjects``."""
+    """Answer ``ListObjects`` with one page, since a list of all objects would hold up calls, and may fit no frame."""
+    # Later pages keep the first one's end, so that a listing ends although objects are being created.
     below = command.below or objects.next_id
     rows: list[tuple[int, ListedObject | str | None]] = []
     room = _PAGE_CHARACTERS

@@ -28,8 +28,8 @@ _NAMED_OBJECTS = 10
 
 
 def find_refs(state: ReplicatedState, command: FindRefs) -> bytes:
-    """Return the encoded ``RefsInUse`` for a job's dispatcher."""
-    if command.collects:
+    """Return the encoded ``RefsInUse``, by which a job's dispatcher knows which results it has to keep."""
+    if command.collects:  # A ref in a cycle of garbage would count as in use.
         gc.collect()
     job = state.dispatchers.jobs.get(command.job) or JobRecord()
     refs = list(watched.values())

@@ -81,7 +81,10 @@ def short_repr(instance: Any, *, is_large: bool = False) -> str:
 
 
 def _has_summary(instance: Any) -> bool:
-    """Return whether an object's repr uses ``self`` only to read attributes that are small."""
+    """Return whether an object's repr uses ``self`` only to read attributes that are small.
+
+    Such a repr is quick however large the object is, so it can run without holding up calls.
+    """
     method = type(instance).__repr__
     if type(method) is not FunctionType or method.__code__.co_argcount != 1 or method.__code__.co_cellvars:
         return False

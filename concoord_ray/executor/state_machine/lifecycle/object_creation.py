@@ -75,7 +75,7 @@ class Creation:
         waiters = self._deletion.find_waiters((object_id,))
         context = CallContext(self._effects, session.id, seq, command.owner, object_id)
         error = self._replace_data(record, session, context, command.args)
-        self._effects.outgoing.look_at((object_id,))
+        self._effects.outgoing.take_up_calls((object_id,))
         self._notes.note_run(object_id, "__init__")
         if error is not None:
             self._notes.note_if_raised(object_id, "__init__", error)
@@ -97,6 +97,7 @@ class Creation:
         old_alarms = state.timers.remove(is_own_alarm)
         old_data = record.replace_data(instance=None, tasks=None, caches=None)
         last_seq = state.sent_calls.last_seq(object_id)
+        # The new data go on with the numbers of the old data's calls, so a late answer cannot pass for a new call's.
         if last_seq:
             self._effects.call_sender.start_over(object_id)
         if old_outbox is not None:

@@ -80,6 +80,7 @@ class ArgumentDecoder:
         is_sharing = shares_locks(record.info.methods)
         resolve = partial(self._find_lock, locks) if is_sharing else partial(self._make_handle, handle_ids)
         arguments = classes.arguments(call.args, resolve, call.values)
+        # The method may store any of these, so they count as a part of its object from now on.
         if handle_ids:
             self._objects.effects.keep_handles(record.info.object_id, handle_ids)
         if locks:

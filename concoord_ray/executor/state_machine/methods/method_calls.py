@@ -75,6 +75,7 @@ class MethodCaller:
         session = context.session
         record.note_caller(session if session < OBJECT_SESSIONS else self._objects.process_behind(session))
         if record.suspension is not None:
+            # A release may get through, so that the quarantine does not keep a holder from letting go.
             may_run = record.suspension.runs_releases and self._objects.gives_back(command)
             if not may_run:
                 return refuse_unusable(command.object_id, record)

@@ -115,12 +115,12 @@ class QuarantineModes:
                 if new_id in group.objects:
                     self._effects.outgoing.rename_self(group.objects[new_id], former_id)
             self._thaw_loaded(group)
-            self._effects.outgoing.look_at(group.objects)
-            self._effects.call_sender.look_at(group.objects)
+            self._effects.outgoing.take_up_calls(group.objects)
+            self._effects.call_sender.take_up_calls(group.objects)
         elif (record := objects.record(object_id)) is not None:
             self._end_suspensions([record])
-            self._effects.outgoing.look_at((object_id,))
-            self._effects.call_sender.look_at((object_id,))
+            self._effects.outgoing.take_up_calls((object_id,))
+            self._effects.call_sender.take_up_calls((object_id,))
 
     def _thaw_loaded(self, group: Group) -> None:
         """Thaw a loaded group, and run its primitives' hooks for the calls and scopes that have ended meanwhile."""

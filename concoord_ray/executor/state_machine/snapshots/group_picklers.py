@@ -460,7 +460,7 @@ class _Pickling(ReadOnlyEffects):
     def __init__(self, effects: Effects) -> None:
         super().__init__(effects, is_in_log=False)
         self.on_user_code = lambda _: None
-        self.lead_ns = lambda _: 0  # type: ignore[method-assign]
+        self.clock_ahead_ns = lambda _: 0  # type: ignore[method-assign]
 
     @property
     @override

@@ -56,12 +56,12 @@ class ComparisonSchedule(msgspec.Struct, kw_only=True):
     def make_due(self, object_id: int, slot: int, entry: int) -> None:
         """Have an object compared when the present pause ends."""
         at_ns = self.paused_until_ns
-        if entry == BEFORE_ENTRIES:
+        if entry == BEFORE_ENTRIES:  # A timer has run. Those run all the time, so their objects wait longer.
             self.uncompared_timers[object_id] = None
             at_ns += _TIMERS_PAUSE_NS
         else:
             self.uncompared[object_id] = None
-            if len(self.uncompared) >= _MANY_OBJECTS:
+            if len(self.uncompared) >= _MANY_OBJECTS:  # One comparison of still more would hold up calls for long.
                 at_ns = min(at_ns, self.clock.time_ns)
         if self.compare_at_ns is None:
             self.uncompared_slot = slot

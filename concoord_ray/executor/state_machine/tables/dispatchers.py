@@ -67,7 +67,7 @@ class JobRecord(msgspec.Struct, array_like=True):
         self.due[object_id] = None
         self.has_news |= is_news
 
-    def end_turn(self, object_id: int) -> None:
+    def clear_due(self, object_id: int) -> None:
         """Undo ``make_due``."""
         del self.due[object_id]
 
@@ -89,7 +89,7 @@ class JobRecord(msgspec.Struct, array_like=True):
         """Record that the dispatcher knows whether there are orders."""
         self.has_news = False
 
-    def reach_at(self, session: int, awaiting_seq: int = 0) -> None:
+    def set_session(self, session: int, awaiting_seq: int = 0) -> None:
         """Record the dispatcher's session and its unanswered ``AwaitOrders``."""
         self.session = session
         self.awaiting_seq = awaiting_seq
@@ -126,7 +126,7 @@ class DispatcherTable(msgspec.Struct, array_like=True):
         if is_held:
             self.held[object_id] = None
 
-    def discharge(self, object_id: int) -> list[JobRecord]:
+    def remove(self, object_id: int) -> list[JobRecord]:
         """Remove an enlisted object that is deleted, and return the records of its job and of its former jobs."""
         records = [self.jobs[job] for job in (self.job_of.pop(object_id), *self.former_jobs.pop(object_id, ()))]
         for record in records:

@@ -99,9 +99,9 @@ class TouchedObjects(dict[int, None]):
         """Record that an object was called by its key, or that one of its hooks, timers or tasks has run."""
         self[object_id] = None
 
-    def drain(self, look_at: Callable[[list[int]], None]) -> None:
-        """Pass the ids to ``look_at``, and forget them, with those that it has touched itself."""
-        look_at(list(self))
+    def drain(self, take_up_calls: Callable[[list[int]], None]) -> None:
+        """Pass the ids to ``take_up_calls``, and forget them, with those that it has touched itself."""
+        take_up_calls(list(self))
         self.clear()
 
 

@@ -9,20 +9,25 @@ from concoord_ray.protocol.clocks import SKEW_NS, TICK_NS
 
 
 class LogClock(msgspec.Struct, kw_only=True):
-    """Only the stamps of batches move the time (Rule R13). Ensemble time never falls, with or without a lead."""
+    """Only the stamps of batches move the time (Rule R13). Ensemble time never falls, nor does what code reads."""
 
     #: Ensemble time, and the wall time of ``concoord.now()``.
     time_ns: int
     wall_ns: int
-    #: The lead of the clocks that users' code reads (``protocol.clocks``). Timers and tasks have no entry. They
-    #: add to a further lead of their own object, so that no call's time depends on whether others are quarantined.
+    #: How far the clocks that users' code reads are ahead of these, so that no two calls read the same time
+    #: (``protocol.clocks``). Snapshots store this field and the next by their names.
     lead_ns: int
+    #: How much further ahead some objects' clocks are. Timers and tasks have no entry, and move only the clocks of
+    #: their own object, so that no call's time depends on whether other objects are quarantined.
     own_leads_ns: dict[int, int]
     #: The ``Batch.horizon_ns`` that came with the last stamp.
     horizon_ns: int | None
 
     def advance(self, batch: Batch) -> None:
-        """Move the clocks to the stamps of a batch, and take the time that has passed off the leads."""
+        """Move to the stamps of a batch, and let them catch up with the clocks that users' code reads.
+
+        Those clocks would otherwise get further ahead with every entry, and drift away from real time.
+        """
         passed_ns = batch.stamp_ns - self.time_ns
         wall_passed_ns = batch.wall_ns - self.wall_ns
         self.horizon_ns = batch.horizon_ns
@@ -33,14 +38,15 @@ class LogClock(msgspec.Struct, kw_only=True):
             return
         self.time_ns = batch.stamp_ns
         if wall_passed_ns > 0:
+            # Only the time that has passed on both clocks counts, or one of them would seem to go back.
             left_ns = self.lead_ns - (passed_ns if passed_ns < wall_passed_ns else wall_passed_ns)
             self.lead_ns = left_ns if left_ns > 0 else 0  # Faster than min and max.
             if self.own_leads_ns and left_ns < 0:
-                # The time that the common lead has not used up comes off the objects' own.
+                # The stamps have caught up with the common clocks. The rest counts for those further ahead.
                 leads_ns = self.own_leads_ns.items()
                 self.own_leads_ns = {key: lead_ns + left_ns for key, lead_ns in leads_ns if lead_ns > -left_ns}
 
-    def lead_ns_of(self, object_id: int) -> int:
+    def ahead_ns_of(self, object_id: int) -> int:
         """Return how far the clocks of an object's code are ahead of ``time_ns`` and ``wall_ns``."""
         if not self.own_leads_ns:
             return self.lead_ns
@@ -54,6 +60,6 @@ class LogClock(msgspec.Struct, kw_only=True):
         """Move on the clocks that the code of an object reads, around code that has no entry of its own."""
         self.own_leads_ns[object_id] = self.own_leads_ns.get(object_id, 0) + by_ns
 
-    def tick_until(self, object_id: int, lead_ns: int) -> None:
-        """Move on the clocks of an object until their lead is at least ``lead_ns``."""
-        self.tick(object_id, max(0, lead_ns - self.lead_ns_of(object_id)))
+    def tick_until_ahead(self, object_id: int, ahead_ns: int) -> None:
+        """Put an object's clocks at least this far ahead, so that a timer does not seem early to its own callback."""
+        self.tick(object_id, max(0, ahead_ns - self.ahead_ns_of(object_id)))

@@ -103,7 +103,7 @@ class SentCalls(msgspec.Struct):
         """Hold back the answer to a call until its callee is replayed."""
         self.kept.setdefault(callee_id, {})[object_id, seq] = None
 
-    def is_kept(self, object_id: int, seq: int) -> bool:
+    def is_held_back(self, object_id: int, seq: int) -> bool:
         """Return whether the answer to a call is held back."""
         return any((object_id, seq) in calls for calls in self.kept.values())
 

@@ -129,7 +129,7 @@ class Timers:
         state.touched.note(object_id)
         self._notes.note_run(object_id, timer._name.rpartition(".")[2])
         # The callback must not seem early to the call that has set the timer.
-        state.clock.tick_until(object_id, timer._lead_ns)
+        state.clock.tick_until_ahead(object_id, timer._lead_ns)
         context = self._effects.own_context()
         with loop_for(record):
             error = run(context, timer._rings, (alarm,))
