@@ -28,7 +28,7 @@ import heapq
 from collections import OrderedDict
 
 from concoord_ray.client.pending_call import GIVES_BACK, MAY_SAVE, PARKS, PendingCall
-from concoord_ray.protocol.commands import Call
+from concoord_ray.protocol.commands import Call, MethodFlag
 
 #: A set of calls in order. Unlike a dict, it finds its first item quickly after many were removed from the front.
 _Calls = OrderedDict[PendingCall, None]
@@ -174,12 +174,13 @@ class CallOrder:
         """Return whether a read waits for a write whose reply may be long in coming, since the write may be parked.
 
         The reply to any later write then shows that it has had its turn. With ``is_late`` every method is suspected,
-        because a handle does not know of a method that an upgrade has made wait.
+        because a handle does not know of a method that an upgrade has made wait. But a release waits only in an
+        object with ``max_concurrency``.
         """
         if not self._writes or not self.has_unsent:
             return False
         flags = next(reversed(self._writes)).flags
-        return bool(flags & PARKS) or (is_late and not flags & GIVES_BACK)
+        return bool(flags & PARKS) or (is_late and bool(flags & MethodFlag.LIMITED or not flags & GIVES_BACK))
 
     def _has_call_before(self, read: PendingCall, first_in_line: PendingCall | None) -> bool:
         """Return whether a call that was made before this read is in the line, or was sent and is not over."""

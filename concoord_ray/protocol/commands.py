@@ -84,7 +84,8 @@ class MethodFlag(IntFlag):
     AUDITED = 2048
     #: Belongs to a class with async code, and so runs with an event loop (``coroutines``).
     ON_LOOP = 4096
-    #: Is async, and has an await. It may have effects before it waits, and goes on if its caller dies.
+    #: Is async, and has an await. It may have effects before it waits, and goes on if its caller dies. An object also
+    #: gives this flag to the plain methods whose calls it may queue (``with_queueing``).
     SUSPENDS = 8192
     #: The object's ``allow_out_of_order_execution`` is True, or False. All its methods have the same of these, or none.
     OUT_OF_ORDER = 1 << 14
@@ -98,6 +99,8 @@ class MethodFlag(IntFlag):
     MAY_CHANGE = 1 << 18
     #: Belongs to a shipped lock or condition, which gets the locks among its arguments themselves, and not handles.
     SHARES_LOCKS = 1 << 19
+    #: Belongs to an object with ``max_concurrency``.
+    LIMITED = 1 << 20
 
 
 _SHARES_LOCKS = int(MethodFlag.SHARES_LOCKS)
@@ -106,6 +109,22 @@ _SHARES_LOCKS = int(MethodFlag.SHARES_LOCKS)
 def shares_locks(methods: dict[str, int]) -> bool:
     """Return whether a class has ``SHARES_LOCKS``. All its methods have that flag, or none has."""
     return bool(next(iter(methods.values()), 0) & _SHARES_LOCKS)
+
+
+def any_has(methods: dict[str, int], flag: MethodFlag) -> bool:
+    """Return whether one of a class's methods has a flag."""
+    return any(flags & flag for flags in methods.values())
+
+
+def with_queueing(methods: dict[str, int], max_concurrency: int) -> dict[str, int]:
+    """Return a class's flags for an object with this limit. Its handles must expect a plain method's call to wait."""
+    if not max_concurrency:
+        return methods
+    waits = MethodFlag.PARKS | MethodFlag.SUSPENDS if any_has(methods, MethodFlag.SUSPENDS) else MethodFlag.PLAIN
+    left_alone = MethodFlag.READONLY | MethodFlag.GIVES_BACK | MethodFlag.PARKS | MethodFlag.IN_CALLER
+    return {
+        name: int(flags | MethodFlag.LIMITED | (0 if flags & left_alone else waits)) for name, flags in methods.items()
+    }
 
 
 #: A method's flags contain this once for each ref beyond the first that its ``.remote()`` returns (``num_returns``).
@@ -305,6 +324,8 @@ class Create(_Command, frozen=True, array_like=True, tag=4):
     is_only_cluster: bool = False
     #: Whether the class needs an event loop.
     uses_asyncio: bool = False
+    #: The most calls of the object that may be under way; 0 for no limit.
+    max_concurrency: int = 0
 
 
 class LinkShards(_Command, frozen=True, array_like=True, tag=43):
@@ -354,6 +375,8 @@ class Upgrade(_Command, frozen=True, array_like=True, tag=18):
     claim: ClaimCalls | None = None
     #: Whether it stays out of the leader's log, as for each run of a ``durable_map``.
     is_routine: bool = False
+    #: As in ``Create``. With None the object keeps its limit, which the options of its creation may have given it.
+    max_concurrency: int | None = None
 
 
 class Delete(_Command, frozen=True, array_like=True, tag=5):

@@ -44,7 +44,11 @@ class Addition(NamedTuple):
 #: A key is a command (``"Flush"``), a field of a command or of a record in it (``"Delete.is_trial"``), a method of a
 #: shipped class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``). A field counts only if it has
 #: another value than its default, and a keyword only if it is neither None nor False.
-ADDITIONS: dict[str, Addition] = {}
+ADDITIONS: dict[str, Addition] = {
+    # 0.8.0 has accepted the option, so a caller only warns (``class_warnings.warn_if_limit_is_lost``).
+    "Create.max_concurrency": Addition("0.9.0", ""),
+    "Upgrade.max_concurrency": Addition("0.9.0", ""),
+}
 
 
 @functools.cache

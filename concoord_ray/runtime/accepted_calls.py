@@ -41,6 +41,22 @@ def cannot_create(cls: type) -> str:
     )
 
 
+def instead_of_blocking(awaits: str, *, is_constructor: bool, has_async_methods: bool) -> str:
+    """Return the advice for code that blocks in ``ray.get`` or ``ray.wait``. An async method would write ``awaits``."""
+    if is_constructor:
+        return (
+            "Get the value in the caller and pass it in, since a constructor cannot await. Or keep the ref in an "
+            "attribute, and write 'await self.ref' in the async methods that need its value"
+        )
+    advice = f"Make the method async, and write {awaits}"
+    if has_async_methods:
+        return advice
+    return (
+        f"{advice}. Other calls can run at an await, so to keep an actor's rule of one call at a time, also write "
+        f"@concoord.replicated(max_concurrency=1)"
+    )
+
+
 def _guess(info: ObjectInfo, method: str) -> str:
     """Return a sentence that names the method which a misspelt name may stand for, or nothing."""
     if method.startswith("_"):  # Libraries look for such names all the time.

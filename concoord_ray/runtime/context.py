@@ -637,6 +637,9 @@ class Effects(Protocol):
     def run_callbacks(self) -> None:
         """Run the callbacks that are scheduled, now."""
 
+    def begin_queued(self, queue: Any, call: Any) -> None:
+        """Take a call out of its ``coroutines.call_queue.CallQueue``, and execute it."""
+
     def call_ray(self, target: Any, args: tuple[Any, ...], kwargs: dict[str, Any], options: dict[str, Any]) -> Any:
         """Make an outgoing call of a task or of an actor's method, and return what its ``.remote()`` returns."""
 

@@ -53,7 +53,7 @@ class ReadOnlyEffects(Effects):
     turn_off = _refusal("cancel a timer")
     parked = _refusal("block")
     settings_changed = has_idle_ttl = audit = _refusal("change its object")
-    waits = answer = _refusal("wake a waiting call")
+    waits = answer = begin_queued = _refusal("wake a waiting call")
     tasks_of = schedule = run_callbacks = store_result = _refusal("wait, start a task or wake one")
     call_ray = outbox_of = note_orders = load_result = _refusal("call Ray, or await a ref")
     sender = _refusal("call another object")

@@ -53,6 +53,9 @@ class Options(TypedDict, total=False):
     ensemble: str | Sequence[str] | None
     #: For ``keyed()``: the object for a key is deleted when it has had no call for this many seconds.
     idle_ttl: float | None
+    #: The most calls of the object that are under way at once. The others wait in order. Reads, releases, timers,
+    #: background tasks and waits in a primitive do not count. By default there is no limit.
+    max_concurrency: int | None
     #: Whether a caller's later calls may pass one whose ``ObjectRef`` arguments are not ready. As in Ray, the default
     #: is False, unless the class has a method that is async or can wait, or ``max_concurrency`` is above 1.
     allow_out_of_order_execution: bool | None

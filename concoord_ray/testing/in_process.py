@@ -30,7 +30,7 @@ from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, s
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.cluster.records.settings import config_of
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.commands import REFUSED, Call, encode_message
+from concoord_ray.protocol.commands import REFUSED, Call, MethodFlag, encode_message
 from concoord_ray.roles.messaging.member_directory import Boot
 from concoord_ray.runtime.timer import LONGEST_DELAY_S
 from concoord_ray.testing.clock import Clock
@@ -55,6 +55,8 @@ _FORKED = "A local ensemble exists only in the test's own process, and this is a
 _LOOK_AGAIN_S = 1.0
 #: How often ``wait_for_waiters`` counts the waiting calls.
 _POLL_S = 0.001
+#: With ``max_concurrency``, even a read or a release may wait.
+_MAY_WAIT = PARKS | int(MethodFlag.LIMITED)
 
 
 class _SteppingClient(Client):
@@ -82,7 +84,7 @@ class _SteppingClient(Client):
             return
         self.begin(call)
         while not call.wait(_LOOK_AGAIN_S):
-            if call.flags & PARKS and self.clock.is_deadlocked() and call.ending is None:
+            if call.flags & _MAY_WAIT and self.clock.is_deadlocked() and call.ending is None:
                 self.replica.check_snapshots()
                 raise ConfigurationError(_FOR_EVER.format(method=getattr(call.command, "method", "This call")))
         if not call.flags & GIVES_BACK:

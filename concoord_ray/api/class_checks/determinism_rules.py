@@ -25,6 +25,7 @@ class Rule(NamedTuple):
 
 _LATER = "await asyncio.sleep(seconds) in an async method, or use concoord.call_later(seconds, self.method)"
 _IN_A_TASK = "do it in a function with @ray.remote, and write 'await task.remote(...)'"
+_CALLS_RAY = "calls Ray or the ensemble, and would do so on every replica"
 
 # fmt: off
 GLOBAL_SEED = Rule("seeds a global generator, which has a new seed in each call",
@@ -40,6 +41,10 @@ RAYS_METRICS = Rule("uses Ray's metrics, which are not exported from replicas",
                     "record them in the caller, or in an actor that reads the object", """
     ray.util.metrics: Counter Gauge Histogram; ray.serve.metrics: Counter Gauge Histogram;
     ray.util.metrics.Counter: inc; ray.util.metrics.Gauge: set; ray.util.metrics.Histogram: observe""", is_sure=False)
+#: The scan completes its advice, which depends on the method and its class.
+BLOCKS_IN_RAY = Rule("blocks every call of the ensemble",
+                     "'await ref', 'await asyncio.gather(*refs)' or 'await asyncio.wait(refs)'", "ray: get wait",
+                     can_run=False)
 #: ``*`` stands for all names in a module's ``__all__``. ``-fspath`` exempts ``fspath`` from a later ``*``.
 #: If two rules have the same name, the first rule applies.
 _RULES = (
@@ -81,13 +86,16 @@ _RULES = (
         socket: socket create_connection create_server getaddrinfo gethostbyname; aiohttp: ClientSession; smtplib: SMTP;
         http.client: HTTPConnection HTTPSConnection; requests: get post put delete request Session;
         httpx: get post put delete request Client"""),
-    Rule("blocks every call of the ensemble", "make the method async, and write 'await ref', "
-         "'await asyncio.gather(*refs)' or 'await asyncio.wait(refs)'", "ray: get wait", can_run=False),
+    BLOCKS_IN_RAY,
     Rule("makes a task or an actor's class, which a replica cannot do", "write 'Worker = ray.remote(...)' outside of "
          "the class, or in the caller, and 'Worker.options(...).remote(...)' in the method", "ray: remote",
          can_run=False),
-    Rule("calls Ray or the ensemble, and would do so on every replica", _IN_A_TASK, """
-        ray: put get_actor get_runtime_context init shutdown nodes cluster_resources;
+    Rule(_CALLS_RAY, f"for a replicated object, write concoord.get(name). For an actor, pass its handle in; or "
+         f"{_IN_A_TASK}", "ray: get_actor"),
+    Rule(_CALLS_RAY, f"for current_actor, write self, which becomes the object's handle in arguments and results. For "
+         f"anything else, {_IN_A_TASK}", "ray: get_runtime_context"),
+    Rule(_CALLS_RAY, _IN_A_TASK, """
+        ray: put init shutdown nodes cluster_resources;
         concoord_ray: delete init inspect list_objects shutdown status"""),
     Rule("asks for an address, which differs between replicas", "number things by a counter of the object",
          "builtins: id", is_sure=False),

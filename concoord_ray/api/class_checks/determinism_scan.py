@@ -22,6 +22,7 @@ from types import CellType, CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from concoord_ray.api.class_checks.determinism_rules import (
+    BLOCKS_IN_RAY,
     GLOBAL_SEED,
     NUMPYS_CLOCK,
     PROCESS_SETTING,
@@ -33,8 +34,10 @@ from concoord_ray.api.class_checks.determinism_rules import (
     Rule,
     find_bans,
 )
-from concoord_ray.protocol.commands import MethodFlag
+from concoord_ray.protocol.commands import MethodFlag, any_has
+from concoord_ray.runtime.accepted_calls import instead_of_blocking
 from concoord_ray.runtime.class_members import find_definition, functions_in
+from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.pickling.class_versions.sent_by_value import is_installed
 
 logger = logging.getLogger(__name__)
@@ -166,6 +169,13 @@ class _ClassScan:
 
     def report(self, file: str, line: int, code_text: str, rule: Rule) -> None:
         """Record a finding for the method that is being read."""
+        if rule is BLOCKS_IN_RAY:
+            advice = instead_of_blocking(
+                rule.instead,
+                is_constructor=self._method.endswith((".__init__", ".__new__")),
+                has_async_methods=any_has(method_flags(self.cls), MethodFlag.ON_LOOP),
+            )
+            rule = rule._replace(instead=advice)
         finding = Finding(self._method, file, line, code_text, rule, is_in_helper=self._is_in_helper)
         self.findings.setdefault((file, line, code_text), finding)
 

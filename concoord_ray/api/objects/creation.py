@@ -16,6 +16,7 @@ from concoord_ray.api.objects.class_encoding import encode_for_ensemble, may_cal
 from concoord_ray.api.objects.class_warnings import (
     has_compared_libraries,
     warn_caller,
+    warn_if_limit_is_lost,
     warn_of_edit,
     warn_of_libraries,
     warn_of_other_arguments,
@@ -27,7 +28,7 @@ from concoord_ray.client.caller_names import current_owner
 from concoord_ray.client.pending_call import GIVES_BACK
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.executor.outgoing.call_arguments import sent_arguments
-from concoord_ray.on_ray.caller.actor_compatibility import check_class_options, with_call_order
+from concoord_ray.on_ray.caller.actor_compatibility import check_class_options, concurrency_limit, with_call_order
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connection_to
 from concoord_ray.on_ray.caller.handle import Handle, resolve_refs, resolve_refs_async
 from concoord_ray.on_ray.caller.reference_counting import CountedReference, watch_end
@@ -77,6 +78,7 @@ class ReplicatedClass(Generic[P, H_co]):
         if lifetime not in (None, "detached", "non_detached"):
             raise ConfigurationError(f'lifetime={lifetime!r}: give "detached" or "non_detached", or remove it.')
         self._idle_ttl_s = _checked_idle_ttl(options.get("idle_ttl"))
+        self._max_concurrency = concurrency_limit(cls, options) or 0
 
     def __repr__(self) -> str:
         return f"<replicated class {self._cls.__module__}.{self._cls.__qualname__}>"
@@ -190,6 +192,7 @@ class ReplicatedClass(Generic[P, H_co]):
         """Return a handle for the ensemble's answer ``info``. Warn if that is an existing object, and differs."""
         warn_of_edit(self._cls, creation, info, connection.plan.name)
         warn_of_other_arguments(info, texts)
+        warn_if_limit_is_lost(connection, creation, info)
         counted_ref = None
         if info.name is None:  # An object without a name is deleted when nothing keeps it.
             if self.chosen.get("lifetime") == "detached":
@@ -244,6 +247,7 @@ class ReplicatedClass(Generic[P, H_co]):
             uses_asyncio=described.uses_asyncio,
             family_keys=family_keys(used, described.methods),
             idle_ttl_s=self._idle_ttl_s,
+            max_concurrency=self._max_concurrency,
             ensembles=ensembles if len(ensembles) > 1 else (),
             creator=Creator(
                 own_job(), site.file, site.line, own_environment() if self._may_call_ray(encoded) else None

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from concoord_ray.api.ensembles.ensemble import advising_take_over
 from concoord_ray.api.objects.class_encoding import encode_for_ensemble
-from concoord_ray.api.objects.class_warnings import EditedClassWarning, warn_caller
+from concoord_ray.api.objects.class_warnings import EditedClassWarning, warn_caller, warn_if_limit_is_lost
 from concoord_ray.api.objects.creation import ClassWithOptions, find_options
 from concoord_ray.api.objects.decorator import check_class
 from concoord_ray.api.objects.lookup import handle_of
@@ -29,7 +29,7 @@ from concoord_ray.errors import (
     SessionExpired,
     UpgradeRefused,
 )
-from concoord_ray.on_ray.caller.actor_compatibility import with_call_order
+from concoord_ray.on_ray.caller.actor_compatibility import concurrency_limit, with_call_order
 from concoord_ray.on_ray.caller.handle import Handle, SpreadHandle
 from concoord_ray.protocol.commands import EndWait, Lookup, ObjectInfo, Upgrade
 from concoord_ray.protocol.lineage import lineage_of
@@ -206,6 +206,7 @@ def _make_command(decorated: ClassWithOptions, migrate: _Migrate, classes: Seque
         uses_asyncio=new_class.uses_asyncio,
         constructed=constructed_attributes(cls),
         migration_id=b"" if migrate is None else _version_of_migration(migrate),
+        max_concurrency=concurrency_limit(cls, decorated.options),
     )
     return command, new_class.may_call_ray
 
@@ -238,6 +239,7 @@ def _upgrade_one(handle: Handle[Any], command: Upgrade) -> None:
     info, cancelled, report = _send_upgrade(handle, command)
     confirm_upgrade(handle.concoord_connection().client, info)
     handle.concoord_update(info)
+    warn_if_limit_is_lost(handle.concoord_connection(), command, info)
     if report.keeps_later:
         has_class = info.about.class_id == command.about.class_id
         earlier = " or ".join(command.class_names) if has_class else command.class_name

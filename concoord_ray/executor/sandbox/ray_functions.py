@@ -10,20 +10,23 @@ from functools import partial
 from typing import Any, NoReturn
 
 from concoord_ray.executor.sandbox.stdlib_patches import Patch
-from concoord_ray.runtime.context import sandboxed_call
+from concoord_ray.protocol.commands import MethodFlag, any_has
+from concoord_ray.runtime.accepted_calls import instead_of_blocking
+from concoord_ray.runtime.context import current, sandboxed_call
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import cancel_call, kill_actor
 
+#: The functions that block, each with what an async method writes instead.
+_AWAITS = {
+    "get": "'await ref' or 'await asyncio.gather(*refs)'",
+    "wait": "'await asyncio.wait(refs, return_when=asyncio.FIRST_COMPLETED)'",
+}
 _REFUSALS = {
-    "get": "cannot block in ray.get. Make the method async, and write 'await ref' or 'await asyncio.gather(*refs)'",
-    "wait": (
-        "cannot block in ray.wait. Make the method async, and write "
-        "'await asyncio.wait(refs, return_when=asyncio.FIRST_COMPLETED)'"
-    ),
     "put": "cannot call ray.put. Pass the value itself, or the ref of a task that returns it",
     # Every other function of Ray calls this one first.
     "init": (
         "can call only Ray's tasks and actors. Use the rest of Ray in a task, and write 'await task.remote()'. "
-        "Import a library's task, or the class of its actor, by its own name, at the top of your file"
+        "Import a library's task, or the class of its actor, by its own name, at the top of your file. For a "
+        "replicated object, write concoord.get(name) in place of ray.get_actor, and self in place of current_actor"
     ),
 }
 
@@ -73,8 +76,21 @@ def ray_patches(ray: Any) -> Iterator[Patch]:
     """Yield the patches for the module ``ray``."""
     yield _RayPatch(ray, "cancel", cancel_call)
     yield _RayPatch(ray, "kill", kill_actor)
+    for name in _AWAITS:
+        yield _RayPatch(ray, name, partial(_refuse_to_block, name))
     for name, text in _REFUSALS.items():
         yield _RayPatch(ray, name, partial(_refuse, text))
+
+
+def _refuse_to_block(name: str, /, *_: Any, **__: Any) -> NoReturn:
+    call = current()
+    info = call.effects.find_object(call.object_id)
+    advice = instead_of_blocking(
+        _AWAITS[name],
+        is_constructor=bool(call.session) and not call.method,
+        has_async_methods=info is None or any_has(info.methods, MethodFlag.ON_LOOP),
+    )
+    _refuse(f"cannot block in ray.{name}. {advice}")
 
 
 def _refuse(text: str, /, *_: Any, **__: Any) -> NoReturn:

@@ -29,6 +29,7 @@ from concoord_ray.errors import (
 from concoord_ray.executor.state_machine.calls.idempotent_calls import IdempotentCalls
 from concoord_ray.executor.state_machine.calls.method_results import MethodResults
 from concoord_ray.executor.state_machine.calls.object_calls import ObjectCalls
+from concoord_ray.executor.state_machine.calls.queued_calls import QueuedCalls
 from concoord_ray.executor.state_machine.calls.session_lifecycle import SessionLifecycle
 from concoord_ray.executor.state_machine.cancellation import Cancellation
 from concoord_ray.executor.state_machine.comparisons.comparison_digests import digest_states
@@ -183,6 +184,9 @@ class StateMachine:
         self._sessions = SessionLifecycle(state, effects, outbox, cancellation, config)
         self._results = MethodResults(state, effects, notes, cancellation)
         self._idempotent_calls = IdempotentCalls(state, effects, answers, self._results, cancellation, config)
+        call_now = partial(self._call, has_waited=True)
+        self._queued_calls = QueuedCalls(state, effects, self._results, self._sessions, call_now, config)
+        effects.begin_queued = self._queued_calls.begin
 
         self.quarantine_modes = QuarantineModes(state, effects, outbox, parked, cancellation, answers)
         self._quarantines = quarantines = Quarantines(state, outbox, self.quarantine_modes)
@@ -542,12 +546,15 @@ class StateMachine:
 
     # The handlers that no other part has.
 
-    def _call(self, session: Session, seq: int, command: Call) -> Answer | None:
-        """Call a method. Return None if the call waits, or is answered already."""
+    def _call(self, session: Session, seq: int, command: Call, *, has_waited: bool = False) -> Answer | None:
+        """Call a method, or queue the call unless it ``has_waited``. Return None if it waits, or is answered."""
         state = self.state
         # A release is never refused, or a crowded session would keep others from its locks.
-        if session.id in self._crowded and not state.objects.gives_back(command):
+        if session.id in self._crowded and not has_waited and not state.objects.gives_back(command):
             return self.outbox.limits.refuse_crowded()
+        record = state.objects.by_id.get(command.object_id)
+        if record and record.tasks and not has_waited and self._queued_calls.must_wait(record, session, command):
+            return self._queued_calls.add(record, session, seq, command)
         if state.differing:
             self._warn_if_differing(session, seq, command)
         if command.key is not None:
@@ -652,6 +659,9 @@ class StateMachine:
     def _call_outside_log(self, effects: ReadEffects, context: CallContext, command: Call) -> object:
         record = self.state.objects.by_id.get(command.object_id)
         if record is not None:
+            if record.tasks and record.tasks.call_queue and context.session in record.tasks.call_queue.lines:
+                # The client then sends it through the log.
+                return refuse(ProtocolViolation("Only the log lets a read wait for its caller's queued calls."))
             effects.note_attributes(record.instance)
         try:
             result = self.state.methods.call(context, command)

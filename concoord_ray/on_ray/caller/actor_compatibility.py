@@ -14,10 +14,11 @@ from weakref import WeakKeyDictionary
 import ray
 
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, ObjectExists
-from concoord_ray.protocol.commands import FURTHER_REF, MethodFlag
-from concoord_ray.runtime.class_members import find_definition, once_if_shipped
+from concoord_ray.protocol.commands import FURTHER_REF, MethodFlag, any_has
+from concoord_ray.runtime.class_members import find_definition, is_shipped, once_if_shipped
+from concoord_ray.runtime.methods import method_flags
 
-#: Ray's options that are accepted with any value and ignored, because a replicated object does not need them.
+#: Ray's options that are accepted with any value. An object needs only the two that ``concurrency_limit`` reads.
 _NEEDLESS = frozenset(
     """concurrency_group concurrency_groups enable_task_events max_concurrency max_restarts
     max_task_retries _labels""".split()  # noqa: SIM905
@@ -45,6 +46,13 @@ _ADVICE = {
 #: Default values of options in ``_ADVICE``. An option that is set to its default is accepted.
 _DEFAULTS = {"max_pending_calls": -1, "scheduling_strategy": "DEFAULT"}
 _DEFAULTS |= {"placement_group": "default", "placement_group_bundle_index": -1}
+
+_NO_GROUPS = (
+    "no limit applies to its calls, not even max_concurrency, so any other call may run while one awaits. Remove "
+    "concurrency_groups to keep max_concurrency, or limit a group's methods with an asyncio.Semaphore"
+)
+#: No object can have this many calls.
+_ANY_NUMBER = 1 << 31
 
 #: The ignored options that this process has warned of, by class.
 _warned: WeakKeyDictionary[type, set[str]] = WeakKeyDictionary()
@@ -121,12 +129,27 @@ def check_class_options(cls: type, options: Mapping[str, Any], own: Iterable[str
     """
     check_options(cls.__name__, {name: value for name, value in options.items() if name not in _OF_A_PROCESS}, own)
     ignored = [name for name, value in options.items() if name in _OF_A_PROCESS and _asks_for_something(name, value)]
+    if options.get("concurrency_groups") and any_has(method_flags(cls), MethodFlag.SUSPENDS):
+        ignored.append("concurrency_groups")
     new = [name for name in ignored if name not in _warned.get(cls, ())]
     if not new:
         return ""
     _warned.setdefault(cls, set()).update(new)
-    reasons = dict.fromkeys(_OF_A_PROCESS[name] for name in new)
+    reasons = dict.fromkeys(_OF_A_PROCESS.get(name, _NO_GROUPS) for name in new)
     return f"{cls.__name__} ignores {' and '.join(new)}: {'. Also, '.join(reasons)}."
+
+
+def concurrency_limit(cls: type, options: Mapping[str, Any]) -> int | None:
+    """Return the most calls that may be under way: 0 for no limit, and None if the options do not say.
+
+    Raises ConfigurationError for a ``max_concurrency`` that Ray would refuse.
+    """
+    limit = options.get("max_concurrency")
+    if limit is not None and (not isinstance(limit, int) or limit < 1):
+        raise ConfigurationError(f"max_concurrency={limit!r}: give a whole number of at least 1, or remove it.")
+    if options.get("concurrency_groups") or is_shipped(cls):
+        return 0
+    return None if limit is None else min(int(limit), _ANY_NUMBER)
 
 
 def with_call_order(cls: type, methods: dict[str, int], options: Mapping[str, Any]) -> dict[str, int]:

@@ -37,6 +37,7 @@ from types import CoroutineType, FunctionType
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from concoord_ray.runtime.coroutines.call_queue import CallQueue, QueuedCall
     from concoord_ray.runtime.coroutines.frames import Frame
     from concoord_ray.runtime.coroutines.later_uses import Arguments, LaterUse, uses_after
     from concoord_ray.runtime.coroutines.loop import Callback, running
@@ -56,6 +57,8 @@ if TYPE_CHECKING:
 _MODULES = {
     "Callback": "loop",
     "running": "loop",
+    "CallQueue": "call_queue",
+    "QueuedCall": "call_queue",
     "CallTask": "tasks",
     "Tasks": "tasks",
     "task_of": "tasks",
@@ -75,11 +78,13 @@ _MODULES = {
 _WITH_CALLBACKS = "asyncio.", "weakref", "_weakrefset"
 __all__ = [
     "Arguments",
+    "CallQueue",
     "CallTask",
     "Callback",
     "Frame",
     "LaterUse",
     "NewCode",
+    "QueuedCall",
     "Tasks",
     "Vanished",
     "all_frames",

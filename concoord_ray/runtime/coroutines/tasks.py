@@ -31,6 +31,7 @@ from concoord_ray.protocol.execution_marker import MADE_PER_TIMEOUT, MARKER
 from concoord_ray.protocol.tags import stored
 from concoord_ray.runtime.context import CallContext, Primitive, Waiter, current, entered
 from concoord_ray.runtime.coroutines import asyncio_private
+from concoord_ray.runtime.coroutines.call_queue import CallQueue
 from concoord_ray.runtime.coroutines.frames import TURN, Frame, frame_for, run_to_end, users_frame
 from concoord_ray.runtime.coroutines.kept_values import RefusedAwait, keep_context, keep_values
 from concoord_ray.runtime.coroutines.loop import LOOP, Callback, Owned, refuse_foreign_task, running
@@ -370,7 +371,7 @@ class CallTask(Task):
 _REMAINS = "What it did before remains in effect."
 
 
-@stored("Tasks")
+@stored("Tasks", version=2)
 class Tasks(Primitive):
     """The tasks of one object, and the calls that wait for them."""
 
@@ -381,6 +382,8 @@ class Tasks(Primitive):
     outbox: Any = None
     #: Its ``outgoing.mailbox.Mailbox``, once it has called another object.
     mailbox: Any = None
+    #: The calls that wait to begin, once ``max_concurrency`` has had to be checked.
+    call_queue: CallQueue | None = None
 
     def __init__(self, object_id: int) -> None:
         self.object_id = object_id
@@ -402,6 +405,13 @@ class Tasks(Primitive):
         if not self._last_number % MADE_PER_TIMEOUT:
             MARKER.extend()
         return self._last_number
+
+    def own_queue(self, limit: int) -> CallQueue:
+        """Return ``call_queue``, and create it at its first use."""
+        if self.call_queue is None:
+            n_calls = sum(isinstance(task, CallTask) for task in self.pending.values())
+            self.call_queue = CallQueue(self, limit, n_calls)
+        return self.call_queue
 
     @staticmethod
     def running() -> Any:
@@ -453,6 +463,8 @@ class Tasks(Primitive):
         """Begin the current call, whose method has returned a coroutine. Return its result, or ``PARKED``."""
         task = CallTask(self, coroutine, current().method)
         task.takes = takes
+        if self.call_queue is not None:
+            self.call_queue.note_task()
         with running():
             task.step()
         if not task.done():
@@ -487,6 +499,8 @@ class Tasks(Primitive):
         if isinstance(task, CallTask):
             failed += task.failed
             self._answer(task)
+            if self.call_queue is not None:
+                self.call_queue.note_end()
         if asyncio_private.is_unretrieved(task):
             starter = self.pending.get(task.starter)
             if isinstance(starter, CallTask):

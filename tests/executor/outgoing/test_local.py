@@ -264,7 +264,8 @@ def test_an_objects_calls_are_bounded(ensemble: LocalEnsemble, monkeypatch: pyte
         (lambda _: ray.get(echo.remote(1)), "await ref"),
         (lambda _: ray.wait([echo.remote(1)]), "asyncio.wait"),
         (lambda _: asyncio.to_thread(print), "await task.remote"),
-        (lambda _: ray.get_actor("name"), "await task.remote"),
+        (lambda _: ray.get_actor("name"), r"concoord.get\(name\).*await task.remote"),
+        (lambda _: ray.get_runtime_context().current_actor, "current_actor, write self"),
         (lambda self: self.method.remote(), "Call it directly"),
     ],
 )

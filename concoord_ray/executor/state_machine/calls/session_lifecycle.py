@@ -2,7 +2,8 @@
 
 Both kinds of end take three steps in this order (Rule R4):
 
-1. Calls such as ``Lock.lost`` are answered, while they still wait.
+1. The releases that ``max_concurrency`` has queued are executed. Any later, they could free the next holder's grant.
+   Then calls such as ``Lock.lost`` are answered, while they still wait.
 2. The other waiting calls are withdrawn.
 3. The grants are released. Any earlier, a released lock could go to a waiting call of the scope that is ending.
 """
@@ -22,6 +23,7 @@ from concoord_ray.executor.state_machine.tables.sessions import Session
 from concoord_ray.protocol.applied import Expiry, LeaseGranted, SessionEnded
 from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.commands import NO_SLOT_AFTER, Entry, ExpireSession, OpenSession, SetLease
+from concoord_ray.runtime import coroutines
 from concoord_ray.runtime.context import Waiter, entered
 
 _TASK_ENDED = CallCancelled(
@@ -108,6 +110,12 @@ class SessionLifecycle:
         state.sessions.remove(session)
         self._outbox.applied.events.append(SessionEnded(session.id))
 
+    def end_stand_in(self, session: Session) -> None:
+        """End a session that has only stood in for a caller that is gone, so that nobody has to be told."""
+        self._cancellation.withdraw(list(session.parked.values()), is_abandoned=True)
+        self._release_holdings(session, list(session.holdings))
+        self._state.sessions.remove(session)
+
     def revoke_grants(self, session: Session, find_waiters: Callable[[], list[Waiter]], refusal: Answer) -> None:
         """Release all that an object holds, and refuse some of its parked calls. Its session goes on."""
         state = self._state
@@ -150,12 +158,22 @@ class SessionLifecycle:
     # The first and the last step of both.
 
     def _announce_loss(self, session: Session, scopes: list[Scope]) -> None:
-        """Let each held primitive answer the calls that wait for these scopes to lose it."""
+        """Execute these scopes' queued releases. Then let each held primitive answer the calls that await its loss."""
+        for waiter in list(session.parked.values()) if session.holdings else ():
+            if self._is_queued_release(session, waiter) and waiter.owner.scope in scopes:
+                self._effects.begin_queued(waiter.primitive, waiter.note)
         with entered(self._effects.own_context()):
             for scope in scopes:
                 for primitive in list(session.holdings.get(scope, ())):
                     if begin_hook(self._state, primitive, "losing"):
                         primitive._losing(scope)
+
+    def _is_queued_release(self, session: Session, waiter: Waiter) -> bool:
+        """Return whether a call waits to release. Without a grant it is only a signal, and keeps its place."""
+        if not self._state.objects.gives_back(waiter) or type(waiter.primitive) is not coroutines.CallQueue:
+            return False
+        held = session.holdings.get(waiter.owner.scope, ())
+        return self._effects.waits(waiter) and any(primitive.object_id == waiter.object_id for primitive in held)
 
     def _release_holdings(self, session: Session, scopes: list[Scope]) -> None:
         with entered(self._effects.own_context()):

@@ -64,6 +64,8 @@ class LogEffects:
     ) -> None:
         self.on_user_code = on_user_code
         self.is_idempotent = False
+        #: The state machine sets this, since it takes all the steps of a call.
+        self.begin_queued: Callable[[Any, Any], None]
         self._marker = marker
 
         self.state = state = ReplicatedState.from_stored(StoredState(ensemble=ensemble), ObjectTable(ensemble, self))

@@ -15,7 +15,7 @@ from concoord_ray.executor.state_machine.tables.keyed_objects import KeyedObject
 from concoord_ray.executor.state_machine.tables.object_table import ObjectTable, refuse_unusable
 from concoord_ray.executor.state_machine.user_code.user_code import Code, StoredCode
 from concoord_ray.protocol.chunks import ChunkedBytes
-from concoord_ray.protocol.commands import Call, Create, ObjectInfo, shares_locks
+from concoord_ray.protocol.commands import Call, Create, ObjectInfo, shares_locks, with_queueing
 from concoord_ray.runtime.context import UNPICKLING, CallContext
 from concoord_ray.runtime.pickling.state.trial_pickling import check_picklable
 from concoord_ray.runtime.pickling.values.arguments import plain_arguments
@@ -89,7 +89,7 @@ class Constructors:
     def _add(self, object_id: int, command: Create, code: Code, group: Group) -> Record:
         """Add an object to the table, without an instance. ``group`` is new, and has no other object."""
         code = group.add_code(code, self._objects.library)
-        methods, about = code.interface_of(command.methods, command.about)
+        methods, about = code.interface_of(with_queueing(command.methods, command.max_concurrency), command.about)
         info = ObjectInfo(
             object_id=object_id,
             name=command.name,
@@ -100,7 +100,7 @@ class Constructors:
             family=object_id if command.is_family else 0,
             ensembles=command.ensembles,
         )
-        record = Record(info, code, group, creator=command.creator)
+        record = Record(info, code, group, creator=command.creator, max_concurrency=command.max_concurrency)
         self._objects.add(record)
         return record
 

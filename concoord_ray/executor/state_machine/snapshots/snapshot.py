@@ -100,6 +100,7 @@ class _StoredObject(msgspec.Struct, array_like=True):
     created_ns: int = 0
     creator: Creator | None = None
     migrations: tuple[bytes, ...] | None = None
+    max_concurrency: int = 0
 
 
 class _StoredGroup(msgspec.Struct, array_like=True):
@@ -399,6 +400,7 @@ class _Draft:
             created_ns=record.created_ns,
             creator=record.creator,
             migrations=record.migrations,
+            max_concurrency=record.max_concurrency,
         )
 
     def list_faults(self) -> list[FaultRecord]:
@@ -471,6 +473,7 @@ def _restore_group(stored: _StoredGroup, data: ChunkedBytes, interfaces: list[_I
             created_ns=member.created_ns,
             creator=member.creator,
             migrations=member.migrations,
+            max_concurrency=member.max_concurrency,
         )
         group.add_stored(record)
     return group

@@ -413,6 +413,8 @@ class Record:
     caches: dict[Any, Any] | None = None
     #: None until the object uses the event loop.
     tasks: coroutines.Tasks | None = None
+    #: The most calls that may be under way; 0 for no limit.
+    max_concurrency: int = 0
     #: The wall time of its creation, and who has created it. They are only reported.
     created_ns: int = 0
     creator: Creator | None = None
@@ -491,6 +493,12 @@ class Record:
     def set_code(self, code: Code) -> None:
         """Use another ``Code``, which the group must have."""
         self.code = code
+
+    def set_limit(self, max_concurrency: int) -> None:
+        """Take up the ``max_concurrency`` of an upgrade, whose data are swapped in."""
+        self.max_concurrency = max_concurrency
+        if self.tasks is not None and self.tasks.call_queue is not None:
+            self.tasks.call_queue.set_limit(max_concurrency)
 
     def note_upgrade(self, info: ObjectInfo, migrations: tuple[bytes, ...] | None, sent_ids: Iterable[bytes]) -> None:
         """Record an upgrade, before ``set_code``. ``sent_ids`` are the other versions that it has brought."""

@@ -76,7 +76,9 @@ class KeyedObjects:
         info = msgspec.structs.replace(
             family.info, object_id=object_id, name=name, key_text=key_text, ensembles=(), shards=()
         )
-        record = Record(info, family.code, group, past_classes=family.past_classes)
+        record = Record(
+            info, family.code, group, past_classes=family.past_classes, max_concurrency=family.max_concurrency
+        )
         self._objects.add(record)
         return record
 

@@ -27,7 +27,7 @@ from concoord_ray.protocol.commands import Call, MethodFlag, ObjectInfo
 from concoord_ray.protocol.family_keys import CONFIGURE, FamilyKey, keyed_name
 from concoord_ray.protocol.lineage import are_related
 from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS, object_of
-from concoord_ray.runtime.context import CallContext, Effects
+from concoord_ray.runtime.context import CallContext, Effects, Waiter
 from concoord_ray.runtime.pickling.sampled_walk import in_turn
 
 #: The flags as plain ints, because each operation on an enum flag takes half a microsecond.
@@ -169,7 +169,7 @@ class ObjectTable:
         record = self.by_id.get(object_id)
         return record is None or (method != CONFIGURE and bool(record.info.methods.get(method, _READONLY) & _READONLY))
 
-    def gives_back(self, command: Call | CallContext) -> bool:
+    def gives_back(self, command: Call | CallContext | Waiter) -> bool:
         """Return whether the called method gives back a grant, as ``release`` does."""
         record = self.by_id.get(command.object_id)
         return record is not None and bool(record.info.methods.get(command.method, 0) & _GIVES_BACK)

@@ -38,7 +38,7 @@ from concoord_ray.executor.state_machine.upgrades.upgrade_checks import (
     refuse_if_field_is_missed,
 )
 from concoord_ray.executor.state_machine.user_code.user_code import Code, Library
-from concoord_ray.protocol.commands import Upgrade
+from concoord_ray.protocol.commands import Upgrade, with_queueing
 from concoord_ray.protocol.execution_marker import mark
 from concoord_ray.protocol.user_code_faults import FaultKind
 from concoord_ray.runtime import coroutines
@@ -78,12 +78,19 @@ def is_needed(record: Record, command: Upgrade) -> bool:
     """Return whether an upgrade changes an object.
 
     An upgrade to a version that the object has, or has had, does nothing. But if the object's group has code for
-    another version of Python, an upgrade to the present version brings new copies of the classes.
+    another version of Python, an upgrade to the present version brings new copies of the classes. So does one with
+    another ``max_concurrency``.
     """
     if not is_known(record, command):
         return True
+    if _limit_after(record, command) != record.max_concurrency and not has_later_classes(record, command):
+        return True
     is_present = command.about.class_id == record.info.about.class_id or _is_recompiled(record, command)
     return is_present and not all(code.is_runnable for code in record.group.codes)
+
+
+def _limit_after(record: Record, command: Upgrade) -> int:
+    return record.max_concurrency if command.max_concurrency is None else command.max_concurrency
 
 
 def has_later_classes(record: Record, command: Upgrade) -> bool:
@@ -152,6 +159,8 @@ def _upgrade(objects: ObjectTable, records: Sequence[Record], command: Upgrade, 
             for copy in copies:
                 copy.commit()
             copies.clear()
+            for record in records:
+                record.set_limit(_limit_after(record, command))
     finally:
         for copy in copies:
             copy.discard()
@@ -338,7 +347,7 @@ def _migrate_object(copy: _Migrating, record: Record, command: Upgrade) -> bool:
 def _describe_anew(record: Record, command: Upgrade, code: Code) -> None:
     """Give an object the ``info``, ``past_classes`` and ``migrations`` that it has after an upgrade to ``code``."""
     version = next_version(record, command)
-    methods, about = code.interface_of(command.methods, command.about)
+    methods, about = code.interface_of(with_queueing(command.methods, _limit_after(record, command)), command.about)
     info = msgspec.structs.replace(
         record.info, class_name=command.class_name, methods=methods, about=about, version=version
     )

@@ -1,0 +1,217 @@
+"""``max_concurrency`` as a program sees it. The ensemble is saved and loaded at every step."""
+
+from __future__ import annotations
+
+import asyncio
+import warnings
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import ray
+
+import concoord_ray as concoord
+from concoord_ray.testing import LocalEnsemble, local
+
+replicated: Any = concoord.replicated
+PATIENCE_S = 30
+
+
+@pytest.fixture(autouse=True)
+def ensemble() -> Iterator[LocalEnsemble]:
+    with local(restart_every_call=True) as ensemble:
+        yield ensemble
+
+
+@ray.remote
+def price_of_tea() -> int:
+    return 60
+
+
+@replicated
+class Prices:
+    def __init__(self, is_open: bool = True) -> None:
+        self.opened = asyncio.Event()
+        if is_open:
+            self.open()
+
+    def open(self) -> None:
+        self.opened.set()
+
+    async def of(self, _item: str) -> int:
+        await self.opened.wait()
+        return 60
+
+
+@replicated
+class Wallet:
+    def __init__(self, prices: Any) -> None:
+        self.prices = prices
+        self.coins = 100
+
+    async def buy(self) -> int:
+        if self.coins >= 60:
+            price = await self.prices.of.remote("tea")
+            self.coins -= price
+        return self.coins
+
+    def add(self, coins: int) -> int:
+        self.coins += coins
+        return self.coins
+
+    @concoord.readonly
+    def balance(self) -> int:
+        return self.coins
+
+
+AnyPrices: Any = Prices
+AnyWallet: Any = Wallet
+OneAtATime = AnyWallet.options(max_concurrency=1)
+
+
+@pytest.fixture
+def prices() -> Any:
+    """Prices that are told only after ``open``."""
+    return AnyPrices.remote(is_open=False)
+
+
+def buy_thrice(wallet: Any, prices: Any) -> Any:
+    refs = [wallet.buy.remote() for _ in range(3)]
+    prices.open()
+    return ray.get(refs, timeout=PATIENCE_S)
+
+
+@pytest.mark.parametrize(("limit", "expected"), [(1, [40, 40, 40]), (2, [40, -20, -20]), (None, [40, -20, -80])])
+def test_the_limit_keeps_a_wallet_from_being_overdrawn(prices: Any, limit: int | None, expected: list[int]) -> None:
+    assert buy_thrice(AnyWallet.options(max_concurrency=limit).remote(prices), prices) == expected
+
+
+def test_each_key_of_a_family_has_the_limit_and_is_not_idle_while_calls_wait(
+    ensemble: LocalEnsemble, prices: Any
+) -> None:
+    wallets = OneAtATime.options(name="wallets", idle_ttl=10).keyed(prices)
+    refs = [wallets["ann"].buy.remote(), wallets["ann"].add.remote(1)]
+    assert wallets["bob"].add(1) == 101
+    ensemble.advance(15)
+    assert "bob" not in wallets
+    refs.append(wallets["ann"].balance.remote())
+    prices.open()
+    assert ray.get(refs, timeout=PATIENCE_S) == [40, 41, 41]
+
+
+def test_a_plain_call_is_shown_and_can_be_cancelled_or_time_out_or_have_a_key(prices: Any) -> None:
+    wallet = OneAtATime.remote(prices)
+    bought = wallet.buy.remote()
+    cancelled = wallet.add.remote(1000)
+    once = [wallet.add.options(idempotency_key="gift").remote(1) for _ in range(2)]
+    waiting = [call for use in concoord.ps().used for call in use.waiting if call.method == "add"]
+    assert [call.name for call in waiting] == ["queued by max_concurrency=1"] * 3
+    ray.cancel(cancelled)
+    with pytest.raises(concoord.CallTimeout, match="has done nothing"):
+        wallet.add.options(timeout=0.01)(1000)
+    balance = wallet.balance.remote()
+    prices.open()
+    assert ray.get([bought, *once, balance], timeout=PATIENCE_S) == [40, 41, 41, 41]
+
+
+def test_a_queued_call_keeps_its_unnamed_object_alive(prices: Any) -> None:
+    wallet = OneAtATime.remote(prices)
+    refs = [wallet.buy.remote(), wallet.add.remote(1)]
+    del wallet
+    prices.open()
+    assert ray.get(refs, timeout=PATIENCE_S) == [40, 41]
+
+
+def test_a_call_that_can_never_begin_is_reported(prices: Any) -> None:
+    wallet = OneAtATime.remote(prices)
+    refs = [wallet.buy.remote(), wallet.add.remote(1)]
+    for method in (lambda: wallet.add(1), wallet.balance):
+        with pytest.raises(concoord.ConfigurationError, match="for ever"):
+            method()
+    del refs
+
+
+def test_an_existing_object_gets_the_limit_by_an_upgrade_as_a_warning_advises(prices: Any) -> None:
+    AnyWallet.options(name="wallet").remote(prices)
+    finding = OneAtATime.options(name="wallet", get_if_exists=True)
+    with pytest.warns(concoord.ArgumentsIgnored, match="has no limit; max_concurrency=1 is ignored"):
+        wallet = finding.remote(prices)
+    concoord.upgrade(wallet, OneAtATime)
+    assert buy_thrice(finding.remote(prices), prices) == [40, 40, 40]
+
+
+def test_with_concurrency_groups_there_is_no_limit_and_one_warning(prices: Any) -> None:
+    options = {"max_concurrency": 1, "concurrency_groups": {"io": 2}}
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        replicated(**options)(type("Plain", (), {"method": lambda _: None})).remote()
+        wallets = [AnyWallet.options(**options).remote(prices) for _ in range(2)]
+    assert [str(each.message).partition(":")[0] for each in caught] == ["Wallet ignores concurrency_groups"]
+    assert buy_thrice(wallets[0], prices) == [40, -20, -80]
+
+
+def test_a_shipped_class_has_no_limit() -> None:
+    queue = concoord.Queue.options(max_concurrency=1).remote()
+    assert queue.concoord_info().methods == concoord.Queue.remote().concoord_info().methods
+
+
+@pytest.mark.parametrize("limit", [0, -1, 1.5, "1"])
+def test_a_limit_that_is_no_count_is_refused(limit: Any) -> None:
+    with pytest.raises(concoord.ConfigurationError, match="at least 1"):
+        AnyWallet.options(max_concurrency=limit)
+
+
+class Blocks:
+    def buy(self) -> Any:
+        return ray.get(price_of_tea.remote())
+
+
+class BlocksBesideAsync(Blocks):
+    async def sell(self) -> None:
+        pass
+
+
+class BlocksAtFirst:
+    def __init__(self) -> None:
+        self.price = ray.wait([price_of_tea.remote()])
+
+    def buy(self) -> None:
+        pass
+
+
+@pytest.mark.parametrize("determinism", ["refuse", "ignore"])
+@pytest.mark.parametrize(
+    ("cls", "advised"),
+    [
+        (Blocks, {"Make the method async", "max_concurrency=1"}),
+        (BlocksBesideAsync, {"Make the method async"}),
+        (BlocksAtFirst, {"pass it in"}),
+    ],
+)
+def test_the_refusal_of_blocking_fits_the_method_and_its_class(cls: type, advised: set[str], determinism: str) -> None:
+    with pytest.raises((concoord.NotDeterministic, TypeError)) as caught:
+        replicated(determinism=determinism)(type("Shop", (cls,), {})).remote().buy()
+    assert {
+        text for text in ("Make the method async", "max_concurrency=1", "pass it in") if text in str(caught.value)
+    } == advised
+
+
+@replicated(max_concurrency=1)
+class Advised:
+    def __init__(self) -> None:
+        self.ref = price_of_tea.remote()
+
+    async def price(self) -> Any:
+        return await self.ref
+
+    def me(self) -> Any:
+        return self
+
+    def find(self, name: str) -> Any:
+        return concoord.get(name)
+
+
+def test_the_advice_for_a_constructor_and_for_rays_lookups_can_be_followed() -> None:
+    any_advised: Any = Advised
+    shop = any_advised.options(name="shop").remote()
+    assert (shop.price(), shop.me(), shop.find("shop")) == (60, shop, shop)
