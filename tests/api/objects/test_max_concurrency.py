@@ -9,8 +9,12 @@ from typing import Any
 
 import pytest
 import ray
+from msgspec.structs import replace
 
 import concoord_ray as concoord
+from concoord_ray.executor.state_machine.methods import constructors
+from concoord_ray.executor.state_machine.upgrades import upgrade
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE
 from concoord_ray.testing import LocalEnsemble, local
 
 replicated: Any = concoord.replicated
@@ -150,9 +154,20 @@ def test_with_concurrency_groups_there_is_no_limit_and_one_warning(prices: Any) 
     assert buy_thrice(wallets[0], prices) == [40, -20, -80]
 
 
+def test_an_ensemble_that_drops_the_option_causes_a_warning(prices: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    requests = prices.concoord_connection().client.tracker.requests
+    monkeypatch.setattr(requests, "leading", replace(requests.leading, release=OLDEST_RELEASE))
+    for module in (constructors, upgrade):
+        monkeypatch.setattr(module, "with_queueing", lambda methods, _: methods)
+    with pytest.warns(UserWarning, match=f"max_concurrency=1 is ignored: the ensemble has .* {OLDEST_RELEASE}"):
+        wallet = OneAtATime.remote(prices)
+    with pytest.warns(UserWarning, match="max_concurrency=1 is ignored"):
+        concoord.upgrade(wallet, OneAtATime)
+
+
 def test_a_shipped_class_has_no_limit() -> None:
-    queue = concoord.Queue.options(max_concurrency=1).remote()
-    assert queue.concoord_info().methods == concoord.Queue.remote().concoord_info().methods
+    queues: list[Any] = [concoord.Queue.options(max_concurrency=limit).remote() for limit in (1, None)]
+    assert queues[0].concoord_info().methods == queues[1].concoord_info().methods
 
 
 @pytest.mark.parametrize("limit", [0, -1, 1.5, "1"])

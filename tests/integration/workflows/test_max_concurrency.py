@@ -72,7 +72,7 @@ def test_queued_calls_can_be_cancelled_and_keep_their_places_through_a_failover(
     refs += [journal.write.remote(5), journal.sign.remote()]
     assert not event.is_set()  # A read of another object waits for none of them.
     ray.cancel(refs.pop(3))
-    until(lambda: [use.n_waiting for use in concoord.ps("queued").used if use.class_name == "Journal"] == [8])
+    until(lambda: [use.n_waiting for use in concoord.ps(ensemble="queued").used if use.class_name == "Journal"] == [8])
     Faults(ensemble).kill_leader()
     refs.append(journal.write.remote(6))
     event.set()
