@@ -112,7 +112,7 @@ class SessionLifecycle:
 
     def end_stand_in(self, session: Session) -> None:
         """End a session that has only stood in for a caller that is gone, so that nobody has to be told."""
-        self._cancellation.withdraw(list(session.parked.values()), is_abandoned=True)
+        self._cancellation.withdraw(list(session.parked.values()), Departure.ABANDONED)
         self._release_holdings(session, list(session.holdings))
         self._state.sessions.remove(session)
 
