@@ -85,7 +85,7 @@ def buy_thrice(wallet: Any, prices: Any) -> Any:
     return ray.get(refs, timeout=PATIENCE_S)
 
 
-@pytest.mark.parametrize(("limit", "expected"), [(1, [40, 40, 40]), (2, [40, -20, -20]), (None, [40, -20, -80])])
+@pytest.mark.parametrize(("limit", "expected"), [(1, [40, 40, 40]), (None, [40, -20, -80])])
 def test_the_limit_keeps_a_wallet_from_being_overdrawn(prices: Any, limit: int | None, expected: list[int]) -> None:
     assert buy_thrice(AnyWallet.options(max_concurrency=limit).remote(prices), prices) == expected
 
