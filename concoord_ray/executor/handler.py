@@ -19,7 +19,8 @@ from concoord_ray.protocol.applied import TurnTaken
 from concoord_ray.protocol.batches import Batch
 from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.client_messages import Reply
-from concoord_ray.protocol.decoding import decode_batch
+from concoord_ray.protocol.commands import NO_SESSION, Deliver
+from concoord_ray.protocol.decoding import command_of, decode_batch
 from concoord_ray.protocol.execution_marker import MARKER, mark
 from concoord_ray.protocol.executor_messages import (
     PIECE_BYTES,
@@ -33,6 +34,7 @@ from concoord_ray.protocol.executor_messages import (
     Save,
     Saved,
 )
+from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS
 from concoord_ray.protocol.snapshots import SnapshotUnusable
 from concoord_ray.protocol.user_code_faults import OUTSIDE_LOG, FaultRecord
 from concoord_ray.runtime.pickling.state.state import named
@@ -49,6 +51,7 @@ class RequestHandler:
 
     def __init__(self, ensemble: str, config: Config) -> None:
         self.machine = StateMachine(ensemble, config, on_user_code=SANDBOX.seed_generators)
+        self.machine.offer_sizes.is_timed = True
         self._pieces: list[bytes] = []
         self._trimmer = Trimmer()
         self._has_kept_garbage = False
@@ -98,6 +101,10 @@ class RequestHandler:
                 batch = decode_batch(value)
                 if batch.turn:
                     self._take_turn(batch, len(batch.turn), job)
+                elif len(batch.entries) > 1 and _is_of_objects(batch):
+                    began_s = time.monotonic()
+                    machine.apply_batch(state.next_slot, batch, job.fault_records)
+                    machine.offer_sizes.note_time(batch.entries, time.monotonic() - began_s)
                 else:
                     machine.apply_batch(state.next_slot, batch, job.fault_records)
                 if state.next_slot < end_slot and time.monotonic() > until_s:
@@ -179,6 +186,12 @@ class RequestHandler:
             warnings.simplefilter("ignore", category)
         warnings.showwarning = collect  # type: ignore[assignment]
         return texts
+
+
+def _is_of_objects(batch: Batch) -> bool:
+    """Return whether a batch has the calls that objects make of each other, or their answers."""
+    first = batch.entries[0]
+    return first.session > OBJECT_SESSIONS or (first.session == NO_SESSION and type(command_of(first)) is Deliver)
 
 
 def _fault_of(error: BaseException) -> FaultRecord:

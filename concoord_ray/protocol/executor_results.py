@@ -7,6 +7,9 @@ import msgspec
 from concoord_ray.errors import FrameTooLarge
 from concoord_ray.protocol.user_code_faults import FaultRecord
 
+#: The share of a limit from which the status warns. The alert rules have the same.
+NEAR_LIMIT = 0.8
+
 
 class Differences(msgspec.Struct, frozen=True, array_like=True, tag=15, tag_field="type"):
     """Follower to leader: with all slots below ``slot``, I differ from your digests in the log (Rule R26)."""
@@ -42,6 +45,8 @@ class Usage(msgspec.Struct, frozen=True):
     #: The ensemble time at which all idempotency keys have expired. Only the next calls remove them.
     keys_until_ns: int = 0
     notes: tuple[TimedNote, ...] = ()
+    #: The warnings of the limits on objects' own calls. Only the executor can name the class that uses most of one.
+    warnings: tuple[str, ...] = ()
 
     def notes_at(self, time_ns: int) -> tuple[str, ...]:
         """Return the texts of the notes that apply at a later ensemble time, if there have been no calls since."""

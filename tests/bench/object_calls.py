@@ -8,9 +8,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+import timeit
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from typing import Any
+
+import ray
 
 import concoord_ray as concoord
 from tests.bench.measure import Row, Samples, latencies, rows
@@ -21,6 +25,9 @@ _CALLS_PER_SAMPLE = 20
 _AT_ONCE = 1000
 _WAITING_KEYS = 10_000
 _PAST_CALLERS = 100_000
+_SLOW_CALLS = 300
+_SLOW_S = 0.01
+_LARGE_BYTES = 2_000_000
 
 
 class Caller:
@@ -57,6 +64,28 @@ class Caller:
     def stop(self) -> None:
         """End ``play``."""
         self.is_playing = False
+
+    async def catch_all(self, jobs: Any) -> None:
+        """Take jobs until ``stop``, whatever fails."""
+        self.is_playing = True
+        while self.is_playing:
+            with contextlib.suppress(Exception):
+                async with jobs.processing():
+                    pass
+
+    def compute(self, n_steps: int) -> None:
+        """Keep the executor busy."""
+        sum(range(n_steps))
+
+    async def flood(self, other: Any, n_steps: int) -> None:
+        """Await many slow calls together."""
+        await asyncio.gather(*[other.compute.remote(n_steps) for _ in range(_SLOW_CALLS)])
+
+    def double(self, family: Any, key: int, data: bytes) -> None:
+        """Call two more keys, which do the same."""
+        for child in (2 * key, 2 * key + 1):
+            with contextlib.suppress(concoord.Overloaded):
+                family[child % 1000].double.remote(family, child % 1000, data)
 
     def queue_up(self, permits: Any, turns: Any) -> None:
         """Wait for a permit again and again, and hold it until a client takes an item from the full queue ``turns``."""
@@ -122,19 +151,59 @@ def _beside_exchange(ensemble: str, rounds: int) -> list[Row]:
     counter = concoord.Counter.options(ensemble=ensemble).remote()
     callers = _callers(ensemble)
     player, other = callers.remote(), callers.remote()
+    jobs: Any = concoord.WorkQueue.options(ensemble=ensemble).remote()
+    concoord.delete(jobs)
     beside = "a write beside an endless exchange"
-    samples = {_DIRECT: Samples(), beside: Samples()}
+    catching = "a write beside a loop over a deleted queue"
+    samples = {_DIRECT: Samples(), beside: Samples(), catching: Samples()}
 
     def measure(name: str) -> None:
         samples[name].rounds += latencies({"": counter.increment}, rounds=1, calls_per_round=200, warm_up=50)[""].rounds
 
     for _ in range(rounds):
         measure(_DIRECT)
-        playing = player.play.remote(other)
-        measure(beside)
-        player.stop()
-        playing.future().result(timeout=60)
-    return rows(samples, _DIRECT, {beside: 3.0})
+        for name, loop, callee in [(beside, player.play, other), (catching, player.catch_all, jobs)]:
+            playing = loop.remote(callee)
+            measure(name)
+            player.stop()
+            playing.future().result(timeout=60)
+    loops = {beside: samples[beside], catching: samples.pop(catching)}
+    return rows(samples, _DIRECT, {beside: 3.0}) + rows(loops, beside, {catching: 1.2})[1:]
+
+
+def _beside_flood(ensemble: str, rounds: int) -> list[Row]:
+    counter = concoord.Counter.options(ensemble=ensemble).remote()
+    callers = _callers(ensemble)
+    caller, slow = callers.remote(), callers.remote()
+    n_steps = int(100_000 * _SLOW_S / min(timeit.repeat(partial(Caller().compute, 100_000), number=1)))
+    of_process = "a write beside a process's flood of slow calls"
+    of_object = "a write beside an object's flood of slow calls"
+    floods = {
+        of_process: lambda: ray.get([slow.compute.remote(n_steps) for _ in range(_SLOW_CALLS)]),
+        of_object: partial(caller.flood, slow, n_steps),
+    }
+    samples = {name: Samples() for name in floods}
+    with ThreadPoolExecutor(1) as pool:
+        for name, flood in [*floods.items()] * rounds:
+            flooding = pool.submit(flood)
+            times: list[float] = []
+            while not wait([flooding], timeout=_SLOW_S).done:
+                times += latencies({"": counter.increment}, rounds=1, calls_per_round=1, warm_up=0)[""].sorted_s
+            flooding.result()
+            samples[name].rounds.append(times)
+    return rows(samples, of_process, {of_object: 1.5})
+
+
+def _doubling(ensemble: str, _rounds: int) -> list[Row]:
+    family = _callers(ensemble).options(name="doubling").keyed()
+    family[1].double(family, 1, bytes(_LARGE_BYTES))
+    n_open = 0
+    for _ in range(15):
+        time.sleep(1)
+        n_open = max(n_open, concoord.ps(ensemble=ensemble).n_outgoing)
+    concoord.delete("doubling", ensemble=ensemble)
+    _wait_until(lambda: not concoord.ps(ensemble=ensemble).n_outgoing)
+    return [Row.of_count("MB of open calls, when each makes two more for 15 s", n_open * _LARGE_BYTES >> 20, 768)]
 
 
 def _queue_up(ensemble: str, n_keys: int) -> Callable[[], object]:
@@ -166,7 +235,14 @@ def _after_many_callers(ensemble: str, rounds: int) -> list[Row]:
     return rows(samples, _DIRECT, {after: 1.2})
 
 
-MEASURES = {"call": _awaited_call, "exchange": _beside_exchange, "waiters": _hand_over, "past": _after_many_callers}
+MEASURES = {
+    "call": _awaited_call,
+    "exchange": _beside_exchange,
+    "flood": _beside_flood,
+    "waiters": _hand_over,
+    "past": _after_many_callers,
+    "doubling": _doubling,
+}
 
 
 def object_calls(ensemble: str, rounds: int, chosen: str = "all") -> list[Row]:

@@ -210,7 +210,7 @@ def _status_of(
     load = (furthest and furthest.load) or ExecutorLoad()
     archive = archive_requests.best_report(reports)
     has_ended = archive is not None and archive.is_ending  # Then its leader serves no calls.
-    near_limits = limit_warnings(reports, plan.config)
+    near_limits = limit_warnings(reports, plan.config) + (() if furthest is None else furthest.state_warnings)
     drifting = () if furthest is None else tuple(warning.text for warning in furthest.divergences)
     tolerance = observed.tolerance()
     return EnsembleStatus(

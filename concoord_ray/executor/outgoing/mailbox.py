@@ -39,6 +39,9 @@ from concoord_ray.runtime.pickling.values.values import Objects, encode
 
 #: The limit on the ``_room_for`` all open calls of one object. It allows 131,072 small ones.
 MOST_BYTES = 512 << 20
+#: The limits for the objects of one class together, and for all objects.
+MOST_BYTES_OF_CLASS = 768 << 20
+MOST_BYTES_OF_ALL = 1024 << 20
 _LEAST_BYTES = 4 << 10
 #: The most errors that wait to be read. Beyond that the oldest is reported, although its ref may still be awaited.
 _MOST_UNREAD = 1000
@@ -66,6 +69,12 @@ class Sender(Protocol):
 
     def send(self, object_id: int, command: Command, after: tuple[int, ...] = ()) -> int:
         """Have a command proposed, and return its seq. Raises FrameTooLarge."""
+
+    def check_room(self, object_id: int, label: str, used_bytes: int, room_bytes: int) -> None:
+        """Raise Overloaded if the open calls of all objects, or of this one's class, leave no room for one more."""
+
+    def note_room(self, object_id: int, used_bytes: int) -> None:
+        """Record the size of an object's open calls."""
 
     def note_call(self, object_id: int, call: Call, arguments: Any) -> None:
         """Add a call to the digests by which replicas and replays are compared."""
@@ -210,6 +219,11 @@ class Mailbox(AlwaysPicklable):
         self._acquires: dict[Acquire, tuple[Any, str]] = {}
         self._used_bytes = 0
 
+    @property
+    def used_bytes(self) -> int:
+        """The size that the open calls count as."""
+        return self._used_bytes
+
     # For the object's code.
 
     def call(self, handle: Any, label: str, command: Call, flags: int, releases: Acquire | None) -> OpenCall:
@@ -222,6 +236,10 @@ class Mailbox(AlwaysPicklable):
                 f"not called. Await some of them first, or limit them with an asyncio.Semaphore."
             )
             raise inner(Overloaded(text))
+        sender = current().effects.sender()
+        # Nor is an object's only call, if it is small. So a flood does not reach those that await their calls in turn.
+        if (self.calls or room_bytes > _LEAST_BYTES) and not flags & _GIVES_BACK:
+            sender.check_room(self.object_id, label, self._used_bytes, room_bytes)
         after: tuple[int, ...] = ()
         if releases is not None:
             after = (releases.seq if releases.era == self.era else 0,)
@@ -232,6 +250,7 @@ class Mailbox(AlwaysPicklable):
         site = command.site or CallSite()
         self.calls[seq] = OpenCall(ref, handle, command.owner, site, flags, current().effects.time_ns, room_bytes)
         self._used_bytes += room_bytes
+        sender.note_room(self.object_id, self._used_bytes)
         return self.calls[seq]
 
     def _send(self, command: Command, after: tuple[int, ...] = ()) -> int:

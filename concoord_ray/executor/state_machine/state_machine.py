@@ -42,6 +42,7 @@ from concoord_ray.executor.state_machine.inspection.lookups_and_listings import 
     find_status_notes,
     uses_of_session,
 )
+from concoord_ray.executor.state_machine.inspection.outgoing_reports import find_flood_warnings
 from concoord_ray.executor.state_machine.lifecycle.audit import AUDITED_COMMANDS, execute_audited
 from concoord_ray.executor.state_machine.lifecycle.object_creation import Creation
 from concoord_ray.executor.state_machine.lifecycle.object_deletion import Deletion
@@ -200,6 +201,7 @@ class StateMachine:
         self._families = Families(state, effects, notes, creation, self._faults)
         self._idle_keys = IdleKeys(state, effects, deletion, config)
         self._object_calls = ObjectCalls(state, effects, cancellation, self._sessions, self._faults, deletion, config)
+        self.offer_sizes = self._object_calls.sizes
 
         self._handlers = self._make_handlers(creation, upgrades, resumption)
 
@@ -269,7 +271,8 @@ class StateMachine:
         }
         shares = {setting: count / getattr(config, setting) for setting, count in used.items()}
         keys_until_ns = NEVER if state.waiting_keys else state.keys.last_used_ns + int(config.idempotency_ttl_s * 1e9)
-        return Usage(shares, min(keys_until_ns, NEVER), find_status_notes(state, self.effects))
+        notes = find_status_notes(state, self.effects)
+        return Usage(shares, min(keys_until_ns, NEVER), notes, tuple(find_flood_warnings(state, config)))
 
     # Slots.
 

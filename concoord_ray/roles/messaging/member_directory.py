@@ -226,6 +226,8 @@ class MemberReport(msgspec.Struct, frozen=True, array_like=True):
     unserved_jobs: tuple[str, ...] = ()
     #: Replicas: the notes of ``Usage``. Not in reports to the registries.
     state_notes: tuple[str, ...] = ()
+    #: Replicas: the warnings of ``Usage``. Not in reports to the registries.
+    state_warnings: tuple[str, ...] = ()
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=40, tag_field="type"):

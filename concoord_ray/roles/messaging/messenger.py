@@ -272,6 +272,7 @@ class Messenger(PeerHandler):
             sizes=Sizes(),
             polling="",
             state_notes=(),
+            state_warnings=(),
         )
         report = encode(Report(short))
         for registry in self._registries.values():

@@ -10,10 +10,10 @@ import time
 from collections.abc import Collection
 
 from concoord_ray.config import Config
+from concoord_ray.protocol.executor_results import NEAR_LIMIT
 from concoord_ray.roles.messaging.member_directory import MemberReport
 
-#: The share of a limit, and of a certificate's life, from which the status warns. The alert rules have the same.
-_LIMIT_SHARE = 0.8
+#: The share of a certificate's life from which the status warns. The alert rules have the same.
 _LIFE_SHARE = 0.9
 
 #: By limit: what can be done instead of raising it.
@@ -44,7 +44,7 @@ def limit_warnings(reports: Collection[MemberReport], config: Config) -> tuple[s
     warnings = []
     for name in _REMEDIES:
         share = max((report.limits.get(name, 0) for report in reports), default=0)
-        if share >= _LIMIT_SHARE:
+        if share >= NEAR_LIMIT:
             warnings.append(_limit_warning(name, share, config))
     warnings += [_certificate_warning(report) for report in reports if life_used(report) >= _LIFE_SHARE]
     return tuple(dict.fromkeys(warnings))  # The members of a node share its certificate.

@@ -22,6 +22,7 @@ from itertools import islice
 
 from concoord_ray.config import Config
 from concoord_ray.errors import LOST_BY, Quarantined, SessionExpired
+from concoord_ray.executor.state_machine.calls.offer_sizes import OfferSizes
 from concoord_ray.executor.state_machine.calls.session_lifecycle import SessionLifecycle
 from concoord_ray.executor.state_machine.cancellation import Cancellation, Departure
 from concoord_ray.executor.state_machine.effects.call_sender import RECEIVING, find_mailbox
@@ -51,14 +52,6 @@ from concoord_ray.protocol.object_sessions import object_of, session_of
 from concoord_ray.runtime.context import CallContext, Waiter, entered
 from concoord_ray.runtime.pickling.references import ids_of_handles
 
-#: The limits of one offer, and so of what a client's call may have to wait for. A larger entry is offered alone.
-_OFFERED_ENTRIES = 64
-_OFFERED_BYTES = 1 << 20
-_ENVELOPE_BYTES = 40
-#: An offer grows by this much for each entry that clients have had between two offers, up to the second number. Else a
-#: stream of calls that each call another object would outrun those calls.
-_ENTRIES_PER_CLIENTS = 8
-_MOST_ENTRIES = 4096
 _KILLED = "An operator has ended the session of this object, which has released all that it held."
 _REVOKED = (
     "This release is too late, so nothing was released. The object has lost its grants since it acquired: by "
@@ -90,11 +83,10 @@ class ObjectCalls:
         self._sessions = sessions
         self._faults = faults
         self._deletion = deletion
-        self._offered_bytes = min(_OFFERED_BYTES, config.max_payload_bytes // 2)
         self._crowded_bytes = config.max_unacknowledged_bytes
-        #: The size of the next offer, and the clients' entries since the last. Replicas may differ in these.
-        self._n_offered = _OFFERED_ENTRIES
-        self._n_of_clients = 0
+        self.sizes = OfferSizes(state, config)
+        #: The value of ``CallSender.n_sent`` at the last ``note_slot``.
+        self._n_sent = 0
         self._is_objects_slot = False
 
     # Offers.
@@ -102,11 +94,11 @@ class ObjectCalls:
     def note_slot(self, n_entries: int) -> None:
         """Record the size of a slot that was executed while objects were due."""
         if self._is_objects_slot:
-            self._n_offered = min(_MOST_ENTRIES, _OFFERED_ENTRIES + _ENTRIES_PER_CLIENTS * self._n_of_clients)
-            self._n_of_clients = 0
-            self._is_objects_slot = False
+            self.sizes.note_objects_slot()
         else:
-            self._n_of_clients += n_entries
+            self.sizes.note_clients_slot(n_entries, self._sender.n_sent - self._n_sent)
+        self._is_objects_slot = False
+        self._n_sent = self._sender.n_sent
 
     def offer(self) -> ObjectEntries | None:
         """Return the next entries, with an equal share for the objects whose turn it is. This changes no state."""
@@ -114,23 +106,13 @@ class ObjectCalls:
         if self._state.sessions.kept_bytes >= self._crowded_bytes:
             # Calls wait until there is room for their answers. The objects that have had their turn last have some.
             news = (entry for object_id in reversed(due) for entry in self._entries_of(object_id, n_calls=0))
-            if entries := self._first_of(news):
+            if entries := self.sizes.first_of(news):
                 return ObjectEntries(entries)
         idle_ids: list[int] = []
-        entries = self._first_of(self._in_turn(max(1, self._n_offered // len(due)), idle_ids))
+        entries = self.sizes.first_of(self._in_turn(max(1, self.sizes.n_most // len(due)), idle_ids))
         for object_id in idle_ids:
             del due[object_id]
         return ObjectEntries(entries) if entries else None
-
-    def _first_of(self, candidates: Iterable[Entry]) -> list[Entry]:
-        entries: list[Entry] = []
-        size_bytes = 0
-        for entry in islice(candidates, self._n_offered):
-            size_bytes += len(entry.command) + _ENVELOPE_BYTES
-            if entries and size_bytes > self._offered_bytes:
-                break
-            entries.append(entry)
-        return entries
 
     def _in_turn(self, share: int, idle_ids: list[int]) -> Iterator[Entry]:
         """Yield up to ``share`` entries of each object that is due. Append those that have none to ``idle_ids``."""
@@ -274,6 +256,7 @@ class ObjectCalls:
         """Drop what an object needs no more. Return the ids of the objects that may be garbage now."""
         state = self._state
         keeper = session_of(object_id)
+        self._sender.count_open_calls(object_id)
         if state.has_open_calls(object_id):
             is_kept = state.keepers.is_kept(object_id) or self._sender.is_kept_by_calls(object_id)
             return () if is_kept else (object_id,)

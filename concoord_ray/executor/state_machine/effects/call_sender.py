@@ -10,8 +10,8 @@ from itertools import takewhile
 from typing import Any
 
 from concoord_ray.config import Config
-from concoord_ray.errors import FrameTooLarge, OutcomeUnknown, inner
-from concoord_ray.executor.outgoing.mailbox import Mailbox, OpenCall
+from concoord_ray.errors import FrameTooLarge, OutcomeUnknown, Overloaded, inner
+from concoord_ray.executor.outgoing.mailbox import MOST_BYTES_OF_ALL, MOST_BYTES_OF_CLASS, Mailbox, OpenCall
 from concoord_ray.executor.state_machine.effects.execution_notes import ExecutionNotes
 from concoord_ray.executor.state_machine.state import ReplicatedState
 from concoord_ray.executor.state_machine.tables.answers import Answer, refuse
@@ -50,6 +50,8 @@ class CallSender:
         self.due: dict[int, None] = {}
         #: The objects whose calls or grants have changed in the present slot.
         self.changed: dict[int, None] = {}
+        #: The number of commands that objects have sent in this process.
+        self.n_sent = 0
 
     # For an object's code.
 
@@ -81,7 +83,32 @@ class CallSender:
             self._warn_if_held(object_id)
         self._state.sent_calls.add(object_id, entry)
         self.due[object_id] = None
+        self.n_sent += 1
         return entry.seq
+
+    def check_room(self, object_id: int, label: str, used_bytes: int, room_bytes: int) -> None:
+        """Raise Overloaded if the open calls of all objects, or of this one's class, leave no room for one more."""
+        sent = self._state.sent_calls
+        class_name = self._state.objects.class_name(object_id)
+        _, counted_bytes = sent.room.get(object_id, ("", 0))
+        if counted_bytes != used_bytes:  # Answers have come in this slot.
+            self.note_room(object_id, used_bytes)
+        # A single call fits however large ``max_frame_bytes`` lets it be.
+        if sent.bytes_by_class.get(class_name, 0) > max(0, MOST_BYTES_OF_CLASS - room_bytes):
+            callers = f"The objects of the class {class_name}"
+        elif sent.open_bytes > max(0, MOST_BYTES_OF_ALL - room_bytes):
+            callers = f"All objects together, and above all those of {sent.find_largest_class()},"
+        else:
+            return
+        text = (
+            f"{callers} have so many open calls of other objects, or such large ones, that there is no room for more. "
+            f"So {label} was not called. Let them await some of their calls first, or pass less."
+        )
+        raise inner(Overloaded(text))
+
+    def note_room(self, object_id: int, used_bytes: int) -> None:
+        """Record the size of an object's open calls."""
+        self._state.sent_calls.note_room(object_id, self._state.objects.class_name(object_id), used_bytes)
 
     def _warn_if_held(self, object_id: int) -> None:
         """Warn of a copy's first call, or the method that awaits it would hang without a word."""
@@ -106,6 +133,13 @@ class CallSender:
     def note_change(self, object_id: int) -> None:
         """Record that something has happened to an object, or to its session."""
         self.due[object_id] = self.changed[object_id] = None
+
+    def count_open_calls(self, object_id: int) -> None:
+        """Update the size of an object's open calls. A deleted or frozen one keeps it until all have ended."""
+        if not self._state.has_open_calls(object_id):
+            self._state.sent_calls.note_room(object_id, "", 0)
+        elif (mailbox := find_mailbox(self._state.objects.find_usable(object_id))) is not None:
+            self.note_room(object_id, mailbox.used_bytes)
 
     def take_changed(self) -> dict[int, None]:
         """Return ``changed``, and begin anew."""

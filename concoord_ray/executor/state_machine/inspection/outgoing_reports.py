@@ -7,16 +7,22 @@ may differ in that for a while, so only reads may ask.
 from __future__ import annotations
 
 import gc
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 
+from concoord_ray.config import Config
 from concoord_ray.executor.outgoing.actors import ActorLife, lives_with_handles
+from concoord_ray.executor.outgoing.mailbox import MOST_BYTES_OF_ALL, MOST_BYTES_OF_CLASS
 from concoord_ray.executor.outgoing.refs import Ref, watched
 from concoord_ray.executor.state_machine.effects.call_sender import find_mailbox
 from concoord_ray.executor.state_machine.effects.outgoing_calls import family_or_own_id, find_outbox
+from concoord_ray.executor.state_machine.effects.parked_calls import most_parked_of_objects
 from concoord_ray.executor.state_machine.state import ReplicatedState
 from concoord_ray.executor.state_machine.tables.dispatchers import JobRecord
 from concoord_ray.protocol.commands import PLAIN, DescribeOutgoing, FindRefs, encode_message
+from concoord_ray.protocol.executor_results import NEAR_LIMIT
+from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.protocol.outgoing import OutgoingSummary, RefKey, RefsInUse, keys_in
 from concoord_ray.protocol.reports import OutgoingCall
 from concoord_ray.runtime.context import current
@@ -191,3 +197,31 @@ def list_unsent(state: ReplicatedState, object_ids: Iterable[int], limit: int) -
                     )
                 )
     return tuple(listed)
+
+
+def find_flood_warnings(state: ReplicatedState, config: Config) -> Iterator[str]:
+    """Yield a warning for each limit on objects' own calls that is near, with the class that uses most of it."""
+    sent = state.sent_calls
+    if sent.open_bytes:
+        class_name = sent.find_largest_class()
+        class_bytes = sent.bytes_by_class[class_name]
+        share = max(class_bytes / MOST_BYTES_OF_CLASS, sent.open_bytes / MOST_BYTES_OF_ALL)
+        if share >= NEAR_LIMIT:
+            yield (
+                f"{share:.0%} of the room for objects' open calls is in use, and calls fail at that limit. The class "
+                f"{class_name} uses most: {class_bytes >> 20} MB of {sent.open_bytes >> 20}. Let its objects keep "
+                f"fewer calls open, or pass less."
+            )
+    share = state.sessions.n_parked_of_objects / most_parked_of_objects(config)
+    if share >= NEAR_LIMIT:
+        counts = Counter[str]()
+        for session in state.sessions.values():
+            if object_id := object_of(session.id):
+                counts[state.objects.class_name(object_id) or "of deleted objects"] += len(session.parked)
+        ((class_name, count),) = counts.most_common(1)
+        limit = config.max_parked_calls
+        yield (
+            f"Objects' own calls use {share:.0%} of their three quarters of max_parked_calls={limit}, and fail at that "
+            f"limit. The class {class_name} has made most of them: {count:,}. Let fewer calls wait, or raise it with "
+            f"concoord.restart(ENSEMBLE, max_parked_calls={2 * limit})."
+        )

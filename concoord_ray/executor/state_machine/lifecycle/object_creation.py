@@ -107,6 +107,7 @@ class Creation:
         if error is not None:
             record.replace_data(*old_data)
             state.sent_calls.drop_after(object_id, last_seq)
+            self._effects.call_sender.note_change(object_id)
             state.timers.remove(is_own_alarm)
             for alarm in old_alarms:
                 state.timers.set(alarm)

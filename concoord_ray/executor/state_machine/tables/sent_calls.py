@@ -31,6 +31,10 @@ class SentCalls(msgspec.Struct):
     kept: dict[int, dict[tuple[int, int], None]] = {}
     #: By the id of a callee: the methods that upgrades have removed. Its callers may still have the old names.
     removed_methods: dict[int, dict[str, None]] = {}
+    #: The class of each caller with open calls, and the size that these count as. Then the sums by class, and in all.
+    room: dict[int, tuple[str, int]] = {}
+    bytes_by_class: dict[str, int] = {}
+    open_bytes: int = 0
 
     def last_seq(self, object_id: int) -> int:
         """Return the seq of an object's last command."""
@@ -49,6 +53,23 @@ class SentCalls(msgspec.Struct):
         waiting = self.waiting.get(object_id, {})
         if seq in waiting:
             waiting[seq] = Entry(session_of(object_id), seq, (), encode_message(command))
+
+    def note_room(self, object_id: int, class_name: str, used_bytes: int) -> None:
+        """Record the size of an object's open calls."""
+        if object_id in self.room:
+            former_class, former_bytes = self.room.pop(object_id)
+            self.open_bytes -= former_bytes
+            self.bytes_by_class[former_class] -= former_bytes
+            if not self.bytes_by_class[former_class]:
+                del self.bytes_by_class[former_class]
+        if used_bytes:
+            self.room[object_id] = class_name, used_bytes
+            self.open_bytes += used_bytes
+            self.bytes_by_class[class_name] = self.bytes_by_class.get(class_name, 0) + used_bytes
+
+    def find_largest_class(self) -> str:
+        """Return the class whose open calls have the most bytes. There must be one."""
+        return max(sorted(self.bytes_by_class), key=self.bytes_by_class.__getitem__)
 
     def first_waiting(self, object_id: int, limit: int) -> list[Entry]:
         """Return the first of an object's waiting entries."""

@@ -24,7 +24,7 @@ from concoord_ray.protocol.callers import Scope
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import OpenSession, Outcome
 from concoord_ray.protocol.intervals import Intervals, Ranges
-from concoord_ray.protocol.object_sessions import object_of
+from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS, object_of
 from concoord_ray.runtime.context import Primitive, Waiter
 
 
@@ -249,7 +249,7 @@ class Session:
 class SessionTable(dict[int, Session]):
     """The live sessions, by id. The totals and the index by nonce always agree with them, and no id is used twice."""
 
-    __slots__ = ("id_of_nonce", "kept_bytes", "n_parked", "n_parked_in", "next_id")
+    __slots__ = ("id_of_nonce", "kept_bytes", "n_parked", "n_parked_in", "n_parked_of_objects", "next_id")
 
     def __init__(self, next_id: int = 1) -> None:
         self.next_id = next_id
@@ -258,6 +258,8 @@ class SessionTable(dict[int, Session]):
         #: The number of parked calls: in all, and by object, so that a deletion seldom has to search all sessions.
         self.n_parked = 0
         self.n_parked_in = Counter[int]()
+        #: The number of those that objects have made.
+        self.n_parked_of_objects = 0
         #: The size of the unacknowledged answers of all sessions.
         self.kept_bytes = 0
 
@@ -351,12 +353,14 @@ class SessionTable(dict[int, Session]):
         """List a waiter among the parked calls."""
         session.parked[seq] = waiter
         self.n_parked += 1
+        self.n_parked_of_objects += session.id > OBJECT_SESSIONS
         self.n_parked_in[waiter.object_id] += 1
 
     def remove_parked(self, session: Session, seq: int) -> Waiter:
         """Undo ``add_parked``, and return the waiter."""
         waiter = session.parked.pop(seq)
         self.n_parked -= 1
+        self.n_parked_of_objects -= session.id > OBJECT_SESSIONS
         self.n_parked_in[waiter.object_id] -= 1
         if not self.n_parked_in[waiter.object_id]:
             self.n_parked_in.pop(waiter.object_id)

@@ -11,6 +11,9 @@ import pytest
 
 from concoord_ray import takes
 from concoord_ray.config import Config
+from concoord_ray.errors import Overloaded
+from concoord_ray.executor.state_machine.effects import call_sender
+from concoord_ray.executor.state_machine.inspection import outgoing_reports
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.objects import Counter, Event, Lock, Map, Queue
 from concoord_ray.protocol.applied import ObjectEntries, ReplyDiffered
@@ -27,7 +30,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.object_sessions import REMEMBERED_SLOTS, session_of
 from concoord_ray.protocol.user_code_faults import FaultKind
 from tests.executor.state_machine.lifecycle.test_reinstate import copy_of
-from tests.executor.state_machine.log import Client, Handle, Log, calling, creation, result
+from tests.executor.state_machine.log import Client, Handle, Log, calling, creation, error, result
 from tests.executor.state_machine.quarantine.test_quarantine import BOTH_KINDS, JudgedLog
 
 
@@ -160,6 +163,102 @@ def test_calls_wait_while_the_answers_to_earlier_ones_take_too_much_room() -> No
     while log.offered:
         log.decide(*log.offered[:10])
         assert log.machines[0].state.sessions.kept_bytes < 2 << 20
+
+
+def offers_while(log: Log, cost_s: dict[bytes, float]) -> list[int]:
+    """Execute all offers as if the entries with these words took so long. Return how many of those each has had."""
+    counts = []
+    while entries := log.offered:
+        costs_s = [each_s for entry in entries for word, each_s in cost_s.items() if word in entry.command]
+        counts.append(len(costs_s))
+        for machine in log.machines:
+            machine.offer_sizes.note_time(entries, sum(costs_s) + 1e-5 * len(entries))
+        log.decide(*entries)
+    return counts
+
+
+def test_an_offer_has_as_many_calls_as_fit_into_its_time() -> None:
+    log = Log()
+    for machine in log.machines:
+        machine.offer_sizes.is_timed = True
+    client = log.open()
+    caller, counter = client.create(Caller), client.create(Counter)
+
+    def flood(method: str, cost_s: float) -> list[int]:
+        client.call(caller, "send", Handle(counter), method, times=300)
+        return offers_while(log, {method.encode(): cost_s})
+
+    assert max(flood("increment", 1e-5)) >= 32
+    assert max(flood("decrement", 0.01)) <= 8, "quick calls of another method say nothing"
+    log.pass_time(2)
+    assert max(flood("increment", 0.01)) <= 8, "nor do those of a while ago"
+
+
+def test_slow_calls_keep_up_with_the_stream_that_makes_them(log: Log, client: Client, caller: int) -> None:
+    passing_on = calling(caller, "send", Handle(client.create(Counter)), "increment")
+    machine = log.machines[0]
+    machine.offer_sizes.is_timed = True
+    for _ in range(6):
+        log.decide(*(client.entry(passing_on) for _ in range(20)))
+        machine.offer_sizes.note_time(log.offered, took_s=len(log.offered))
+        log.decide(*log.offered)
+    assert not machine.state.sent_calls.waiting
+
+
+class Second(Caller):
+    pass
+
+
+def test_the_open_calls_of_a_class_and_of_all_objects_are_bounded(
+    log: JudgedLog, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (call_sender, outgoing_reports):
+        monkeypatch.setattr(module, "MOST_BYTES_OF_CLASS", 6 * 4096)
+        monkeypatch.setattr(module, "MOST_BYTES_OF_ALL", 8 * 4096)
+    event, lock = client.create(Event), client.create(Lock)
+    first, second, third, other = (client.create(cls) for cls in (Caller, Caller, Caller, Second))
+
+    def refusal(caller: int, *args: Any, times: int) -> str:
+        raised = error(client.ask(calling(caller, "send", Handle(event), "wait", *args, times=times))).__cause__
+        assert type(raised) is Overloaded
+        return str(raised)
+
+    settled(client, first, "send", Handle(lock), "acquire")
+    client.call(first, "send", Handle(event), "wait", times=4)
+    assert log.machines[1].usage().warnings == ()
+    assert "of the class Caller" in refusal(second, times=3)
+    assert "above all those of Caller" in refusal(other, times=3)
+    (warning,) = log.machines[1].usage().warnings
+    assert re.match("100% of the room .* The class Caller uses most", warning)
+    assert refusal(third, bytes(5000), times=1)
+    settled(client, third, "send", Handle(event), "wait")  # An object's only call, if it is small.
+    settled(client, first, "send", Handle(lock), "release")
+    assert not client.call(lock, "locked")
+    client.ask(Delete(first))
+    log.blame(second, kind=FaultKind.HOOK)
+    settled(client, other, "send", Handle(event), "wait")
+    client.ask(Resume(second))
+    settled(client, event, "set")
+    sent = log.machines[1].state.sent_calls
+    assert (sent.room, sent.bytes_by_class, sent.open_bytes) == ({}, {}, 0)
+
+
+def test_objects_leave_processes_a_quarter_of_the_waiting_calls() -> None:
+    log = Log()
+    config = Config(max_parked_calls=8)
+    log.machines = [StateMachine("here", config) for _ in range(2)]
+    client = log.open()
+    event, caller, other = client.create(Event), client.create(Caller), client.create(Second)
+    client.park(event, "wait")
+    for each in (other, *[caller] * 7):
+        settled(client, each, "ask", Handle(event), "wait")
+        log.machines[1].restore(log.machines[0].snapshot())
+        for machine in log.machines:
+            machine.take_applied()
+    assert client.call(caller, "outcomes") == ["Overloaded"] * 2
+    (warning,) = log.machines[1].usage().warnings
+    assert "The class Caller has made most of them: 5." in warning
+    client.park(event, "wait")
 
 
 def test_objects_do_not_count_as_sessions_and_are_forgotten_in_the_end() -> None:
