@@ -22,7 +22,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar, overload
 import ray
 
 from concoord_ray.api.durable_map import map_workers
-from concoord_ray.api.durable_map.map_hashes import NO_DIGEST, MapItems, digest_of, signature_of
+from concoord_ray.api.durable_map.map_hashes import MapItems, digest_of, has_changed, signature_of
 from concoord_ray.api.durable_map.map_progress import ProgressDisplay
 from concoord_ray.api.ensembles.ensemble import attach_or_init
 from concoord_ray.api.names import ensembles_in
@@ -46,7 +46,7 @@ _POLL_S = 0.5
 #: One call brings or fetches at most this many bytes of records, or a quarter of a frame if that is less.
 _PAGE_BYTES = 1 << 20
 #: An offset and a digest take less than this in a pickle.
-_ACCEPTED_BYTES = 32
+_ACCEPTED_BYTES = 40
 #: One call adds at most this many chunks, since it may start them all.
 _CHUNKS_PER_PAGE = 2000
 #: The options for what a task or an actor holds while it runs, and all by which it may wait for ever in Ray's queue.
@@ -437,10 +437,10 @@ class _MapCaller:
         while self._uncompared:
             keys, digests, end = self._uncompared.pop()
             for key, old, offset in zip(keys, digests, map_workers.digest_offsets(end, len(keys)), strict=True):
-                if key in self._labels and key not in self._added and old != NO_DIGEST:
-                    new = digest_of(self._items.by_label[self._labels[key]])
-                    if new not in (old, NO_DIGEST):
-                        yield key, offset, new
+                if key in self._labels and key not in self._added:
+                    item = self._items.by_label[self._labels[key]]
+                    if has_changed(item, old):
+                        yield key, offset, digest_of(item)
 
     def _warn_of_changed_items(self) -> None:
         if keys := {key: None for key, _, _ in self._changed_items()}:

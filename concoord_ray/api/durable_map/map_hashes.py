@@ -10,6 +10,7 @@ import functools
 import inspect
 import marshal
 import math
+import pickle
 import reprlib
 from collections.abc import Callable, Iterable
 from enum import Enum
@@ -22,6 +23,7 @@ from uuid import UUID
 from concoord_ray.api.durable_map.map_workers import DIGEST_BYTES, classes_of_script
 from concoord_ray.runtime.pickling.digests.fingerprints import ExactHasher, NoFingerprint, qualified_name
 from concoord_ray.runtime.pickling.sampled_walk import hash_tokens
+from concoord_ray.runtime.pickling.value_parts import strong_hash_of
 
 #: A hasher remembers all that it has read, so it serves only so many items.
 _ITEMS_PER_HASHER = 1000
@@ -29,8 +31,9 @@ _ITEMS_PER_HASHER = 1000
 _KNOWN_BY_TEXT = (str, Number, PurePath, UUID, range, dt.date, dt.time, dt.timedelta)
 #: Stands for a value such as a client or a model, which may differ between two runs that mean the same.
 _NOT_PLAIN = "<not plain>"
-#: The digest of an item that is not plain.
-NO_DIGEST = bytes(DIGEST_BYTES)
+#: A digest has a hash of the item's value, and then one of its pickle. Zeros stand for a hash that the item lacks.
+_HASH_BYTES = DIGEST_BYTES // 2
+_NO_HASH = bytes(_HASH_BYTES)
 #: Later versions of ``marshal`` also write which values are shared or interned, and equal items may differ in that.
 _MARSHAL_VERSION = 2
 _NEED_NO_CONVERSION = frozenset({int, str, bytes, type(None)})
@@ -147,15 +150,37 @@ def _are_equal(first: Any, second: Any) -> bool:
     with contextlib.suppress(ValueError, RuntimeError):  # Arrays and tensors do not say.
         if first is second or first == second:
             return True
-    return type(first) is type(second) and digest_of(first) == digest_of(second) != NO_DIGEST
+    return type(first) is type(second) and _hash_of_value(first) == _hash_of_value(second) != _NO_HASH
 
 
 def digest_of(item: Any) -> bytes:
-    """Return a hash that equal plain items share, or ``NO_DIGEST`` if any part of the item is not plain."""
+    """Return the bytes by which ``has_changed`` knows an item in a later run."""
+    of_value = _hash_of_value(item)
+    return of_value + (_NO_HASH if of_value == _NO_HASH else _hash_of_pickle(item))
+
+
+def has_changed(item: Any, digest: bytes) -> bool:
+    """Return whether an item differs from the one with this digest. That is known only if both are plain."""
+    of_value = digest[:_HASH_BYTES]
+    # Most items are unchanged, and their pickles show that many times as fast. But equal items' pickles may differ.
+    if of_value == _NO_HASH or _hash_of_pickle(item) == digest[_HASH_BYTES:] != _NO_HASH:
+        return False
+    return _hash_of_value(item) not in (of_value, _NO_HASH)
+
+
+def _hash_of_pickle(item: Any) -> bytes:
     try:
-        return hash_tokens((_as_bytes(item),))[:DIGEST_BYTES]
+        return strong_hash_of(pickle.dumps(item))[:_HASH_BYTES]
+    except Exception:  # Pickling runs user code, which may raise anything. The item's value is compared then.
+        return _NO_HASH
+
+
+def _hash_of_value(item: Any) -> bytes:
+    """Return a hash that equal plain items share, or none if any part of the item is not plain."""
+    try:
+        return strong_hash_of(_as_bytes(item))[:_HASH_BYTES]
     except (NoFingerprint, RecursionError):  # A value that contains itself is not plain either.
-        return NO_DIGEST
+        return _NO_HASH
 
 
 def _as_bytes(value: Any) -> bytes:

@@ -34,7 +34,7 @@ _GRACE_S = 5.0
 _TRACEBACK_CHARACTERS = 8000
 _SCRIPT = "__main__"
 #: The size of an item's digest (``map_hashes``), and the last byte of a pickle with digests. No pickle ends like that.
-DIGEST_BYTES = 8
+DIGEST_BYTES = 16
 _HAS_DIGESTS = b"#"
 
 

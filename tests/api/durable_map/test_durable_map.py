@@ -23,7 +23,7 @@ import ray
 
 import concoord_ray as concoord
 from concoord_ray.api.durable_map import durable_maps
-from concoord_ray.api.durable_map.map_hashes import NO_DIGEST, MapItems, digest_of, signature_of
+from concoord_ray.api.durable_map.map_hashes import MapItems, digest_of, has_changed, signature_of
 from concoord_ray.executor.sandbox.sandbox import SANDBOX
 from concoord_ray.executor.state_machine.effects.effects import LogEffects
 from concoord_ray.testing import LocalEnsemble, local
@@ -483,7 +483,7 @@ def test_an_item_is_compared_although_it_was_running_or_another_of_its_chunk_has
     assert warning.endswith("redo=[2].")
 
 
-def test_only_plain_items_are_compared_and_equal_ones_have_one_digest() -> None:
+def test_only_plain_items_are_compared_and_by_their_values() -> None:
     text = "".join(["a", "b"])
     row = {"n": 1, "empty": math.nan, "tags": {0, 8}, "texts": [text, text], 5: Shard("mon", frozenset()), "x": 1e30}
     same = {
@@ -494,14 +494,16 @@ def test_only_plain_items_are_compared_and_equal_ones_have_one_digest() -> None:
         "empty": -math.nan,
         "n": 1.0,
     }
-    assert digest_of(row) == digest_of(same) != NO_DIGEST
-    edits: list[Any] = [{"n": "1"}, {"empty": None}, {"tags": {0}}, {5: Shard("tue", frozenset())}, {"y": None}, {}]
-    assert len({digest_of(row | edit) for edit in edits}) == len(edits)
+    assert not has_changed(same, digest_of(row))
+    edits: list[Any] = [{"n": "1"}, {"empty": None}, {"tags": {0}}, {5: Shard("tue", frozenset())}, {"y": None}]
+    assert all(has_changed(row | edit, digest_of(row)) for edit in edits)
     cyclic: list[Any] = []
     cyclic.append(cyclic)
-    assert digest_of(row | {"client": object()}) == digest_of(cyclic) == NO_DIGEST
+    for other in row | {"client": object()}, cyclic:
+        assert not has_changed(other, digest_of(row))
+        assert not has_changed(row, digest_of(other))
     # Results keep their digests through releases and versions of Python.
-    assert digest_of({"id": 1, "text": "a", "scores": [0.5, None]}).hex() == "0cb57e06dfaf0eb7"
+    assert digest_of({"id": 1, "text": "a", "scores": [0.5, None]})[:8].hex() == "0cb57e06dfaf0eb7"
 
 
 def test_items_that_are_not_plain_never_warn(caplog: pytest.LogCaptureFixture) -> None:
