@@ -404,7 +404,7 @@ class MapOfChunks:
 
     def accept(self, run: int, digests: dict[int, bytes]) -> None:
         """Overwrite the digests of changed items, at these offsets in the results. Those hold only within one run."""
-        if run == self._run:
+        if run == self._run and max(digests) < len(self._results):  # A restore may have taken back some results.
             for offset, digest in digests.items():
                 self._results[offset : offset + len(digest)] = digest
 
