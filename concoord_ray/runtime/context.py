@@ -386,6 +386,10 @@ class Primitive:
         """
         return False
 
+    def _will_begin(self, waiter: Waiter) -> bool:
+        """Return whether the waiter's method has yet to begin, and will do so even if its caller ends."""
+        return False
+
     def _give_back(self, grant: Any) -> None:
         """Undo a grant whose call was cancelled before its reply was acknowledged."""
 

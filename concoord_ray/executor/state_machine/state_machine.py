@@ -556,8 +556,10 @@ class StateMachine:
         if session.id in self._crowded and not has_waited and not state.objects.gives_back(command):
             return self.outbox.limits.refuse_crowded()
         record = state.objects.by_id.get(command.object_id)
-        if record and record.tasks and not has_waited and self._queued_calls.must_wait(record, session, command):
-            return self._queued_calls.add(record, session, seq, command)
+        # An upgrade that lifts the limit leaves the queue, whose calls must not be overtaken.
+        is_limited = record and record.tasks and (record.max_concurrency or record.tasks.call_queue)
+        if is_limited and not has_waited and self._queued_calls.must_wait(session, command):
+            return self._queued_calls.add(session, seq, command)
         if state.differing:
             self._warn_if_differing(session, seq, command)
         if command.key is not None:

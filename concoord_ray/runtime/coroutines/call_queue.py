@@ -127,6 +127,10 @@ class CallQueue(Primitive, Owned):
         return bool(waiter.note.takes)
 
     @override
+    def _will_begin(self, waiter: Waiter) -> bool:
+        return not waiter.note.takes
+
+    @override
     def _gone(self, waiter: Waiter) -> None:
         self.remove(waiter.note)
 

@@ -51,12 +51,12 @@ class QueuedCalls:
         self._execute = execute
         self._max_parked_calls = config.max_parked_calls
 
-    def must_wait(self, record: Record, session: Session, command: Call) -> bool:
-        """Return whether a call of an object that has tasks may not begin now."""
-        tasks = record.own_tasks()
-        if not (record.max_concurrency or tasks.call_queue) or not record.is_usable:
+    def must_wait(self, session: Session, command: Call) -> bool:
+        """Return whether a call of an object with a limit may not begin now."""
+        record = self._state.objects.find_usable(command.object_id)
+        if record is None:  # The call gets its refusal.
             return False
-        queue = tasks.own_queue(record.max_concurrency)
+        queue = record.own_tasks().own_queue(record.max_concurrency)
         if self._counts(command):
             return queue.is_full or bool(queue.calls)
         # A release is never refused, so it passes if there is no room to wait.
@@ -69,8 +69,9 @@ class QueuedCalls:
     def _has_room(self, queue: coroutines.CallQueue) -> bool:
         return max(self._state.sessions.n_parked, len(queue.calls)) < self._max_parked_calls
 
-    def add(self, record: Record, session: Session, seq: int, command: Call) -> Answer | None:
+    def add(self, session: Session, seq: int, command: Call) -> Answer | None:
         """Queue a call that ``must_wait``. Return its answer if that is not possible."""
+        record = self._state.objects[command.object_id]
         queue = record.own_tasks().own_queue(record.max_concurrency)
         if not self._has_room(queue):
             text = (

@@ -229,6 +229,12 @@ def test_a_queued_call_outlives_its_caller_unless_it_takes(log: Log, other: Clie
     assert len(log.machines[0].state.sessions) == log.machines[0].state.sessions.n_processes
 
 
+def test_the_end_of_a_session_denies_no_effect_to_a_call_that_will_run(other: Client, desk: int) -> None:
+    other.park(desk, "note", "later")
+    other.park(desk, "enter")
+    assert [refused(reply) for reply in other.send(CloseSession())[:2]] == ["OutcomeUnknown", "SessionExpired"]
+
+
 def test_a_call_that_its_client_has_abandoned_runs_without_a_second_reply(log: Log, other: Client, desk: int) -> None:
     other.send(Cancel(other.park(desk, "note", "abandoned"), is_abandoned=True))
     assert results(log.pass_time(1.1)) == ["a"]
