@@ -190,7 +190,7 @@ class TransferScripts(Scripts):
         ("couriers", Courier, ()),
         *((name, Account, ("desks", "cheques", "couriers")) for name in ACCOUNTS),
     )
-    families = ("couriers",)
+    families: tuple[str, ...] = ("couriers",)
     idle_ttl_s = 0.1
     readers = 0.0
 

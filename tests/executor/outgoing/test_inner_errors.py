@@ -94,8 +94,9 @@ def cause_of(function: Any, *args: Any, method: str = "run") -> BaseException:
         getattr(purse, method)(function, *args)
     assert type(caught.value) is concoord.OutcomeUnknown
     assert purse.count() == 1
-    assert caught.value.__cause__ is not None
-    return caught.value.__cause__
+    cause = caught.value.__cause__
+    assert isinstance(cause, BaseException)
+    return cause
 
 
 def test_a_payer_does_not_refund_when_its_payee_has_lost_a_third_object() -> None:
@@ -317,3 +318,16 @@ def test_a_repeat_with_an_idempotency_key_gets_the_error_again() -> None:
         with pytest.raises(concoord.OutcomeUnknown, match="idempotency key gets this error again"):
             purse.run.options(idempotency_key="once")(count_at, gone)
     assert purse.count() == 1
+
+
+def test_a_call_that_max_concurrency_has_queued() -> None:
+    async def wait(_: Any, event: Any) -> None:
+        await event.wait.remote()
+
+    purse, event = concoord.replicated(max_concurrency=1)(_Purse).remote(), concoord.Event.remote()
+    purse.run.remote(wait, event)
+    queued = [purse.run.remote(count_at, deleted()), purse.do.remote(lambda _: concoord_ray.get("nobody"))]
+    event.set()
+    for ref, method in zip(queued, ("run", "do"), strict=True):
+        with pytest.raises(concoord.OutcomeUnknown, match=f"The call of {method} has begun"):
+            ray.get(ref, timeout=60)
