@@ -37,6 +37,7 @@ from concoord_ray.protocol.executor_messages import (
 from concoord_ray.protocol.object_sessions import OBJECT_SESSIONS
 from concoord_ray.protocol.snapshots import SnapshotUnusable
 from concoord_ray.protocol.user_code_faults import OUTSIDE_LOG, FaultRecord
+from concoord_ray.runtime.pickling.garbage_collector import without_collections
 from concoord_ray.runtime.pickling.state.state import named
 from concoord_ray.runtime.safe_repr import text_of
 
@@ -146,6 +147,7 @@ class RequestHandler:
                 sessions[session] = effects.describe(session)
         return objects, sessions
 
+    @without_collections()  # Or one would scan the whole state before it is frozen.
     def _restore(self, request: Restore) -> Executed:
         data = ChunkedBytes(self._pieces)
         self._pieces = []

@@ -22,6 +22,7 @@ import gc
 import weakref
 import zlib
 from collections.abc import Callable, Iterator
+from functools import cached_property
 from itertools import count, repeat
 from operator import and_
 from types import FrameType, FunctionType, MethodType, ModuleType, resolve_bases
@@ -51,8 +52,8 @@ class _NumberEntry(weakref.ref[Any]):
 #: By the identity of the object.
 _entries: dict[int, _NumberEntry] = {}
 _remove_entry = _entries.pop
-#: The numbers of each ``numbering`` that has been entered, the innermost last.
-_series: list[Iterator[int]] = []
+#: Each ``numbering`` that has been entered, the innermost last.
+_numberings: list[numbering] = []
 
 
 def number_of(obj: Any) -> int | None:
@@ -93,15 +94,20 @@ class numbering:  # noqa: N801  # Used as a function, like ``entered``.
     """
 
     def __init__(self, name: str) -> None:
-        self._numbers = series(name)
+        self._name = name
+
+    @cached_property
+    def numbers(self) -> Iterator[int]:
+        """The series, which most blocks never need."""
+        return series(self._name)
 
     def __enter__(self) -> None:
         """Begin the series."""
-        _series.append(self._numbers)
+        _numberings.append(self)
 
     def __exit__(self, *_: object) -> None:
         """Go back to the former source of numbers."""
-        _series.pop()
+        _numberings.pop()
 
 
 @stored("with_hash_number")
@@ -132,8 +138,8 @@ def first_hash(obj: Any, *, may_draw: bool = True) -> int:
         return int(hidden(obj))
     call = executing()
     number = None
-    if _series:
-        number = next(_series[-1])
+    if _numberings:
+        number = next(_numberings[-1].numbers)
     elif call is not None:
         number = call.effects.hash_number(call, obj)
     if number is None:

@@ -10,8 +10,7 @@ from __future__ import annotations
 import functools
 import re
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any
 
 #: The number of nested calls that user code may make. It equals Python's default recursion limit.
@@ -46,15 +45,17 @@ def _limit_after(refusal: str) -> int:
     return max(map(int, re.findall(r"\d+", refusal))) + DEPTH
 
 
-@contextmanager
-def deep_stack() -> Iterator[None]:
+class deep_stack:  # noqa: N801  # Used as a function. A generator would take longer than pickling a small object.
     """Raise the recursion limit for a ``with`` block that pickles deeply nested objects."""
-    before = sys.getrecursionlimit()
-    sys.setrecursionlimit(max(before, PICKLE_DEPTH))
-    try:
-        yield
-    finally:
-        sys.setrecursionlimit(before)
+
+    def __enter__(self) -> None:
+        """Raise the limit."""
+        self._before = sys.getrecursionlimit()
+        sys.setrecursionlimit(max(self._before, PICKLE_DEPTH))
+
+    def __exit__(self, *_: object) -> None:
+        """Go back to the former limit."""
+        sys.setrecursionlimit(self._before)
 
 
 #: A process that cannot allocate this much is out of memory.

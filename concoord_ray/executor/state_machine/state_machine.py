@@ -714,10 +714,8 @@ class StateMachine:
         """
         state = self.state
         former_sessions = state.sessions
-        state.overwrite_with(snapshot.read(data, state.ensemble, self.effects))
+        snapshot.restore(state, data, self.effects, skip, load=load)
         self._callbacks.ready = []
-        if load:  # Only now, so that a user's ``__setstate__`` sees the snapshot's time.
-            snapshot.load(state, self.effects, skip)
         applied = self.outbox.applied
         self._quarantines.report()
         applied.digests = [own.digests for own in state.checks.unchecked.values()]

@@ -112,14 +112,14 @@ def describe_type(cls: type, name: str, read: Reader | None = None) -> TypeInfo:
         pickled_by=type_name(base),
         container=_CONTAINERS.get(identity(base)),
         has_only_items=False,
-        has_only_dict=read is None and _consists_of_dict(cls),
+        has_only_dict=read is None and consists_of_dict(cls),
         reduce=reduce,
         read=read,
         cached=frozenset({*cached, "_attrs_cached_hash"}),
     )
 
 
-def _consists_of_dict(cls: type) -> bool:
+def consists_of_dict(cls: type) -> bool:
     """Return whether the ``__dict__`` of an instance is all that ``parts_of`` would find."""
     bases = cls.__mro__[:-1]
     is_written_in_python = type(cls) is type and cls.__basicsize__ == _ORDINARY_BYTES and not cls.__itemsize__

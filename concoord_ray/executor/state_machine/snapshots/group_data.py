@@ -122,10 +122,10 @@ class Writer:
         #: The type of each value that was dropped.
         self.dropped: list[type] = []
         self._reader = Reader(library, effects, slot)
-        self._references = CodeReferences(self._reader.parts)
-        self.sweeper = CacheSweeper(library, effects, self._references)
-        self._plain = DataPickler(effects, self._references)
-        self._for_collections = CollectionPickler(effects, self._references)
+        self.references = CodeReferences(self._reader.parts)
+        self.sweeper = CacheSweeper(library, effects, self.references)
+        self._plain = DataPickler(effects, self.references)
+        self._for_collections = CollectionPickler(effects, self.references)
 
     def write(self, group: Group, targets: Sequence[Any], *, drops: bool = False) -> ChunkedBytes:
         """Pickle a group's data. Raises SnapshotFailed.
@@ -137,7 +137,7 @@ class Writer:
             if not drops:
                 return self._retried(partial(self._write, group, value), group, targets)
             self.sweeper.sweep(group, targets)
-            pickler = DroppingDataPickler(self.dropped, self._effects, self._references)
+            pickler = DroppingDataPickler(self.dropped, self._effects, self.references)
             return pickler.write_apart_from_code(group, value)
         except MemoryError:
             raise
@@ -189,11 +189,11 @@ class Writer:
         return data
 
     def _out_of_order(self) -> DataPickler:
-        return OutOfOrderPickler(self._effects, self._references)
+        return OutOfOrderPickler(self._effects, self.references)
 
     def _for_variables(self, *, drops: bool) -> DataPickler:
         if drops:
-            return DroppingVariablePickler(self.dropped, self._effects, self._references)
+            return DroppingVariablePickler(self.dropped, self._effects, self.references)
         return self._out_of_order()
 
     def with_copies(self, code: Code, user: Group, *, drops: bool = False) -> StoredCode:
@@ -204,13 +204,13 @@ class Writer:
         """
         parts = self._reader.parts(code)
         changed = code.stored.find_changed(parts)
-        referred = self._references.referred[code.id]
+        referred = self.references.referred[code.id]
         names = [*changed, *referred]
         of_code = [name for name in names if is_of_cache(name) or is_code(parts.values[name])]
-        copies = self._copies(code, of_code, self._references.without_functions(code), user, drops=drops)
+        copies = self._copies(code, of_code, self.references.without_functions(code), user, drops=drops)
         # By now ``referred`` also has the variables that those copies refer to.
         variables = [name for name in (*changed, *referred) if name not in copies]
-        copies |= self._copies(code, variables, self._references.without_parts((code,)), user, drops=drops)
+        copies |= self._copies(code, variables, self.references.without_parts((code,)), user, drops=drops)
         return msgspec.structs.replace(code.stored, changed=changed, copies=code.stored.copies | copies)
 
     def _copies(
@@ -251,7 +251,7 @@ class Writer:
         )
         # After a sweep they may be parts of a dropped result. Such a snapshot is not kept.
         unnamed = {} if self.sweeper.swept else self._reader.parts(code).unnamed
-        referred = {name: unnamed[name] for name in self._references.referred[code.id] if name in unnamed}
+        referred = {name: unnamed[name] for name in self.references.referred[code.id] if name in unnamed}
         with deep_stack(), saving(self._effects):
             pickler.write(code, referred)
         if pickler.restores_itself and not drops:

@@ -178,6 +178,7 @@ class DataPickler(StatePickler):
         self._corrections = Corrections()
         self.dispatch_table.update(self._corrections.reducers())
         self._effects = effects
+        self._saving = saving(effects)
         self._references = references
         self._runs_to_restore: dict[type, bool] = {}
         #: The functions and classes that are pickled by name, by identity, each with its ``__reduce__`` tuple.
@@ -203,7 +204,7 @@ class DataPickler(StatePickler):
         """Do ``write``, with references in place of all that the group's codes export."""
         mark(group.first_id, "__getstate__", FaultKind.PICKLING)
         self.exports = self._references.of(group.codes)
-        with deep_stack(), saving(self._effects):
+        with deep_stack(), self._saving:
             return self.write(group, value)
 
     def write(self, group: Group, value: Any) -> ChunkedBytes:

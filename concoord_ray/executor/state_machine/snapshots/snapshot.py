@@ -1,8 +1,9 @@
 """Snapshots: the whole replicated state at one slot as bytes, and back.
 
 A snapshot has four parts: the magic and the format's number; a header (``protocol.snapshots``); the **core**; and the
-pickled data of each group (``snapshots.group_data``). Header and core are MessagePack, so reading them runs no user
-code. The core has the ``StoredState``, the objects' names, and the pickles of their classes (``user_code.user_code``).
+pickled data of each group (``snapshots.group_data``), or of many small ones together (``snapshots.batches``).
+Header and core are MessagePack, so reading them runs no user code.
+The core has the ``StoredState``, the objects' names, and the pickles of their classes (``user_code.user_code``).
 A group that cannot be loaded stays pickled, and later snapshots carry its bytes unchanged. Whoever stores or sends a
 snapshot checks that its bytes are intact.
 
@@ -16,18 +17,20 @@ may be added to the end of a schema. Any other change needs a reader of the last
 from __future__ import annotations
 
 import struct
-from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
 from concoord_ray.executor.state_machine.inspection.holders_and_waiters import names_of
+from concoord_ray.executor.state_machine.snapshots.batches import Batch, Member, member_of, restore_batch, write_batches
 from concoord_ray.executor.state_machine.snapshots.group_data import Reader, Writer
 from concoord_ray.executor.state_machine.state import ReplicatedState, StoredState
 from concoord_ray.executor.state_machine.tables.groups import (
+    RUNNING,
     Frozen,
     Group,
     Record,
@@ -115,6 +118,8 @@ class _StoredGroup(msgspec.Struct, array_like=True):
     until_search: int
     unreached: tuple[int, ...]
     gap: str = ""
+    #: If this is the first group of a batch: the objects of the others. The data are then those of the whole batch.
+    batch: list[Member] | None = None
 
 
 class _Interface(NamedTuple):
@@ -182,19 +187,19 @@ def write(
     table = state.objects
     draft = _Draft(table, effects, omit, state.next_slot)
     try:
-        # The order matters. ``to_stored`` collects the targets that each group's data must include, ``add_group``
+        # The order matters. ``to_stored`` collects the targets that each group's data must include, ``add_all``
         # collects the codes that the groups use, and ``store_group`` collects their interfaces.
         stored_state = state.to_stored(draft.targets.key_of)
-        for group in table.groups():
-            draft.add_group(group)
+        draft.add_all(table.groups())
         codes = draft.pickle_codes(table.library.codes.values())
+        draft.split_faulty_batches()
     finally:
         mark(0, "")
     groups = list(map(draft.store_group, draft.data))
     core = _Core(
         state=stored_state,
         next_object=table.next_id,
-        groups=groups,
+        groups=[*groups, *map(draft.store_batch, draft.batches)],
         interfaces=draft.interfaces,
         codes=codes,
     )
@@ -210,42 +215,53 @@ def write(
         next_slot=state.next_slot,
         extra=extra,
         gaps=tuple(islice(gaps, _GAPS_IN_HEADER)),
-        sizes=Sizes(state.clock.wall_ns / 1e9, _find_largest(table, draft.data, len(encoded_core))),
+        sizes=Sizes(state.clock.wall_ns / 1e9, _find_largest(table, draft.list_sizes(), len(encoded_core))),
         only_in_memory=next(only_in_memory, ""),
     )
     pieces = [encode_header(header) + _CORE_LENGTH.pack(len(encoded_core)), encoded_core]
-    for data in draft.data.values():
+    for data in (*draft.data.values(), *(batch.data for batch in draft.batches)):
         pieces += data.pieces
     return Written(ChunkedBytes(pieces), draft.list_faults())
 
 
-def _find_largest(table: ObjectTable, data: dict[Group, ChunkedBytes], core_bytes: int) -> tuple[ObjectSize, ...]:
+def _find_largest(
+    table: ObjectTable, of_groups: Iterable[tuple[Group, int]], core_bytes: int
+) -> tuple[ObjectSize, ...]:
     """Return the largest groups and families, for the status.
 
     One object stands for each group: a family, else a named object, else any. A key's group also counts for its family.
     """
-    sizes = Counter({_CORE_ID: core_bytes})
-    n_objects = Counter[int]()
-    for group, pickled in data.items():
-        infos = (record.info for record in group.objects.values())
-        head = max(infos, key=lambda info: (info.is_family, bool(info.name)))
-        counted_ids = (head.family, head.object_id) if head.key_text else (head.object_id,)
-        for object_id in counted_ids:
-            sizes[object_id] += len(pickled)
-            n_objects[object_id] += len(group.objects) - 1 if head.is_family else len(group.objects)
+    sizes = {_CORE_ID: core_bytes}
+    keys_bytes = defaultdict[int, int](int)
+    n_keys = defaultdict[int, int](int)
+    for group, size_bytes in of_groups:
+        first, *others = group.objects.values()
+        head = max(first, *others, key=_rank_as_head).info if others else first.info
+        sizes[head.object_id] = size_bytes
+        if head.key_text:
+            keys_bytes[head.family] += size_bytes
+            n_keys[head.family] += 1 + len(others)
+    all_sizes = Counter(sizes)
+    all_sizes.update(keys_bytes)
     largest = []
-    for object_id, size_bytes in sizes.most_common(_SIZES_IN_HEADER):
-        name, class_name = names_of(table.info(object_id))
+    for object_id, size_bytes in all_sizes.most_common(_SIZES_IN_HEADER):
+        info = table.info(object_id)
+        name, class_name = names_of(info)
+        n_in_group = len(table.ids_in_group(object_id)) - info.is_family if info and object_id in sizes else 0
         largest.append(
             ObjectSize(
                 object_id=object_id,
                 name=name,
                 class_name=class_name,
                 size_bytes=size_bytes,
-                n_objects=n_objects[object_id],
+                n_objects=n_in_group + n_keys[object_id],
             )
         )
     return tuple(largest)
+
+
+def _rank_as_head(record: Record) -> tuple[bool, bool]:
+    return record.info.is_family, bool(record.info.name)
 
 
 def pickling_fault(error: SnapshotFailed, group: Group) -> FaultRecord:
@@ -282,6 +298,11 @@ class TargetIndex:
         """Return the targets of a group, in the order of their indexes."""
         return self._by_group.get(group, [])
 
+    @property
+    def groups(self) -> Collection[Group | None]:
+        """The groups that have any targets."""
+        return self._by_group.keys()
+
 
 class _Draft:
     """A snapshot that is being written."""
@@ -291,8 +312,9 @@ class _Draft:
     ) -> None:
         self._writer = Writer(table.library, effects, slot)
         self.targets = TargetIndex(table)
-        #: The pickled data of each group that was added.
+        #: The pickled data of each group that was added, unless it is in one of the batches.
         self.data: dict[Group, ChunkedBytes] = {}
+        self.batches: list[Batch] = []
         self.interfaces: list[_Interface] = []
         #: The index in ``interfaces``, by class name and by the identities of the other two fields.
         self._interface_indexes: dict[tuple[str, int, int], int] = {}
@@ -309,6 +331,32 @@ class _Draft:
             if group is not None and group.unloaded is None:
                 self._faults[group] = fault
         self._with_gaps = set(self._faults)
+
+    def add_all(self, groups: Sequence[Group]) -> None:
+        """Pickle the data of groups, in batches as far as that can be."""
+        alone = {*self._faults, *self.targets.groups}
+        self.batches += write_batches(filterfalse(alone.__contains__, groups), self._writer.references)
+        in_batches = {record.group for batch in self.batches for record in batch.records}
+        for group in filterfalse(in_batches.__contains__, groups):
+            self.add_group(group)
+        for records, *_ in self.batches:
+            self._instances.update([identity(record.instance) for record in records])
+            for code in records[0].group.codes:
+                self._users.setdefault(code, []).extend([record.group for record in records])
+
+    def split_faulty_batches(self) -> None:
+        """Write the groups alone whose code could not be pickled, since each has a fault of its own."""
+        for batch in [batch for batch in self.batches if batch.records[0].group in self._faults]:
+            self.batches.remove(batch)
+            for record in batch.records:
+                if record.group not in self.data:
+                    self.data[record.group] = self._writer.write(record.group, ())
+
+    def list_sizes(self) -> Iterator[tuple[Group, int]]:
+        """Yield each group with the size of its data."""
+        yield from zip(self.data, map(len, self.data.values()), strict=True)
+        for records, _, sizes in self.batches:
+            yield from zip([record.group for record in records], sizes, strict=True)
 
     def add_group(self, group: Group) -> None:
         """Pickle a group's data. Those of a group that is not loaded are taken as they are."""
@@ -369,12 +417,18 @@ class _Draft:
             deleted=list(group.deleted),
             codes=[code.id for code in group.codes],
             installed=group.installed,
-            size_bytes=len(self.data[group]),
+            size_bytes=len(self.data.get(group, b"")),
             frozen=self._frozen.get(group),
             until_search=group.until_search,
             unreached=group.unreached,
             gap=str(self._faults[group]) if group in self._with_gaps else gap,
         )
+
+    def store_batch(self, batch: Batch) -> _StoredGroup:
+        """Return the core's entry for a batch."""
+        first, *others = batch.records
+        members = list(map(member_of, others))
+        return msgspec.structs.replace(self.store_group(first.group), size_bytes=len(batch.data), batch=members)
 
     def _store_object(self, record: Record) -> _StoredObject:
         info = record.info
@@ -417,8 +471,21 @@ class _Draft:
 
 
 @without_collections()
-def read(data: bytes | ChunkedBytes, ensemble: str, effects: TableEffects) -> ReplicatedState:
-    """Return the state in a snapshot, with all groups still pickled. Raises SnapshotUnusable."""
+def restore(
+    state: ReplicatedState, data: bytes | ChunkedBytes, effects: TableEffects, skip: Collection[int], *, load: bool
+) -> None:
+    """Overwrite ``state`` with a snapshot, as ``StateMachine.restore`` describes. Raises SnapshotUnusable."""
+    restored, batches = _read(data, state.ensemble, effects)
+    state.overwrite_with(restored)
+    if load:  # Only now, so that a user's ``__setstate__`` sees the snapshot's time.
+        _load(state, batches, effects, skip)
+    else:
+        for batch in batches:
+            batch.split()
+
+
+def _read(data: bytes | ChunkedBytes, ensemble: str, effects: TableEffects) -> tuple[ReplicatedState, list[Batch]]:
+    """Return the state in a snapshot, with all groups still pickled, and its batches. Raises SnapshotUnusable."""
     chunks = ChunkedBytes.of(data)
     header, _ = split_header(chunks)
     if header.ensemble != ensemble:
@@ -426,16 +493,22 @@ def read(data: bytes | ChunkedBytes, ensemble: str, effects: TableEffects) -> Re
     core, offset = _read_core(chunks, _decode_core)
     table = ObjectTable(ensemble, effects, Library(core.codes))
     records: list[Record] = []
+    batches = []
     for stored in core.groups:
-        group = _restore_group(stored, chunks.section(offset, stored.size_bytes), core.interfaces, table.library)
-        records += group.objects.values()
+        pickled = chunks.section(offset, stored.size_bytes)
         offset += stored.size_bytes
-        for code in group.codes:
+        group = _restore_group(stored, pickled, core.interfaces, table.library)
+        if stored.batch is None:
+            records += group.objects.values()
+        else:
+            batches.append(restore_batch(group, stored.batch, pickled))
+            records += batches[-1].records
+        for code in group.codes * (1 + len(stored.batch or ())):
             table.library.retain(code)
     if offset != len(chunks):
         raise SnapshotUnusable(f"The snapshot of slot {header.next_slot} has {len(chunks)} bytes instead of {offset}.")
     table.restore(records, core.next_object)
-    return ReplicatedState.from_stored(core.state, table)
+    return ReplicatedState.from_stored(core.state, table), batches
 
 
 def _read_core(chunks: ChunkedBytes, decode: Callable[[bytes], _T]) -> tuple[_T, int]:
@@ -496,8 +569,7 @@ def _restore_info(stored: _StoredObject, interface: _Interface) -> ObjectInfo:
     )
 
 
-@without_collections()
-def load(state: ReplicatedState, effects: TableEffects, skip: Collection[int]) -> None:
+def _load(state: ReplicatedState, batches: Iterable[Batch], effects: TableEffects, skip: Collection[int]) -> None:
     """Unpickle the groups that are not frozen, and put their targets in place of the stubs in sessions and timers.
 
     If a group fails to load, or has an object in ``skip``, its objects are listed in ``state.unreadable``.
@@ -506,11 +578,16 @@ def load(state: ReplicatedState, effects: TableEffects, skip: Collection[int]) -
     groups = [group for group in table.groups() if type(group.state) is Unloaded]
     loader = _Loader(table.library, effects)
     skipped_ids = frozenset(skip)
-    for group in groups:
+    for group in groups if skipped_ids else ():
         if not skipped_ids.isdisjoint(group.objects):
             loader.failures[group] = "the last attempt to load it crashed or did not end"
     loader.load_codes(groups)
-    targets = loader.load_groups(groups)
+    mark(0, "")  # No user code runs for a batch.
+    for batch in batches:
+        has_failures = loader.failures and any(record.group in loader.failures for record in batch.records)
+        if has_failures or not batch.load():
+            batch.split()
+    targets = loader.load_groups([group for group in groups if group.state is not RUNNING])
     for code in table.library.codes.values():
         code.unnamed = {}  # Or a weak set in a global would never lose them.
     mark(0, "")
@@ -598,7 +675,7 @@ def for_next_run(data: bytes, site: str) -> bytes:
 
 
 def copy_group(group: Group, table: ObjectTable, effects: TableEffects) -> Group:
-    """Return a copy of a frozen group for another state machine. The copy is still pickled, as after ``read``."""
+    """Return a copy of a frozen group for another state machine. The copy is still pickled, as after ``_read``."""
     draft = _Draft(table, effects, ())
     draft.add_group(group)
     library = Library(draft.pickle_codes(group.codes))

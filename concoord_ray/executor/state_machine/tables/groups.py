@@ -9,7 +9,7 @@ A group is **frozen** when its code must not run, for example since its data can
 then move into a ``Frozen`` record, so that neither a timeout nor the end of a session runs its code. A single object is
 **suspended** when its calls are refused while its primitives go on, and so release their grants.
 
-``Group.state`` says which of these holds, and only three methods of the group change it::
+``Group.state`` says which of these holds, and only three methods of the group change it once it is read::
 
     a snapshot is read                              a constructor runs
             │                                               │
@@ -28,6 +28,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import msgspec
@@ -48,6 +49,8 @@ TargetKey = tuple[int, int]
 #: A group is first searched for unreachable objects after this many of its objects were deleted or lost their last
 #: handle.
 FIRST_SEARCH = 32
+
+_is_shipped = attrgetter("is_shipped")
 
 
 class Stub(Primitive):
@@ -236,7 +239,7 @@ class Group:
         self._note_classes()
 
     def _note_classes(self) -> None:
-        self.has_user_code = bool(self.installed) or not all(code.is_shipped for code in self.codes)
+        self.has_user_code = bool(self.installed) or not all(map(_is_shipped, self.codes))
 
     @property
     def first_id(self) -> int:
@@ -373,6 +376,10 @@ class Group:
         if type(self.state) is SetAside:
             self.state = SetAside(self.state.frozen.replaced(replace), self.state.underlying)
 
+    def set_data(self, data: ChunkedBytes) -> None:
+        """Give a group its pickled data, while a snapshot is read."""
+        self.state = Unloaded(data)
+
     def install(
         self,
         instances: dict[int, Any],
@@ -388,9 +395,10 @@ class Group:
             # The class is loaded now, and a shipped one may have more methods than in the release that stored it.
             methods, about = record.code.interface_of(record.info.methods, record.info.about)
             record.info = msgspec.structs.replace(record.info, methods=methods, about=about)
-        if self.unloaded is not None:
-            self.replace_frozen_targets(lambda stub: targets[stub.index])
-        self.state = RUNNING if self.frozen is None else SetAside(self.frozen, RUNNING)
+        if type(self.state) is not SetAside:
+            self.state = RUNNING
+        elif self.unloaded is not None:
+            self.state = SetAside(self.state.frozen.replaced(lambda stub: targets[stub.index]), RUNNING)
 
 
 @dataclass(slots=True, eq=False)

@@ -1,0 +1,295 @@
+"""Write many small objects of one kind together, since the set-up for each would cost more than its values.
+
+A **batch** is one entry in the core, for groups that are *alike* and *plain*. Its data are one pickle for each
+instance. These share a memo, so a class or the name of an attribute is written once.
+
+- Groups are **alike** if each has one object, and they are equal in all fields but those that are named here. So a new
+  field of ``Group``, ``Record`` or ``ObjectInfo`` counts by itself. Alike groups share its value after loading, so that
+  must never be changed in place.
+- An object is **plain** if it is a small tree of Python's containers and our own classes, and shares no branch with
+  another object or with its code. It has no set, whose layout needs more, and no waiter, task or cached result.
+
+So no user code runs for a batch, and its data can be read without the objects' class. If an object is not to be loaded,
+or its class cannot be, the batch is **split**: each group gets data of its own, and fails or is upgraded alone.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import io
+import pickle
+import sys
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import fields
+from decimal import Decimal
+from functools import partial
+from itertools import compress
+from operator import attrgetter, is_, is_not
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from concoord_ray.executor.state_machine.snapshots.group_picklers import CodeReferences, supplied
+from concoord_ray.executor.state_machine.tables.groups import RUNNING, Group, Record
+from concoord_ray.executor.state_machine.user_code.user_code import Code
+from concoord_ray.protocol.chunks import ChunkedBytes
+from concoord_ray.protocol.commands import PLAIN_TYPES, ObjectInfo
+from concoord_ray.protocol.execution_marker import mark
+from concoord_ray.protocol.tags import PACKAGE, reduce_tagged, tagged
+from concoord_ray.protocol.user_code_faults import FaultKind
+from concoord_ray.runtime.hash_numbers import number_of
+from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
+from concoord_ray.runtime.pickling.python_types.corrections import dict_getter, shared_dict
+from concoord_ray.runtime.pickling.state.state import StatePickler
+from concoord_ray.runtime.pickling.value_parts import are_plain, consists_of_dict
+from concoord_ray.runtime.pickling.values.unpickling import Unpickler
+from concoord_ray.runtime.safe_repr import identity
+from concoord_ray.runtime.stack_and_memory_limits import deep_stack, or_nothing
+
+#: Fewer alike groups are written alone, and more go into several batches.
+_FEWEST_GROUPS = 8
+_MOST_GROUPS = 500
+#: The most bytes for each object of a batch, on average. The set-up for a larger one costs less than its values.
+_MOST_BYTES = 8 << 10
+
+#: The fields in which alike groups may differ. The instance is in the data, and no snapshot has the last caller.
+_OWN_IN_INFO = "object_id", "name", "key_text"
+_OWN_IN_RECORD = "info", "group", "created_ns", "instance", "last_caller"
+_OWN_IN_GROUP = "objects", "deleted"
+_SHARED_IN_INFO = [name for name in ObjectInfo.__struct_fields__ if name not in _OWN_IN_INFO]
+_SHARED_IN_RECORD = [field.name for field in fields(Record) if field.name not in _OWN_IN_RECORD]
+_SHARED_IN_GROUP = [field.name for field in fields(Group) if field.init and field.name not in _OWN_IN_GROUP]
+_shared_by = attrgetter(
+    *_SHARED_IN_RECORD, *(f"info.{name}" for name in _SHARED_IN_INFO), *(f"group.{name}" for name in _SHARED_IN_GROUP)
+)
+#: What the core has of each object of a batch but the first: its id, name, key and time of creation.
+Member = tuple[int, str | None, str, int]
+member_of = attrgetter("info.object_id", "info.name", "info.key_text", "created_ns")
+
+_IMMUTABLE = frozenset({*PLAIN_TYPES, dt.date, dt.datetime, dt.timedelta, dt.timezone, Decimal})
+_CONTAINERS = frozenset({tuple, list, dict, deque, OrderedDict, defaultdict})
+#: These are not plain, but pickle writes them without asking ``reducer_override``.
+_UNASKED = frozenset({set, frozenset, bytearray, pickle.PickleBuffer})
+_OUR_MODULES = f"{PACKAGE}.objects.", f"{PACKAGE}.runtime.waiting"
+
+
+class _NotPlain(Exception):
+    pass
+
+
+class _Unopened:
+    """Takes the attributes of an instance, in place of its class."""
+
+
+class Batch(NamedTuple):
+    """Objects that are alike and plain, and the pickles of their instances."""
+
+    records: list[Record]
+    data: ChunkedBytes
+    #: The size of each pickle, if the batch has just been written.
+    sizes: Sequence[int] = ()
+
+    def load(self) -> bool:
+        """Give the records their instances, if their code is loaded and no user code runs for that. Say if it has."""
+        first = self.records[0]
+        if any(code.cls is None for code in first.group.codes):
+            return False
+        cls = first.code.cls
+        # An installed class may have changed since.
+        if not (first.code.is_shipped or _has_only_attributes(cls)):
+            return False
+        instances = self._unpickle(cls)
+        for record in self.records:
+            record.group.install(instances, [], {}, {})
+        return True
+
+    def split(self) -> None:
+        """Give each group data of its own, as ``group_data`` describes them."""
+        pickler = _PlainPickler(self.records[0].code.id, _Unopened)
+        with deep_stack():
+            for record, item in zip(self.records, self._unpickle(_Unopened).items(), strict=True):
+                pickled, _ = pickler.write([(dict([item]), [], {}, {}), None], sys.maxsize)
+                record.group.set_data(ChunkedBytes.of(pickled))
+
+    def _unpickle(self, cls: Any) -> dict[int, Any]:
+        load = Unpickler(io.BytesIO(bytes(self.data)), {pickled_name(supplied): lambda *_: object.__new__(cls)}).load
+        return {record.info.object_id: load() for record in self.records}
+
+
+def restore_batch(first: Group, members: Iterable[Member], data: ChunkedBytes) -> Batch:
+    """Return a batch whose groups are not loaded. Call ``load`` or ``split`` before anything else reads their data."""
+    (like,) = first.objects.values()
+    # Calls with keywords would take twice as long.
+    _, _, *in_group = (getattr(first, field.name) for field in fields(Group) if field.init)
+    info, code, _, *in_record = (getattr(like, field.name) for field in fields(Record))
+    records = [like]
+    for object_id, name, key_text, created_ns in members:
+        group = Group({}, {}, *in_group)
+        record = Record(replace(info, object_id=object_id, name=name, key_text=key_text), code, group, *in_record)
+        group.add(record, created_ns)
+        records.append(record)
+    return Batch(records, data)
+
+
+# Writing.
+
+
+def write_batches(groups: Iterable[Group], references: CodeReferences) -> Iterator[Batch]:
+    """Yield batches with those of the groups that are alike and plain. No group may have targets."""
+    for records in _find_alike(groups):
+        # Whatever fails here fails again when the groups are written alone, and is then reported.
+        if len(records) >= _FEWEST_GROUPS and (batch := or_nothing(_write_plain, records, references)):
+            yield batch
+
+
+def _write_plain(records: list[Record], references: CodeReferences) -> Batch | None:
+    """Return a batch with those of some alike objects that are plain; or None."""
+    first = records[0]
+    mark(first.info.object_id, "__getstate__", FaultKind.PICKLING)
+    if not (first.code.is_shipped or _is_plain_outside(first)):
+        return None
+    pickler = _PlainPickler(first.code.id, None if first.code.is_shipped else first.code.cls)
+    write = partial(pickler.write_batch, references.of(first.group.codes))
+    if not any(write([record]) for record in records[:_FEWEST_GROUPS]):  # Then the others are hardly worth a try.
+        return None
+    return write(records) or write([record for record in records if write([record])])
+
+
+def _find_alike(groups: Iterable[Group]) -> list[list[Record]]:
+    found: list[list[Record]] = []
+    # Objects of several kinds may have been created in turn. Each is compared with the last one of its kind.
+    last: dict[tuple[Code, int], tuple[Any, list[Record]]] = {}
+    for group in groups:
+        record, *others = group.objects.values()
+        if group.state is not RUNNING or others or group.deleted or record.caches or record.tasks is not None:
+            continue
+        if type(record.instance) is not record.code.cls:  # As for a family itself.
+            continue
+        kind = record.code, record.info.family
+        shared = _shared_by(record)
+        last_shared, alike = last.get(kind) or (None, [])
+        if shared == last_shared and len(alike) < _MOST_GROUPS:
+            alike.append(record)
+        else:
+            found.append([record])
+            last[kind] = shared, found[-1]
+    return found
+
+
+def _has_only_attributes(cls: Any) -> bool:
+    """Return whether pickle restores an instance by filling the ``__dict__`` of a new one, and runs no code for it."""
+    hooks = ("__setstate__", "__getattr__")
+    is_blank = consists_of_dict(cls) and cls.__new__ is object.__new__ and dict_getter(cls) is not None
+    return is_blank and not any(hasattr(cls, hook) for hook in hooks)
+
+
+def _is_plain_outside(record: Record) -> bool:
+    """Return whether a group's own pickler would write nothing but the attributes of an instance of a user's class."""
+    cls = record.code.cls
+    if not _has_only_attributes(cls):
+        return False
+    pickler = StatePickler(ChunkedBytes())
+    return pickler.reducer_override(record.instance) is NotImplemented and cls not in pickler.dispatch_table
+
+
+def _is_plain_class(cls: Any) -> bool:
+    """Return whether a class is one of Python's or of ours that a plain object may have instances of."""
+    if type(cls) is not type:
+        return False
+    if cls in _IMMUTABLE or cls in _CONTAINERS:
+        return True
+    is_ours = str(cls.__module__).startswith(_OUR_MODULES) and reduce_tagged(cls) is not None
+    hooks = "__reduce__", "__reduce_ex__", "__getstate__", "__setstate__"
+    has_hooks = any(hook in vars(base) for base in cls.__mro__[:-1] for hook in hooks)
+    return is_ours and not has_hooks and not issubclass(cls, (*_CONTAINERS, set))
+
+
+def _reduce_ordered(ordered: OrderedDict[Any, Any]) -> Any:
+    """Reduce the ``OrderedDict`` that every queue of waiters has. Its own way takes three times as long."""
+    if shared_dict(ordered, vars) is not None or vars(ordered):
+        raise _NotPlain
+    return (OrderedDict, (), None, None, iter(ordered.items())) if ordered else (OrderedDict, ())
+
+
+class _PlainPickler(pickle.Pickler):
+    """Pickles plain objects. It raises ``_NotPlain`` before it would run any user code."""
+
+    def __init__(self, code_id: bytes, users_class: type | None) -> None:
+        #: The values that were written, once for each reference.
+        self._met: list[Any] = []
+        self.persistent_id = self._met.append  # type: ignore[method-assign]
+        self._file = _LimitedFile()
+        self.dispatch_table = {OrderedDict: _reduce_ordered}
+        super().__init__(self._file, pickle.HIGHEST_PROTOCOL)
+        self._users_class = users_class
+        self._new = "new", code_id
+        #: The plain classes that were met, by their identities.
+        self._classes: dict[int, type] = {}
+
+    def reducer_override(self, obj: Any) -> Any:
+        """Reduce a plain value as the pickler of a single group does."""
+        kind = type(obj)
+        if identity(kind) in self._classes:
+            return NotImplemented
+        if kind is self._users_class and number_of(obj) is None:
+            return supplied, self._new, vars(obj) or None
+        if obj is supplied or obj is tagged or _is_plain_class(obj):
+            return reduce_tagged(obj) or NotImplemented
+        if not _is_plain_class(kind):
+            raise _NotPlain
+        self._classes[identity(kind)] = kind
+        return NotImplemented
+
+    def write(self, values: Iterable[Any], most_bytes: int) -> tuple[bytes, list[int]]:
+        """Return pickles of these values that share a new memo, and the size of each."""
+        self.memo = {}
+        self._met.clear()
+        file = self._file
+        file.data = bytearray()
+        file.most_bytes = most_bytes
+        sizes = []
+        for value in values:
+            before = len(file.data)
+            self.dump(value)
+            sizes.append(len(file.data) - before)
+        return bytes(file.data), sizes
+
+    def write_batch(self, exports: dict[int, Any], records: list[Record]) -> Batch | None:
+        """Return a batch of all these objects, or None unless they are plain. Their code has these ``exports``."""
+        instances = [record.instance for record in records]
+        try:
+            pickled, sizes = self.write(instances, _MOST_BYTES * len(records))
+        except (_NotPlain, RecursionError, pickle.PicklingError):
+            return None
+        refers_to_code = exports and not exports.keys().isdisjoint(map(identity, self._met))
+        if not records or refers_to_code or not self._has_written_trees(instances):
+            return None
+        return Batch(records, ChunkedBytes.of(pickled), sizes)
+
+    def _has_written_trees(self, instances: list[Any]) -> bool:
+        """Return whether all values are plain, and only those that cannot change were met more than once."""
+        mutable = {*_CONTAINERS, *_UNASKED, *self._classes.values(), self._users_class} - _IMMUTABLE
+        values = list(compress(self._met, map(mutable.__contains__, map(type, self._met))))
+        n_by_kind = Counter[Any](map(type, values))
+        # A further instance of the user's class would be a value, and no replicated object.
+        if not _UNASKED.isdisjoint(n_by_kind) or n_by_kind[self._users_class] > len(instances):
+            return False
+        values.sort(key=identity)
+        repeated = filter(partial(is_not, ()), compress(values, map(is_, values, values[1:])))
+        # A part of a semaphore refers back to it. No other object can, since no user code has ever had it.
+        own = set(map(identity, instances))
+        return all(identity(value) in own or (type(value) is tuple and are_plain(value)) for value in repeated)
+
+
+class _LimitedFile:
+    """Ends the pickling of objects that are too large for a batch."""
+
+    def __init__(self) -> None:
+        self.data = bytearray()
+        self.most_bytes = 0
+
+    def write(self, chunk: bytes) -> None:
+        if len(self.data) + len(chunk) > self.most_bytes:
+            raise _NotPlain
+        self.data += chunk
