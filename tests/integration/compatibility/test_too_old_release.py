@@ -10,7 +10,7 @@ import pytest
 
 from tests.integration.compatibility.test_releases import HEAD, PATIENCE_S
 from tests.integration.drivers import ROOT, Driver
-from tests.support.releases import unpack_too_old_release
+from tests.support.releases import TOO_OLD_RELEASE, unpack_release
 
 pytestmark = [pytest.mark.ray, pytest.mark.weekly, pytest.mark.timeout(900)]
 
@@ -96,9 +96,9 @@ def every_byte(folder: Path) -> dict[Path, bytes | None]:
 
 
 def test_the_old_release_is_refused_and_its_values_are_carried_over(tmp_path: Path) -> None:
-    old, new = unpack_too_old_release(tmp_path / "release"), str(ROOT)
+    old, new = unpack_release(TOO_OLD_RELEASE, tmp_path / "release"), str(ROOT)
     page = (ROOT / "docs" / "upgrading.md").read_text(encoding="utf-8").replace("/data/", f"{tmp_path}/")
-    read_values, write_values, *_ = re.findall(r"(?s)```py\n(.*?)```", page)
+    *_, read_values, write_values = re.findall(r"(?s)```py\n(.*?)```", page)
     with contextlib.closing(OneNode(old, tmp_path)) as cluster:
         cluster.run(old, WRITE + read_values)
         before = every_byte(tmp_path / "old")
@@ -113,7 +113,7 @@ def test_the_old_release_is_refused_and_its_values_are_carried_over(tmp_path: Pa
 
 
 def test_the_old_release_refuses_this_one(tmp_path: Path) -> None:
-    old, new = unpack_too_old_release(tmp_path / "release"), str(ROOT)
+    old, new = unpack_release(TOO_OLD_RELEASE, tmp_path / "release"), str(ROOT)
     with contextlib.closing(OneNode(new, tmp_path)) as cluster:
         cluster.run(new, WRITE)
         before = every_byte(tmp_path / "old")

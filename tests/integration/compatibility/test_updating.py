@@ -1,4 +1,4 @@
-"""This release is updated to the next: while its callers go on, and from what it has left when it stopped."""
+"""The real last release is updated to this one: while its callers go on, and from what it has left when it stopped."""
 
 from __future__ import annotations
 
@@ -13,17 +13,18 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.on_ray.handover.claiming import members_answer
-from concoord_ray.protocol.version_compatibility import RELEASE
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
 from concoord_ray.storage.archive.chain import Chain
 from concoord_ray.storage.archive.join_requests import find_offers
 from concoord_ray.storage.archive.manifest import ManifestKind
 from tests.formats.test_older_saved_state import contents
 from tests.integration import sides
+from tests.integration.compatibility import unfinished_work
 from tests.integration.drivers import Driver
 from tests.integration.saved_state.test_two_clusters import await_progress, check_counts
 from tests.integration.sides import Side
 from tests.integration.waiting import until
-from tests.support.releases import NEXT_RELEASE, make_next_release
+from tests.support.releases import unpack_release
 
 pytestmark = [pytest.mark.ray, pytest.mark.timeout(900)]
 
@@ -31,23 +32,25 @@ SIZE = {"CONCOORD_ACCEPTORS": "1", "CONCOORD_REPLICAS": "2"}
 
 
 @pytest.fixture(scope="module")
-def next_release(tmp_path_factory: pytest.TempPathFactory) -> str:
-    return make_next_release(tmp_path_factory.mktemp("next"))
+def last_release(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return unpack_release(OLDEST_RELEASE, tmp_path_factory.mktemp("last"))
 
 
 @contextlib.contextmanager
-def busy_old_cluster(folder: Path, **settings: str) -> Iterator[Side]:
-    """Yield a cluster of this release with a counter under load, a holder in its block, waiters and tasks."""
-    with contextlib.closing(Side(**SIZE, **settings)) as old:
+def busy_old_cluster(folder: Path, last_release: str, **settings: str) -> Iterator[Side]:
+    """Yield a cluster of the last release with a counter under load, a holder in its block, and unfinished work."""
+    with contextlib.closing(Side(release=last_release, **SIZE, **settings)) as old:
+        assert old(unfinished_work.releases) == (OLDEST_RELEASE, OLDEST_RELEASE)
         assert old(sides.count) == 0
         old(sides.hold, "block")
         old(sides.hold_and_wait)
         old(sides.suspend_a_loop)
+        old(unfinished_work.begin, folder)
         old(sides.start_load, str(folder / "load"))
         yield old
 
 
-def check_noticed_nothing(old: Side) -> int:
+def check_noticed_nothing(old: Side, folder: Path) -> int:
     """End the work of ``busy_old_cluster``, and return the count."""
     await_progress(old)
     outcomes = old(sides.end_load)
@@ -55,6 +58,8 @@ def check_noticed_nothing(old: Side) -> int:
     old(sides.check_holds_and_waits)
     old(sides.check_the_loop_goes_on)
     old(sides.let_go, "block")
+    old(unfinished_work.finish, folder)
+    old(unfinished_work.check_callers_got_their_results)
     return total
 
 
@@ -75,38 +80,36 @@ def complaints_about_the_release(side: Side) -> list[str]:
     return [line for log in logs for line in log.splitlines() if "can neither call, stop nor update" in line]
 
 
-def command(side: Side, release: str, *arguments: str) -> str:
-    """Run a command of the next release in a side's cluster, and return all that it prints."""
-    driver = Driver(
-        "-m", "concoord_ray", *arguments, "--address", side(sides.address), cwd=Path(release), PYTHONPATH=release
-    )
-    with contextlib.closing(driver):
+def command(side: Side, *arguments: str) -> str:
+    """Run a command of this release in a side's cluster, and return all that it prints."""
+    with contextlib.closing(Driver("-m", "concoord_ray", *arguments, "--address", side(sides.address))) as driver:
         return "\n".join([*driver.finish(400), driver.stderr()])
 
 
 @pytest.mark.parametrize("has_archive", [False, pytest.param(True, marks=pytest.mark.weekly)])
 def test_a_restart_updates_the_ensemble_under_its_old_callers(
-    tmp_path: Path, next_release: str, has_archive: bool
+    tmp_path: Path, last_release: str, has_archive: bool
 ) -> None:
     archive = (tmp_path / "archive").as_uri() if has_archive else ""
-    with busy_old_cluster(tmp_path, CONCOORD_ARCHIVE=archive) as old:
+    with busy_old_cluster(tmp_path, last_release, CONCOORD_ARCHIVE=archive) as old:
         before = old(sides.count)
-        way_back = way_back_in(command(old, next_release, "restart", "--method-timeout-s", "40"))
-        total = check_noticed_nothing(old)
-        assert f"Release {NEXT_RELEASE}" in command(old, next_release, "status", "--wait-ready")
+        way_back = way_back_in(command(old, "restart", "--method-timeout-s", "40"))
+        total = check_noticed_nothing(old, tmp_path)
+        assert f"Release {RELEASE}" in command(old, "status", "--wait-ready")
         assert complaints_about_the_release(old) == []
 
-        command(old, next_release, "shutdown", "--yes")
+        command(old, "shutdown", "--yes")
         old(sides.go_back, way_back)
         assert before <= old(sides.count) < total
 
 
-def test_a_second_cluster_takes_over_and_never_hands_back(tmp_path: Path, next_release: str) -> None:
+@pytest.mark.weekly
+def test_a_second_cluster_takes_over_and_never_hands_back(tmp_path: Path, last_release: str) -> None:
     settings = {"CONCOORD_ARCHIVE": (tmp_path / "archive").as_uri()}
     chain = Chain(settings["CONCOORD_ARCHIVE"], "default")
     with (
-        busy_old_cluster(tmp_path, **settings) as old,
-        contextlib.closing(Side(release=next_release, **SIZE, **settings)) as new,
+        busy_old_cluster(tmp_path, last_release, **settings) as old,
+        contextlib.closing(Side(**SIZE, **settings)) as new,
     ):
         # An update is rolled back while the new cluster is a guest.
         new(concoord.init)
@@ -121,7 +124,7 @@ def test_a_second_cluster_takes_over_and_never_hands_back(tmp_path: Path, next_r
         until(lambda: has_ready_guest(chain))
         old(sides.drain, 600)
         until(lambda: new(sides.is_owner))
-        check_noticed_nothing(old)
+        check_noticed_nothing(old, tmp_path)
         assert chain.bucket.exists(way_back_in(" ".join(new(concoord.status).notes)).removeprefix(f"{chain}/"))
 
         # The old release asks and offers in vain.
@@ -131,26 +134,26 @@ def test_a_second_cluster_takes_over_and_never_hands_back(tmp_path: Path, next_r
         until(lambda: new(sides.is_owner))
         new(concoord.shutdown)
         last = chain.end().manifest
-        assert (last.kind, last.owner.release, last.successor) == (ManifestKind.RELEASE, NEXT_RELEASE, None)
+        assert (last.kind, last.owner.release, last.successor) == (ManifestKind.RELEASE, RELEASE, None)
 
 
 @pytest.mark.weekly
-def test_a_shutdown_leaves_what_the_next_release_starts_from_and_a_crash_does_not(
-    tmp_path: Path, next_release: str
+def test_a_shutdown_leaves_what_this_release_starts_from_and_a_crash_does_not(
+    tmp_path: Path, last_release: str
 ) -> None:
     saved: dict[str, dict[str, Any]] = {
         name: {"storage": str(tmp_path / "storage"), "archive": (tmp_path / name).as_uri() if "both" in name else ""}
         for name in ("disks", "both", "crashed-disks", "crashed-both")
     }
-    with contextlib.closing(Side(**SIZE)) as old:
+    with contextlib.closing(Side(release=last_release, **SIZE)) as old:
         answered = {name: old(sides.work_and_end, name, settings) for name, settings in saved.items()}
         old.process.kill()  # At its exit it would try to release the archive.
-    with contextlib.closing(Side(release=next_release, **SIZE)) as new:
+    with contextlib.closing(Side(**SIZE)) as new:
         for name in ("crashed-disks", "crashed-both"):
             before = contents(tmp_path)
             for start in (concoord.init, partial(concoord.recover, force=True)):
                 with pytest.raises(
-                    AssertionError, match=f"in the log of an earlier release.*with concoord_ray {RELEASE}"
+                    AssertionError, match=f"in the log of an earlier release.*with concoord_ray {OLDEST_RELEASE}"
                 ):
                     new(partial(start, name, **saved[name]))
             assert contents(tmp_path) == before
@@ -159,3 +162,25 @@ def test_a_shutdown_leaves_what_the_next_release_starts_from_and_a_crash_does_no
             assert count > answered[name][0]
             assert token > answered[name][1]
             answered[name] = count, token
+
+
+@pytest.mark.weekly
+@pytest.mark.parametrize("way", ["storage", "archive", "backup"])
+def test_unfinished_work_goes_on_in_a_later_cluster(tmp_path: Path, last_release: str, way: str) -> None:
+    places = {"storage": str(tmp_path / "storage"), "archive": (tmp_path / "archive").as_uri()}
+    settings = {f"CONCOORD_{way.upper()}": places[way]} if way in places else {}
+    with contextlib.closing(Side(release=last_release, **SIZE, **settings)) as old:
+        assert old(unfinished_work.releases) == (OLDEST_RELEASE, OLDEST_RELEASE)
+        old(sides.hold, "block")
+        old(unfinished_work.begin, tmp_path)
+        if way == "backup":
+            old(concoord.backup, tmp_path / "backup")
+        old(concoord.shutdown)
+        old.process.kill()  # A thread of it still waits for the map.
+    with contextlib.closing(Side(**SIZE, **settings)) as new:
+        if way == "backup":
+            new(unfinished_work.recover, tmp_path / "backup")
+        assert new(unfinished_work.releases) == (RELEASE, RELEASE)
+        new(unfinished_work.finish, tmp_path)
+        until(lambda: not new(sides.is_held, "block"))
+        new(concoord.shutdown)
