@@ -125,6 +125,8 @@ def steps(ids: dict[str, int]) -> list[Command | float]:
         Cancel(0),
         calling(shop, "reserve"),
         calling(shop, "attempt", Handle(idle), "get", 5.0),
+        calling(shop, "attempt", Handle(idle), "get"),
+        Cancel(0),
         calling(shop, "attempt", Handle(ids["doomed"]), "get"),
         calling(shop, "attempt", Handle(stock), "refuse"),
         calling(shop, "count", Handle(ids["counter"])),

@@ -21,7 +21,8 @@ from tests.support.releases import unpack_release
 
 ANSWERS = [
     *(True, 2, 1, [6, 5], "CallCancelled", CancelResult.WITHDRAWN),  # The orders.
-    *("TimeoutError", "NoSuchObject", "KeyError", [2, 2], ["first", "second"]),  # The other calls of the shop.
+    *("TimeoutError", "CallCancelled", CancelResult.WITHDRAWN, "NoSuchObject", "KeyError"),  # The attempts.
+    *([2, 2], ["first", "second"]),  # The other calls of the shop.
     *(3, ["first", "second", "4 left"], 0, 1, 1, 2),  # What the objects have at the end.
 ]
 
