@@ -86,6 +86,20 @@ class Shop:
             return type(getattr(error, "cause", error)).__name__
 
 
+class Desk:
+    def __init__(self, tickets: Any) -> None:
+        self.tickets, self.n_inside = tickets, 0
+
+    async def visit(self) -> None:
+        self.n_inside += 1
+        await self.tickets.get.remote()
+        self.n_inside -= 1
+
+    @concoord.readonly
+    def count(self) -> int:
+        return self.n_inside
+
+
 class Saved(NamedTuple):
     """A moment of the story."""
 
@@ -96,12 +110,16 @@ class Saved(NamedTuple):
     seq: int
 
 
+def _create(client: Client, cls: Any, *arguments: Any, **options: Any) -> int:
+    creation = concoord.ReplicatedClass[..., Any](cls, **options)._creation(arguments, {})
+    return int(result(client.ask(creation)).object_id)
+
+
 def create_objects(client: Client) -> dict[str, int]:
     ids: dict[str, int] = {}
 
     def create(name: str, cls: Any, *arguments: Any) -> None:
-        creation = concoord.ReplicatedClass[..., Any](cls, name=name)._creation(arguments, {})
-        ids[name] = result(client.ask(creation)).object_id
+        ids[name] = _create(client, cls, *arguments, name=name)
 
     for name in ("jobs", "idle", "doomed", "rival's jobs"):
         create(name, concoord.Queue)
@@ -177,7 +195,17 @@ def main(path: str) -> None:
         tuple(Saved(bytes(log.machines[0].snapshot()), log.time_ns, n_steps, client.seq))
         for n_steps in play(client, ids, 0)
     ]
-    Path(path).write_bytes(pickle.dumps((RELEASE, ids, moments, answers(client, ids))))
+    answered = answers(client, ids)
+
+    # The epilogue has objects whose rules the next release changes.
+    ids["signals"] = _create(client, concoord.Semaphore, 0, name="signals")
+    ids["tickets"] = _create(client, concoord.Queue, name="tickets")
+    ids["desk"] = _create(client, Desk, Handle(ids["tickets"]), name="desk", max_concurrency=1)
+    for _ in range(2):
+        client.park(ids["desk"], "visit")
+    log.settle()
+    epilogue = tuple(Saved(bytes(log.machines[0].snapshot()), log.time_ns, 0, client.seq))
+    Path(path).write_bytes(pickle.dumps((RELEASE, ids, moments, answered, epilogue)))
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,7 +19,7 @@ from concoord_ray.storage.archive.join_requests import find_offers
 from concoord_ray.storage.archive.manifest import ManifestKind
 from tests.formats.test_older_saved_state import contents
 from tests.integration import sides
-from tests.integration.compatibility import unfinished_work
+from tests.integration.compatibility import unfinished_work, wallets
 from tests.integration.drivers import Driver
 from tests.integration.saved_state.test_two_clusters import await_progress, check_counts
 from tests.integration.sides import Side
@@ -86,6 +86,12 @@ def command(side: Side, *arguments: str) -> str:
         return "\n".join([*driver.finish(400), driver.stderr()])
 
 
+def call_as_new_caller(side: Side, function: Callable[[], None]) -> None:
+    """Call a function of ``wallets`` in a program of this release, in a side's cluster."""
+    with contextlib.closing(Driver("-m", wallets.__name__, function.__name__, side(sides.address))) as driver:
+        driver.finish(400)
+
+
 @pytest.mark.parametrize("has_archive", [False, pytest.param(True, marks=pytest.mark.weekly)])
 def test_a_restart_updates_the_ensemble_under_its_old_callers(
     tmp_path: Path, last_release: str, has_archive: bool
@@ -93,9 +99,14 @@ def test_a_restart_updates_the_ensemble_under_its_old_callers(
     archive = (tmp_path / "archive").as_uri() if has_archive else ""
     with busy_old_cluster(tmp_path, last_release, CONCOORD_ARCHIVE=archive) as old:
         before = old(sides.count)
+        old(wallets.create, "old caller's")
+        call_as_new_caller(old, wallets.create_in_the_old_ensemble)
         way_back = way_back_in(command(old, "restart", "--method-timeout-s", "40"))
         total = check_noticed_nothing(old, tmp_path)
         assert f"Release {RELEASE}" in command(old, "status", "--wait-ready")
+        assert old(wallets.coins_after_three_buys, "old caller's") < 0
+        call_as_new_caller(old, wallets.upgrade_in_the_new_ensemble)
+        assert old(wallets.coins_after_three_buys, "old caller's") == 40
         assert complaints_about_the_release(old) == []
 
         command(old, "shutdown", "--yes")

@@ -1,0 +1,56 @@
+"""A class with ``max_concurrency``, which 0.8.0 has ignored. As a program, this calls the function that it is given."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from typing import Any
+
+import pytest
+import ray
+
+import concoord_ray as concoord
+
+PATIENCE_S = 180.0
+
+
+@concoord.replicated(max_concurrency=1)
+class Wallet:
+    def __init__(self) -> None:
+        self.coins = 100
+
+    def refill(self) -> None:
+        self.coins = 100
+
+    async def buy(self) -> int:
+        if self.coins >= 60:
+            await asyncio.sleep(3)
+            self.coins -= 60
+        return self.coins
+
+
+def create(name: str) -> None:
+    Wallet.options(name=name).remote()
+
+
+def coins_after_three_buys(name: str) -> int:
+    wallet: Any = concoord.get(name)
+    wallet.refill()
+    return int(min(ray.get([wallet.buy.remote() for _ in range(3)], timeout=PATIENCE_S)))
+
+
+def create_in_the_old_ensemble() -> None:
+    with pytest.warns(UserWarning, match=r"max_concurrency=1 is ignored: the ensemble has concoord_ray 0\.8\.0"):
+        create("new caller's")
+    concoord.get("new caller's").refill()
+
+
+def upgrade_in_the_new_ensemble() -> None:
+    for name in ("old caller's", "new caller's"):
+        concoord.upgrade(concoord.get(name), Wallet)
+    assert coins_after_three_buys("new caller's") == 40
+
+
+if __name__ == "__main__":
+    ray.init(sys.argv[2], log_to_driver=False)
+    globals()[sys.argv[1]]()
