@@ -73,13 +73,14 @@ def test_the_story_ends_as_it_does_without_an_update(story: Story) -> None:
 
 def test_an_object_gets_its_max_concurrency_at_its_next_upgrade(story: Story) -> None:
     client, desk = taken_over(story.epilogue), story.ids["desk"]
+    onlooker = client.log.open()  # The visitors' own reads would wait for their queued calls.
 
     def count_after(n_visits: int, n_tickets: int) -> int:
         for _ in range(n_visits):
             client.park(desk, "visit")
         client.call(story.ids["tickets"], "put_many", range(n_tickets))
         client.log.settle()
-        return int(result(client.read(desk, "count")))
+        return int(result(onlooker.read(desk, "count")))
 
     assert count_after(n_visits=1, n_tickets=0) == 3
     result(client.ask(replace(upgrading(desk, Desk), max_concurrency=1)))
