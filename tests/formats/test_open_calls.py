@@ -58,6 +58,7 @@ def taken_over(saved: Saved) -> Client:
     log.batches = [NOOP] * log.machines[0].next_slot
     log.time_ns = saved.time_ns
     log.restore()
+    log._nonce += 1  # The story's session has used the first.
     client = Client(log, 1)
     client.seq = saved.seq
     return client

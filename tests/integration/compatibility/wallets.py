@@ -22,6 +22,10 @@ class Wallet:
     def refill(self) -> None:
         self.coins = 100
 
+    @concoord.readonly
+    def count(self) -> int:
+        return self.coins
+
     async def buy(self) -> int:
         if self.coins >= 60:
             await asyncio.sleep(3)
@@ -36,7 +40,9 @@ def create(name: str) -> None:
 def coins_after_three_buys(name: str) -> int:
     wallet: Any = concoord.get(name)
     wallet.refill()
-    return int(min(ray.get([wallet.buy.remote() for _ in range(3)], timeout=PATIENCE_S)))
+    buys = [wallet.buy.remote() for _ in range(3)]
+    assert wallet.count() <= 100  # Beside queued calls, the ensemble has the caller repeat a read through the log.
+    return int(min(ray.get(buys, timeout=PATIENCE_S)))
 
 
 def create_in_the_old_ensemble() -> None:
