@@ -15,7 +15,7 @@ PATIENCE_S = 180.0
 
 
 @concoord.replicated(max_concurrency=1)
-class Wallet:
+class Wallet(concoord.Typed):
     def __init__(self) -> None:
         self.coins = 100
 
