@@ -18,7 +18,7 @@ awaits, and must leave their calls running. So each task that the caller's cance
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextvars import Context, copy_context
 from types import CoroutineType
 from typing import Any, NamedTuple, NoReturn, cast
@@ -148,6 +148,15 @@ class Task(Future, Owned):
         frames = self.frames
         return users_frame(frames).place if frames else self.method
 
+    def dependants(self) -> Iterator[Task]:
+        """Yield the tasks of this one's ``TaskGroup``s, and those for which it waits in ``wait_for``."""
+        for frame in self.frames:
+            is_wait_for = frame.definition.is_of_asyncio and frame.definition.code.co_name == "wait_for"
+            for value in (*frame.variables().values(), *frame.saved.values()):
+                if is_wait_for:
+                    yield from _tasks_behind(value)
+                yield from asyncio_private.tasks_in_group(value, self)
+
     def get_coro(self) -> NoReturn:
         """Refuse, since a frame has taken the place of the coroutine."""
         raise TypeError(
@@ -178,7 +187,9 @@ class Task(Future, Owned):
 
     def cancel_with_call(self, call: int, msg: Any = None) -> bool:
         """Cancel the task because the caller of a call has cancelled that."""
-        self.cancellation = _CallersCancellation(call, self.owner.last_number)
+        # A repeat with the call's idempotency key may time out too, and must not cancel the calls of the cleanup.
+        if self.cancellation is None or self.cancellation.call != call:
+            self.cancellation = _CallersCancellation(call, self.owner.last_number)
         # This task passes the cancellation on, so what it awaits must find it as the running one.
         with running():
             outer = asyncio_private.swap_current_task(LOOP, self)
@@ -235,6 +246,10 @@ class Task(Future, Owned):
 
     def step(self, _awaited: object = None) -> None:
         """Run until the coroutine ends or is suspended."""
+        # ``gather`` ends with its first cancelled branch. The others' calls must be cancelled before any undo is sent.
+        if self.cancellation is not None and _is_unwinding(self._waiting):
+            LOOP.call_soon(self.step)
+            return
         error = None
         if self._must_cancel:
             self._must_cancel = False
@@ -564,6 +579,25 @@ class Tasks(Primitive):
     @staticmethod
     def _forget(waiter: Waiter) -> None:
         waiter.note.waiters = [other for other in waiter.note.waiters if other is not waiter]
+
+
+def _tasks_behind(future: Any) -> Iterator[Task]:
+    """Yield a future if it is a task, and the tasks among its branches if it is that of a ``gather``."""
+    if isinstance(future, Task):
+        yield future
+    for branch in asyncio_private.children_of(future):
+        yield from _tasks_behind(branch)
+
+
+def _is_unwinding(future: Any) -> bool:
+    """Return whether a caller's cancellation is about to go on from a task behind a future, or from one below that."""
+    for task in _tasks_behind(future):
+        if task.done() or task.cancellation is None or task.n_spins:  # One that spins has had its turn.
+            continue
+        is_ready = task._waiting is None or task._waiting.done()
+        if is_ready or any(map(_is_unwinding, (task._waiting, *task.dependants()))):
+            return True
+    return False
 
 
 def _await_of_asyncio(frame: Frame) -> Frame | None:

@@ -14,12 +14,11 @@ from __future__ import annotations
 import ast
 import functools
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from types import CodeType, FunctionType
 from typing import Any
 
 from concoord_ray.runtime.class_members import nested_code
-from concoord_ray.runtime.coroutines import asyncio_private
 from concoord_ray.runtime.coroutines.frames import Definition, Frame
 from concoord_ray.runtime.coroutines.kept_values import stopped_generators
 from concoord_ray.runtime.coroutines.source import OLDER, AsyncSource, attached_source
@@ -124,17 +123,7 @@ def with_dependants(cancelled: Iterable[Task]) -> set[Task]:
     found = set(cancelled)
     todo = list(found)
     for task in todo:  # The loop appends to it.
-        dependants = set(_dependants_of(task)) - found
+        dependants = set(task.dependants()) - found
         found |= dependants
         todo += dependants
     return found
-
-
-def _dependants_of(task: Task) -> Iterator[Task]:
-    """Yield the tasks of a task's ``TaskGroup``s, and the one for which it waits in ``wait_for``."""
-    for frame in task.frames:
-        is_wait_for = frame.definition.is_of_asyncio and frame.definition.code.co_name == "wait_for"
-        for value in (*frame.variables().values(), *frame.saved.values()):
-            if is_wait_for and isinstance(value, Task):
-                yield value
-            yield from asyncio_private.tasks_in_group(value, task)

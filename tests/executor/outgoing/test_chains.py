@@ -65,6 +65,10 @@ async def plainly(ref: Any) -> Any:
     return await ref
 
 
+async def deeply(ref: Any, depth: int) -> Any:
+    return await asyncio.wait_for(asyncio.gather(deeply(ref, depth - 1)) if depth else ref, 9)
+
+
 async def in_group(ref: Any) -> None:
     async with vars(asyncio)["TaskGroup"]() as group:
         group.create_task(plainly(ref))
@@ -112,6 +116,7 @@ WAITS = {
     "task": (lambda ref: asyncio.create_task(plainly(ref)), STOPPED),
     "wait_for": (lambda ref: asyncio.wait_for(ref, 9), STOPPED),
     "wait_for of a coroutine": (lambda ref: asyncio.wait_for(plainly(ref), 9), STOPPED),
+    "deep branch": (lambda ref: asyncio.gather(asyncio.Event().wait(), deeply(ref, 3)), STOPPED),
     "group": pytest.param(in_group, STOPPED, marks=HAS_GROUPS),
     "slow group": pytest.param(in_group_that_is_slow_to_end, STOPPED, marks=HAS_GROUPS),
     "after wait": (after_wait, STOPPED),
@@ -192,6 +197,23 @@ def test_a_call_with_a_key_and_the_ref_of_another_call_are_left_alone(ensemble: 
     ensemble.advance(10)
     assert desk.seen() == ["booked", "booked"]
     assert runner.run(lambda self: self.ref) == "seat"
+
+
+def test_a_repeat_that_times_out_too_does_not_cancel_the_cleanup(ensemble: LocalEnsemble) -> None:
+    async def clean_up(self: Any, desk: Any) -> None:
+        try:
+            await asyncio.sleep(9)
+        finally:
+            await desk.book.remote()
+
+    desk, runner = Desk.remote(), Runner.remote()
+    for _ in range(2):
+        ref = runner.run.options(timeout=1, idempotency_key="trip").remote(clean_up, desk)
+        ensemble.advance(1.5)
+        with pytest.raises(concoord.CallTimeout):
+            ray.get(ref, timeout=5)
+    ensemble.advance(10)
+    assert desk.seen() == ["booked"]
 
 
 def test_a_release_is_left_alone_and_an_item_goes_back(ensemble: LocalEnsemble) -> None:
@@ -300,12 +322,15 @@ class _Buffer:
 
 
 @pytest.mark.parametrize("is_shipped", [True, False])
-def test_a_busy_worker_finishes_its_item_and_takes_no_other(is_shipped: bool) -> None:
+@pytest.mark.parametrize("awaits_save", [True, False])
+def test_a_busy_worker_finishes_its_item_and_takes_no_other(is_shipped: bool, awaits_save: bool) -> None:
     async def work_slowly(jobs: Any, handles: Any) -> None:
         while True:
             item = await jobs.get.remote()
             await handles[0].wait.remote()
-            await handles[1].save.remote(item)
+            saved = handles[1].save.remote(item)
+            if awaits_save:
+                await saved
 
     jobs = concoord.Queue.remote() if is_shipped else concoord.replicated(_Buffer).remote(1, 2, 3)
     if is_shipped:
@@ -317,6 +342,18 @@ def test_a_busy_worker_finishes_its_item_and_takes_no_other(is_shipped: bool) ->
     gate.set()
     assert count_objects(3) == 3
     assert (done.all(), jobs.qsize()) == ([1], 2)
+
+
+def test_the_log_names_the_shielded_rest_of_a_call(ensemble: LocalEnsemble, caplog: pytest.LogCaptureFixture) -> None:
+    async def pay() -> None:
+        await asyncio.sleep(9)
+
+    async def begin(self: Any) -> None:
+        await asyncio.shield(pay())
+
+    ray.cancel(Runner.remote().run.remote(begin))
+    assert count_objects(0) == 0
+    assert "has ended with unfinished calls: its method pay. No handle" in caplog.text
 
 
 def test_a_caller_that_waits_keeps_the_object_alive() -> None:

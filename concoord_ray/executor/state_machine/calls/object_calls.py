@@ -111,7 +111,9 @@ class ObjectCalls:
         idle_ids: list[int] = []
         entries = self.sizes.first_of(self._in_turn(max(1, self.sizes.n_most // len(due)), idle_ids))
         for object_id in idle_ids:
-            del due[object_id]
+            # An object without a handle may have calls that wait. They are due as soon as it has one again.
+            if object_id not in self._state.sent_calls.waiting or self._state.keepers.is_kept(object_id):
+                del due[object_id]
         return ObjectEntries(entries) if entries else None
 
     def _in_turn(self, share: int, idle_ids: list[int]) -> Iterator[Entry]:
@@ -135,6 +137,8 @@ class ObjectCalls:
             yield _without_session(WithdrawWaits(object_id))
         elif record is None and session is not None and object_id not in sent.waiting:
             yield sent.next_entry(object_id, CloseSession())
+        if not state.keepers.is_kept(object_id):
+            n_calls = min(n_calls, self._sender.count_due_entries(object_id))
         if record is None or not sent.is_held(record.info):
             yield from sent.first_waiting(object_id, n_calls)
 

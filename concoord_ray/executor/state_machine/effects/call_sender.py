@@ -194,6 +194,19 @@ class CallSender:
         session = state.sessions.get(session_of(object_id))
         return session is not None and not all(answer.grants for answer in session.answers.values())
 
+    def count_due_entries(self, object_id: int) -> int:
+        """Return how many of the waiting entries of an object without a handle may be proposed.
+
+        If it has only to see its unawaited calls through, it is about to end, and its last calls wait if they take
+        something. Otherwise a worker that does not await its ``save`` would always have the next item by then.
+        """
+        waiting = self._state.sent_calls.waiting.get(object_id, {})
+        mailbox = find_mailbox(self._state.objects.find_usable(object_id))
+        if mailbox is None or any(call.ref.is_awaited and not call.takes for call in mailbox.calls.values()):
+            return len(waiting)
+        takes = takewhile(lambda seq: seq in mailbox.calls and mailbox.calls[seq].takes, reversed(waiting))
+        return len(waiting) - len(list(takes))
+
     def restored(self) -> None:
         """Take up a state that has come from a snapshot."""
         state = self._state

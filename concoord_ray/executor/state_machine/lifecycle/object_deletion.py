@@ -296,7 +296,8 @@ def _describe_unfinished(record: Record) -> str:
     tasks = record.tasks
     if tasks is None or not record.is_usable:
         return ""
-    names = [f"its method {task.method}" for task in tasks.pending.values() if task.starter == task.number]
+    # A task that a call has started may be the shielded rest of that call.
+    names = [f"its method {task.method}" for task in tasks.pending.values() if task.starter]
     if tasks.mailbox is not None:
         names += (f"its call of {call.ref.name}" for call in tasks.mailbox.calls.values())
     names += (f"its call of {call.label}" for call in tasks.outbox or () if type(call) is not ActorLife)
