@@ -9,7 +9,7 @@ tag instead, as in ``@stored("Lock")``. They can then be moved and renamed freel
   for releases whose snapshots are no longer read: a quarantined object or an item passes through later ones as it is.
 - So the version must stay if callers send the class, as they do a shipped one, to ensembles of the last release. The
   ``STATE_FORMAT`` keeps new attributes of such a class from that release.
-- A new ``__setstate__`` of a shipped class must need no call's context, which ``snapshots.batches`` does not give it.
+- A new ``__setstate__`` of a shipped class must need no call's context, which ``snapshots.packs`` does not give it.
 
 ``tests/formats`` records the attributes of each tag and version with each format, and fails if they change.
 """

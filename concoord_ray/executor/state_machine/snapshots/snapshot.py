@@ -1,7 +1,7 @@
 """Snapshots: the whole replicated state at one slot as bytes, and back.
 
 A snapshot has four parts: the magic and the format's number; a header (``protocol.snapshots``); the **core**; and the
-pickled data of each group (``snapshots.group_data``), or of many small ones together (``snapshots.batches``).
+pickled data of each group (``snapshots.group_data``), or of many small ones together (``snapshots.packs``).
 Header and core are MessagePack, so reading them runs no user code.
 The core has the ``StoredState``, the objects' names, and the pickles of their classes (``user_code.user_code``).
 A group that cannot be loaded stays pickled, and later snapshots carry its bytes unchanged. Whoever stores or sends a
@@ -26,8 +26,8 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from concoord_ray.executor.state_machine.inspection.holders_and_waiters import names_of
-from concoord_ray.executor.state_machine.snapshots.batches import Batch, Member, member_of, restore_batch, write_batches
 from concoord_ray.executor.state_machine.snapshots.group_data import Reader, Writer
+from concoord_ray.executor.state_machine.snapshots.packs import Member, Pack, member_of, restore_pack, write_packs
 from concoord_ray.executor.state_machine.state import ReplicatedState, StoredState
 from concoord_ray.executor.state_machine.tables.groups import (
     RUNNING,
@@ -118,8 +118,8 @@ class _StoredGroup(msgspec.Struct, array_like=True):
     until_search: int
     unreached: tuple[int, ...]
     gap: str = ""
-    #: If this is the first group of a batch: the objects of the others. The data are then those of the whole batch.
-    batch: list[Member] | None = None
+    #: If this is the first group of a pack: the objects of the others. The data are then those of the whole pack.
+    pack: list[Member] | None = None
 
 
 class _Interface(NamedTuple):
@@ -192,14 +192,14 @@ def write(
         stored_state = state.to_stored(draft.targets.key_of)
         draft.add_all(table.groups())
         codes = draft.pickle_codes(table.library.codes.values())
-        draft.split_faulty_batches()
+        draft.split_faulty_packs()
     finally:
         mark(0, "")
     groups = list(map(draft.store_group, draft.data))
     core = _Core(
         state=stored_state,
         next_object=table.next_id,
-        groups=[*groups, *map(draft.store_batch, draft.batches)],
+        groups=[*groups, *map(draft.store_pack, draft.packs)],
         interfaces=draft.interfaces,
         codes=codes,
     )
@@ -219,7 +219,7 @@ def write(
         only_in_memory=next(only_in_memory, ""),
     )
     pieces = [encode_header(header) + _CORE_LENGTH.pack(len(encoded_core)), encoded_core]
-    for data in (*draft.data.values(), *(batch.data for batch in draft.batches)):
+    for data in (*draft.data.values(), *(pack.data for pack in draft.packs)):
         pieces += data.pieces
     return Written(ChunkedBytes(pieces), draft.list_faults())
 
@@ -312,9 +312,9 @@ class _Draft:
     ) -> None:
         self._writer = Writer(table.library, effects, slot)
         self.targets = TargetIndex(table)
-        #: The pickled data of each group that was added, unless it is in one of the batches.
+        #: The pickled data of each group that was added, unless it is in one of the packs.
         self.data: dict[Group, ChunkedBytes] = {}
-        self.batches: list[Batch] = []
+        self.packs: list[Pack] = []
         self.interfaces: list[_Interface] = []
         #: The index in ``interfaces``, by class name and by the identities of the other two fields.
         self._interface_indexes: dict[tuple[str, int, int], int] = {}
@@ -333,29 +333,29 @@ class _Draft:
         self._with_gaps = set(self._faults)
 
     def add_all(self, groups: Sequence[Group]) -> None:
-        """Pickle the data of groups, in batches as far as that can be."""
+        """Pickle the data of groups, in packs as far as that can be."""
         alone = {*self._faults, *self.targets.groups}
-        self.batches += write_batches(filterfalse(alone.__contains__, groups), self._writer.references)
-        in_batches = {record.group for batch in self.batches for record in batch.records}
-        for group in filterfalse(in_batches.__contains__, groups):
+        self.packs += write_packs(filterfalse(alone.__contains__, groups), self._writer.references)
+        in_packs = {record.group for pack in self.packs for record in pack.records}
+        for group in filterfalse(in_packs.__contains__, groups):
             self.add_group(group)
-        for records, *_ in self.batches:
+        for records, *_ in self.packs:
             self._instances.update([identity(record.instance) for record in records])
             for code in records[0].group.codes:
                 self._users.setdefault(code, []).extend([record.group for record in records])
 
-    def split_faulty_batches(self) -> None:
+    def split_faulty_packs(self) -> None:
         """Write the groups alone whose code could not be pickled, since each has a fault of its own."""
-        for batch in [batch for batch in self.batches if batch.records[0].group in self._faults]:
-            self.batches.remove(batch)
-            for record in batch.records:
+        for pack in [pack for pack in self.packs if pack.records[0].group in self._faults]:
+            self.packs.remove(pack)
+            for record in pack.records:
                 if record.group not in self.data:
                     self.data[record.group] = self._writer.write(record.group, ())
 
     def list_sizes(self) -> Iterator[tuple[Group, int]]:
         """Yield each group with the size of its data."""
         yield from zip(self.data, map(len, self.data.values()), strict=True)
-        for records, _, sizes in self.batches:
+        for records, _, sizes in self.packs:
             yield from zip([record.group for record in records], sizes, strict=True)
 
     def add_group(self, group: Group) -> None:
@@ -424,11 +424,11 @@ class _Draft:
             gap=str(self._faults[group]) if group in self._with_gaps else gap,
         )
 
-    def store_batch(self, batch: Batch) -> _StoredGroup:
-        """Return the core's entry for a batch."""
-        first, *others = batch.records
+    def store_pack(self, pack: Pack) -> _StoredGroup:
+        """Return the core's entry for a pack."""
+        first, *others = pack.records
         members = list(map(member_of, others))
-        return msgspec.structs.replace(self.store_group(first.group), size_bytes=len(batch.data), batch=members)
+        return msgspec.structs.replace(self.store_group(first.group), size_bytes=len(pack.data), pack=members)
 
     def _store_object(self, record: Record) -> _StoredObject:
         info = record.info
@@ -475,17 +475,17 @@ def restore(
     state: ReplicatedState, data: bytes | ChunkedBytes, effects: TableEffects, skip: Collection[int], *, load: bool
 ) -> None:
     """Overwrite ``state`` with a snapshot, as ``StateMachine.restore`` describes. Raises SnapshotUnusable."""
-    restored, batches = _read(data, state.ensemble, effects)
+    restored, packs = _read(data, state.ensemble, effects)
     state.overwrite_with(restored)
     if load:  # Only now, so that a user's ``__setstate__`` sees the snapshot's time.
-        _load(state, batches, effects, skip)
+        _load(state, packs, effects, skip)
     else:
-        for batch in batches:
-            batch.split()
+        for pack in packs:
+            pack.split()
 
 
-def _read(data: bytes | ChunkedBytes, ensemble: str, effects: TableEffects) -> tuple[ReplicatedState, list[Batch]]:
-    """Return the state in a snapshot, with all groups still pickled, and its batches. Raises SnapshotUnusable."""
+def _read(data: bytes | ChunkedBytes, ensemble: str, effects: TableEffects) -> tuple[ReplicatedState, list[Pack]]:
+    """Return the state in a snapshot, with all groups still pickled, and its packs. Raises SnapshotUnusable."""
     chunks = ChunkedBytes.of(data)
     header, _ = split_header(chunks)
     if header.ensemble != ensemble:
@@ -493,22 +493,22 @@ def _read(data: bytes | ChunkedBytes, ensemble: str, effects: TableEffects) -> t
     core, offset = _read_core(chunks, _decode_core)
     table = ObjectTable(ensemble, effects, Library(core.codes))
     records: list[Record] = []
-    batches = []
+    packs = []
     for stored in core.groups:
         pickled = chunks.section(offset, stored.size_bytes)
         offset += stored.size_bytes
         group = _restore_group(stored, pickled, core.interfaces, table.library)
-        if stored.batch is None:
+        if stored.pack is None:
             records += group.objects.values()
         else:
-            batches.append(restore_batch(group, stored.batch, pickled))
-            records += batches[-1].records
-        for code in group.codes * (1 + len(stored.batch or ())):
+            packs.append(restore_pack(group, stored.pack, pickled))
+            records += packs[-1].records
+        for code in group.codes * (1 + len(stored.pack or ())):
             table.library.retain(code)
     if offset != len(chunks):
         raise SnapshotUnusable(f"The snapshot of slot {header.next_slot} has {len(chunks)} bytes instead of {offset}.")
     table.restore(records, core.next_object)
-    return ReplicatedState.from_stored(core.state, table), batches
+    return ReplicatedState.from_stored(core.state, table), packs
 
 
 def _read_core(chunks: ChunkedBytes, decode: Callable[[bytes], _T]) -> tuple[_T, int]:
@@ -569,7 +569,7 @@ def _restore_info(stored: _StoredObject, interface: _Interface) -> ObjectInfo:
     )
 
 
-def _load(state: ReplicatedState, batches: Iterable[Batch], effects: TableEffects, skip: Collection[int]) -> None:
+def _load(state: ReplicatedState, packs: Iterable[Pack], effects: TableEffects, skip: Collection[int]) -> None:
     """Unpickle the groups that are not frozen, and put their targets in place of the stubs in sessions and timers.
 
     If a group fails to load, or has an object in ``skip``, its objects are listed in ``state.unreadable``.
@@ -582,11 +582,11 @@ def _load(state: ReplicatedState, batches: Iterable[Batch], effects: TableEffect
         if not skipped_ids.isdisjoint(group.objects):
             loader.failures[group] = "the last attempt to load it crashed or did not end"
     loader.load_codes(groups)
-    mark(0, "")  # No user code runs for a batch.
-    for batch in batches:
-        has_failures = loader.failures and any(record.group in loader.failures for record in batch.records)
-        if has_failures or not batch.load():
-            batch.split()
+    mark(0, "")  # No user code runs for a pack.
+    for pack in packs:
+        has_failures = loader.failures and any(record.group in loader.failures for record in pack.records)
+        if has_failures or not pack.load():
+            pack.split()
     targets = loader.load_groups([group for group in groups if group.state is not RUNNING])
     for code in table.library.codes.values():
         code.unnamed = {}  # Or a weak set in a global would never lose them.

@@ -1,6 +1,6 @@
 """Write many small objects of one kind together, since the set-up for each would cost more than its values.
 
-A **batch** is one entry in the core, for groups that are *alike* and *plain*. Its data are one pickle for each
+A **pack** is one entry in the core, for groups that are *alike* and *plain*. Its data are one pickle for each
 instance. These share a memo, so a class or the name of an attribute is written once.
 
 - Groups are **alike** if each has one object, and they are equal in all fields but those that are named here. So a new
@@ -9,8 +9,8 @@ instance. These share a memo, so a class or the name of an attribute is written 
 - An object is **plain** if it is a small tree of Python's containers and our own classes, and shares no branch with
   another object or with its code. It has no set, whose layout needs more, and no waiter, task or cached result.
 
-So no user code runs for a batch, and its data can be read without the objects' class. If an object is not to be loaded,
-or its class cannot be, the batch is **split**: each group gets data of its own, and fails or is upgraded alone.
+So no user code runs for a pack, and its data can be read without the objects' class. If an object is not to be loaded,
+or its class cannot be, the pack is **split**: each group gets data of its own, and fails or is upgraded alone.
 """
 
 from __future__ import annotations
@@ -47,10 +47,10 @@ from concoord_ray.runtime.pickling.values.unpickling import Unpickler
 from concoord_ray.runtime.safe_repr import identity
 from concoord_ray.runtime.stack_and_memory_limits import deep_stack, or_nothing
 
-#: Fewer alike groups are written alone, and more go into several batches.
+#: Fewer alike groups are written alone, and more go into several packs.
 _FEWEST_GROUPS = 8
 _MOST_GROUPS = 500
-#: The most bytes for each object of a batch, on average. The set-up for a larger one costs less than its values.
+#: The most bytes for each object of a pack, on average. The set-up for a larger one costs less than its values.
 _MOST_BYTES = 8 << 10
 
 #: The fields in which alike groups may differ. The instance is in the data, and no snapshot has the last caller.
@@ -63,7 +63,7 @@ _SHARED_IN_GROUP = [field.name for field in fields(Group) if field.init and fiel
 _shared_by = attrgetter(
     *_SHARED_IN_RECORD, *(f"info.{name}" for name in _SHARED_IN_INFO), *(f"group.{name}" for name in _SHARED_IN_GROUP)
 )
-#: What the core has of each object of a batch but the first: its id, name, key and time of creation.
+#: What the core has of each object of a pack but the first: its id, name, key and time of creation.
 Member = tuple[int, str | None, str, int]
 member_of = attrgetter("info.object_id", "info.name", "info.key_text", "created_ns")
 
@@ -82,12 +82,12 @@ class _Unopened:
     """Takes the attributes of an instance, in place of its class."""
 
 
-class Batch(NamedTuple):
+class Pack(NamedTuple):
     """Objects that are alike and plain, and the pickles of their instances."""
 
     records: list[Record]
     data: ChunkedBytes
-    #: The size of each pickle, if the batch has just been written.
+    #: The size of each pickle, if the pack has just been written.
     sizes: Sequence[int] = ()
 
     def load(self) -> bool:
@@ -117,8 +117,8 @@ class Batch(NamedTuple):
         return {record.info.object_id: load() for record in self.records}
 
 
-def restore_batch(first: Group, members: Iterable[Member], data: ChunkedBytes) -> Batch:
-    """Return a batch whose groups are not loaded. Call ``load`` or ``split`` before anything else reads their data."""
+def restore_pack(first: Group, members: Iterable[Member], data: ChunkedBytes) -> Pack:
+    """Return a pack whose groups are not loaded. Call ``load`` or ``split`` before anything else reads their data."""
     (like,) = first.objects.values()
     # Calls with keywords would take twice as long.
     _, _, *in_group = (getattr(first, field.name) for field in fields(Group) if field.init)
@@ -129,28 +129,28 @@ def restore_batch(first: Group, members: Iterable[Member], data: ChunkedBytes) -
         record = Record(replace(info, object_id=object_id, name=name, key_text=key_text), code, group, *in_record)
         group.add(record, created_ns)
         records.append(record)
-    return Batch(records, data)
+    return Pack(records, data)
 
 
 # Writing.
 
 
-def write_batches(groups: Iterable[Group], references: CodeReferences) -> Iterator[Batch]:
-    """Yield batches with those of the groups that are alike and plain. No group may have targets."""
+def write_packs(groups: Iterable[Group], references: CodeReferences) -> Iterator[Pack]:
+    """Yield packs with those of the groups that are alike and plain. No group may have targets."""
     for records in _find_alike(groups):
         # Whatever fails here fails again when the groups are written alone, and is then reported.
-        if len(records) >= _FEWEST_GROUPS and (batch := or_nothing(_write_plain, records, references)):
-            yield batch
+        if len(records) >= _FEWEST_GROUPS and (pack := or_nothing(_write_plain, records, references)):
+            yield pack
 
 
-def _write_plain(records: list[Record], references: CodeReferences) -> Batch | None:
-    """Return a batch with those of some alike objects that are plain; or None."""
+def _write_plain(records: list[Record], references: CodeReferences) -> Pack | None:
+    """Return a pack with those of some alike objects that are plain; or None."""
     first = records[0]
     mark(first.info.object_id, "__getstate__", FaultKind.PICKLING)
     if not (first.code.is_shipped or _is_plain_outside(first)):
         return None
     pickler = _PlainPickler(first.code.id, None if first.code.is_shipped else first.code.cls)
-    write = partial(pickler.write_batch, references.of(first.group.codes))
+    write = partial(pickler.write_pack, references.of(first.group.codes))
     if not any(write([record]) for record in records[:_FEWEST_GROUPS]):  # Then the others are hardly worth a try.
         return None
     return write(records) or write([record for record in records if write([record])])
@@ -255,8 +255,8 @@ class _PlainPickler(pickle.Pickler):
             sizes.append(len(file.data) - before)
         return bytes(file.data), sizes
 
-    def write_batch(self, exports: dict[int, Any], records: list[Record]) -> Batch | None:
-        """Return a batch of all these objects, or None unless they are plain. Their code has these ``exports``."""
+    def write_pack(self, exports: dict[int, Any], records: list[Record]) -> Pack | None:
+        """Return a pack of all these objects, or None unless they are plain. Their code has these ``exports``."""
         instances = [record.instance for record in records]
         try:
             pickled, sizes = self.write(instances, _MOST_BYTES * len(records))
@@ -265,7 +265,7 @@ class _PlainPickler(pickle.Pickler):
         refers_to_code = exports and not exports.keys().isdisjoint(map(identity, self._met))
         if not records or refers_to_code or not self._has_written_trees(instances):
             return None
-        return Batch(records, ChunkedBytes.of(pickled), sizes)
+        return Pack(records, ChunkedBytes.of(pickled), sizes)
 
     def _has_written_trees(self, instances: list[Any]) -> bool:
         """Return whether all values are plain, and only those that cannot change were met more than once."""
@@ -283,7 +283,7 @@ class _PlainPickler(pickle.Pickler):
 
 
 class _LimitedFile:
-    """Ends the pickling of objects that are too large for a batch."""
+    """Ends the pickling of objects that are too large for a pack."""
 
     def __init__(self) -> None:
         self.data = bytearray()

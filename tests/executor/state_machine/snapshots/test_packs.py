@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from concoord_ray import objects
-from concoord_ray.executor.state_machine.snapshots import batches, snapshot
+from concoord_ray.executor.state_machine.snapshots import packs, snapshot
 from concoord_ray.executor.state_machine.state_machine import StateMachine
 from concoord_ray.executor.state_machine.tables.groups import Group, Record, Suspension
 from concoord_ray.executor.state_machine.user_code.user_code import Library
@@ -123,13 +123,13 @@ def create_all(client: Client, cls: type, *, is_family: bool = False) -> list[in
 
 
 def save_alone(machine: StateMachine) -> snapshot.Written:
-    with patch.object(batches, "_FEWEST_GROUPS", sys.maxsize):
+    with patch.object(packs, "_FEWEST_GROUPS", sys.maxsize):
         return machine.save()
 
 
-def n_in_batches(data: ChunkedBytes) -> int:
+def n_in_packs(data: ChunkedBytes) -> int:
     core, _ = snapshot._read_core(data, snapshot._decode_core)
-    return sum(1 + len(group.batch) for group in core.groups if group.batch is not None)
+    return sum(1 + len(group.pack) for group in core.groups if group.pack is not None)
 
 
 def restored(data: ChunkedBytes, skip: Any = (), *, load: bool = True) -> StateMachine:
@@ -192,9 +192,9 @@ def test_objects_come_back_as_if_each_had_been_saved_alone(
         makers = [usual, *unusual.get(index, ()), *([common] if common and index % 5 == 0 else ())]
         instance.value = [make(instance) for make in makers]
     together, alone = machine.save(), save_alone(machine)
-    assert (together.faults, n_in_batches(alone.data)) == (alone.faults, 0)
+    assert (together.faults, n_in_packs(alone.data)) == (alone.faults, 0)
     if not (common or unusual):
-        assert n_in_batches(together.data) == N_OBJECTS
+        assert n_in_packs(together.data) == N_OBJECTS
 
     skip = [ids[index] for index in skipped]
     assert state_in(restored(together.data, skip)) == state_in(restored(alone.data, skip))
@@ -204,7 +204,7 @@ def test_objects_come_back_as_if_each_had_been_saved_alone(
 
 
 @pytest.mark.parametrize("make", OTHERS)
-def test_objects_that_are_not_plain_leave_the_others_their_batch(log: Log, client: Client, make: Any) -> None:
+def test_objects_that_are_not_plain_leave_the_others_their_pack(log: Log, client: Client, make: Any) -> None:
     ids = create_all(client, Account)
     machine, _ = log.machines
     for object_id in ids[3:5]:
@@ -212,7 +212,7 @@ def test_objects_that_are_not_plain_leave_the_others_their_batch(log: Log, clien
     data, _ = machine.save()
     assert state_in(restored(data)) == state_in(restored(save_alone(machine).data))
     is_shared = make(machine.objects[ids[3]].instance) in (mimetypes.knownfiles, _SHARED_TUPLE)
-    assert n_in_batches(data) == N_OBJECTS - 2 or is_shared
+    assert n_in_packs(data) == N_OBJECTS - 2 or is_shared
 
 
 #: Another value for each field that the core of a snapshot stores.
@@ -277,7 +277,7 @@ def test_a_deep_object_is_written_alone(log: Log, client: Client) -> None:
     deep = machine.objects[create_all(client, Account)[2]].instance
     for _ in range(1500):
         deep.value = [deep.value]
-    assert n_in_batches(machine.snapshot()) == N_OBJECTS - 1
+    assert n_in_packs(machine.snapshot()) == N_OBJECTS - 1
 
 
 def test_a_held_lock_and_its_waiter_go_on_among_idle_ones(log: Log, client: Client) -> None:
@@ -286,7 +286,7 @@ def test_a_held_lock_and_its_waiter_go_on_among_idle_ones(log: Log, client: Clie
     waiter = log.open()
     waiter.park(locks[4], "acquire")
     data = log.machines[0].snapshot()
-    assert n_in_batches(data) == N_OBJECTS - 1
+    assert n_in_packs(data) == N_OBJECTS - 1
     for machine in log.machines:
         machine.restore(data)
     assert result(waiter.only(client.send(calling(locks[4], "release"))))
