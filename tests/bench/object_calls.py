@@ -178,7 +178,7 @@ def _beside_flood(ensemble: str, rounds: int) -> list[Row]:
     n_steps = int(100_000 * _SLOW_S / min(timeit.repeat(partial(Caller().compute, 100_000), number=1)))
     of_process = "a write beside a process's flood of slow calls"
     of_object = "a write beside an object's flood of slow calls"
-    floods = {
+    floods: dict[str, Callable[[], object]] = {
         of_process: lambda: ray.get([slow.compute.remote(n_steps) for _ in range(_SLOW_CALLS)]),
         of_object: partial(caller.flood, slow, n_steps),
     }
