@@ -167,7 +167,10 @@ class Courier:
     """Ends soon after each call, by its ``idle_ttl``."""
 
     async def carry(self, payee: Any, payment: Payment) -> Any:
-        return await payee.deposit.aio(payment)
+        try:
+            return await payee.deposit.aio(payment)
+        except Quarantined as error:  # If it escaped, the payer would get OutcomeUnknown, and could not refund.
+            raise ValueError("the payee is quarantined") from error
 
 
 class Loiterer:
