@@ -31,7 +31,7 @@ from concoord_ray.errors import (
     ConfigurationError,
     NotDeterministic,
 )
-from concoord_ray.on_ray.caller.actor_compatibility import check_methods
+from concoord_ray.on_ray.caller.actor_compatibility import check_methods, concurrency_limit
 from concoord_ray.on_ray.caller.handle import Handle
 from concoord_ray.protocol.commands import MethodFlag
 from concoord_ray.runtime.class_members import OnClass, find_definition, functions_in
@@ -57,6 +57,15 @@ class _Attribute(OnClass):
     def __init__(self, cls: type, name: str, options: Mapping[str, Any]) -> None:
         super().__init__(cls, name)
         self._options = options
+
+    @staticmethod
+    def inherited_options(cls: type) -> dict[str, Any]:
+        """Return the ``max_concurrency`` of the nearest decorated base, whose methods rely on it in a subclass too."""
+        for base in cls.__mro__[1:]:
+            if isinstance(attribute := vars(base).get("options"), _Attribute):
+                limit = concurrency_limit(base, attribute._options)
+                return {"max_concurrency": limit} if limit else {}
+        return {}
 
     def __get__(self, instance: Any, owner: type) -> Any:
         if instance is None and vars(owner).get(self.name) is self:
@@ -183,9 +192,9 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
     A handle stays a handle in a method, which calls it as an actor would: ``await other.method.remote()``. In arguments
     and results, ``self`` becomes its handle. An object without a name lives as long as another one has its handle.
 
-    A subclass must be decorated too if it is to be replicated. Calling the class creates an ordinary object in methods
-    of replicated classes, and raises TypeError elsewhere. For unit tests, ``Counter.__wrapped__(...)`` creates an
-    ordinary object anywhere.
+    A subclass must be decorated too if it is to be replicated. Of the options it inherits only ``max_concurrency``.
+    Calling the class creates an ordinary object in methods of replicated classes, and raises TypeError elsewhere. For
+    unit tests, ``Counter.__wrapped__(...)`` creates an ordinary object anywhere.
 
     Code that is certainly not deterministic is refused by the decorator (NotDeterministic), and doubtful code causes a
     warning (NondeterminismWarning); see ``concoord_ray.api.class_checks.determinism``. ``determinism="warn"`` only
@@ -204,8 +213,9 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
         for attribute, member in list(vars(decorated).items()):
             if make_replicable(member) is not member:
                 setattr(decorated, attribute, make_replicable(member))
+        chosen = _Attribute.inherited_options(decorated) | options
         for attribute in ("remote", "options", "aio", "keyed", "__wrapped__"):
-            setattr(decorated, attribute, _Attribute(decorated, attribute, options))
+            setattr(decorated, attribute, _Attribute(decorated, attribute, chosen))
         decorated.__init__ = _Constructor(decorated)  # type: ignore[misc]
         return decorated
 
