@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 import warnings
 from collections.abc import Iterator
 from typing import Any
@@ -90,6 +91,17 @@ def test_the_limit_keeps_a_wallet_from_being_overdrawn(prices: Any, limit: int |
     assert buy_thrice(AnyWallet.options(max_concurrency=limit).remote(prices), prices) == expected
 
 
+@replicated(max_concurrency=1)
+class SafeWallet(AnyWallet):  # type: ignore[misc]
+    pass
+
+
+@pytest.mark.parametrize(("options", "expected"), [({}, [40, 40, 40]), ({"max_concurrency": 3}, [40, -20, -80])])
+def test_a_subclass_keeps_the_limit_unless_it_gives_another(prices: Any, options: Any, expected: list[int]) -> None:
+    gold_wallet = replicated(**options)(type("GoldWallet", (SafeWallet,), {}))
+    assert buy_thrice(gold_wallet.remote(prices), prices) == expected
+
+
 def test_each_key_of_a_family_has_the_limit_and_is_not_idle_while_calls_wait(
     ensemble: LocalEnsemble, prices: Any
 ) -> None:
@@ -124,6 +136,31 @@ def test_a_queued_call_keeps_its_unnamed_object_alive(prices: Any) -> None:
     del wallet
     prices.open()
     assert ray.get(refs, timeout=PATIENCE_S) == [40, 41]
+
+
+@replicated(max_concurrency=1)
+class Sleeper:
+    async def sleep(self) -> None:
+        await asyncio.sleep(1e6)
+
+    def add(self) -> None:
+        pass
+
+
+def test_the_log_names_the_queued_calls_of_an_object_that_ends(
+    ensemble: LocalEnsemble, caplog: pytest.LogCaptureFixture
+) -> None:
+    any_sleeper: Any = Sleeper
+    sleeper = any_sleeper.remote()
+    sleeper.sleep.remote()
+    sleeper.add.remote()
+    ensemble.expire_session()
+    del sleeper
+    deadline = time.monotonic() + PATIENCE_S
+    while "has ended" not in caplog.text and time.monotonic() < deadline:  # Another thread reports a dropped handle.
+        time.sleep(0.01)
+        ensemble.advance(10)
+    assert "unfinished calls: its method sleep, a queued call of add." in caplog.text
 
 
 def test_a_call_that_can_never_begin_is_reported(prices: Any) -> None:

@@ -292,12 +292,14 @@ class Deletion:
 
 
 def _describe_unfinished(record: Record) -> str:
-    """Name an object's suspended methods and the calls that it has made. Return "" if it has neither."""
+    """Name an object's suspended and queued methods, and the calls that it has made. Return "" if it has none."""
     tasks = record.tasks
     if tasks is None or not record.is_usable:
         return ""
     # A task that a call has started may be the shielded rest of that call.
     names = [f"its method {task.method}" for task in tasks.pending.values() if task.starter]
+    if tasks.call_queue is not None:
+        names += (f"a queued call of {call.command.method}" for call in tasks.call_queue.calls)
     if tasks.mailbox is not None:
         names += (f"its call of {call.ref.name}" for call in tasks.mailbox.calls.values())
     names += (f"its call of {call.label}" for call in tasks.outbox or () if type(call) is not ActorLife)
