@@ -386,8 +386,8 @@ class Primitive:
         """
         return False
 
-    def _will_begin(self, waiter: Waiter) -> bool:
-        """Return whether the waiter's method has yet to begin, and will do so even if its caller ends."""
+    def _outlives_caller(self, waiter: Waiter) -> bool:
+        """Return whether the waiter's method will begin, or go on, even if its caller ends."""
         return False
 
     def _give_back(self, grant: Any) -> None:

@@ -127,7 +127,7 @@ class CallQueue(Primitive, Owned):
         return bool(waiter.note.takes)
 
     @override
-    def _will_begin(self, waiter: Waiter) -> bool:
+    def _outlives_caller(self, waiter: Waiter) -> bool:
         return not waiter.note.takes
 
     @override

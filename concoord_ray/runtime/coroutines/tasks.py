@@ -548,6 +548,10 @@ class Tasks(Primitive):
         return bool(waiter.note.takes)
 
     @override
+    def _outlives_caller(self, waiter: Waiter) -> bool:
+        return not waiter.note.takes
+
+    @override
     def _gone(self, waiter: Waiter) -> None:
         task: CallTask = waiter.note
         self._forget(waiter)

@@ -172,6 +172,12 @@ def test_a_call_outlives_its_caller_unless_it_takes(client: Client, gate: int, e
     assert client.call(gate, "state")[0] == ["came a", "came taker", "cancelled taker", "passed a"]
 
 
+def test_the_end_of_a_session_denies_no_effect_to_a_call_that_goes_on(client: Client, gate: int) -> None:
+    client.park(gate, "enter", "a")
+    client.park(gate, "take")
+    assert [refused(reply) for reply in client.send(CloseSession())[:2]] == ["OutcomeUnknown", "SessionExpired"]
+
+
 def test_a_repeat_with_the_same_key_waits_for_the_first_call(client: Client, gate: int) -> None:
     call = replace(calling(gate, "enter", "a"), key=CallKey("key", b"a"))
     first = client.log.open()

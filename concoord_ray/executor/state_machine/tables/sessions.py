@@ -49,7 +49,7 @@ _ENDED_TASKS = 1000
 class _EndedCalls(NamedTuple):
     """The seqs of the calls that had an effect in a session that has ended."""
 
-    #: Also the queued calls that will begin without their caller.
+    #: Also the queued and the suspended calls that go on without their caller.
     executed: Intervals
     #: Calls whose method had started to run and was parked when the session ended.
     waited: Intervals
@@ -78,7 +78,7 @@ class EndedSessions:
         for seq in session.answers:
             executed.add(seq, seq)
         for seq, waiter in session.parked.items():
-            (executed if waiter.primitive._will_begin(waiter) else waited).add(seq, seq)
+            (executed if waiter.primitive._outlives_caller(waiter) else waited).add(seq, seq)
         self._calls[session.id] = _EndedCalls(executed, waited)
         if was_idle:
             self.idle[session.id] = None
@@ -113,8 +113,8 @@ class EndedSessions:
         may_be_executed = self._has_forgotten if calls is None else seq in calls.executed
         if may_be_executed:
             return OutcomeUnknown(
-                f"{ended}Call {seq} may have been executed, or may yet be if it was queued, and its result is gone. "
-                f"Check the object before a retry."
+                f"{ended}Call {seq} may have been executed, and its result is gone. If it was queued or suspended, it "
+                f"goes on. Check the object before a retry."
             )
         if calls is not None and seq in calls.waited:
             return SessionExpired(

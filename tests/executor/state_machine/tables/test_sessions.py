@@ -99,16 +99,21 @@ class Tally:
         await asyncio.sleep(3600)
 
 
-@pytest.mark.parametrize("method", ["count_and_wait", "count_and_sleep"])
-def test_waiting_callers_of_an_expired_session_learn_that_their_methods_had_begun(log: Log, method: str) -> None:
+@pytest.mark.parametrize(
+    ("method", "refusal", "text"),
+    [("count_and_wait", "SessionExpired", "remains in effect"), ("count_and_sleep", "OutcomeUnknown", "it goes on")],
+)
+def test_waiting_callers_of_an_expired_session_learn_that_their_methods_had_begun(
+    log: Log, method: str, refusal: str, text: str
+) -> None:
     dead = log.open()
     tally = dead.create(Tally)
     parked = dead.park(tally, method)
     (at_the_end,) = expire(log, dead.session)
     (to_a_retry,) = log.decide(dead.again(parked, calling(tally, method)))
     for reply in (at_the_end, to_a_retry):
-        assert refused(reply) == "SessionExpired"
-        assert "remains in effect" in decode_refusal(reply.payload).message
+        assert refused(reply) == refusal
+        assert text in decode_refusal(reply.payload).message
 
 
 def test_an_expired_session_executes_nothing(log: Log) -> None:
