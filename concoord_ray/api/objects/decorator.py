@@ -59,9 +59,9 @@ class _Attribute(OnClass):
         self._options = options
 
     @staticmethod
-    def inherited_options(cls: type) -> dict[str, Any]:
+    def inherited_options(subclass: type) -> dict[str, Any]:
         """Return the ``max_concurrency`` of the nearest decorated base, whose methods rely on it in a subclass too."""
-        for base in cls.__mro__[1:]:
+        for base in subclass.__mro__[1:]:
             if isinstance(attribute := vars(base).get("options"), _Attribute):
                 limit = concurrency_limit(base, attribute._options)
                 return {"max_concurrency": limit} if limit else {}
