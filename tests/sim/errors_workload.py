@@ -55,8 +55,10 @@ class ErrorsAreTrue:
         watch.counts["denials"] += len(record.denials)
         for ask, call, error in record.denials:
             key = None if call.entry is None else (call.entry.session, call.entry.seq)
+            # A reply alone may be that of the no-op which a client sends in place of a call that it has given up.
+            is_answered = key in watch.once.executed and key in watch.once.replies
             # A quarantine undoes the call. A raised error is itself the result.
-            has_result = key in watch.once.replies and error.__cause__ is None and not isinstance(error, Quarantined)
+            has_result = is_answered and error.__cause__ is None and not isinstance(error, Quarantined)
             if has_result and type(ask.command) is Call:
                 raise Broken(self, f"{ask} has had a result, but its caller was told {error!r}")
         denied = {ask.args[0]: repr(error) for ask, _, error in record.denials if ask.object in CLERKS and ask.args}

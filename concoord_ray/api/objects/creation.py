@@ -34,12 +34,13 @@ from concoord_ray.on_ray.caller.handle import Handle, resolve_refs, resolve_refs
 from concoord_ray.on_ray.caller.reference_counting import CountedReference, watch_end
 from concoord_ray.on_ray.ray_private.worker import own_job, own_process
 from concoord_ray.protocol.callers import Creator
-from concoord_ray.protocol.commands import OWN, Create, HandleRef, Keep, Keeping, ObjectInfo
+from concoord_ray.protocol.commands import OWN, Create, HandleRef, Keep, Keeping, MethodFlag, ObjectInfo, any_has
 from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.protocol.version_compatibility import addition_in
 from concoord_ray.runtime.accepted_calls import cannot_create
 from concoord_ray.runtime.class_members import OnClass, is_shipped
 from concoord_ray.runtime.context import executing, sandboxed_call
+from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.pickling.digests.constructor_arguments import argument_texts, with_default_texts
 from concoord_ray.runtime.pickling.ray_types.ray_refs import deposit_refs
 from concoord_ray.runtime.pickling.references import check_ensemble, family_keys, mentions_tasks
@@ -64,7 +65,8 @@ class ReplicatedClass(Generic[P, H_co]):
     """
 
     def __init__(self, cls: type[Any], /, **options: Any) -> None:
-        warning = check_class_options(cls, options, Options.__annotations__)
+        has_groups = bool(options.get("concurrency_groups")) and any_has(method_flags(cls), MethodFlag.SUSPENDS)
+        warning = check_class_options(cls, options, Options.__annotations__, has_groups=has_groups)
         if warning and executing() is None:  # Otherwise an executor is importing the module, and has nobody to tell.
             warn_caller(warning, UserWarning)
         self._cls = cls

@@ -14,9 +14,8 @@ from weakref import WeakKeyDictionary
 import ray
 
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject, ObjectExists
-from concoord_ray.protocol.commands import FURTHER_REF, MethodFlag, any_has
+from concoord_ray.protocol.commands import FURTHER_REF, MethodFlag
 from concoord_ray.runtime.class_members import find_definition, is_shipped, once_if_shipped
-from concoord_ray.runtime.methods import method_flags
 
 #: Ray's options that are accepted with any value. An object needs only the two that ``concurrency_limit`` reads.
 _NEEDLESS = frozenset(
@@ -122,14 +121,16 @@ def _asks_for_something(option: str, value: Any) -> bool:
     return option != "num_cpus" or value > 1
 
 
-def check_class_options(cls: type, options: Mapping[str, Any], own: Iterable[str]) -> str:
+def check_class_options(cls: type, options: Mapping[str, Any], own: Iterable[str], *, has_groups: bool) -> str:
     """Do ``check_options`` for a class, but accept the options for an actor's own process.
+
+    ``has_groups`` says that the class has ``concurrency_groups`` and methods that await, so that the groups matter.
 
     Returns a warning about those of them that this class has not been warned of, or else "".
     """
     check_options(cls.__name__, {name: value for name, value in options.items() if name not in _OF_A_PROCESS}, own)
     ignored = [name for name, value in options.items() if name in _OF_A_PROCESS and _asks_for_something(name, value)]
-    if options.get("concurrency_groups") and any_has(method_flags(cls), MethodFlag.SUSPENDS):
+    if has_groups:
         ignored.append("concurrency_groups")
     new = [name for name in ignored if name not in _warned.get(cls, ())]
     if not new:
