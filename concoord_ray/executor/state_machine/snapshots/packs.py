@@ -71,7 +71,7 @@ _IMMUTABLE = frozenset({*PLAIN_TYPES, dt.date, dt.datetime, dt.timedelta, dt.tim
 _CONTAINERS = frozenset({tuple, list, dict, deque, OrderedDict, defaultdict})
 #: These are not plain, but pickle writes them without asking ``reducer_override``.
 _UNASKED = frozenset({set, frozenset, bytearray, pickle.PickleBuffer})
-_OUR_MODULES = f"{PACKAGE}.objects.", f"{PACKAGE}.runtime.waiting"
+_OUR_MODULES = f"{PACKAGE}.objects.", f"{PACKAGE}.api.shipped", f"{PACKAGE}.runtime.waiting"
 
 
 class _NotPlain(Exception):

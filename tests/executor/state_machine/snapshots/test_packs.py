@@ -33,6 +33,8 @@ from concoord_ray.runtime.pickling.python_types.dropped_attributes import state_
 from tests.executor.state_machine.log import Client, Log, calling, creation, result
 
 N_OBJECTS = 12
+#: The classes behind ``concoord.Lock`` and ``concoord.Semaphore``.
+Lock, Semaphore = objects.SUBCLASSES[objects.Lock], objects.SUBCLASSES[objects.Semaphore]
 
 
 @dataclasses.dataclass
@@ -174,7 +176,7 @@ def state_in(machine: StateMachine) -> Any:
 
 @settings(max_examples=40, deadline=None, phases=[Phase.generate])
 @given(
-    kind=st.sampled_from([(Account, True), (Account, False), (objects.Lock, False), (objects.Semaphore, False)]),
+    kind=st.sampled_from([(Account, True), (Account, False), (Lock, False), (Semaphore, False)]),
     usual=st.sampled_from(PLAIN),
     unusual=st.dictionaries(st.integers(0, N_OBJECTS - 1), MAKERS, max_size=4),
     common=st.none() | st.sampled_from(OTHERS),
@@ -281,7 +283,7 @@ def test_a_deep_object_is_written_alone(log: Log, client: Client) -> None:
 
 
 def test_a_held_lock_and_its_waiter_go_on_among_idle_ones(log: Log, client: Client) -> None:
-    locks = create_all(client, objects.Lock)
+    locks = create_all(client, Lock)
     client.call(locks[4], "acquire")
     waiter = log.open()
     waiter.park(locks[4], "acquire")
