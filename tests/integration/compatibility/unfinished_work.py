@@ -21,7 +21,7 @@ SQUARES = {n: n * n for n in range(6)}
 SLOW_ITEM = 3
 
 
-def releases() -> tuple[str, str]:
+def releases() -> tuple[str, str | None]:
     """Return the release of this process, and that of the ensemble."""
     return RELEASE, concoord.init().status().release
 
@@ -56,7 +56,7 @@ def square(folder: str, n: int) -> int:
 
 
 def _run_map(folder: Path) -> dict[int, int]:
-    function = ray.remote(num_cpus=0)(square)  # The load has the cluster's one CPU.
+    function: Any = ray.remote(num_cpus=0)(square)  # The load has the cluster's one CPU.
     return concoord.durable_map(partial(function, str(folder)), list(SQUARES), name="squares", max_in_flight=1)
 
 
