@@ -213,7 +213,7 @@ def test_reads_cannot_acquire_or_release(method: str, state: str, log: Log, clie
     assert result(client.read(blocker, "describe")) == before
     session = log.machines[0].state.sessions[client.session]
     held = session.holdings.get(Scope(client.session, ""), ())
-    assert len(held) == (2 if state == "taken" else 0)
+    assert len(held) == (1 if state == "taken" else 0), "only the lock has a holder: the semaphore counts signals"
 
 
 def test_only_readonly_methods_that_exist_can_be_read(log: Log, client: Client) -> None:
