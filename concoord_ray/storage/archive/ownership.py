@@ -493,6 +493,9 @@ def _while_releasing(record: OwnershipRecord, seen: Facts) -> Step:
                 return step
         elif last.kind is ManifestKind.RELEASE:
             return _await_successor(record, last) if _is_reserved(record, seen, last) else _as_client(record)
+        else:
+            # Even if the writer has finished: it has done so since ``last`` was read, and may have named a successor.
+            return Release(record.successor)
     return _as_client(record) if seen.writing is Writing.OVER else Release(record.successor)
 
 

@@ -160,6 +160,7 @@ def blue(desired: DesiredState, state: OwnershipState | None = None, **fields: A
         (blue(LEAVE, RELEASING), {"last": replace(RESERVED, owner=OURS)}, Follow(RemoteOwner("guest", REGISTRY))),
         (blue(LEAVE, RELEASING), {"last": LOG}, Follow(RemoteOwner("theirs", REGISTRY))),
         (blue(LEAVE, RELEASING), {"last": replace(LOG, owner=OURS), "writing": Writing.WORKING}, Release(None)),
+        (blue(LEAVE, RELEASING), {"last": replace(LOG, owner=OURS), "writing": Writing.OVER}, Release(None)),
         # A cluster stays only for holders that somebody will serve. If it has none, it needs no bucket to leave.
         (blue(CALL), {"last": None}, Wait(Reason.VACANCY)),
         (blue(LEAVE, CLIENT), {"last": None, "holds_here": True}, End()),
