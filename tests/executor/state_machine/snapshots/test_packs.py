@@ -274,12 +274,19 @@ def test_every_field_of_a_record_is_restored(owner: Any, changed: slice) -> None
         assert values_in(restored(machine.snapshot()), name) == values_in(machine, name), name
 
 
-def test_a_deep_object_is_written_alone(log: Log, client: Client) -> None:
+def test_a_deep_object_comes_back_and_the_others_are_still_packed(log: Log, client: Client) -> None:
     machine, _ = log.machines
-    deep = machine.objects[create_all(client, Account)[2]].instance
+    deep_id = create_all(client, Account)[2]
+    deep = machine.objects[deep_id].instance
+    deep.value = "innermost"
     for _ in range(1500):
         deep.value = [deep.value]
-    assert n_in_packs(machine.snapshot()) == N_OBJECTS - 1
+    data = machine.snapshot()
+    assert n_in_packs(data) >= N_OBJECTS - 1  # Python 3.14 pickles this depth without help, and packs that object too.
+    value = restored(data).objects[deep_id].instance.value
+    for _ in range(1500):
+        (value,) = value
+    assert value == "innermost"
 
 
 def test_a_held_lock_and_its_waiter_go_on_among_idle_ones(log: Log, client: Client) -> None:
