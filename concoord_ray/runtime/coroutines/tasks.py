@@ -414,6 +414,11 @@ class Tasks(Primitive):
         """The number of the newest future or task."""
         return self._last_number
 
+    @property
+    def has_cancelled_call(self) -> bool:
+        """Whether a call that its caller has cancelled is still cleaning up."""
+        return any(type(task) is CallTask and task.cancellation is not None for task in self.pending.values())
+
     def next_number(self) -> int:
         """Return the number for a new future or task."""
         self._last_number += 1

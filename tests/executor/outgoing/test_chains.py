@@ -356,6 +356,23 @@ def test_the_log_names_the_shielded_rest_of_a_call(ensemble: LocalEnsemble, capl
     assert "has ended with unfinished calls: its method pay. No handle" in caplog.text
 
 
+def test_a_cancelled_call_gets_the_lock_for_its_undo() -> None:
+    async def undo_in_lock(self: Any, lock: Any, done: Any) -> None:
+        try:
+            await asyncio.sleep(9)
+        finally:
+            async with lock:
+                await done.save.remote("undone")
+
+    lock, done = concoord.Lock.remote(), Store.remote()
+    with lock:
+        ray.cancel(Runner.remote().run.remote(undo_in_lock, lock, done))
+        Store.remote()  # This one is dropped later, so its end shows that the ensemble knows of both.
+        assert count_objects(3) == 3
+    assert done.all() == ["undone"]
+    assert count_objects(2) == 2
+
+
 def test_a_caller_that_waits_keeps_the_object_alive() -> None:
     async def take(self: Any, jobs: Any, done: Any) -> None:
         await done.save.remote(await jobs.get.remote())

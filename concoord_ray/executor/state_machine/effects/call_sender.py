@@ -182,13 +182,13 @@ class CallSender:
     def is_kept_by_calls(self, object_id: int) -> bool:
         """Return whether an object has an open call that keeps it alive.
 
-        A call that takes something does not, or a worker without an owner would take items for ever. The exception is
-        one whose answer has an item that cannot go back.
+        A call that takes something does not, or a worker without an owner would take items for ever. The exceptions are
+        one whose answer has an item that cannot go back, and the cleanup of a cancelled call.
         """
         state = self._state
         if not state.has_open_calls(object_id):
             return False
-        mailbox = find_mailbox(state.objects.find_usable(object_id))
+        mailbox = self._find_dispensable_mailbox(object_id)
         if mailbox is None or not all(call.takes for call in mailbox.calls.values()):
             return True
         session = state.sessions.get(session_of(object_id))
@@ -201,11 +201,21 @@ class CallSender:
         something. Otherwise a worker that does not await its ``save`` would always have the next item by then.
         """
         waiting = self._state.sent_calls.waiting.get(object_id, {})
-        mailbox = find_mailbox(self._state.objects.find_usable(object_id))
+        mailbox = self._find_dispensable_mailbox(object_id)
         if mailbox is None or any(call.ref.is_awaited and not call.takes for call in mailbox.calls.values()):
             return len(waiting)
         takes = takewhile(lambda seq: seq in mailbox.calls and mailbox.calls[seq].takes, reversed(waiting))
         return len(waiting) - len(list(takes))
+
+    def _find_dispensable_mailbox(self, object_id: int) -> Mailbox | None:
+        """Return the mailbox of an object whose calls that take something may be given up; or else None.
+
+        A cancelled call has lost its caller's handle, but may need a lock for its undo. An actor would finish that too.
+        """
+        record = self._state.objects.find_usable(object_id)
+        if record is None or record.tasks is None or record.tasks.has_cancelled_call:
+            return None
+        return find_mailbox(record)
 
     def restored(self) -> None:
         """Take up a state that has come from a snapshot."""
