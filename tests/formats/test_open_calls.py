@@ -30,7 +30,7 @@ ANSWERS = [
 
 
 class Story(NamedTuple):
-    """What the last release has saved and answered."""
+    """The state and the answers of the last release."""
 
     ids: dict[str, int]
     moments: list[Saved]

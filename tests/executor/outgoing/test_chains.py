@@ -1,4 +1,4 @@
-"""What travels along a chain of calls: a cancellation, and the end of an owner. Each test also runs with snapshots."""
+"""A cancellation, and the end of an owner, travel along a chain of calls. Each test also runs with snapshots."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an upgrade does with a background task whose step has hung. The fault is made up, so no code has to hang."""
+"""An upgrade deals with a background task whose step has hung. The fault is made up, so no code has to hang."""
 
 from __future__ import annotations
 
