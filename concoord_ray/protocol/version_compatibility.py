@@ -5,7 +5,7 @@ new field goes at the end of its record, and has a default that means what the l
 drops the fields that it does not know, and would so do something else than it was asked. Therefore every addition is
 listed in ``ADDITIONS``, and a caller holds back a command that needs a later release than the leader's.
 
-At a release, ``tests/formats/callers.py`` records what its callers know. From then on a test fails if that changes, or
+``tests/formats/callers.json`` records what the callers of the last release know. A test fails if that changes, or
 if an addition is not listed here. A pickle has no room for more: the records in handles and results, such as
 ``ObjectInfo``, cannot get another field.
 """

@@ -204,3 +204,26 @@ class Office:
 
     async def file(self, paper: str) -> str:
         return str(await self.clerk.file.remote(paper))
+
+
+class Garage:
+    """Each repair waits for a part from a queue. One that is cancelled takes an hour to clean up."""
+
+    def __init__(self, parts: Any) -> None:
+        self.parts = parts
+
+    async def repair(self, car: str) -> str:
+        try:
+            return f"{car} has a new {await self.parts.get.remote()}"
+        except asyncio.CancelledError:
+            await asyncio.sleep(3600)
+            raise
+
+
+class Ticket:
+    def __init__(self) -> None:
+        self.owners: list[str] = []
+
+    def sell(self, owner: str) -> list[str]:
+        self.owners.append(owner)
+        return self.owners

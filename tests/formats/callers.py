@@ -1,7 +1,7 @@
 """Describe all that callers send, receive and unpickle.
 
-At a release, ``python -m tests.formats.callers`` writes the description to ``callers.json``. The next release is then
-tested against that file.
+After a release, and before any other change, ``python -m tests.formats.callers`` writes the description to
+``callers.json``. The next release is then tested against that file.
 """
 
 from __future__ import annotations

@@ -41,6 +41,7 @@ from tests.support.local import local_ensemble
 PRESENT = FOLDER / f"format{STATE_FORMAT}-python3{sys.version_info.minor}.backup"
 BACKUPS = sorted({*FOLDER.glob("*.backup"), PRESENT})
 OURS = [path for path in BACKUPS if path.stem.endswith(f"python3{sys.version_info.minor}")]
+SINCE_FORMAT_9 = [path for path in OURS if not path.name.startswith("format8-")]
 FROZEN = refuse(concoord.StorageError("frozen"))
 
 
@@ -219,6 +220,33 @@ def test_the_next_dispatcher_creates_an_objects_actor_and_then_calls_it(path: Pa
     assert [each.creates_actor for each in submissions] == [True, False]
 
 
+@each_of(SINCE_FORMAT_9)
+def test_a_queued_call_begins_when_a_cancelled_one_has_cleaned_up(path: Path) -> None:
+    holder, ids = resumed(path)
+    holder.call(ids["parts"], "put", "wheel")
+    assert holder.log.settle() == []
+    assert holder.call(ids["parts"], "qsize") == 1
+    replies = holder.log.pass_time(2 * 3600) + holder.log.settle()
+    assert [result(each) for each in replies if (each.session, each.seq) == (11, 4)] == ["bus has a new wheel"]
+
+
+@each_of(SINCE_FORMAT_9)
+def test_a_semaphore_still_counts_signals(path: Path) -> None:
+    holder, ids = resumed(path)
+    waiter = Client(holder.log, 11)
+    waiter.seq = 1000
+    assert waiter.call(ids["signals"], "acquire") is True
+    waiter.send(CloseSession())
+    assert holder.call(ids["signals"], "value") == 0
+
+
+@each_of(SINCE_FORMAT_9)
+def test_the_objects_of_a_pack_keep_their_own_values(path: Path) -> None:
+    holder, ids = resumed(path)
+    for key in range(20):
+        assert result(holder.ask(of_key(ids["tickets"], key, "sell", "Ann"))) == [f"guest {key}", "Ann"]
+
+
 @each_of(BACKUPS)
 def test_a_detached_grant_outlives_its_session(path: Path) -> None:
     holder, ids = resumed(path)
@@ -285,8 +313,10 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
         assert visits[17].greet()[0] == "welcome 17"
         for cls in (app.Kitchen, app.Codes, app.Theatre, app.Courier):
             concoord.upgrade(here._handle(here.executor.objects.find(cls.__name__.lower())), cls)
-        for name, later in (("shop", app.LaterShop), ("office", app.Office)):
-            concoord.upgrade(here._handle(here.executor.objects.find(name)), later)
+        others = {"shop": app.LaterShop, "office": app.Office, "garage": app.Garage, "tickets": app.Ticket}
+        for name, later in others.items():
+            if info := here.executor.objects.find(name):  # Format 8 lacks the last two.
+                concoord.upgrade(here._handle(info), later)
         again = StateMachine(here.client.boot.ensemble)
         again.restore(here.executor.snapshot())
         assert len(again.objects.instances()) == len(again.objects)

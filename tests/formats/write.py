@@ -37,6 +37,7 @@ from concoord_ray.protocol.callers import BlockId, CallSite, Creator
 from concoord_ray.protocol.commands import (
     Attach,
     Call,
+    Cancel,
     CloseSession,
     Create,
     Delete,
@@ -147,6 +148,7 @@ def first_half() -> tuple[Client, dict[str, int]]:
     _use_async_methods(log.open())
     _use_generators_and_tasks(log.open())
     _use_old_code_and_actors(log.open())
+    _use_limits_and_signals(log.open())
     return holder, ids
 
 
@@ -241,6 +243,22 @@ def _use_old_code_and_actors(client: Client) -> None:
     client.call(displaced, "release", owner="another thread")
 
 
+def _use_limits_and_signals(client: Client) -> None:
+    """As session 11, use a queued call, a cancelled chain, a semaphore for signals, and objects that share a pack."""
+    parts = _create(client, "parts", concoord.Queue)
+    command = msgspec.structs.replace(_creation("garage", app.Garage, Handle(parts)), max_concurrency=1)
+    garage = result(client.ask(command)).object_id
+    first, _ = (client.park(garage, "repair", car) for car in ("van", "bus"))
+    client.log.settle()
+    client.send(Cancel(first))
+    client.log.settle()
+    client.call(_create(client, "signals", concoord.Semaphore, 0), "release")
+    command = msgspec.structs.replace(_creation("tickets", app.Ticket), is_family=True)
+    tickets = result(client.ask(command)).object_id
+    for key in range(20):
+        client.ask(of_key(tickets, key, "sell", f"guest {key}"))
+
+
 def orders_after(dispatcher: Client, term: int, news: dict[int, CallNews]) -> list[Order]:
     """Bring a dispatcher's news, and return its next orders."""
     return msgspec.msgpack.decode(result(dispatcher.ask(Exchange("", term, news))), type=Orders).orders
@@ -252,17 +270,20 @@ def result_of(value: Any) -> RefResult:
 
 
 def attributes_by_tag() -> dict[str, str]:
+    """Return the attributes that any instance of each tag has, since some are set only when they are needed."""
     executor = first_half()[0].log.machines[0]
     todo: list[Any] = [instance for _, instance in executor.objects.instances()] + list(executor.state.inbound.all())
-    seen, found = set(map(id, todo)), {}
+    seen = set(map(id, todo))
+    found: dict[str, str] = {}
     for each in todo:
         kind = type(each)
         if reduced := tags.reduce_tagged(kind):
             ordered = getattr(kind, "_fields" if isinstance(each, tuple) else "__struct_fields__", ())
             is_future = isinstance(each, asyncio.Future)
             attributes = asyncio_private.attributes_of(each) if is_future else getattr(each, "__dict__", ())
-            names = ordered or sorted({*attributes, *vars(copyreg)["_slotnames"](kind)})
-            found["{} {}".format(*reduced[1])] = " ".join(name for name in names if not name.endswith("_"))
+            tag = "{} {}".format(*reduced[1])
+            names = ordered or sorted({*attributes, *vars(copyreg)["_slotnames"](kind), *found.get(tag, "").split()})
+            found[tag] = " ".join(name for name in names if not name.endswith("_"))
         for part in gc.get_referents(each):
             if id(part) not in seen and not isinstance(part, (type, FunctionType, ModuleType)):
                 seen.add(id(part))
