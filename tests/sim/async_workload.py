@@ -10,7 +10,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from concoord_ray.protocol.commands import Call
+from msgspec.structs import replace
+
+from concoord_ray.protocol.commands import Call, Create
 from concoord_ray.runtime.methods import readonly, takes
 from concoord_ray.runtime.pickling.values.arguments import encode_arguments
 from tests.sim.threading_workload import CAPACITY
@@ -40,6 +42,24 @@ class SlowCounter:
     @readonly
     def locked(self) -> bool:
         return self._lock.locked()
+
+
+class UnlockedCounter:
+    """Loses increments unless only one of them is under way at a time."""
+
+    def __init__(self) -> None:
+        self._value = 0
+
+    @takes
+    async def increment(self, by: int) -> int:
+        seen = self._value
+        await asyncio.sleep(0.004 * by)
+        self._value = seen + by
+        return self._value
+
+    @readonly
+    def getvalue(self) -> int:
+        return self._value
 
 
 class AsyncBuffer:
@@ -81,3 +101,15 @@ class AsyncScripts(Scripts):
     def _ask(self, name: str, what: str, method: str, *args: Any, timeout_s: float) -> Ask:
         command = Call(self._ids[what], method, name, encode_arguments(args, {}))
         return Ask(name, what, method, args, command, timeout_s=timeout_s)
+
+
+class QueuedScripts(AsyncScripts):
+    """The same threads, with objects that have a ``max_concurrency``. So most calls are queued before they begin."""
+
+    objects = (("counter", UnlockedCounter, ()), ("buffer", AsyncBuffer, (CAPACITY,)))
+
+    def _creation(self, cls: type, object_name: str, args: tuple[Any, ...]) -> Create:
+        return replace(super()._creation(cls, object_name, args), max_concurrency=1 if cls is UnlockedCounter else 2)
+
+    def _final_state(self, name: str) -> Script:
+        yield self._call(name, "counter", "increment", 1)  # It would wait for ever if a call had kept its place.

@@ -20,7 +20,7 @@ from concoord_ray.paxos.messages import Member, Role
 from concoord_ray.protocol.commands import Resize
 from concoord_ray.protocol.object_sessions import object_of
 from concoord_ray.roles.process import fail_stop
-from tests.sim.async_workload import AsyncScripts
+from tests.sim.async_workload import AsyncScripts, QueuedScripts
 from tests.sim.bugs_workload import BugScripts, FlakyScripts
 from tests.sim.clients import ClientProcess, RemoteCalls
 from tests.sim.cluster import Cluster, describe
@@ -326,6 +326,7 @@ class FullStack(Cluster[Life]):
             Kind.ORDER: OrderScripts,
             Kind.DEPOSED: ReadingScripts,
             Kind.ASYNC: AsyncScripts,
+            Kind.QUEUED: QueuedScripts,
             Kind.OUTBOX: OutboxScripts,
             Kind.ERRORS: ErrandScripts,
             Kind.TRANSFERS: TransferScripts,

@@ -64,6 +64,8 @@ class Kind(Enum):
     DEPOSED = "deposed"
     #: FULL with objects whose async methods wait in asyncio's primitives.
     ASYNC = "async"
+    #: ASYNC with objects whose ``max_concurrency`` queues their calls.
+    QUEUED = "queued"
     #: Objects that call Ray, and clients that take turns as their dispatcher.
     OUTBOX = "outbox"
     #: Objects that call each other, to move money under a shared semaphore. Some of their methods crash.

@@ -33,6 +33,7 @@ from concoord_ray.roles.replication.replica_core import ReplicaCore
 from concoord_ray.runtime.context import Waiter, current, entered
 from concoord_ray.runtime.coroutines import asyncio_private
 from concoord_ray.runtime.coroutines.asyncio_private import state_of
+from concoord_ray.runtime.coroutines.call_queue import CallQueue
 from concoord_ray.runtime.coroutines.tasks import Tasks
 from concoord_ray.runtime.waiting import PARKED, SeveralQueues, WaitQueue
 from concoord_ray.threadingobject import (
@@ -252,6 +253,17 @@ def _keep_task(tasks: Tasks, waiter: Waiter) -> None:
 def _lose_callbacks(future: Any) -> Any:
     """A future that is restored from a snapshot wakes nobody."""
     return state_of(future)._replace(callbacks=[])
+
+
+@mutant(CallQueue, "note_task", Kind.QUEUED, "Linearizable", seeds=20)
+def _count_no_task(queue: CallQueue) -> None:
+    """More calls are under way than ``max_concurrency`` allows."""
+
+
+@mutant(CallQueue, "_gone", Kind.QUEUED, "Linearizable ErrorsAreTrue", seeds=20)
+def _keep_queued_call(queue: CallQueue, waiter: Waiter) -> None:
+    """A call that is cancelled while it is queued begins all the same."""
+    waiter.note.waiter = None
 
 
 @mutant(locks, "_is_free", Kind.LOCKS, "Linearizable NoLostWakeups", seeds=20)

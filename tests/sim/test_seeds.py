@@ -49,6 +49,7 @@ def counts_of_sound_runs(kind: Kind, seeds: int) -> Counter[str]:
         (Kind.ORDER, WHOLE // 2),
         (Kind.DEPOSED, max(1, WHOLE // 16)),
         (Kind.ASYNC, WHOLE // 4),
+        (Kind.QUEUED, max(1, WHOLE // 8)),
         (Kind.OUTBOX, max(1, WHOLE // 8)),
         (Kind.TRANSFERS, WHOLE // 2),
         (Kind.ERRORS, max(1, WHOLE // 8)),
@@ -59,7 +60,8 @@ def test_the_whole_system_keeps_all_invariants(kind: Kind, seeds: int) -> None:
     counts = counts_of_sound_runs(kind, seeds)
     if SEED:  # A few fresh seeds may be untypical by chance. The fixed ones show that the runs prove something.
         return
-    least = 25 if kind in (Kind.IDLE, Kind.ASYNC) else 50  # Those clients pause, so that keys expire, or wait.
+    # Those clients pause, so that keys expire, or wait.
+    least = 25 if kind in (Kind.IDLE, Kind.ASYNC, Kind.QUEUED) else 50
     assert counts["commands"] > least * seeds, "clients make hardly any calls: the run proves nothing"
     if kind in (Kind.TRANSFERS, Kind.FLAKY_TRANSFERS):
         assert counts["payments"] > 5 * seeds, "hardly any money moves"
