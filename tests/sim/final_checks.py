@@ -283,9 +283,10 @@ class BarrierRoundsAreComplete:
 class NoFailureWithoutFaults:
     """Without faults, no call fails, and there is one election, or two if two replicas campaign at once."""
 
-    def check(self, record: Record, elections: int) -> None:
-        failures = {what: count for what, count in record.lost.items() if what != "withdrawn"}
-        if failures and "unknown" in failures:
-            raise Broken(self, f"calls failed without a fault: {failures}")
+    def check(self, record: Record, elections: int, *, has_failing_steps: bool) -> None:
+        """``has_failing_steps`` says that the run's methods are meant to let the errors of their own calls escape."""
+        expected = record.inner_errors if has_failing_steps else 0
+        if record.lost.get("unknown", 0) > expected:
+            raise Broken(self, f"calls failed without a fault: {record.lost}, and {expected} may be unknown")
         if elections not in (1, 2):
             raise Broken(self, f"{elections} elections without a fault")

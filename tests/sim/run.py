@@ -181,7 +181,8 @@ def _check_full(cluster: FullStack, scenario: Scenario, outcome: Outcome) -> Non
     outcome.counts["undecided"] = linearizable.undecided.total()
     outcome.counts["expired"] = len(ended_ns)
     if scenario.is_calm:
-        NoFailureWithoutFaults().check(record, cluster.watch.counts["elections"])
+        elections = cluster.watch.counts["elections"]
+        NoFailureWithoutFaults().check(record, elections, has_failing_steps=scenario.kind is Kind.ERRORS)
     _check_compared(cluster)
     if scenario.is_synced:
         _await_disks(cluster, scenario)

@@ -159,6 +159,8 @@ class Record:
     executions: list[Execution] = field(default_factory=list)
     #: The calls whose errors have denied them any effect.
     denials: list[tuple[Ask, SimulatedCall, ConcoordError]] = field(default_factory=list)
+    #: How many calls have got ``OutcomeUnknown`` because their method did not catch the error of one of its steps.
+    inner_errors: int = 0
     calls: int = 0
     lost: dict[str, int] = field(default_factory=dict)
 
@@ -328,6 +330,8 @@ class Thread:
         except ConcoordError as error:
             if denies_effect(error):
                 self._record.denials.append((ask, call, error))
+            if isinstance(error, OutcomeUnknown) and error.__cause__ is not None:
+                self._record.inner_errors += 1
             lost = _lost(error)
             return Raised(type(error).__name__) if lost is None else lost
         except Exception as error:  # Raised by the method.
