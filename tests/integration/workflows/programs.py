@@ -18,6 +18,8 @@ from typing import Any, NamedTuple
 import ray
 from ray.exceptions import RayActorError, RayTaskError
 
+from concoord_ray.errors import NoSuchObject, OutcomeUnknown
+
 MOST_NODES = 5
 _PATIENCE_S = 150
 _SIMPLE_STEPS = ("save", "tell", "tell", "burst", "borrow", "spoil", "fail", "keep", "introduce", "change")
@@ -100,6 +102,11 @@ async def outcome_of(awaitable: Any) -> Any:
         return "refused", error.parcel, isinstance(error, RayTaskError)
     except RayActorError:
         return "gone"
+    except OutcomeUnknown as error:
+        # An actor passes on the error of a dead callee. An object makes it the cause, since its own call has begun.
+        if isinstance(error, RayTaskError) and isinstance(error.cause.__cause__, NoSuchObject):
+            return "gone"
+        raise
 
 
 class Node:
