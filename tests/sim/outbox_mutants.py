@@ -27,6 +27,6 @@ def _keeps_old_handle(life: Any) -> None:
     """The state keeps the handle that an actor had before its dispatcher was lost."""
 
 
-@mutant(OutgoingCalls, "_wake", Kind.OUTBOX, "Liveness", seeds=10)
+@mutant(OutgoingCalls, "_answer_await_orders", Kind.OUTBOX, "Liveness", seeds=10)
 def _never_wakes(calls: Any, job: Any) -> None:
     """A dispatcher is not told of a timer's outgoing call."""

@@ -53,9 +53,17 @@ def caught(index: int) -> Outcome | None:
 def outcomes(request: pytest.FixtureRequest) -> dict[int, Outcome | None]:
     """The outcomes of the mutants that this run has selected, by index. They run side by side."""
     selected = [each for each in request.session.items if isinstance(each, pytest.Function)]
-    indices = [cast("int", each.callspec.params["index"]) for each in selected if each.module is request.module]
+    cases = [each for each in selected if each.function is test_a_mutant_is_caught]
+    indices = [cast("int", each.callspec.params["index"]) for each in cases]
     with multiprocessing.get_context("spawn").Pool(JOBS) as pool:
         return dict(zip(indices, pool.map(caught, indices, chunksize=1), strict=True))
+
+
+def test_what_each_mutant_replaces_still_exists() -> None:
+    """Most mutants run only weekly, which is too late to learn of a renamed method."""
+    for mutant in MUTANTS:
+        with mutant.patch():
+            pass
 
 
 @pytest.mark.timeout(PATIENCE_S)
