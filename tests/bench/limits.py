@@ -252,6 +252,8 @@ def objects() -> None:
 
 def main() -> None:
     parts = {part.__name__: part for part in (idle, sizes, processes, ensembles, costs, sessions, objects)}
+    if not parts.keys() >= set(sys.argv[1:]):
+        sys.exit(f"{__doc__}\nThe parts are: {', '.join(parts)}.")
     ray.init(address="local", num_cpus=4, include_dashboard=False, log_to_driver=False)
     for name in sys.argv[1:] or parts:
         concoord.init()
