@@ -78,7 +78,10 @@ class AsyncBuffer:
 class AsyncScripts(Scripts):
     """Threads that count, put and take. Each call may time out, and then has no effect."""
 
-    objects = (("counter", SlowCounter, ()), ("buffer", AsyncBuffer, (CAPACITY,)))
+    objects: tuple[tuple[str, type, tuple[Any, ...]], ...] = (
+        ("counter", SlowCounter, ()),
+        ("buffer", AsyncBuffer, (CAPACITY,)),
+    )
     readers = 0.0
 
     def _uses(self) -> list[tuple[Callable[[str], Script], int]]:

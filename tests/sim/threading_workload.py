@@ -238,6 +238,7 @@ class GrantScripts(Scripts):
 
     objects = (
         ("signals", Signals, ()),
+        ("held signals", Signals, (1,)),  # It does not begin with 0, so its permits come back when their holders end.
         ("permits", Semaphore, (SHARED_PERMITS,)),
         ("jobs", QuickQueue, (None, None, QUEUE_SIZE, 0)),
     )
@@ -256,10 +257,11 @@ class GrantScripts(Scripts):
     def _send_signal(self, name: str) -> Script:
         """Release permits. A thread may also cancel a grant after a release was matched to it."""
         n = self._rng.choice((1, 1, 2))
-        yield self._call(name, "signals", "release", n)
+        signals = self._choose_signals()
+        yield self._call(name, signals, "release", n)
         if n == 2:
-            command = Call(self._ids["signals"], "pass_on", self._new_process(name), b"")
-            yield Ask(name, "signals", "pass_on", (), command, cancel_after_s=0.0005)
+            command = Call(self._ids[signals], "pass_on", self._new_process(name), b"")
+            yield Ask(name, signals, "pass_on", (), command, cancel_after_s=0.0005)
 
     def _await_signal(self, name: str) -> Script:
         """Acquire permits without releasing them: detached, or for a Ray task that then ends, or for the session."""
@@ -269,10 +271,14 @@ class GrantScripts(Scripts):
         limits = self._rng.choice((0.01, 0.1, 0.5)), self._rng.choice((1, 1, 2))
         arguments = encode_arguments(limits, {"detach": holder == "detached"})
         owner = f"{name}{IN_TASK}{task}" if holder == "task" else name
-        acquire = Call(self._ids["signals"], "acquire", owner, arguments)
-        yield Ask(process, "signals", "acquire", (), acquire, **self._patience())
+        signals = self._choose_signals()
+        acquire = Call(self._ids[signals], "acquire", owner, arguments)
+        yield Ask(process, signals, "acquire", (), acquire, **self._patience())
         if holder == "task":
-            yield Ask(process, "signals", "end task", (), EndTask(task))
+            yield Ask(process, signals, "end task", (), EndTask(task))
+
+    def _choose_signals(self) -> str:
+        return self._rng.choice(("signals", "held signals", "held signals"))
 
     def _permits(self, name: str) -> Script:
         process, n = self._new_process(name), self._rng.randint(1, SHARED_PERMITS)
