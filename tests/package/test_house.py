@@ -113,6 +113,22 @@ def test_the_only_thread_pool_is_the_one_that_works_at_exit(nodes: Nodes) -> Non
     assert [where for where, called in calls if called.endswith("ThreadPoolExecutor")] == []
 
 
+def test_no_wait_for_a_simple_queue_has_a_timeout(nodes: Nodes) -> None:
+    """Before Python 3.13, that wait has no end if its time passes before it begins to block. ``Queue`` is safe."""
+    simple = {
+        (where.partition(":")[0], f"{ast.unparse(node.target)}.get")
+        for where, node in nodes
+        if isinstance(node, ast.AnnAssign) and "SimpleQueue" in ast.unparse(node.annotation)
+    }
+    timed = {
+        (where.partition(":")[0], ast.unparse(node.func))
+        for where, node in nodes
+        if isinstance(node, ast.Call) and getattr(node.func, "attr", "") == "get" and (node.args or node.keywords)
+    }
+    assert simple
+    assert not simple & timed
+
+
 def test_no_file_names_a_machines_paths_or_a_package_registry() -> None:
     texts = [path for path in files() if path.suffix in {".py", ".toml", ".md", ".yaml", ".txt", ".sh", ""}]
     found = [

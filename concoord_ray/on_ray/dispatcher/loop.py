@@ -68,7 +68,8 @@ class Dispatcher:
         self._link = link
         self._shelf = shelf
         self._backend = backend
-        self._steps: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        # Not a SimpleQueue: before Python 3.13, its ``get`` can miss a short timeout, and then waits for ever.
+        self._steps: queue.Queue[Callable[[], None]] = queue.Queue()
         #: None between two terms.
         self._submitter: Submitter | None = None
         self._has_left = False
