@@ -36,7 +36,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        section: [faults, programs, deploy, pythons, searches, libraries, examples]
+        section: [faults, programs, deploy, pythons, searches, libraries, examples, service]
     steps:
       - uses: actions/checkout@v5
         with:
