@@ -70,12 +70,12 @@ class FaultTolerance:
     def _can_go_on(self, index: int, lost: Iterable[Member]) -> bool:
         """Whether a replica could learn every decided slot without the other replicas.
 
-        That must hold even if all members crash now.
+        That must hold even if all members crash now, and even if a leader first drops all the slots that it may.
         """
         cluster = self._cluster
         saved = cluster.snapshot_disks[index].newest
         next_slot, view = (0, cluster.view) if saved is None else (saved.slot, saved.view)
-        if next_slot < cluster.watch.truncation.below:
+        if next_slot < max(cluster.watch.truncation.below, cluster.watch.disks.twice_saved_below):
             return False
         present = {acceptor.me for i, acceptor in cluster.acceptors.items() if self._is_kept(i)}.difference(lost)
         views = [each for each in cluster.watch.epochs.known() if each.epoch >= view.epoch]

@@ -338,6 +338,11 @@ class StateIsOnDisk:
         """Record that a replica's disk holds the effects of every slot below this one."""
         self._saved[by.index] = max(slot, self._saved.get(by.index, 0))
 
+    @property
+    def twice_saved_below(self) -> int:
+        """The slot below which two disks have had everything. A leader may drop that, even if one is lost since."""
+        return sorted([0, 0, *self._saved.values()])[-2]
+
     def check_dropped(self, by: Member, truncated: Truncated) -> None:
         first = self._epochs.at(truncated.below).epoch
         views = [view for view in self._epochs.views if view.epoch >= first]

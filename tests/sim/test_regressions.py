@@ -36,6 +36,11 @@ def test_the_nemesis_leaves_the_state_on_a_replica_of_the_view() -> None:
     assert run(89, Kind.FULL).failure == ""
 
 
+def test_the_nemesis_does_not_count_on_slots_that_a_leader_is_about_to_drop() -> None:
+    """It once moved one of two replicas and wiped the other. The moved one still led, and truncated the log."""
+    assert run(1798833183000, Kind.KEYS).failure == ""
+
+
 def test_a_leader_does_not_wait_for_a_survivor_whose_state_is_wrong() -> None:
     """Two replicas stop at a fault. The third has passed it, but waits for their snapshot and may not lead."""
     assert run(11, Kind.FLAKY).failure == ""
