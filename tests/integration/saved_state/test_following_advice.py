@@ -109,7 +109,9 @@ def test_an_object_moves_to_an_ensemble_of_its_own(
 def test_a_restart_makes_room_for_the_result_of_a_task(own_ensemble: MakeEnsemble) -> None:
     own_ensemble(NAME, max_frame_bytes=1 << 20, **SMALL)
     runner = Runner.options(ensemble=NAME).remote()
-    assert re.search(r"it is lost.*raise max_frame_bytes", error_of(runner.call, zeros, 1 << 20))
+    with pytest.raises(concoord.OutcomeUnknown, match="did not catch the ResultTooLarge") as raised:
+        runner.call(zeros, 1 << 20)
+    assert re.search(r"it is lost.*raise max_frame_bytes", str(raised.value.__cause__))
     concoord.restart(NAME, max_frame_bytes=4 << 20)
     assert len(runner.call(zeros, 1 << 20)) == 1 << 20
 
