@@ -373,7 +373,10 @@ def test_a_getstate_that_crashes_does_not_stop_snapshots() -> None:
     with members(**QUICK) as here, others_unharmed(here):
         bad = here.create(Buggy).object_id
         call(here, bad, "arm", "getstate")
-        assert "crashed" in here.state(load=True).state.unreadable[bad]
+        saved = here.state(load=True)
+        # The comparison of the replicas calls __getstate__ too. If it came first, the object is quarantined already.
+        causes = {each.object_id: each.cause for each in saved.quarantined} or saved.state.unreadable
+        assert "crashed" in causes[bad]
         until(lambda: quarantined(here) == [{bad}])
         assert [each.object_id for each in here.state().quarantined] == [bad]
 
