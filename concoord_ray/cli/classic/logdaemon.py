@@ -13,6 +13,7 @@ from typing import Any
 from typing_extensions import override
 
 from concoord_ray.cli.classic.log_receiver import LogReceiver
+from concoord_ray.cli.classic.terminal_signals import sleep_until
 from concoord_ray.errors import ConcoordError, ConfigurationError
 from concoord_ray.logs import DEFAULT_PORT
 from concoord_ray.storage.disk.durable_writes import open_privately
@@ -62,6 +63,7 @@ def run(options: argparse.Namespace) -> int:
     receiver = LogReceiver(options.host, options.port, handle)
     print(f"Logs are received at {receiver.address}. Ctrl-C ends this.", file=sys.stderr, flush=True)
     try:
+        sleep_until(ended.done)
         ended.result()
     finally:
         receiver.close()

@@ -7,11 +7,12 @@ import math
 import os
 import signal
 import time
-from queue import SimpleQueue
+from collections.abc import Callable
 from types import FrameType
 
 #: A signal this soon after another counts as the same one, since shells and wrappers repeat signals.
 _REPEATED_S = 1.0
+_POLL_INTERVAL_S = 0.1
 
 
 class EndSignals:
@@ -22,7 +23,7 @@ class EndSignals:
     """
 
     def __init__(self) -> None:
-        self._reasons: SimpleQueue[str] = SimpleQueue()  # Other kinds of queue are unsafe in a signal handler.
+        self._reasons: list[str] = []  # It needs no lock, which would be unsafe in a signal handler.
         self._is_waiting = False
         self._heard_at_s = -math.inf
         self.catch()
@@ -35,15 +36,15 @@ class EndSignals:
 
     def end(self, reason: str = "") -> None:
         """Make ``wait`` return ``reason``."""
-        self._reasons.put(reason)
+        self._reasons.append(reason)
 
     def wait(self, prompt: str) -> str:
         """Print ``prompt``, and block. Return the reason that ``end`` is given, or "" if a signal comes first."""
         self._is_waiting = True  # First, since a script may answer the prompt at once.
         say(prompt)
-        reason = self._reasons.get()
+        sleep_until(lambda: bool(self._reasons))
         self._is_waiting = False
-        return reason
+        return self._reasons.pop(0)
 
     def _hear(self, number: int, _: FrameType | None) -> None:
         now_s = time.monotonic()
@@ -56,6 +57,16 @@ class EndSignals:
             self.end()
         elif not is_repeated:
             raise KeyboardInterrupt
+
+
+def sleep_until(is_over: Callable[[], bool]) -> None:
+    """Block until ``is_over`` returns True, and let signal handlers run meanwhile.
+
+    Python runs a handler only when the main thread runs. A wait without a timeout would miss a signal that comes just
+    before it begins, or that another thread receives.
+    """
+    while not is_over():
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def say(text: str) -> None:

@@ -205,3 +205,16 @@ def test_ctrl_c_is_an_orderly_end_as_soon_as_the_prompt_offers_it(monkeypatch: p
     ending = terminal_signals.EndSignals()
     monkeypatch.setattr(terminal_signals, "say", lambda _: ending._hear(signal.SIGINT, None))
     assert ending.wait("Ctrl-C leaves.") == ""
+
+
+def test_ctrl_c_is_heard_although_it_does_not_interrupt_the_wait() -> None:
+    """That happens by chance if it comes just before the wait, and always if another thread receives it."""
+    program = """
+import signal, threading
+from concoord_ray.cli.classic.terminal_signals import EndSignals
+signal.signal(signal.SIGINT, signal.SIG_DFL)  # The tests may run where it is ignored.
+ending = EndSignals()
+threading.Timer(0.5, lambda: signal.pthread_kill(threading.get_ident(), signal.SIGINT)).start()
+ending.wait("Ctrl-C leaves.")
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=PATIENCE_S)
