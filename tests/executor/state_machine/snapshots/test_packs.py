@@ -28,6 +28,7 @@ from concoord_ray.protocol.chunks import ChunkedBytes
 from concoord_ray.protocol.commands import About, ObjectInfo, Outcome
 from concoord_ray.protocol.reports import TimerFailure
 from concoord_ray.protocol.snapshots import header
+from concoord_ray.runtime.context import Primitive
 from concoord_ray.runtime.hash_numbers import give_number, number_of
 from concoord_ray.runtime.pickling.python_types.dropped_attributes import state_of
 from tests.executor.state_machine.log import Client, Log, calling, creation, result
@@ -79,6 +80,14 @@ def with_own_dict(value: Any) -> list[Any]:
     return [value, vars(value)]
 
 
+def second_instance(own: Any) -> Any:
+    """Return a blank instance of an object's class. A primitive knows its object, as each does that a call has made."""
+    other = object.__new__(type(own))
+    if isinstance(other, Primitive):
+        other.object_id = own.object_id
+    return other
+
+
 _SHARED_TUPLE = (1, [2])
 #: Each makes a value for an object. The first are plain.
 PLAIN: list[Callable[[Any], Any]] = [
@@ -105,7 +114,7 @@ OTHERS: list[Callable[[Any], Any]] = [
     lambda own: own,
     vars,
     type,
-    lambda own: object.__new__(type(own)),
+    second_instance,
     lambda own: give_number(own, 17),
     lambda own: getattr(own, "defaults", None),
     lambda own: getattr(own, "helper", int)(),
