@@ -137,13 +137,23 @@ def test_an_ensemble_works_without_the_private_names_of_ray(drivers: Drivers, tm
 
 
 @pytest.fixture(params=["removed", "signatures"])
-def change(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Callable[[], None]:
-    """A function that changes Ray's private names in this process, until the test ends."""
+def change(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> Iterator[Callable[[], None]]:
+    """A function that changes Ray's private names in this process, until the test ends.
+
+    No connection to the ensemble outlasts the change or its end. It would keep what it has found out about Ray. And it
+    would take the new ``connection_id`` for a ``ray.shutdown``, and end its session in the middle of a test.
+    """
     finding = (of_cluster, key_value_store, ref_counts, refs_without_tasks, running_task, self_test, shutdown, worker)
     others = ((worker, "ray"), (refs_without_tasks, "ray"), (running_task, "_LOOP"), (object_places, "find"))
     for module, name in (*others, *((module, "find") for module in finding)):
         monkeypatch.setattr(module, name, getattr(module, name))
-    return lambda: exec(CHANGE, {"how": request.param})
+
+    def apply() -> None:
+        detach("default")
+        exec(CHANGE, {"how": request.param})
+
+    yield apply
+    detach("default")
 
 
 def test_the_trial_passes_on_this_ray_and_reports_each_change() -> None:
@@ -188,18 +198,14 @@ def test_a_newer_ray_is_reported_once_and_fails_no_probe(
 @pytest.mark.usefixtures("ensemble")
 def test_calls_work_without_the_private_names(change: Callable[[], None]) -> None:
     change()
-    detach("default")  # A connection keeps what it has found out about Ray.
-    try:
-        lock, counter = concoord.Lock.remote(), concoord.Counter.remote()
-        assert (counter.increment(), ray.get(counter.increment.remote(), timeout=60)) == (1, 2)
-        with lock:
-            waiting = lock.acquire.remote(timeout=0.1)
-            assert ray.get(waiting, timeout=60) is False
-        assert (running_task.task_attempt(), of_cluster.draining_nodes()) == (0, set())
-        assert refs_without_tasks.own_refs() is None
-        assert of_cluster.cluster_address("auto") == "auto"
-    finally:
-        detach("default")
+    lock, counter = concoord.Lock.remote(), concoord.Counter.remote()
+    assert (counter.increment(), ray.get(counter.increment.remote(), timeout=60)) == (1, 2)
+    with lock:
+        waiting = lock.acquire.remote(timeout=0.1)
+        assert ray.get(waiting, timeout=60) is False
+    assert (running_task.task_attempt(), of_cluster.draining_nodes()) == (0, set())
+    assert refs_without_tasks.own_refs() is None
+    assert of_cluster.cluster_address("auto") == "auto"
 
 
 def test_own_refs_are_read_by_other_processes(cluster: str) -> None:
