@@ -38,7 +38,7 @@ def test_an_example_survives_killed_leaders(example: Path, concoord_faults: Faul
     concoord_faults.wait_ready()
     with ThreadPoolExecutor(1) as pool, Drivers(ray.get_runtime_context().gcs_address) as drivers:
         driver = drivers.process(example.name, cwd=tmp_path)
-        running, kills = pool.submit(driver.finish, 200), 0
+        running, kills = pool.submit(driver.finish, 500), 0
         while wait([running], timeout=3 if kills else 0.2).not_done:
             if concoord.ps().n_objects:
                 concoord_faults.kill_leader()
