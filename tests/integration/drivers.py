@@ -74,7 +74,7 @@ class Driver:
 
     def finish(self, timeout_s: float = PATIENCE_S) -> list[str]:
         """Wait until the process has ended successfully. Return the lines that were not read yet."""
-        self._process.wait(timeout_s)
+        self.exit_code(timeout_s)
         self._reader.join(timeout_s)
         lines = []
         while (line := self._lines.get(timeout=timeout_s)) is not None:
@@ -89,8 +89,12 @@ class Driver:
         os.killpg(self._process.pid, number)
 
     def exit_code(self, timeout_s: float = PATIENCE_S) -> int:
-        """Wait for the end of the process."""
-        return self._process.wait(timeout_s)
+        """Wait for the end of the process. If that does not come, show what it has written, and raise."""
+        try:
+            return self._process.wait(timeout_s)
+        except subprocess.TimeoutExpired:
+            sys.stderr.write(f"The driver has not ended. Its last lines: {self.printed[-5:]}; stderr: {self.stderr()}")
+            raise
 
     def end(self, number: signal.Signals) -> int:
         """Send a signal, and wait for the end of the process."""
