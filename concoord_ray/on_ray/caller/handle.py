@@ -966,7 +966,8 @@ def received(ensemble: str, info: ObjectInfo | int | FamilyKey, token: object = 
 def _hold_at_once(counted_ref: CountedReference, name: str, ensemble: str) -> None:
     """Tell the ensemble now, and not at the first call, that this process has a handle of an unnamed object."""
     for connection in connections():
-        if connection.plan.ensemble == ensemble and not connection.client.is_closed:
+        is_its_ensemble = connection.plan.name == name and are_related(connection.plan.ensemble, ensemble)
+        if is_its_ensemble and not connection.client.is_closed:
             counted_ref.hold(connection.client, at_once=True)
             return
     if name:  # Use a thread: connecting calls Ray, which may be unpickling this handle on its event loop.
@@ -1005,7 +1006,7 @@ def _name_of_ensemble(ensemble: str) -> str:
 def _attach_and_hold(counted_ref: CountedReference, name: str, ensemble: str) -> None:
     """Connect to the ensemble, unless it was shut down, and report that this process uses the object."""
     connection = find_connection(name, ensemble)
-    if connection is not None and connection.plan.ensemble == ensemble:
+    if connection is not None and are_related(connection.plan.ensemble, ensemble):
         counted_ref.hold(connection.client, at_once=True)
 
 

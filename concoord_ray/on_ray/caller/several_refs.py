@@ -6,6 +6,7 @@ a large one. Each item is the result of a *part*: a ``PendingCall`` that is neve
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -18,9 +19,12 @@ from concoord_ray.on_ray.caller.object_refs import by_gateway
 from concoord_ray.on_ray.caller.ref_arguments import RefArguments
 from concoord_ray.protocol.client_messages import Reply
 from concoord_ray.protocol.commands import PLAIN, ObjectInfo, Outcome, decode_plain
+from concoord_ray.runtime.pickling.cloudpickle_private import pickled_name
+from concoord_ray.runtime.pickling.ray_types.actor_handles import awaited_actor
+from concoord_ray.runtime.pickling.ray_types.ray_refs import arriving_ref
 from concoord_ray.runtime.pickling.values.exceptions import encode_exception
 from concoord_ray.runtime.pickling.values.opaque_values import decode_result
-from concoord_ray.runtime.pickling.values.values import encode
+from concoord_ray.runtime.pickling.values.values import DescribedObjects, encode
 from concoord_ray.runtime.safe_repr import identity
 
 
@@ -109,6 +113,20 @@ class _SplitCall:
             self._client.tracker.cancel(self._call)
 
 
+class _AsSent:
+    """Stands for the value that ``make`` would return, and is pickled as that has come."""
+
+    def __init__(self, make: Callable[..., Any], *arguments: Any) -> None:
+        self._reduced = make, arguments
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._reduced
+
+
+#: Only an item's reader makes its refs. A ref that was made here would no longer name the dispatcher that keeps it.
+_REFS_AS_SENT = {pickled_name(make): partial(_AsSent, make) for make in (arriving_ref, awaited_actor)}
+
+
 def _pickled_items(reply: Reply, count: int) -> list[bytes]:
     """Return each item of a result as a replica would have pickled it. Raises ValueError unless there are ``count``."""
     stand_ins: dict[object, tuple[str, ObjectInfo]] = {}
@@ -117,8 +135,12 @@ def _pickled_items(reply: Reply, count: int) -> list[bytes]:
         stand_ins[stand_in := object()] = ensemble, info
         return stand_in
 
-    items = decode_plain(reply.payload) if reply.outcome is PLAIN else decode_result(reply.payload, in_place_of_handle)
+    if reply.outcome is PLAIN:
+        items = decode_plain(reply.payload)
+    else:
+        items = decode_result(reply.payload, in_place_of_handle, _REFS_AS_SENT)
     if len(items) != count:
         raise ValueError(f"The method has returned {len(items)} values, but num_returns is {count}.")
-    objects = {identity(stand_in): described for stand_in, described in stand_ins.items()}
+    objects = DescribedObjects({identity(stand_in): described for stand_in, described in stand_ins.items()})
+    objects.describe = lambda ensemble, target: (ensemble, ObjectInfo.unknown(target))  # For a handle in pickled code.
     return [encode(item, objects=lambda: objects) for item in items]

@@ -14,6 +14,7 @@ import pytest
 import ray
 
 import concoord_ray as concoord
+from concoord_ray.api.objects.lookup import list_details
 from concoord_ray.testing import Faults
 from tests.integration.conftest import MakeEnsemble
 from tests.integration.waiting import PATIENCE_S, until
@@ -25,6 +26,12 @@ def shop(request: pytest.FixtureRequest) -> Any:
     return cast("Any", Shop).remote()
 
 
+@ray.remote(num_cpus=0)
+class Clerk:
+    def greet(self) -> str:
+        return "hello"
+
+
 @concoord.replicated
 class Shop:
     def __init__(self) -> None:
@@ -33,6 +40,13 @@ class Shop:
 
     def echo(self, value: Any) -> Any:
         return value
+
+    def refuse(self, value: Any) -> None:
+        raise LookupError(value)
+
+    def hire(self) -> Any:
+        self.clerk = cast("Any", Clerk).remote()
+        return self.clerk, self.clerk.greet.remote()
 
     def class_of(self, value: Any) -> str:
         return type(value).__name__
@@ -107,6 +121,44 @@ def test_num_returns_gives_a_ref_for_each_item(shop: Any) -> None:
             get(ref)
     with pytest.raises(concoord.ConfigurationError, match="fixed number"):
         shop.echo.options(num_returns="streaming")
+
+
+def new_shop() -> Any:
+    return cast("Any", Shop).remote()
+
+
+def await_unread(ref: Any) -> None:
+    """Wait until a ref is ready, and until the objects are deleted that only its call has kept."""
+    ray.wait([ref], timeout=PATIENCE_S)
+    for _ in range(3):  # The call lets go of its handles a moment after its ref is ready.
+        gc.collect()
+        witness = new_shop().concoord_info().object_id
+        until(lambda: witness not in [each.object_id for each in list_details()])  # noqa: B023
+
+
+@pytest.mark.usefixtures("shop")
+def test_an_unread_item_keeps_its_objects() -> None:
+    item, _ = new_shop().echo.options(num_returns=2).remote([new_shop(), 1])
+    await_unread(item)
+    assert get(item).echo(1) == 1
+
+
+@pytest.mark.usefixtures("shop")
+def test_an_unread_error_keeps_its_objects() -> None:
+    await_unread(error := new_shop().refuse.remote(new_shop()))
+    with pytest.raises(ray.exceptions.RayTaskError) as refused:
+        get(error)
+    assert refused.value.cause.args[0].echo(1) == 1
+
+
+def test_items_have_the_handles_and_refs_that_the_whole_result_has(shop: Any) -> None:
+    lock: Any = concoord.Lock.options(name="till").remote()
+    same_lock, refs = get(shop.echo.options(num_returns=2).remote([lock, [shop.echo.remote(bytes(200_000))]]))
+    assert same_lock.concoord_info() == lock.concoord_info()
+    assert get(refs) == [bytes(200_000)]
+    concoord.delete(lock)
+    clerk, greeting = get(shop.hire.options(num_returns=2).remote())
+    assert get([clerk.greet.remote(), greeting]) == ["hello", "hello"]
 
 
 def test_cancelling_one_of_several_refs_cancels_the_call(shop: Any) -> None:

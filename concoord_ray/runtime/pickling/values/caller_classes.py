@@ -68,7 +68,6 @@ class OwnTypes:
 
     def _makers(self) -> Makers:
         return {
-            **self._more_makers(),
             KNOWN: self._known,
             pickled_name(actor_handles.ActorHandle): actor_handles.for_caller,
             pickled_name(ray_tasks.RemoteTask): ray_tasks.task_for_caller,
@@ -78,6 +77,7 @@ class OwnTypes:
             pickled_name(make_empty_enum): self._new_enum,
             pickled_name(make_typevar): self._new_typevar,
             pickled_name(fill_class): self._fill,
+            **self._more_makers(),
         }
 
     def _known(self, version: Version) -> Any:

@@ -411,12 +411,15 @@ class _Opener:
         return UnreadableValue(value.reason)
 
 
-def decode_result(data: bytes, resolve: Callable[[str, Any], Any]) -> Any:
-    """Decode a result in the caller's process, like ``decode``. Raises UnreadableValue if that fails."""
+def decode_result(data: bytes, resolve: Callable[[str, Any], Any], more_makers: Makers | None = None) -> Any:
+    """Decode a result in the caller's process, like ``decode``. Raises UnreadableValue if that fails.
+
+    ``more_makers`` replace functions that the pickle names.
+    """
     opener = _Opener()
     result = None
     try:
-        result = OwnTypes(opener.makers).load(data, resolve)
+        result = OwnTypes(lambda: {**opener.makers(), **(more_makers or {})}).load(data, resolve)
     except (Exception, SystemExit, GeneratorExit) as error:  # As above.
         raise _unreadable_result(why_unreadable(error), None) from error
     if opener.failures:
