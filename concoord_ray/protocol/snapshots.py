@@ -34,7 +34,7 @@ class SnapshotFailed(ConcoordError):
 #: Each release has a new format, since an earlier one would silently drop the fields that it does not know.
 STATE_FORMAT = RULES_VERSION
 #: The format of ``OLDEST_RELEASE``.
-OLDEST_FORMAT = 8
+OLDEST_FORMAT = 9
 _MAGIC = b"CCST"
 #: Magic, format, and length of the header in bytes.
 _PREFIX = struct.Struct(">4sHI")

@@ -13,6 +13,7 @@ if an addition is not listed here. A pickle has no room for more: the records in
 from __future__ import annotations
 
 import functools
+import math
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
@@ -23,9 +24,9 @@ from concoord_ray.errors import OtherVersion
 from concoord_ray.protocol.commands import Create, ObjectInfo
 
 #: The release of this package.
-RELEASE = "0.9.0"
+RELEASE = "1.0.0rc1"
 #: The oldest release whose snapshots this one reads, and whose callers it serves. As a rule that is the one before it.
-OLDEST_RELEASE = "0.8.0"
+OLDEST_RELEASE = "0.9.0"
 #: The advice for the state, or the ensemble, of a release before that.
 CARRY_OVER = (
     "To carry your values over, read them with the old release, and write them with this one into a new ensemble, "
@@ -44,21 +45,25 @@ class Addition(NamedTuple):
 #: A key is a command (``"Flush"``), a field of a command or of a record in it (``"Delete.is_trial"``), a method of a
 #: shipped class (``"Map.watch"``), or a keyword of such a method (``"Map.set(ttl)"``). A field counts only if it has
 #: another value than its default, and a keyword only if it is neither None nor False.
-ADDITIONS: dict[str, Addition] = {
-    # 0.8.0 has accepted the option, so a caller only warns (``class_warnings.warn_if_limit_is_lost``).
-    "Create.max_concurrency": Addition("0.9.0", ""),
-    "Upgrade.max_concurrency": Addition("0.9.0", ""),
-}
+ADDITIONS: dict[str, Addition] = {}
 
 
 @functools.cache
 def is_older(release: str, other: str) -> bool:
-    """Return whether ``release`` came before ``other``. Only the first two numbers count: a patch adds nothing."""
-    return _major_and_minor(release) < _major_and_minor(other)
+    """Return whether ``release`` came before ``other``.
+
+    A patch changes no rule, so 1.0.0 is not older than 1.0.1. A candidate is a release of its own, so that the next one
+    can still change a rule: 1.0.0rc1 is older than 1.0.0rc2, and that is older than 1.0.0.
+    """
+    return _rank_of(release) < _rank_of(other)
 
 
-def _major_and_minor(release: str) -> list[int]:
-    return [int(number) for number in re.findall(r"\d+", release)[:2]]
+def _rank_of(release: str) -> tuple[float, ...]:
+    found = re.match(r"(\d+)\.(\d+)(?:\.0rc(\d+))?", release)
+    if found is None:  # The earliest releases did not record their number.
+        return ()
+    major, minor, candidate = found.groups()
+    return int(major), int(minor), math.inf if candidate is None else int(candidate)
 
 
 def too_old_error(origin: object) -> OtherVersion:

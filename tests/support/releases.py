@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-TOO_OLD_RELEASE = "0.7.0"
+TOO_OLD_RELEASE = "0.8.0"
 _COMMITS = {
-    TOO_OLD_RELEASE: "26d5dcf169e706da3dd4af93b03322adca7b8f4d",
-    "0.8.0": "9e644b783a4f23f964ed445b23917122dae2a37a",
+    TOO_OLD_RELEASE: "9e644b783a4f23f964ed445b23917122dae2a37a",
+    "0.9.0": "a646a63a40f1d83b53f10df2586e81faddfe6219",
 }
 _ROOT = Path(__file__).resolve().parents[2]
 

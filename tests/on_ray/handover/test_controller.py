@@ -105,7 +105,7 @@ def test_a_drained_guest_does_not_take_over(config: Config, monkeypatch: pytest.
     [
         ({"protocol": PROTOCOL_VERSION + 1}, "with protocol version.*concoord.take_over"),
         ({"python": "2.7"}, "with Python 2.7.*concoord.take_over"),
-        ({"release": "0.3.0"}, "with a release of concoord_ray before 0.8.0.*First update"),
+        ({"release": "0.3.0"}, "with a release of concoord_ray before 0.9.0.*First update"),
     ],
 )
 def test_a_cluster_that_cannot_call_the_owner_is_told_so_and_how_to_take_over(
