@@ -12,8 +12,18 @@ from concoord_ray.config import USER_SETTINGS
 from concoord_ray.runtime.methods import method_flags
 
 ROOT = Path(__file__).parents[1]
+#: Names that work, but that the reference leaves out, since no program needs them.
+OMITTED = {
+    # Second names of other methods.
+    *("Map.contains_key", "Map.entry_set", "Map.key_set", "Map.put_all"),
+    # ``MultiLock`` and ``WorkQueue.processing`` call these.
+    *("Lock.acquire_all", "Lock.release_all", "Lock.extend_all", "Lock.lost_all", "WorkQueue.end_processing"),
+    # Faults of the package itself.
+    *("Diverged", "ProtocolViolation"),
+}
+NAMES = [name for name in concoord.__all__ if name not in OMITTED]
 ERRORS = sorted(
-    name for name in concoord.__all__ if isinstance(cls := getattr(concoord, name), type) and issubclass(cls, Exception)
+    name for name in NAMES if isinstance(cls := getattr(concoord, name), type) and issubclass(cls, Exception)
 )
 CREATING = "Create and call these objects [like any other](handles.md), as in `concoord.{}.remote()`."
 #: The reference. Each page has a title, an introduction, and its names in order. A name with a dot is one that users
@@ -137,11 +147,11 @@ def _shipped_base(name):
 
 
 def _own_methods(name):
-    """Return the public methods of a shipped class, without those of its shipped base."""
+    """Return the public methods of a shipped class, without those of its shipped base and the omitted ones."""
     cls, base = objects.PLAIN[name], _shipped_base(name)
     own = method_flags(cls).keys() - (method_flags(base) if base else ())
     in_order = dict.fromkeys(each for ancestor in cls.__mro__ for each in vars(ancestor))
-    return [each for each in in_order if each in own and not each.startswith("_")]
+    return [each for each in in_order if each in own and not each.startswith("_") and f"{name}.{each}" not in OMITTED]
 
 
 def on_page_markdown(markdown, **_):
@@ -151,9 +161,9 @@ def on_page_markdown(markdown, **_):
 
 
 def on_post_build(config):
-    """Fail unless every public name, and every method of a shipped object, is on exactly one page of the reference."""
+    """Fail unless each public name and shipped method is on exactly one page of the reference, or is omitted."""
     pages = [Path(config.site_dir, f"reference/{page}.html").read_text(encoding="utf-8") for page in REFERENCE]
-    names = [*concoord.__all__, *(f"testing.{name}" for name in testing.__all__)]
+    names = [*NAMES, *(f"testing.{name}" for name in testing.__all__)]
     names += [f"{name}.{method}" for name in objects.PLAIN for method in _own_methods(name)]
     counts = {name: sum(f'id="concoord_ray.{name}"' in page for page in pages) for name in names}
     if wrong := [f"{name} on {count}" for name, count in counts.items() if count != 1]:
