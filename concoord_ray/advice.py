@@ -13,13 +13,13 @@ ADVICE_ON_HELPERS = (
 
 
 def advise(function: str, ensemble: str, **options: object) -> str:
-    """Return a call and its command, as in ``concoord.shutdown('shop') (or: concoord shutdown --name shop)``.
+    """Return a call and its command, as in ``concoord.shutdown('shop') (or: concoord shutdown --ensemble shop)``.
 
     Both name the ensemble, since advice to stop or recover one must not reach the default one instead. An option with
     the value ``...`` is for the reader to fill in.
     """
     arguments = [repr(ensemble)]
-    words = ["concoord", function, "--name", ensemble]
+    words = ["concoord", function, "--ensemble", ensemble]
     for keyword, value in options.items():
         arguments.append(f"{keyword}={'...' if value is ... else repr(value)}")
         words.append(f"--{keyword.replace('_', '-')}")
@@ -30,7 +30,7 @@ def advise(function: str, ensemble: str, **options: object) -> str:
 
 def advise_take_over(ensemble: str, archive: str) -> str:
     """Return the call and the command that move an ensemble here. A failed ``init`` leaves no record of the archive."""
-    command = shlex.join(["concoord", "init", "--take-over", "--name", ensemble, "--archive", archive])
+    command = shlex.join(["concoord", "init", "--take-over", "--ensemble", ensemble, "--archive", archive])
     return f"concoord.take_over({ensemble!r}, archive={archive!r}) (or: {command})"
 
 

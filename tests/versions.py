@@ -106,7 +106,7 @@ def try_here() -> None:
         assert counter.getvalue() == 6
         _say("the leader is dead, and nothing is lost")
         assert _command("ls") == "default\n"
-        assert _command("ls", "--name", "default") == "hits\n"
+        assert _command("ls", "--ensemble", "default") == "hits\n"
         until_s = time.monotonic() + _PATIENCE_S
         while not all(replica.alive for replica in concoord.status().replicas):
             assert time.monotonic() < until_s, "the dead replica does not come back"

@@ -28,6 +28,13 @@ def or_default(name: str | None = None) -> str:
     return test_ensemble or os.environ.get(variable_of("ensemble")) or "default"
 
 
+def ensemble_or_name(ensemble: str | None, name: str | None) -> str:
+    """Return the ensemble that a function was given as ``ensemble=``, or as ``name=``, the spelling before 1.0."""
+    if ensemble is not None and name is not None:
+        raise TypeError(f"ensemble={ensemble!r} and name={name!r} both name the ensemble. Give only ensemble=.")
+    return or_default(name if ensemble is None else ensemble)
+
+
 def _find_job_default() -> str | None:
     """Return the name of the default ensemble that the pytest fixtures have set for this Ray job's current test."""
     return gcs_notes.find_job_default(ray.get_runtime_context().get_job_id())
@@ -55,7 +62,7 @@ def check_name(name: Any) -> None:
     """Raise ConfigurationError unless ``name`` is a valid name for an ensemble."""
     if not isinstance(name, str) or not _NAME.fullmatch(name) or name in (".", ".."):  # It becomes a part of paths.
         text = "use 1 to 64 letters, digits, dots, dashes and underscores, but not '.' or '..'"
-        raise ConfigurationError(f"name={name!r}: {text}.")
+        raise ConfigurationError(f"ensemble={name!r}: {text}.")
 
 
 def name_prefix(namespace: Any) -> str:

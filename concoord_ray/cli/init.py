@@ -8,7 +8,7 @@ import time
 from typing import Any
 
 from concoord_ray.api.ensembles import ensemble
-from concoord_ray.cli.options import add_command
+from concoord_ray.cli.options import add_command, add_settings
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.caller.ray_connection import connect
@@ -75,14 +75,15 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--timeout", type=float, default=600.0, metavar="SECONDS", help="give up after this long; default: %(default)g"
     )
+    add_settings(parser, "other settings")
 
 
 def _init(options: argparse.Namespace) -> int:
     """Start the ensemble, and print its settings."""
     given = {name: value for name, value in vars(options).items() if name in Config.__struct_fields__}
-    for name in ("label_selector", "runtime_env", "ports"):
-        if given[name] is not None:
-            given[name] = parse(name, given[name], f"--{name.replace('_', '-')}")
+    for name, text in given.items():
+        if isinstance(text, str) and name != "storage":  # Through Ray Client, only the cluster can complete a path.
+            given[name] = parse(name, text, f"--{name.replace('_', '-')}")
     config = config_of(**with_environment(given))  # Report impossible settings before waiting for nodes.
     if not options.timeout > 0:
         raise ConfigurationError(f"--timeout {options.timeout:g}: give a positive number of seconds.")

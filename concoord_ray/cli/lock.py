@@ -67,7 +67,7 @@ def _lock(options: argparse.Namespace) -> int:
     if not grant.acquire():
         print(
             f"concoord lock: {options.object!r} was not free within {options.timeout:g} s, so the program was not run. "
-            f"'concoord ps --name {options.name}' shows who holds it.",
+            f"'concoord ps --ensemble {options.name}' shows who holds it.",
             file=sys.stderr,
         )
         return os.EX_TEMPFAIL

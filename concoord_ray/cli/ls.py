@@ -12,7 +12,7 @@ from rich.filesize import decimal
 
 from concoord_ray.api.ensembles import ensemble
 from concoord_ray.api.objects import lookup
-from concoord_ray.cli.options import add_command, add_output_options
+from concoord_ray.cli.options import add_command, add_ensemble, add_output_options
 from concoord_ray.cli.output import columns, duration, show
 from concoord_ray.logs import printable
 from concoord_ray.on_ray.caller.ray_connection import connect
@@ -30,9 +30,9 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         _ls,
         takes_name=False,
         help="list the ensembles, or the objects of one",
-        description="List the ensembles of the cluster; with --name, the named objects of that ensemble.",
+        description="List the ensembles of the cluster; with --ensemble, the named objects of that ensemble.",
     )
-    parser.add_argument("--name", help="list the objects of this ensemble")
+    add_ensemble(parser, None, "list the objects of this ensemble")
     parser.add_argument(
         "--all", action="store_true", help="list every object, also without a name: its id, class, age, job and line"
     )

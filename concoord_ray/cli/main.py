@@ -79,9 +79,9 @@ class _Subparsers:
         self._summaries: dict[str, str] = {}
 
     def add_parser(self, name: str, **options: Any) -> argparse.ArgumentParser:
-        """Add a subcommand, as argparse's method of this name does."""
+        """Add a subcommand, as argparse does. It takes no abbreviated flag, which a new flag could make ambiguous."""
         self._summaries[name] = options.pop("help")
-        return self._subparsers.add_parser(name, **options)
+        return self._subparsers.add_parser(name, allow_abbrev=False, **options)
 
     def list_in_help(self) -> None:
         """Give the parser's help a section for each task, with the subcommands that were added."""
@@ -108,6 +108,7 @@ def make_parser(command: str | None = None) -> argparse.ArgumentParser:
         description="Look after replicated objects, and the ensemble of Ray actors that keeps them.",
         epilog="Run 'concoord COMMAND --help' for the options of a command.",
         formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
     )
     parser.add_argument("--version", action="version", version=f"concoord {version('concoord_ray')}")
     anywhere = argparse.ArgumentParser(add_help=False)
@@ -143,7 +144,7 @@ def _hide_token(arguments: Sequence[str], *flags: str) -> None:
 
     Everybody on the machine can read arguments, and Ray lists them with its cluster's jobs.
     """
-    parser = argparse.ArgumentParser(add_help=False, exit_on_error=False)
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     parser.add_argument(*flags)
     parser.add_argument("-d", dest="debug", action="append_const", const="-d", default=[])  # For "-dt TOKEN".
     try:
@@ -192,7 +193,7 @@ def _subject_of(command: str | None, options: argparse.Namespace | None) -> str:
     """Return the command with which an error begins. It has the ensemble's name, which a member's message may lack."""
     name = getattr(options, "name", None)
     if _is_operator_command(command) and name not in (None, "default"):
-        return f"concoord {command} --name {name}"
+        return f"concoord {command} --ensemble {name}"
     return f"concoord {command}"
 
 

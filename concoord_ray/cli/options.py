@@ -10,6 +10,7 @@ from typing import Any
 
 from concoord_ray.api.names import or_default
 from concoord_ray.api.objects import lookup
+from concoord_ray.config import USER_SETTINGS
 from concoord_ray.errors import ConfigurationError, NoSuchObject
 from concoord_ray.on_ray.caller.ensemble_connection import explain_missing
 from concoord_ray.on_ray.caller.handle import Handle
@@ -36,12 +37,27 @@ def add_command(
     takes_name: bool = True,
     **texts: str,
 ) -> argparse.ArgumentParser:
-    """Add a subcommand that needs a cluster. With ``takes_name`` it is for one ensemble, and ``--name`` says which."""
+    """Add a subcommand that needs a cluster. With ``takes_name`` it is for one ensemble, and has ``--ensemble``."""
     parser: argparse.ArgumentParser = subparsers.add_parser(name, parents=[anywhere], **texts)
     parser.set_defaults(run=run)
     if takes_name:
-        parser.add_argument("--name", default=or_default(), help="of the ensemble; default: %(default)s")
+        add_ensemble(parser, or_default())
     return parser
+
+
+def add_ensemble(parser: argparse.ArgumentParser, default: str | None, text: str = "default: %(default)s") -> None:
+    """Add the option ``--ensemble``, with ``text`` as its help, and ``--name``, its spelling before 1.0."""
+    parser.add_argument("--ensemble", dest="name", default=default, help=text)
+    parser.add_argument("--name", default=default, help=argparse.SUPPRESS)
+
+
+def add_settings(parser: argparse.ArgumentParser, title: str) -> None:
+    """Add an option for each setting that has none yet, under this title in the help."""
+    present = parser.parse_args([])
+    group = parser.add_argument_group(title, "as for concoord.init(); a dictionary is given as JSON")
+    for name in USER_SETTINGS:
+        if name not in present:
+            group.add_argument(f"--{name.replace('_', '-')}", metavar="VALUE")
 
 
 def add_output_options(parser: argparse.ArgumentParser) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 from concoord_ray.api.ensembles import resizing
 from concoord_ray.api.operations import draining, restart_members
-from concoord_ray.cli.options import AddCommand, add_command, add_number, add_timeout, existing_plan
+from concoord_ray.cli.options import AddCommand, add_command, add_number, add_settings, add_timeout, existing_plan
 from concoord_ray.cli.output import NODE_CHARACTERS
 from concoord_ray.config import USER_SETTINGS
 from concoord_ray.errors import ConfigurationError
@@ -60,9 +60,7 @@ def _add_restart(add: AddCommand) -> None:
     losers = "proxies and forked children lose what they hold"
     parser.add_argument("--new-secret", action="store_true", help=f"give the ensemble a new secret; {losers}")
     add_number(parser, "--timeout", 600.0, (1, 86400), "give up after this long")
-    settings = parser.add_argument_group("settings", "as for concoord.init(); a dictionary is given as JSON")
-    for name in USER_SETTINGS:
-        settings.add_argument(f"--{name.replace('_', '-')}", metavar="VALUE")
+    add_settings(parser, "settings")
 
 
 def _restart(options: argparse.Namespace) -> int:

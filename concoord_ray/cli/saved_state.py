@@ -18,6 +18,7 @@ from concoord_ray.api.saved_state import backups, recovery, restore_sources, res
 from concoord_ray.cli.options import (
     AddCommand,
     add_command,
+    add_ensemble,
     add_output_options,
     add_timeout,
     existing_plan,
@@ -180,7 +181,7 @@ def _add_archive(subparsers: Any) -> None:
         "It needs no cluster.",
     )
     parser.add_argument("url", metavar="URL", nargs="?", help=f"default: ${variable_of('archive')}")
-    parser.add_argument("--name", help="only this ensemble")
+    add_ensemble(parser, None, "only this ensemble")
     add_output_options(parser)
     parser.set_defaults(run=_archive)
 

@@ -77,7 +77,7 @@ def _describe_loss(name: str) -> str:
 def _is_confirmed(name: str, loss: str) -> bool:
     """Ask the user whether to go on. Raises ConfigurationError if there is no terminal to ask on."""
     warning = f"Ensemble {name!r} has no storage or archive, so stopping it erases {loss}."
-    backup = "concoord backup FILE" + ("" if name == or_default() else f" --name {name}")
+    backup = "concoord backup FILE" + ("" if name == or_default() else f" --ensemble {name}")
     if not (sys.stdin and sys.stdin.isatty()):
         raise ConfigurationError(f"{warning} Nothing was stopped. Save them with '{backup}', and add --yes to go on.")
     print(f"{warning}\n'{backup}' would save them.\nErase them? [y/N] ", end="", file=sys.stderr, flush=True)

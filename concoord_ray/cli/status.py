@@ -145,7 +145,7 @@ def faults_of(status: EnsembleStatus) -> list[str]:
 
 def problem_of(status: EnsembleStatus) -> str:
     """Return why no call is answered, and what to do; empty if the ensemble is healthy."""
-    recover = "concoord recover" + ("" if status.name == or_default() else f" --name {status.name}")
+    recover = "concoord recover" + ("" if status.name == or_default() else f" --ensemble {status.name}")
     if status.is_guest and not status.is_healthy:
         return "THE OTHER CLUSTER DOES NOT SERVE, no call is executed. This one takes over if it has ended or is gone."
     if not status.has_quorum:

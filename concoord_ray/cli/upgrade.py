@@ -14,6 +14,7 @@ from concoord_ray.api.objects import lookup
 from concoord_ray.api.objects.upgrading import upgrade
 from concoord_ray.api.outgoing_calls import as_shell
 from concoord_ray.cli.classic.user_classes import load_class, load_function
+from concoord_ray.cli.options import add_ensemble
 from concoord_ray.errors import ConcoordError
 from concoord_ray.on_ray.caller.ray_connection import connect
 from concoord_ray.runtime.safe_repr import text_of
@@ -32,7 +33,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         "holders and waiters stay, and suspended calls finish with the code that they began with. It is refused if it "
         f"would break the object. Safe to repeat. The exit code is {_KEEPS_LATER} if the object keeps a later version.",
     )
-    parser.add_argument("object", metavar="OBJECT", help="its name, as 'concoord ls --name ENSEMBLE' has it")
+    parser.add_argument("object", metavar="OBJECT", help="its name, as 'concoord ls --ensemble ENSEMBLE' has it")
     parser.add_argument("-o", "--objectname", required=True, metavar="module.Class", help="the new class")
     parser.add_argument("--migrate", metavar="module.function", help="adapts the object's attributes, once")
     parser.add_argument(
@@ -41,7 +42,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
     parser.add_argument("--force", action="store_true", help="even if the object has, or has had, this version")
     parser.add_argument("--no-check", dest="check", action="store_false", help="even if that would break the object")
     parser.add_argument("--dry-run", action="store_true", help="migrate and check a copy, and say what would happen")
-    parser.add_argument("--name", default=or_default(), help="of the ensemble; default: %(default)s")
+    add_ensemble(parser, or_default())
     parser.set_defaults(run=_upgrade)
 
 

@@ -37,7 +37,7 @@ from concoord_ray.api.ensembles import ensemble
 from concoord_ray.api.ensembles.health import EnsembleStatus
 from concoord_ray.api.names import or_default
 from concoord_ray.api.operations import inspection
-from concoord_ray.cli.options import add_limit, existing_plan
+from concoord_ray.cli.options import add_ensemble, add_limit, existing_plan
 from concoord_ray.cli.status import status_as_plain
 from concoord_ray.cli.web_objects import ObjectBrowser
 from concoord_ray.errors import ConcoordError, ConfigurationError, NoSuchObject
@@ -75,7 +75,7 @@ def add_parser(subparsers: Any, anywhere: argparse.ArgumentParser) -> None:
         description="Serve a page that shows live what 'concoord status', 'ps' and 'inspect' do, until Ctrl-C. "
         "Nothing can be changed there. Whoever reaches the address can read it: there is no password.",
     )
-    parser.add_argument("--name", default=or_default(), help="default: %(default)s")
+    add_ensemble(parser, or_default())
     parser.add_argument(
         "-a", "--listen", default="127.0.0.1", metavar="ADDRESS", help="default: %(default)s, for this machine alone"
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -41,3 +42,21 @@ def test_a_list_of_ensembles_has_different_names_in_an_order(option: Any) -> Non
     assert names.ensembles_in(["b", "a"]) == ("b", "a")
     with pytest.raises(ConfigurationError, match="a list of different names"):
         names.ensembles_in(option)
+
+
+@pytest.mark.parametrize("keyword", ["ensemble", "name"])
+def test_an_ensemble_is_named_by_either_keyword(keyword: str) -> None:
+    shop: dict[str, Any] = {keyword: "shop"}
+    with concoord.testing.local():
+        first = concoord.init(**shop)
+        assert first.name == "shop"
+        assert concoord.take_over(**shop).id == first.id
+        concoord.shutdown(**shop)
+        assert concoord.init(**shop).id != first.id
+
+
+@pytest.mark.parametrize("name", ["init", "take_over", "status", "flush", "shutdown", "backup", "recover", "restart"])
+def test_both_keywords_together_are_refused(name: str, tmp_path: Path) -> None:
+    args = [tmp_path / "backup"] if name == "backup" else []
+    with pytest.raises(TypeError, match="ensemble='a' and name='b' both name the ensemble"):
+        getattr(concoord, name)(*args, ensemble="a", name="b")

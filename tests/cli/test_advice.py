@@ -19,7 +19,7 @@ SOURCE = "".join(path.read_text(encoding="utf-8") for path in Path(concoord.__fi
 def test_advice_has_the_call_and_the_command() -> None:
     assert advise("recover", "shop", source="a b", at=..., archive="", force=True) == (
         "concoord.recover('shop', source='a b', at=..., archive='', force=True) "
-        "(or: concoord recover --name shop --source 'a b' --at ... --archive '' --force)"
+        "(or: concoord recover --ensemble shop --source 'a b' --at ... --archive '' --force)"
     )
 
 
@@ -42,5 +42,5 @@ def test_the_advice_to_take_over_names_the_ensemble_and_its_archive() -> None:
 
 
 def test_an_error_in_the_shell_begins_with_its_ensemble(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["init", "--name", "shop", "--timeout", "0"]) == 2
-    assert capsys.readouterr().err.startswith("concoord init --name shop: --timeout 0")
+    assert main(["init", "--ensemble", "shop", "--timeout", "0"]) == 2
+    assert capsys.readouterr().err.startswith("concoord init --ensemble shop: --timeout 0")

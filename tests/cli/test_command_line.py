@@ -16,6 +16,7 @@ from concoord_ray.api.saved_state import recovery
 from concoord_ray.cli import saved_state
 from concoord_ray.cli.main import SUBCOMMANDS as ALL_SUBCOMMANDS
 from concoord_ray.cli.main import main, make_parser
+from concoord_ray.config import USER_SETTINGS
 from concoord_ray.on_ray.cluster.records.settings import config_of
 
 #: Each subcommand with its required arguments.
@@ -67,6 +68,25 @@ def test_every_subcommand_takes_an_address(arguments: list[str]) -> None:
     assert make_parser().parse_args([*arguments, "--address", "192.0.2.1:6379"]).address == "192.0.2.1:6379"
 
 
+@pytest.mark.parametrize("flag", ["--ensemble", "--name"])
+def test_subcommands_take_the_ensemble_in_both_spellings(flag: str) -> None:
+    parser = make_parser()
+    others = ["restart"], ["archive"], ["resume", "x"], ["lock", "x"], ["upgrade", "x", "-o", "a.B"]
+    for arguments in (*SUBCOMMANDS, *others):
+        assert parser.parse_args([*arguments, flag, "shop"]).name == "shop"
+
+
+@pytest.mark.parametrize("command", [[], *([command] for command in ALL_SUBCOMMANDS)], ids=str)
+def test_no_command_takes_an_abbreviated_flag(capsys: pytest.CaptureFixture[str], command: list[str]) -> None:
+    assert "error: " in refusal(capsys, *command, "--hel")
+
+
+@pytest.mark.parametrize("command", ["init", "restart"])
+def test_each_setting_has_a_flag(command: str) -> None:
+    options = make_parser(command).parse_args([command, *(f"--{name.replace('_', '-')}=7" for name in USER_SETTINGS)])
+    assert {int(getattr(options, name)) for name in USER_SETTINGS} == {7}
+
+
 def test_help_lists_each_subcommand_once_under_its_task(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as exited:
         main(["--help"])
@@ -94,14 +114,16 @@ def test_restart_offers_no_setting_that_only_tests_use(capsys: pytest.CaptureFix
         (["init", "--nodes", "3"], "unrecognized arguments: --nodes 3"),
         (["init", "--replicas", "0"], "replicas=0: an ensemble needs at least one"),
         (["init", "--placement", "WIDE"], "placement='WIDE': use SPREAD"),
+        (["init", "--session-ttl-s", "long"], "--session-ttl-s='long': give a number"),
+        (["init", "--session-ttl-s", "-1"], "session_ttl_s=-1.0"),
         (["init", "--timeout", "0"], "give a positive number of seconds"),
         (["init", "--timeout", "nan"], "give a positive number of seconds"),
         (["ps", "--interval", "0"], "'0': give a number from 0.1 to 86400"),
         (["ps", "--limit", "0"], "give a number from 1 to 100000"),
         (["ps", "--limit", "many"], "'many': give a number from 1"),
         (["kill-session", "all"], "invalid int value: 'all'"),
-        (["recover", "--name", "x", "--source", "/no/such/file"], "there is no such file"),
-        (["recover", "--name", "x", "--source", "/"], "this is a directory"),
+        (["recover", "--ensemble", "x", "--source", "/no/such/file"], "there is no such file"),
+        (["recover", "--ensemble", "x", "--source", "/"], "this is a directory"),
         (["backup"], "the following arguments are required: FILE"),
         (["resize"], "Say how many there should be"),
     ],
@@ -163,5 +185,5 @@ def test_recover_resolves_a_relative_storage_path(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(saved_state, "connect", lambda _: None)
     monkeypatch.setattr(recovery, "recover", recovered)
     for more in ([], ["--storage", "data"]):
-        assert main(["recover", "--name", "x", *more]) == 0
+        assert main(["recover", "--ensemble", "x", *more]) == 0
     assert asked == ["", str(tmp_path / "data")]

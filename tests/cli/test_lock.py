@@ -19,10 +19,10 @@ PATIENCE_S = 20.0
 
 def test_the_program_gets_its_arguments_and_a_token_and_gives_its_exit_code(shell: Shell) -> None:
     earlier = concoord.Lock.remote().acquire_fenced()
-    program = "sh", "-c", 'echo $CONCOORD_FENCING_TOKEN "$@"; exit 7', "sh", "--name", "--", "a"
+    program = "sh", "-c", 'echo $CONCOORD_FENCING_TOKEN "$@"; exit 7', "sh", "--ensemble", "--", "a"
     exit_code, output, errors = shell("lock", "books", "--", *program)
     token, *arguments = output.split()
-    assert (exit_code, arguments, errors) == (7, ["--name", "--", "a"], "")
+    assert (exit_code, arguments, errors) == (7, ["--ensemble", "--", "a"], "")
     assert int(token) > earlier
     assert not concoord.get("books").locked()
     assert shell("lock", "books", "--", "sh", "-c", "kill -TERM $$")[0] == 143

@@ -199,7 +199,7 @@ def increment(counter: Any) -> Any:
 
 @STEPS.append
 def commands_and_spawned_children_connect_too(_: Host) -> None:
-    assert "hits" in Host(1).run(f"concoord ls --name default --address {ADDRESS}")
+    assert "hits" in Host(1).run(f"concoord ls --ensemble default --address {ADDRESS}")
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as children:
         assert children.submit(increment, concoord.get("hits")).result(PATIENCE_S) == 5
     assert concoord.backup(OWN / "backup")

@@ -21,7 +21,7 @@ from concoord_ray.advice import advise, advise_take_over
 from concoord_ray.api.ensembles.health import EnsembleStatus, gather_status
 from concoord_ray.api.ensembles.resizing import resize, shut_down_error
 from concoord_ray.api.ensembles.starting import start_and_await_leader
-from concoord_ray.api.names import check_name, or_default
+from concoord_ray.api.names import check_name, ensemble_or_name
 from concoord_ray.config import Config
 from concoord_ray.errors import ConfigurationError
 from concoord_ray.on_ray.caller.ensemble_connection import (
@@ -133,7 +133,7 @@ def current_plan(name: str) -> Plan | None:
 
 
 def init(
-    name: str | None = None,
+    ensemble: str | None = None,
     *,
     replicas: int | None = None,
     acceptors: int | None = None,
@@ -148,16 +148,18 @@ def init(
     ports: tuple[int, int] | None = None,
     session_ttl_s: float | None = None,
     timeout_s: float = 120.0,
+    name: str | None = None,
     **settings: Any,
 ) -> Ensemble:
-    """Start the ensemble called ``name``, or attach to it if it runs.
+    """Start an ensemble, or attach to it if it runs.
 
     ```py
     concoord.init()  # The default ensemble. Its state ends with the Ray cluster.
     concoord.init("shop", storage="/data/concoord", archive="s3://my-bucket/concoord")
     ```
 
-    Here and in all other functions, the ensemble's name defaults to ``$CONCOORD_ENSEMBLE``, or else to "default".
+    Here and in all other functions, ``ensemble`` is the ensemble's name. It defaults to ``$CONCOORD_ENSEMBLE``, or else
+    to "default". The functions that act on a whole ensemble also take it as ``name``, its spelling before 1.0.
 
     A setting that is not given comes from the environment (``CONCOORD_STORAGE``, ``CONCOORD_REPLICAS``, ...), else from
     the existing ensemble, else from ``Config``: three acceptors, three replicas, one registry, SPREAD, no storage.
@@ -210,10 +212,12 @@ def init(
     if takeover is not None and type(takeover) is not bool:
         raise ConfigurationError(f"takeover={takeover!r}: give True or False.")
     desired = {None: None, True: DesiredState.STAND_BY, False: DesiredState.CALL}[takeover]
-    return start_or_attach(or_default(name), settings, {}, timeout_s, desired)
+    return start_or_attach(ensemble_or_name(ensemble, name), settings, {}, timeout_s, desired)
 
 
-def take_over(name: str | None = None, *, timeout_s: float = 120.0, **settings: Any) -> Ensemble:
+def take_over(
+    ensemble: str | None = None, *, timeout_s: float = 120.0, name: str | None = None, **settings: Any
+) -> Ensemble:
     """Have the cluster that owns the ensemble's archive hand it over to this one now, and wait until this one serves.
 
     ```py
@@ -228,7 +232,7 @@ def take_over(name: str | None = None, *, timeout_s: float = 120.0, **settings: 
     This does what ``init`` does with these ``settings``, and no more if no other cluster owns the archive. Raises
     ConfigurationError without an archive, or if the hand-over has not ended after ``timeout_s``. Safe to repeat.
     """
-    return start_or_attach(or_default(name), settings, {}, timeout_s, DesiredState.OWN)
+    return start_or_attach(ensemble_or_name(ensemble, name), settings, {}, timeout_s, DesiredState.OWN)
 
 
 def start_or_attach(
@@ -269,7 +273,9 @@ def _has_terminal() -> bool:
     return isatty is not None and bool(isatty())
 
 
-def shutdown(name: str | None = None, *, force: bool = False, timeout_s: float = 120.0) -> None:
+def shutdown(
+    ensemble: str | None = None, *, force: bool = False, timeout_s: float = 120.0, name: str | None = None
+) -> None:
     """Stop the ensemble. No effect if there is none.
 
     ```py
@@ -277,7 +283,7 @@ def shutdown(name: str | None = None, *, force: bool = False, timeout_s: float =
     ```
 
     Its state is lost, unless it has ``storage`` or an ``archive``: then ``init`` starts it again as it was. To remove
-    the state, delete ``<storage>/<name>`` on every node, and ``<archive>/<name>``.
+    the state, delete ``<storage>/<ensemble>`` on every node, and ``<archive>/<ensemble>``.
 
     With an archive, ``shutdown`` returns once the archive has the whole state and has been released for another
     cluster. If that cannot be done within ``timeout_s``, ``shutdown`` raises ArchiveUnavailable or QuorumLost; nothing
@@ -292,7 +298,7 @@ def shutdown(name: str | None = None, *, force: bool = False, timeout_s: float =
 
     Raises OtherVersion if the ensemble has another release of this package than this process.
     """
-    name = or_default(name)
+    name = ensemble_or_name(ensemble, name)
     if (plan := current_plan(name)) is not None:
         _shut_down(plan, force=force, timeout_s=timeout_s)
     elif stand_in() is None:
@@ -318,7 +324,7 @@ def _shut_down(plan: Plan, *, force: bool, timeout_s: float) -> None:
         logger.warning(text, plan.name, plan.rescued)
 
 
-def flush(name: str | None = None, *, timeout_s: float = 60.0) -> None:
+def flush(ensemble: str | None = None, *, timeout_s: float = 60.0, name: str | None = None) -> None:
     """Wait until the archive has every call that was acknowledged to any process before now. Safe to repeat.
 
     ```py
@@ -331,10 +337,10 @@ def flush(name: str | None = None, *, timeout_s: float = 60.0) -> None:
     OutcomeUnknown if it is stopped meanwhile.
     """
     if stand_in() is None:  # A test's local ensemble has nothing to wait for.
-        await_archive(connection_to(or_default(name)).client, timeout_s)
+        await_archive(connection_to(ensemble_or_name(ensemble, name)).client, timeout_s)
 
 
-def status(name: str | None = None) -> EnsembleStatus:
+def status(ensemble: str | None = None, *, name: str | None = None) -> EnsembleStatus:
     """Return the state of the ensemble and its members. Works while members are dead, but takes about a second then.
 
     ```py
@@ -344,7 +350,7 @@ def status(name: str | None = None) -> EnsembleStatus:
     ```
     """
     check_has_members("status()")
-    name = or_default(name)
+    name = ensemble_or_name(ensemble, name)
     # Without a plan, the connection raises an error that says why there is none, unless one has just begun.
     return gather_status(current_plan(name) or connection_to(name).plan)
 

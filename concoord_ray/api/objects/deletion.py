@@ -63,7 +63,7 @@ def _forced_call(handle: Handle[Any]) -> str:
     info = handle.concoord_info()
     ensemble = handle.concoord_ensemble_name()
     target = info.name or info.object_id
-    keyword, flag = ("", "") if ensemble == or_default() else (f", ensemble={ensemble!r}", f" --name {ensemble}")
+    keyword, flag = ("", "") if ensemble == or_default() else (f", ensemble={ensemble!r}", f" --ensemble {ensemble}")
     command = f"concoord delete {shlex.quote(str(target))} --force{flag}"
     return f"concoord.delete({target!r}, force=True{keyword}) (or: {command})"
 

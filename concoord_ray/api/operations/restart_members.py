@@ -34,7 +34,7 @@ from concoord_ray.advice import advise_new_setting
 from concoord_ray.api.ensembles.ensemble import Ensemble
 from concoord_ray.api.ensembles.health import await_answer
 from concoord_ray.api.ensembles.replica_snapshots import snapshot_of_any
-from concoord_ray.api.names import or_default
+from concoord_ray.api.names import ensemble_or_name
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import CallTimeout, ConcoordError, ConfigurationError, OtherVersion, QuorumLost
 from concoord_ray.on_ray.caller.ensemble_connection import check_has_members, connection_to
@@ -83,7 +83,12 @@ _STOPPED_S = 6.0
 
 
 def restart(
-    name: str | None = None, *, new_secret: bool = False, timeout_s: float = 600.0, **settings: Any
+    ensemble: str | None = None,
+    *,
+    new_secret: bool = False,
+    timeout_s: float = 600.0,
+    name: str | None = None,
+    **settings: Any,
 ) -> Ensemble:
     """Replace all members by new ones, and keep objects, sessions, holders, waiters, watches and refs.
 
@@ -104,7 +109,7 @@ def restart(
     restart whose members have started goes on. A second restart waits for the first. Safe to repeat.
     """
     check_has_members("restart()")
-    name = or_default(name)
+    name = ensemble_or_name(ensemble, name)
     until_s = time.monotonic() + timeout_s
     if not ray.is_initialized():
         ray.init()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from concoord_ray.api.ensembles.ensemble import current_run, status
 from concoord_ray.api.ensembles.replica_snapshots import replicas_to_ask, snapshot_of_any
-from concoord_ray.api.names import or_default
+from concoord_ray.api.names import ensemble_or_name
 from concoord_ray.api.outgoing_calls import read_summary
 from concoord_ray.api.saved_state.restore_sources import split_url
 from concoord_ray.errors import ConfigurationError, QuorumLost
@@ -30,7 +30,12 @@ _LOOK_AGAIN_S = 0.1
 
 
 def backup(
-    path: str | Path, name: str | None = None, *, timeout_s: float = 120.0, progress: OnProgress = ignore_progress
+    path: str | Path,
+    ensemble: str | None = None,
+    *,
+    timeout_s: float = 120.0,
+    progress: OnProgress = ignore_progress,
+    name: str | None = None,
 ) -> int:
     """Write the state of the whole ensemble to a file on this machine, or to a URL, while calls go on.
 
@@ -53,7 +58,7 @@ def backup(
     """
     check_has_members("backup()")
     write = backup_writer(path)
-    name = or_default(name)
+    name = ensemble_or_name(ensemble, name)
     until_s = time.monotonic() + timeout_s
     connection_to(name).client.call(ListObjects(), readonly=True)  # The leader has now applied all earlier calls.
     with_refs = read_summary(connection_to(name)).with_refs

@@ -23,7 +23,7 @@ import ray
 
 from concoord_ray.api.ensembles.ensemble import Ensemble, flush
 from concoord_ray.api.ensembles.health import gather_status
-from concoord_ray.api.names import check_name, or_default
+from concoord_ray.api.names import check_name, ensemble_or_name
 from concoord_ray.api.outgoing_calls import adopt_calls
 from concoord_ray.api.saved_state.recovery_state import (
     RecoveredState,
@@ -70,13 +70,14 @@ _LAST_FLUSH_S = 20.0
 
 
 def recover(
-    name: str | None = None,
+    ensemble: str | None = None,
     *,
     source: str | Path | None = None,
     at: datetime | None = None,
     force: bool = False,
     timeout_s: float = 120.0,
     progress: OnProgress = ignore_progress,
+    name: str | None = None,
     **settings: Any,
 ) -> Ensemble:
     """Start an ensemble again from what is left of it, or from an earlier state. This never happens automatically.
@@ -110,7 +111,7 @@ def recover(
     same machine finds it.
     """
     check_has_members("recover()")
-    name = or_default(name)
+    name = ensemble_or_name(ensemble, name)
     check_name(name)
     given = with_environment(settings)
     wall_ns = checked_time(at)

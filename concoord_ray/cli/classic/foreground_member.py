@@ -292,7 +292,7 @@ def _leave(terminal: Terminal) -> None:
     try:
         outcome = terminal.leave(_LEAVE_TIMEOUT_S)
     except ConcoordError as error:
-        say(f"{member} stays in {name}: {error} To stop all of it: concoord shutdown --name {name}")
+        say(f"{member} stays in {name}: {error} To stop all of it: concoord shutdown --ensemble {name}")
         return
     if outcome is LeaveOutcome.SHRUNK:
         count = terminal.count

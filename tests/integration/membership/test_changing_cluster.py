@@ -193,7 +193,7 @@ def returning_volumes() -> None:
             assert (refused.returncode, "still needs" in refused.stderr) == (1, True), refused
             assert cluster.command("drain", "--undo", second.id).returncode == 0
             cluster.kill(first)
-            assert "counter" in cluster.command("ls", "--name=default").stdout  # A new client finds a registry.
+            assert "counter" in cluster.command("ls", "--ensemble=default").stdout  # A new client finds a registry.
             assert cluster.command("status", "--wait-ready", "--timeout=1").returncode == 1
             until(lambda: any(name.endswith(":request") for name in placement_groups.names_in_use()))
             cluster.add(volume=first.volume)

@@ -100,7 +100,7 @@ def test_invalid_settings_are_refused_before_anything_starts() -> None:
         ({"storage": "file:///data"}, "storage"),
         ({"storage": 5}, "storage=5: give the path of a directory"),
         ({"acceptors": 2**70}, "at most 99"),
-        ({"name": 5}, "name=5: use 1 to 64 letters"),
+        ({"name": 5}, "ensemble=5: use 1 to 64 letters"),
         ({"name": "white space"}, "name"),
     ):
         with pytest.raises(concoord.ConfigurationError, match=complaint):

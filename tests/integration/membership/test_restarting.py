@@ -165,7 +165,7 @@ def switch_and_die(*arguments: Any) -> None:
 
 def test_a_restart_survives_the_deaths_of_those_who_do_it(own_ensemble: MakeEnsemble, cluster: str) -> None:
     def kill_command_when(is_time: Any) -> None:
-        arguments = "restart", "--name", NAME, "--address", cluster, "--method-timeout-s", "40"
+        arguments = "restart", "--ensemble", NAME, "--address", cluster, "--method-timeout-s", "40"
         with contextlib.closing(Driver("-m", "concoord_ray", *arguments)) as command:
             until(is_time, interval_s=0.01)
             os.kill(command.pid, signal.SIGKILL)

@@ -75,7 +75,7 @@ def test_three_releases_under_load_count_exactly(own_ensemble: MakeEnsemble, dri
         folder.mkdir(parents=True)
         (folder / "tally.py").write_text(TALLY.format(release=release))
         if by_command:
-            arguments = "upgrade", "tally", "-o", "tally.Tally", "--migrate", "tally.migrate", "--name", "releases"
+            arguments = "upgrade", "tally", "-o", "tally.Tally", "--migrate", "tally.migrate", "--ensemble", "releases"
             trial = drivers.command(*arguments, "--dry-run", cwd=folder).finish()
             assert f"from version {release - 1} to {release}" in "".join(trial)
             assert f"'tally' has version {release}" in drivers.command(*arguments, cwd=folder).finish()[-1]

@@ -45,7 +45,7 @@ def test_an_ensemble_that_is_recovered_from_a_backup_keeps_its_storage(
     storage = tmp_path / "data"
     own_ensemble(NAME, storage=storage, **SMALL)
     assert count() == 1
-    concoord.backup(tmp_path / "backup", name=NAME)
+    concoord.backup(tmp_path / "backup", ensemble=NAME)
     assert count() == 2
     concoord.shutdown(NAME)
     shutil.rmtree(next(storage.glob("*/*/acceptor-0")))
@@ -64,7 +64,7 @@ def test_an_ensemble_gets_an_archive_and_outlives_the_loss_of_its_log(
     archive = tmp_path / "archive"
     own_ensemble(NAME, **SMALL)
     assert count() == 1
-    concoord.backup(tmp_path / "backup", name=NAME)
+    concoord.backup(tmp_path / "backup", ensemble=NAME)
     follow(error_of(concoord.flush, NAME), source=tmp_path / "backup", archive=archive.as_uri())
     assert count() == 2
     concoord.shutdown(NAME)
@@ -96,7 +96,7 @@ def test_an_object_moves_to_an_ensemble_of_its_own(
     for name in (NAME, "another"):
         own_ensemble(name, **SMALL)
     assert count() == 1
-    concoord.backup(backup, name=NAME)
+    concoord.backup(backup, ensemble=NAME)
     concoord.restore("n", source=backup, ensemble="another")
     assert count("another") == 2
     assert "lose its present data" in error_of(concoord.restore, "n", source=backup, ensemble="another")

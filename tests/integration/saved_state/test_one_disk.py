@@ -34,7 +34,7 @@ def test_one_nodes_disk_has_everything_after_a_shutdown_and_all_but_the_last_sec
         concoord.recover(name, storage=tmp_path)
     for directory in tmp_path.glob("*/*/*-[12]"):
         shutil.rmtree(directory)
-    with pytest.raises(concoord.ConfigurationError, match=f"concoord recover --name {name} --storage {tmp_path}"):
+    with pytest.raises(concoord.ConfigurationError, match=f"concoord recover --ensemble {name} --storage {tmp_path}"):
         concoord.init(name, storage=tmp_path, timeout_s=0.0)
     recovered = concoord.recover(name, storage=tmp_path, acceptors=1, replicas=1)
     assert recovered.config.quorum_timeout_s == 5.0

@@ -36,7 +36,7 @@ def test_an_object_comes_back_beside_the_others_and_then_the_ensemble_goes_back_
     prices = concoord.Map.options(name="prices", ensemble=name).remote()
     hits = concoord.Counter.options(name="hits", ensemble=name).remote()
     prices.set("tea", 3)
-    assert main(["backup", backup, "--name", name]) == 0
+    assert main(["backup", backup, "--ensemble", name]) == 0
     prices.set("tea", 4)
     hits.increment()
     before = now()
@@ -53,7 +53,7 @@ def test_an_object_comes_back_beside_the_others_and_then_the_ensemble_goes_back_
     with pytest.raises(concoord.ConfigurationError, match="begins at"):
         concoord.restore("prices", at=before - timedelta(days=1), to="none", ensemble=name)
     concoord.delete("hits", ensemble=name)
-    assert main(["restore", "hits", "--at", before.isoformat(), "--name", name]) == 0
+    assert main(["restore", "hits", "--at", before.isoformat(), "--ensemble", name]) == 0
     assert concoord.get("hits", ensemble=name).increment(10) == 11
     latest = now()
 
@@ -63,7 +63,7 @@ def test_an_object_comes_back_beside_the_others_and_then_the_ensemble_goes_back_
     concoord.recover(name, source=url, at=before, force=True)
     assert concoord.list_objects(ensemble=name) == ["prices", "hits"]
     assert concoord.get("prices", ensemble=name).get("tea") == 4
-    assert main(["recover", "--name", name, "--at", latest.isoformat(), "--force"]) == 0
+    assert main(["recover", "--ensemble", name, "--at", latest.isoformat(), "--force"]) == 0
     assert concoord.get("hits", ensemble=name).getvalue() == 11
 
     concoord.shutdown(name)

@@ -36,31 +36,31 @@ def command(cluster: str, *arguments: str, **environment: str) -> subprocess.Com
 
 def test_commands_start_inspect_and_stop_an_ensemble(cluster: str) -> None:
     started = command(
-        cluster, "init", "--name", "shell", "--replicas", "2", "--acceptors", "1", "--wait-for-nodes", "1"
+        cluster, "init", "--ensemble", "shell", "--replicas", "2", "--acceptors", "1", "--wait-for-nodes", "1"
     )
     try:
         assert (started.returncode, started.stderr) == (0, "")
         assert started.stdout == "Ensemble 'shell' runs: acceptors 1, replicas 2, registries 1, placement SPREAD.\n"
-        again = command(cluster, "init", "--name", "shell")
+        again = command(cluster, "init", "--ensemble", "shell")
         assert "acceptors 1, replicas 2" in again.stdout, "its own settings hold"
 
         concoord.Counter.options(name="hits", ensemble="shell").remote()
         assert "shell" in command(cluster, "ls").stdout.splitlines()
-        assert command(cluster, "ls", "--name", "shell").stdout == "hits\n"
+        assert command(cluster, "ls", "--ensemble", "shell").stdout == "hits\n"
 
-        table = command(cluster, "status", "--name", "shell", "--wait-ready")
+        table = command(cluster, "status", "--ensemble", "shell", "--wait-ready")
         assert table.returncode == 0
         assert table.stdout.count("\nreplica ") == 2
-        told = json.loads(command(cluster, "status", "--name", "shell", "--wait-ready", "--json").stdout)
+        told = json.loads(command(cluster, "status", "--ensemble", "shell", "--wait-ready", "--json").stdout)
         (acceptor,) = await_full_strength("shell").acceptors
         assert told["acceptors"][0]["pid"] == acceptor.pid
         kill_with_data(acceptor)
-        lost = command(cluster, "status", "--name", "shell")
+        lost = command(cluster, "status", "--ensemble", "shell")
         assert lost.returncode == 1
         assert "NO MAJORITY" in lost.stdout
     finally:
-        unasked = command(cluster, "shutdown", "--name", "shell")
-        stopped = command(cluster, "shutdown", "--name", "shell", "--yes")
+        unasked = command(cluster, "shutdown", "--ensemble", "shell")
+        stopped = command(cluster, "shutdown", "--ensemble", "shell", "--yes")
     assert unasked.returncode == 2
     assert "erases all of its objects, which cannot be listed now" in unasked.stderr
     assert stopped.stdout == "Ensemble 'shell' is stopped.\n"
@@ -69,41 +69,43 @@ def test_commands_start_inspect_and_stop_an_ensemble(cluster: str) -> None:
 
 def test_commands_back_up_resize_and_recover_an_ensemble(cluster: str, tmp_path: Path) -> None:
     storage, copy = str(tmp_path / "data"), str(tmp_path / "backup")
-    started = command(cluster, "init", "--name", "kept", "--replicas", "1", "--acceptors", "1", "--storage", storage)
+    started = command(
+        cluster, "init", "--ensemble", "kept", "--replicas", "1", "--acceptors", "1", "--storage", storage
+    )
     try:
         assert f"storage {storage}.\n" in started.stdout, started.stderr
         counter = concoord.Counter.options(name="hits", ensemble="kept").remote()
         counter.increment()
-        saved = command(cluster, "backup", copy, "--name", "kept")
+        saved = command(cluster, "backup", copy, "--ensemble", "kept")
         assert f"'kept' is in {copy}, as it was at slot " in saved.stdout, saved.stderr
         counter.increment()
-        resized = command(cluster, "resize", "--name", "kept", "--replicas", "2")
+        resized = command(cluster, "resize", "--ensemble", "kept", "--replicas", "2")
         assert resized.stdout == "Ensemble 'kept' has acceptors 1, replicas 2.\n", resized.stderr
-        needless = command(cluster, "recover", "--name", "kept")
+        needless = command(cluster, "recover", "--ensemble", "kept")
         assert (needless.returncode, needless.stdout) == (2, "")
         assert "nothing to recover" in needless.stderr
-        refused = command(cluster, "recover", "--name", "kept", "--source", copy)
+        refused = command(cluster, "recover", "--ensemble", "kept", "--source", copy)
         assert (refused.returncode, refused.stdout) == (2, "")
         assert "--force" in refused.stderr
-        again = command(cluster, "recover", "--name", "kept", "--source", copy, "--force")
+        again = command(cluster, "recover", "--ensemble", "kept", "--source", copy, "--force")
         assert "Ensemble 'kept' runs again, as " in again.stdout, again.stderr
         with pytest.raises(concoord.SessionExpired, match="kept up to"):
             counter.getvalue()
         assert counter.getvalue() == 1, "the backup is of before the second call"
     finally:
-        command(cluster, "shutdown", "--name", "kept")
+        command(cluster, "shutdown", "--ensemble", "kept")
 
 
 def test_commands_fail_for_a_missing_ensemble(cluster: str) -> None:
     for subcommand in ("status", "ls", "shutdown", "resize --acceptors 1", "backup file", "ps", "web"):
-        done = command(cluster, *subcommand.split(), "--name", "nowhere")
+        done = command(cluster, *subcommand.split(), "--ensemble", "nowhere")
         assert done.returncode == 2
         assert "no ensemble called 'nowhere'" in done.stderr
         assert "Traceback" not in done.stderr
 
 
 def test_init_waits_for_nodes_until_its_timeout(cluster: str) -> None:
-    done = command(cluster, "init", "--name", "wide", "--wait-for-nodes", "2", "--timeout", "1")
+    done = command(cluster, "init", "--ensemble", "wide", "--wait-for-nodes", "2", "--timeout", "1")
     assert done.returncode == 2
     assert "1 of 2 nodes have joined" in done.stderr
 

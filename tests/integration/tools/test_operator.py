@@ -76,7 +76,7 @@ def test_commands_find_inspect_and_free_a_stuck_lock_and_print_json(
     waiting = lock.acquire.remote()
     until(lambda: (use := use_of("stuck")) is not None and use.n_waiting == 1)
 
-    found = {"status": shown(cluster, "status"), "ls": shown(cluster, "ls", "--name", "default")}
+    found = {"status": shown(cluster, "status"), "ls": shown(cluster, "ls", "--ensemble", "default")}
     assert found["status"]["leader"]["alive"]
     assert "stuck" in found["ls"]
     found["ps"] = shown(cluster, "ps", "--limit", "100")

@@ -73,7 +73,7 @@ def test_replicated_refuses_methods_with_names_of_handle_attributes(name: str) -
 
 def test_init_refuses_a_name_that_is_no_string() -> None:
     """It does so before it starts Ray."""
-    with pytest.raises(concoord.ConfigurationError, match="name=5: use 1 to 64 letters"):
+    with pytest.raises(concoord.ConfigurationError, match="ensemble=5: use 1 to 64 letters"):
         concoord.init(5)  # type: ignore[arg-type]
 
 

@@ -72,7 +72,7 @@ class Deletion:
             # The holder's release would reach the key's next object, and free another caller's grant.
             advice = (
                 "Even force=True does not delete the object of a key then: release it, or do so with "
-                "concoord.kill_session(ID, ensemble=ENSEMBLE) (or: concoord kill-session ID --name ENSEMBLE)"
+                "concoord.kill_session(ID, ensemble=ENSEMBLE) (or: concoord kill-session ID --ensemble ENSEMBLE)"
             )
             refusal = self.refuse_if_held(command.object_id, advice, counts_expired=True)
         elif not command.force:

@@ -40,7 +40,7 @@ def refuse_quarantined(info: ObjectInfo, fault: FaultRecord, n_others: int) -> A
         f"{describe_quarantine(info, fault)}{sharing} This call was not executed, or is no longer "
         f"waiting.{_explain_losses(fault)} {advice} continue from its last good state with concoord.resume({target}), "
         f"or lose its data with concoord.delete({target}). The shell has the same commands. Give each of them this "
-        f"object's ensemble as ensemble= (--name), unless that is the default one."
+        f"object's ensemble as ensemble= (--ensemble), unless that is the default one."
     )
     if fault.kind is FaultKind.PICKLING:
         text += _ONLY_IN_MEMORY
@@ -79,7 +79,7 @@ def refuse_command(fault: FaultRecord, command: Command | None) -> Answer:
                 f"The object stays quarantined: {text} Install what is missing, restart the replicas and try again; "
                 f"or use concoord.upgrade; or lose its data with concoord.delete. If answered calls cannot be "
                 f"replayed, concoord.resume(..., discard_calls=True) (--discard-calls) drops them, and loses their "
-                f"changes. Give each of them this object's ensemble as ensemble= (--name)."
+                f"changes. Give each of them this object's ensemble as ensemble= (--ensemble)."
             )
         )
     if fault.is_missing_code:

@@ -177,7 +177,7 @@ def refusal_text(storage: str, name: str, lack: str, scan: DiskScan) -> str:
         )
     text += " If there are nodes that have the rest, start them and try again; if there are none, start again "
     if any(data.replicas for _, data in scan.finds):
-        text += f"from what one replica's disk has (concoord recover --name {name} --storage {storage}), or "
+        text += f"from what one replica's disk has (concoord recover --ensemble {name} --storage {storage}), or "
     return (
         f"{text}from a backup with {advise('recover', name, source=..., storage=storage)}. A recovery loses the calls "
         f"that its source lacks."

@@ -76,7 +76,7 @@ def explain_waiting_start(name: str) -> str:
         return ""
     return (
         f"A start of it is waiting for nodes: {n_joined} of {n_wanted} have joined the cluster. Wait for it with "
-        f"'concoord status --name {name} --wait-ready', or see with 'ray status' why the others are missing."
+        f"'concoord status --ensemble {name} --wait-ready', or see with 'ray status' why the others are missing."
     )
 
 

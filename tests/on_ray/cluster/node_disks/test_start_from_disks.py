@@ -468,7 +468,7 @@ def test_find_data_explains_how_to_recover_without_readable_acceptors(
     text = str(raised.value)
     assert f"no acceptor of {ENSEMBLE} is there and readable" in text
     assert f"Damaged, and not used: {', '.join(map(str, directories))}." in text
-    assert f"concoord recover --name {NAME} --storage {tmp_path})" in text
+    assert f"concoord recover --ensemble {NAME} --storage {tmp_path})" in text
     assert "move its directory elsewhere" in text
 
 
