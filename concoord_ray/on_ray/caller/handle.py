@@ -368,6 +368,7 @@ class Method(Generic[P, R]):
         if (args or kwargs) and (refs := _refs_among(args, kwargs)):
             from concoord_ray.on_ray.caller.ref_arguments import RefArguments  # noqa: PLC0415
 
+            # The other arguments are pickled now, since the caller may change them before the refs are ready.
             refs = list(dict.fromkeys(refs))
             args, kwargs = _with_refs_replaced(
                 {ref: Placeholder(place) for place, ref in enumerate(refs)}, args, kwargs
@@ -455,16 +456,19 @@ class _GivingBack(Method[P, R]):
     __doc__ = _Doc(__doc__)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        # Ctrl-C or ``ray.cancel`` can raise at any line, and a release that is not sent leaves its lock held for as
+        # long as the process lives. So even the preparation is inside the ``try``.
         call: PendingCall | None = None
         try:
             positional, keywords = resolve_refs(args, kwargs) if args or kwargs else (args, kwargs)
             client = self._handle.concoord_connection().client
             command = self._command(client, positional, keywords)
+            # Unlike ``client.call``, this keeps the call at hand. Making a second one could release twice.
             call = PendingCall(command, flags=self._flags, timeout_s=self._timeout_s, about=self._handle._info)
             client.run(call)
             result: R = call.result()
         except BaseException:
-            if call is None or call.ending is None:
+            if call is None or call.ending is None:  # Otherwise the call is over, and nothing is left to send.
                 self._finish_in_background(call, args, kwargs)
             raise
         if asyncio._get_running_loop() is not None:
@@ -475,7 +479,7 @@ class _GivingBack(Method[P, R]):
         """Complete a releasing call in the background, after its caller was interrupted, for example by Ctrl-C."""
         with contextlib.suppress(Exception):  # If the caller failed with a real error, it may recur here.
             client = self._handle.concoord_connection().client
-            if call is None and not _refs_among(args, kwargs):
+            if call is None and not _refs_among(args, kwargs):  # Waiting for a ref would defeat the interrupt.
                 call = PendingCall(self._command(client, args, kwargs), readonly=False, flags=self._flags)
             if call is not None:
                 client.cancel(call)  # A release is never cancelled: the client sends it, and drops the result.
@@ -504,7 +508,7 @@ class _WithSeveralRefs(Method[..., Any]):
         connection = self._handle.concoord_connection()
         used: list[Any] = []
         call, refs = self._pending_call(connection, args, kwargs, used, is_blocked=False)
-        used.append(self._handle)
+        used.append(self._handle)  # It keeps an unnamed object alive until the call has ended.
         return start_for_refs(connection, call, used, refs, count=1 + self._flags // FURTHER_REF)
 
 
@@ -627,11 +631,12 @@ class Handle(HandleBase, Reference, Generic[T]):
         return self._ensemble_name == other._ensemble_name and are_related(other_ensemble, own_ensemble)
 
     def __hash__(self) -> int:
+        # Not the ensemble's id: a recovery changes that, and equal handles must have equal hashes.
         return hash((lineage_of(self._ensemble), self.concoord_reference()[1]))
 
     def __reduce__(self) -> tuple[Any, ...]:
         sent = None if self._counted_ref is None else self._counted_ref.passed_on(self.concoord_connection)
-        if sent is None:
+        if sent is None:  # The receiver has no reference to count.
             return Handle, (self._ensemble_name, self._ensemble, self._info, None)
         return received, (self._ensemble, self._info, (self._ensemble_name, *sent))
 
@@ -953,11 +958,12 @@ def received(ensemble: str, info: ObjectInfo | int | FamilyKey, token: object = 
     else:
         name = _name_of_ensemble(ensemble)
         senders_job = None
-    if info.name is not None:
+    if info.name is not None:  # Its name keeps the object alive, so its handles are not counted.
         return Handle(name, ensemble, info)
     if senders_job is not None and senders_job == own_job():
         keeping_job = senders_job if token is None else ""
         return Handle(name, ensemble, info, CountedReference(info.object_id, token, keeping_job))
+    # The sender's job may end before this process makes its first call, and the object would end with it.
     counted_ref = CountedReference(info.object_id, _NO_TOKEN if token is None else token)
     _hold_at_once(counted_ref, name, ensemble)
     return Handle(name, ensemble, info, counted_ref)

@@ -116,7 +116,7 @@ def _compile_program(source: AsyncSource, *, guards_loops: bool) -> Program:
     if compiler.captured_variables:
         FreshCells(compiler.captured_variables, source.class_name).generic_visit(step)
     variables |= compiler.added_variables
-    if variables:
+    if variables:  # As cells of the frame, they outlast the ``return`` of a suspension.
         step.body.insert(0, ast.Nonlocal(sorted(variables)))
     if rewriter.globals:
         step.body.insert(0, ast.Global(rewriter.globals))
@@ -235,6 +235,7 @@ class _Emitter:
         self._block += statements("if our_at <= LAST: BODY", at, LAST=len(self.sites), BODY=body)
 
     def _emit_if(self, test: ast.expr, body: list[Any], last_in_body: int, orelse: list[Any]) -> None:
+        """Add an ``if``. A resumption takes the branch that has its await, since the test's value may have changed."""
         template = """
             if our_at <= LAST if our_at else TEST: BODY
             else: ORELSE
@@ -297,7 +298,7 @@ class _Expressions(_Emitter):
             return self._chain(node)
         if isinstance(node, COMPREHENSIONS):
             return self._comprehension(node)
-        if isinstance(node, ast.GeneratorExp):
+        if isinstance(node, ast.GeneratorExp):  # Only its first iterable is evaluated in this function.
             node.generators[0].iter = self._value(node.generators[0].iter)
         elif isinstance(node, ast.NamedExpr):
             node.value = self._value(node.value)
@@ -308,6 +309,7 @@ class _Expressions(_Emitter):
         return node
 
     def _stop(self, node: ast.Await | ast.Yield | ast.YieldFrom) -> _SavedValue:
+        # The frame takes the operand over, so the values that it was computed from need not outlast the await.
         with self._own_values():
             operand = self._value(node.value)
         if isinstance(node, ast.Await):
@@ -322,6 +324,7 @@ class _Expressions(_Emitter):
         node = self._value(node)
         if isinstance(node, (_SavedValue, ast.Constant)):
             return node
+        # Unpacking and formatting happen now too, because another call may change their operand during the await.
         if isinstance(node, ast.Starred):
             node.value = self._save(expression("[*ITEMS]", node, ITEMS=node.value))
         elif isinstance(node, ast.keyword):
@@ -338,7 +341,7 @@ class _Expressions(_Emitter):
         """Replace the operands of a node, so that those before its last await are evaluated before that."""
         operands = [child for child in ast.iter_child_nodes(node) if isinstance(child, (ast.expr, ast.keyword))]
         unpacked = []
-        if isinstance(node, ast.Dict):
+        if isinstance(node, ast.Dict):  # The tree has all keys before all values, but Python evaluates pair by pair.
             pairs = list(zip(node.keys, node.values, strict=True))
             operands = [part for pair in pairs for part in pair if part is not None]
             unpacked = [value for key, value in pairs if key is None]
@@ -436,18 +439,21 @@ class _Statements(_Expressions):
             compile_statement(node)
 
     def _compile_expr(self, node: ast.stmt) -> None:
+        """Emit the statement's awaits first. What is left has none, and so stays as it is."""
         self._operands(node)
         self._statement(node)
 
     _compile_return = _compile_raise = _compile_expr
 
     def _compile_assert(self, node: ast.Assert) -> None:
+        """Compile it as an ``if``, since the message is evaluated only on failure, and nothing is under ``-O``."""
         failing = ast.copy_location(ast.Assert(ast.Constant(value=False), node.msg), node)
         if awaits(node.msg):
             failing = statements("raise our_support.AssertionError(TEXT)", node, TEXT=node.msg)[0]
         self._expand("if __debug__ and not TEST: FAIL", node, TEST=node.test, FAIL=[failing])
 
     def _compile_assign(self, node: ast.Assign) -> None:
+        """Evaluate the value before the targets, as Python does. So it has to be saved if a target awaits."""
         if not awaits(*node.targets):
             node.value = self._value(node.value)
             self._statement(node)
@@ -492,6 +498,8 @@ class _Statements(_Expressions):
             self._expand("if CHOSEN == INDEX: BODY", node, CHOSEN=chosen, INDEX=index, BODY=body)
 
     def _compile_while(self, node: ast.While) -> None:
+        """Let a resumption enter the body without the test, which may have become false since it was passed."""
+        # An await becomes statements, so such a test moves into the body. Its ``break`` would skip an ``else``.
         if awaits(node.test):
             template = """
                 IS_OVER = False
@@ -530,6 +538,10 @@ class _Statements(_Expressions):
             self._emit("ITERATOR = None", node, ITERATOR=iterator)
 
     def _compile_for(self, node: ast.For) -> None:
+        """Compile it as a ``while``, since Python's ``for`` keeps its iterator on the stack.
+
+        ``$support`` marks the end, because no iterator of a user's can yield it.
+        """
         template = """
             while (our_item := our_support.next(ITERATOR, our_support)) is not our_support:
                 TARGET = our_item
@@ -540,6 +552,7 @@ class _Statements(_Expressions):
             self._expand(template, node, ITERATOR=iterator, TARGET=node.target, BODY=node.body, ORELSE=node.orelse)
 
     def _compile_asyncfor(self, node: ast.AsyncFor) -> None:
+        """Spell the statement out, as in PEP 492, so that its hidden await gets a number."""
         template = """
             IS_OVER = False
             while True:
@@ -588,6 +601,12 @@ class _Statements(_Expressions):
     _compile_asyncwith = _compile_with
 
     def _compile_try(self, node: Any) -> None:
+        """Keep Python's own ``try``, so that a resumption enters it again and is protected by the same clauses.
+
+        The parts are compiled in the order of the text, which gives their awaits their numbers.
+        """
+        # A suspension is a ``return``, which would run the ``finally``. So that becomes a guarded statement of its own,
+        # around the rest.
         if node.finalbody:
             final = node.finalbody
             node.finalbody = []
@@ -600,12 +619,13 @@ class _Statements(_Expressions):
         if awaits(*(handler.type for handler in node.handlers)):
             raise Unsupported("an await in the class of an except clause", node.lineno)
         node.body = self.block(node.body)
-        if awaits(*node.handlers):
+        if awaits(*node.handlers):  # Otherwise they stay as they are, since no resumption has to get into them.
             self._waiting_handlers(node)
         node.orelse = self.block(node.orelse)
         self._emit_waiting("TRY", node, TRY=[node])
 
     def _compile_trystar(self, node: Any) -> None:
+        # Between two such clauses, Python keeps the rest of the exception group on its stack, which cannot be saved.
         if awaits(*node.handlers):
             raise Unsupported("an await in an except* clause", node.lineno)
         self._compile_try(node)
@@ -630,12 +650,13 @@ class _Statements(_Expressions):
                 "ERROR = our_support.caught(our_at); BODY", handler, ERROR=error, BODY=self._cleanup_block(body)
             )
             handler.name = None
+            # A resumption chooses the clause by the number of its await, so that the class is not evaluated twice.
             template = "(our_support.BaseException if our_at <= LAST else ()) if our_at else CLASS"
             caught = handler.type or expression("our_support.BaseException", handler)
             handler.type = expression(template, handler, LAST=len(self.sites), CLASS=caught)
         template = "if FIRST < our_at <= LAST: raise ERROR"
         node.body[:0] = statements(template, node, FIRST=last_in_body, LAST=len(self.sites), ERROR=error)
-        self._needed.pop()
+        self._needed.pop()  # The awaits of the ``else`` do not need the exception.
 
     def _plain_finally(self, node: ast.stmt, protected: list[Any], final: list[Any]) -> None:
         """Compile a ``finally`` without an await. A suspension, which sets ``$at`` to -1, must not run it."""
@@ -694,6 +715,7 @@ class _EndingRecorder(ast.NodeTransformer):
             return statements(f"ENDING = {jump!r}, None; {jump}", node, ENDING=self._ending)
         if not isinstance(node, (ast.For, ast.While)):
             return self.generic_visit(node)
+        # A jump in an inner loop's body stays inside the block, but one in that loop's ``else`` does not.
         loop = copy.copy(node)
         self._n_loops += 1
         loop.body = self.visit(ast.Module(node.body, [])).body

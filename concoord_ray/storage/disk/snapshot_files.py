@@ -40,7 +40,7 @@ _SEED = "seed-"
 #: The suffix that damaged or wrong snapshot files are renamed with, and how many such files are kept.
 _ASIDE = ".corrupt"
 _KEPT_ASIDE = 4
-#: How many sound snapshot files are kept.
+#: How many sound snapshot files are kept: the newest, and one to fall back on if that gets damaged.
 _KEPT = 2
 #: The snapshot before the newest is not kept if it is larger by this many bytes, and by an eighth.
 _WASTED_BYTES = 4 << 20
@@ -128,19 +128,20 @@ class SnapshotFiles:
 
     def lock_again(self) -> None:
         """Make and lock the directory again after files were removed. Raises ``StorageFailed`` or ``StorageBusy``."""
-        self._last = None
+        self._last = None  # It may be among the removed files, and ``is_intact`` must not report its loss again.
         with machine_faults(self.directory):
             if not self._lock.is_in_place():
                 make_directory(self.directory)
                 lost = self._lock
                 self._lock = DirectoryLock(self.directory)
-                lost.release()
+                lost.release()  # Only now, so that ``close`` has a lock to release if the line above raises.
             (self.directory / HAS_BEGUN).touch()
 
     def write(self, slot: int, data: bytes | ChunkedBytes) -> Path:
         """Write the snapshot at ``slot`` durably, and delete all but the newest ``_KEPT``. Raises ``StorageFailed``.
 
-        If the state has shrunk, a spare copy of this snapshot replaces the one before, since no other may follow.
+        If the state has shrunk, a spare copy of this snapshot replaces the one before. An idle ensemble takes no
+        further snapshot, so the large file would otherwise keep its space for good.
         """
         path = snapshot_path(self.directory, slot)
         write_file(path, data, ensemble=self._ensemble, slot=slot)
@@ -169,12 +170,17 @@ class SnapshotFiles:
                 sync_directory(self.directory)
 
     def begin(self, known: tuple[int, bytes] | None = None) -> tuple[int, bytes] | None:
-        """Record that the first view is decided, and return the ``newest`` snapshot, unless that is ``known``."""
+        """Record that the first view is decided, and return the slot and content of the snapshot to start from.
+
+        ``known`` is the newest snapshot, if the caller has just written it as the seed and still has it in memory.
+        """
         self.adopt_seed()
+        # If all acceptors lose their data, this file keeps the next start from beginning an empty ensemble.
         with machine_faults(self.directory):
             (self.directory / HAS_BEGUN).touch()
         if known is None:
             return self.newest()
+        # Reading the file again would only lengthen the pause of a restart. But ``is_intact`` has to watch it.
         slot, _ = known
         self._last = snapshot_path(self.directory, slot)
         return known
@@ -214,6 +220,7 @@ class SnapshotFiles:
         self._lock.release()
 
     def _set_aside(self, path: Path) -> Path:
+        """Rename a damaged file, so that an operator can examine it. Only a few stay, or they could fill the disk."""
         aside = path.with_name(path.name + _ASIDE)
         with machine_faults(path):
             path.rename(aside)
@@ -223,6 +230,7 @@ class SnapshotFiles:
         return aside
 
     def _refuse_strangers(self, path: Path, header: FileHeader) -> None:
+        """Raise StorageError for a sound file that this replica must not use. Skipping it would hide the mistake."""
         if header.ensemble != self._ensemble:
             raise StorageError(
                 f"{path} is of ensemble {header.ensemble!r}, not of {self._ensemble!r}. "

@@ -3,6 +3,10 @@
 A ``Sampler`` reads a bounded sample, for the regular comparisons. ``digest_graph`` reads everything, to examine an
 object that has answered differently. Both take objects apart by ``value_parts``, and count as equal what
 ``sampled_walk`` does. Only replicas of one release compare these digests, so a new release may change them.
+
+**The costs in this module decide replicated state.** ``Sampler.work`` sets the time of the next comparison, which every
+replica stores (``tables.comparison_schedule``), and the budget decides what a logged digest covers. So a cost is
+counted, and never measured. It may change only together with ``RULES_VERSION``, and so not in a patch release.
 """
 
 from __future__ import annotations
