@@ -38,18 +38,13 @@ demo: $(RUNTIME)
 client server: $(RUNTIME)
 	@$(BIN)/concoord bundle $@ $(OBJECTS)
 
-# On a real Ray: calls, locks, and the deaths of members. Without Ray: Paxos, the state machine and its objects.
-# To run others: make test TESTS=tests/runtime/coroutines
-TESTS := $(addprefix tests/integration/, calls/test_calls.py locks/test_locks.py locks/test_threading.py) \
-  $(addprefix tests/integration/failures/, test_failover.py test_all_killed.py test_quorum.py) \
-  $(addprefix tests/, paxos roles/replication executor/state_machine objects storage/disk protocol/net) \
-  tests/sim/test_seeds.py::test_consensus_keeps_all_invariants
+# What a bare `pytest` runs (tests/conftest.py), on two cores. To run others: make test TESTS=tests/runtime/coroutines
 test: $(DEV)
 	$(LOOPBACK) CONCOORD_SIM_SEEDS=12 $(BIN)/python -m pytest -m "not weekly" -n 2 --dist loadgroup $(TESTS) $(ARGS)
 
 # With fresh examples and seeds. pytest prints the seed, and CONCOORD_TEST_SEED repeats a run.
 test-all: $(DEV)
-	CONCOORD_TEST_SEED=$${CONCOORD_TEST_SEED:-$$(date +%s)000} tests/isolated.sh $(BIN)/python -m pytest $(ARGS)
+	CONCOORD_TEST_SEED=$${CONCOORD_TEST_SEED:-$$(date +%s)000} tests/isolated.sh $(BIN)/python -m pytest --all $(ARGS)
 
 # In an environment of their own: with Ray's libraries installed, every node of the other tests would start more slowly.
 examples:
@@ -79,12 +74,12 @@ lint: $(DEV)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
-	$(BIN)/lint-imports
+	$(BIN)/lint-imports --config import-contracts.toml
 
 coverage: $(DEV)
 	$(PINNED) $(PIP) --editable '.[mutants]'
 	$(BIN)/coverage erase
-	$(LOOPBACK) CONCOORD_SIM_SEEDS=12 $(BIN)/coverage run -m pytest -p tests.support.coverage_plugin \
+	$(LOOPBACK) CONCOORD_SIM_SEEDS=12 $(BIN)/coverage run -m pytest --all -p tests.support.coverage_plugin \
 	  -m "not (ray or weekly)" --ignore tests/sim -n 2 --dist loadgroup $(ARGS); \
 	  status=$$?; $(BIN)/coverage combine --quiet && $(BIN)/coverage report && exit $$status
 

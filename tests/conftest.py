@@ -55,8 +55,28 @@ os.environ.setdefault("RAY_LOG_MONITOR_MANY_FILES_THRESHOLD", "100")
 #: ensemble takes a good part of a core, so none starts before it has to.
 SHARED = {"cluster": 1, "ensemble": 2, "concoord_ensemble": 3}
 
+#: What runs if no path is given, as in ``make test``. All tests together take hours.
+MAIN_TESTS = (
+    # On a real Ray: calls, locks, and the deaths of members.
+    "integration/calls/test_calls.py",
+    "integration/locks/test_locks.py",
+    "integration/locks/test_threading.py",
+    "integration/failures/test_failover.py",
+    "integration/failures/test_all_killed.py",
+    "integration/failures/test_quorum.py",
+    # Without Ray: Paxos, the state machine and its objects.
+    "paxos",
+    "roles/replication",
+    "executor/state_machine",
+    "objects",
+    "storage/disk",
+    "protocol/net",
+    "sim/test_seeds.py::test_consensus_keeps_all_invariants",
+)
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--all", action="store_true", help="if no path is given, run all tests and not only the main ones")
     parser.addoption("--no-skips", action="store_true", help="a test that is skipped fails")
 
 
@@ -88,6 +108,16 @@ def pytest_configure(config: pytest.Config) -> None:
     for name in ("SUDO_USER", "CONCOORD_TOKEN"):
         os.environ.pop(name, None)
     create_token(Path(home.name, ".ray", "auth_token"))  # `ray start` creates none.
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Let a bare ``pytest`` run what ``make test`` does."""
+    config = session.config
+    if config.args_source is pytest.Config.ArgsSource.TESTPATHS and not config.getoption("--all"):
+        config.args = [f"tests/{path}" for path in MAIN_TESTS]
+        config.option.markexpr = config.option.markexpr or "not weekly"
+        os.environ.setdefault("CONCOORD_SIM_SEEDS", "12")
+        os.environ.setdefault("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")  # Keeps a Ray of one node on 127.0.0.1.
 
 
 @pytest.hookimpl(wrapper=True)
