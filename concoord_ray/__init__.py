@@ -124,6 +124,8 @@ __all__ = sorted(_MODULES)  # noqa: PLE0605
 
 
 def __getattr__(name: str) -> Any:
+    if name == "__version__":
+        return import_module(f"{__name__}.protocol.version_compatibility").RELEASE
     if name == "testing":
         return import_module(f"{__name__}.testing")
     if name not in _MODULES:

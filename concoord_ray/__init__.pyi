@@ -107,3 +107,4 @@ from concoord_ray.runtime.typed import method as method
 from . import testing as testing
 
 __all__: list[str]
+__version__: str

@@ -19,9 +19,6 @@ from types import ModuleType
 from typing_extensions import override
 
 _PACKAGE = __name__.partition(".")[0]
-#: The modules that a handle, a proxy or a task of release 0.7.0 asks for first. A plain ImportError would not do: that
-#: release would take it for a node without data, and start an empty ensemble there.
-_OF_OLD_RELEASE = {f"{_PACKAGE}.{module}" for module in ("api.handle", "classic", "cluster")}
 
 
 class _AliasLoader(Loader):
@@ -51,8 +48,6 @@ class AliasFinder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if fullname in _OF_OLD_RELEASE:
-            _refuse_old_release(fullname)
         real_name = self._resolve(fullname)
         if real_name is None:
             return None
@@ -74,18 +69,6 @@ class AliasFinder(MetaPathFinder):
         """Return whether another module is called ``concoord``. A directory without ``__init__.py`` does not count."""
         specs = (finder.find_spec("concoord", None) for finder in sys.meta_path if type(finder) is not AliasFinder)
         return any(spec is not None and spec.origin is not None for spec in specs)
-
-
-def _refuse_old_release(module: str) -> None:
-    # Imported only now, since importing the package alone must load next to nothing.
-    from concoord_ray.errors import OtherVersion  # noqa: PLC0415
-    from concoord_ray.protocol.version_compatibility import CARRY_OVER, RELEASE  # noqa: PLC0415
-
-    raise OtherVersion(
-        f"A handle, a proxy or a process of concoord_ray 0.7.0 or earlier asks for {module}, and cannot work with "
-        f"{RELEASE}. Install that everywhere, and write proxies again with 'concoord object'. The sample objects are "
-        f"now in {_PACKAGE}.cli.classic.samples. {CARRY_OVER}"
-    )
 
 
 def _real_name(inner: str) -> str | None:

@@ -7,7 +7,7 @@ from typing import Union
 import msgspec
 
 from concoord_ray.protocol.commands import Entry, Outcome
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
 
 
 class _ServiceMessage(msgspec.Struct, frozen=True, array_like=True, tag_field="type", gc=False):
@@ -80,7 +80,7 @@ class Leading(_ServiceMessage, frozen=True, array_like=True, tag=25):
 
     #: The replica's release, and the oldest one whose callers it serves.
     release: str = RELEASE
-    oldest_caller: str = OLDEST_RELEASE
+    oldest_caller: str = LAST_RELEASE
 
 
 class Busy(_ServiceMessage, frozen=True, array_like=True, tag=26):

@@ -1,6 +1,6 @@
 """Decide whether this release can start from the state that an earlier release has saved.
 
-A release begins with the last release's snapshot, and never executes its log. So the rules for commands may change
+A release begins with an earlier release's snapshot, and never executes its log. So the rules for commands may change
 with each release, and no old rule has to be kept for a replay. A restart, a hand-over, a shutdown and a backup all end
 in a snapshot. Only a crash leaves a log that is needed.
 
@@ -14,7 +14,7 @@ from __future__ import annotations
 from concoord_ray.errors import OtherVersion
 from concoord_ray.protocol.commands import ExpireSession
 from concoord_ray.protocol.decoding import command_of, decode_batch
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import RELEASE, RELEASE_OF_FORMAT
 
 #: A shutdown waits at most so long for the last snapshots. Timers that have gone on for longer show a crash.
 _LONGEST_STOP_NS = 60 * 10**9
@@ -46,10 +46,11 @@ class OlderLog:
         return max(self._commands_below, max(before_the_stop, default=0))
 
 
-def older_log_error(origin: str) -> OtherVersion:
+def older_log_error(origin: str, log_format: int) -> OtherVersion:
     """Return the error for saved state that has calls in an earlier release's log, and in no snapshot."""
+    writer = RELEASE_OF_FORMAT[log_format]
     return OtherVersion(
         f"{origin} has calls in the log of an earlier release, which {RELEASE} does not replay. Nothing was changed. "
-        f"First start an ensemble from this state with concoord_ray {OLDEST_RELEASE}, and shut that ensemble down or "
+        f"First start an ensemble from this state with concoord_ray {writer}, and shut that ensemble down or "
         f"take a backup of it. {RELEASE} reads what either leaves."
     )

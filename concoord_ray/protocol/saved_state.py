@@ -82,13 +82,14 @@ class SavedState(msgspec.Struct, frozen=True):
         """
         if self.snapshot and format_of(self.snapshot) < OLDEST_FORMAT:
             raise too_old_error(origin)
-        if all(decode_outline(value).rules_version == RULES_VERSION for value in self.values):
+        log_format = min((decode_outline(value).rules_version for value in self.values), default=RULES_VERSION)
+        if log_format == RULES_VERSION:
             return self
         log = OlderLog()
         for slot, value in enumerate(self.values, self.first_slot):
             log.add(slot, value)
         if not self.snapshot or log.needed_below > self.first_slot:
-            raise older_log_error(origin)
+            raise older_log_error(origin, log_format)
         return replace(self, values=())
 
     def check_python(self) -> None:

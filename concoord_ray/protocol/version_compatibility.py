@@ -25,13 +25,12 @@ from concoord_ray.protocol.commands import Create, ObjectInfo
 
 #: The release of this package.
 RELEASE = "1.0.0rc1"
-#: The oldest release whose snapshots this one reads, and whose callers it serves. As a rule that is the one before it.
+#: The release before it. This one serves its callers, calls its ensembles, and updates them while they run.
+LAST_RELEASE = "0.9.0"
+#: The oldest release whose backups and final snapshots this one reads. It stays the same in every 1.x.
 OLDEST_RELEASE = "0.9.0"
-#: The advice for the state, or the ensemble, of a release before that.
-CARRY_OVER = (
-    "To carry your values over, read them with the old release, and write them with this one into a new ensemble, "
-    "with a storage directory or an archive of its own. The manual's page Upgrading has an example."
-)
+#: The release that writes each format that this one reads. Only that release can replay a log of its format.
+RELEASE_OF_FORMAT = {9: "0.9.0", 10: RELEASE}
 
 
 class Addition(NamedTuple):
@@ -70,7 +69,7 @@ def too_old_error(origin: object) -> OtherVersion:
     """Return the error for saved state of a release before ``OLDEST_RELEASE``."""
     return OtherVersion(
         f"{origin} was written by a release before {OLDEST_RELEASE}, whose state concoord_ray {RELEASE} does not read. "
-        f"Nothing was changed. {CARRY_OVER}"
+        f"Nothing was changed. First take the state over with {OLDEST_RELEASE}, as the manual's page Upgrading says."
     )
 
 

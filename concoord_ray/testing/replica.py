@@ -22,7 +22,7 @@ from concoord_ray.protocol.client_messages import Burst, KeepAlive, Kept, Leadin
 from concoord_ray.protocol.commands import Acknowledge, Entry
 from concoord_ray.protocol.fencing_tokens import next_generation
 from concoord_ray.protocol.snapshots import SnapshotFailed
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
 from concoord_ray.roles.messaging.wire import WireMessage
 from concoord_ray.runtime.coroutines import is_task_or_pending_future
 from concoord_ray.testing.changing_reads import ReadWatch
@@ -79,7 +79,7 @@ class InProcessReplica:
         client.tracker.messenger.send = self.receive  # type: ignore[method-assign]
         client.start()
         client.on_loop(client.tracker.connected, LEADER)
-        self.send(Leading(RELEASE, OLDEST_RELEASE))
+        self.send(Leading(RELEASE, LAST_RELEASE))
 
     def receive(self, to: Member, message: WireMessage) -> None:
         """Handle a message of the client."""

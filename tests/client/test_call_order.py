@@ -30,7 +30,7 @@ from concoord_ray.protocol.commands import (
     encode_message,
 )
 from concoord_ray.protocol.decoding import decode_command
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
 from concoord_ray.runtime.methods import method_flags
 from concoord_ray.runtime.signatures import with_declarations
 from tests.client.test_call_lifecycle import SESSION, Process
@@ -39,7 +39,7 @@ from tests.support.roles import LEADER, Sent
 FIRST = ObjectInfo(1, None, "Plain", {"write": 0})
 SECOND = ObjectInfo(2, None, "Plain", {"write": 0})
 USERS = replace(FIRST, about=About(help=dict.fromkeys(("r1", "r2"), Help("", None))))
-LEADING = Leading(RELEASE, OLDEST_RELEASE)
+LEADING = Leading(RELEASE, LAST_RELEASE)
 
 
 class Caller(Process):

@@ -10,11 +10,11 @@ from concoord_ray.protocol import version_compatibility
 from concoord_ray.protocol.callers import BlockId
 from concoord_ray.protocol.client_messages import Leading, NotLeader
 from concoord_ray.protocol.commands import About, Call, Command, Delete, Flush, Help, ObjectInfo
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE, Addition, addition_in, is_older
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE, Addition, addition_in, is_older
 from tests.client.test_call_lifecycle import Process
 from tests.support.roles import Sent
 
-OURS = Leading(RELEASE, OLDEST_RELEASE)
+OURS = Leading(RELEASE, LAST_RELEASE)
 OLDER = Leading("0.3.0", "0.2.0")
 NEW: list[Command] = [
     Flush(),
@@ -91,3 +91,10 @@ def test_a_keyword_counts_if_it_is_given_to_a_shipped_method() -> None:
 def test_releases_are_ordered_by_their_first_two_numbers() -> None:
     assert is_older("0.9.9", "0.10.0")
     assert not is_older("0.4.0.dev0", "0.4.1")
+
+
+def test_a_candidate_is_a_release_of_its_own() -> None:
+    in_order = ["0.9.0", "1.0.0rc1", "1.0.0rc2", "1.0.0rc10", "1.0.0", "1.1.0rc1"]
+    for place, release in enumerate(in_order):
+        assert [other for other in in_order if is_older(other, release)] == in_order[:place]
+    assert not is_older("1.0.1rc1", "1.0.0")

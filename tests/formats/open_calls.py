@@ -197,8 +197,7 @@ def main(path: str) -> None:
     ]
     answered = answers(client, ids)
 
-    # The epilogue has objects whose rules the next release changes.
-    ids["signals"] = _create(client, concoord.Semaphore, 0, name="signals")
+    # The epilogue has a call that is queued by ``max_concurrency``.
     ids["tickets"] = _create(client, concoord.Queue, name="tickets")
     ids["desk"] = _create(client, Desk, Handle(ids["tickets"]), name="desk", max_concurrency=1)
     for _ in range(2):

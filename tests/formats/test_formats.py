@@ -1,4 +1,4 @@
-"""A release reads the last one's snapshots, and those of another Python as soon as it has the classes."""
+"""A release reads all snapshots since 0.9.0, and those of another Python as soon as it has the classes."""
 
 from __future__ import annotations
 
@@ -41,7 +41,8 @@ from tests.support.local import local_ensemble
 PRESENT = FOLDER / f"format{STATE_FORMAT}-python3{sys.version_info.minor}.backup"
 BACKUPS = sorted({*FOLDER.glob("*.backup"), PRESENT})
 OURS = [path for path in BACKUPS if path.stem.endswith(f"python3{sys.version_info.minor}")]
-SINCE_FORMAT_9 = [path for path in OURS if not path.name.startswith("format8-")]
+#: The other file has the state of 0.8.0, as 0.9.0 has saved it again without unpickling its objects.
+SINCE_FORMAT_9 = [path for path in OURS if "from8" not in path.name]
 FROZEN = refuse(concoord.StorageError("frozen"))
 
 
@@ -315,7 +316,7 @@ def test_objects_of_another_python_work_when_they_get_their_classes(
             concoord.upgrade(here._handle(here.executor.objects.find(cls.__name__.lower())), cls)
         others = {"shop": app.LaterShop, "office": app.Office, "garage": app.Garage, "tickets": app.Ticket}
         for name, later in others.items():
-            if info := here.executor.objects.find(name):  # Format 8 lacks the last two.
+            if info := here.executor.objects.find(name):  # The state of 0.8.0 lacks the last two.
                 concoord.upgrade(here._handle(info), later)
         again = StateMachine(here.client.boot.ensemble)
         again.restore(here.executor.snapshot())

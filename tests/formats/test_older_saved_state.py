@@ -38,7 +38,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.saved_state import SavedState
 from concoord_ray.protocol.snapshots import OLDEST_FORMAT, format_of
 from concoord_ray.protocol.user_code_faults import FaultRecord
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE, RELEASE_OF_FORMAT
 from concoord_ray.storage.archive.chain import Chain
 from concoord_ray.storage.archive.manifest import RunInfo
 from concoord_ray.storage.disk.acceptor_storage import read_votes
@@ -53,7 +53,7 @@ from tests.storage.disk.pieces import accepted, opened
 from tests.storage.disk.remnants import FIRST, NAME, Disk
 
 NEEDS_LOG = f"has calls in the log of an earlier release.*Nothing was changed.*with concoord_ray {OLDEST_RELEASE}"
-TOO_OLD = f"by a release before {OLDEST_RELEASE}.*Nothing was changed.*read them with the old release"
+TOO_OLD = f"by a release before {OLDEST_RELEASE}.*Nothing was changed.*First take the state over"
 
 
 def slot_at(second: float, *commands: Command, **fields: Any) -> bytes:
@@ -111,6 +111,14 @@ def crashed(tmp_path: Path, snapshot: bytes, monkeypatch: pytest.MonkeyPatch) ->
     return tmp_path
 
 
+def test_every_format_since_that_of_0_9_0_is_read_and_keeps_its_golden_files() -> None:
+    """The page Compatibility promises this until 2.0."""
+    assert (OLDEST_RELEASE, OLDEST_FORMAT) == ("0.9.0", 9)
+    assert list(RELEASE_OF_FORMAT) == list(range(OLDEST_FORMAT, RULES_VERSION + 1))
+    for released in range(OLDEST_FORMAT, RULES_VERSION):
+        assert list(Path(__file__).parent.glob(f"format{released}-*.backup"))
+
+
 # Sources.
 
 
@@ -140,7 +148,7 @@ def test_the_log_of_the_last_release_is_refused_in_every_source(crashed: Path) -
     assert contents(crashed) == before
 
 
-def test_a_backup_is_read_only_if_it_is_of_the_last_release(snapshot: bytes, tmp_path: Path) -> None:
+def test_a_backup_is_read_unless_it_is_too_old(snapshot: bytes, tmp_path: Path) -> None:
     backup = tmp_path / "backup"
     backup_writer(backup)(snapshot)
     assert backup.read_bytes()[8:10] == struct.pack(">H", OLDEST_FORMAT), "that release reads it too"

@@ -29,7 +29,7 @@ from concoord_ray.protocol.commands import (
     OpenSession,
     encode_message,
 )
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
 from concoord_ray.roles.messaging.wire import WireMessage
 from concoord_ray.testing.replica import InProcessReplica
 from tests.executor.state_machine.log import creation, result
@@ -65,7 +65,7 @@ class LocalEnsemble:
     def lead(self, *, leads: bool = True) -> None:
         """Make the replica lead, or leave the ensemble without a leader."""
         self.client.on_loop(setattr, self._replica, "is_leading", leads)
-        self._replica.send(Leading(RELEASE, OLDEST_RELEASE) if leads else NotLeader(None, has_quorum=False))
+        self._replica.send(Leading(RELEASE, LAST_RELEASE) if leads else NotLeader(None, has_quorum=False))
         self._replica.settle()
 
     def make(self, cls: type, *args: Any, **kwargs: Any) -> Handle[Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import importlib.util
 import inspect
@@ -458,9 +457,7 @@ class _MapCaller:
     def _accept_changed_items(self) -> None:
         digests = ((offset, digest) for _, offset, digest in self._changed_items())
         while page := dict(islice(digests, self._page_bytes // _ACCEPTED_BYTES)):
-            # A caller of 0.8.0 may have begun a run meanwhile, with a class that lacks this method.
-            with contextlib.suppress(AttributeError):
-                self._handle.accept(self._status.run, page)
+            self._handle.accept(self._status.run, page)
 
     def _add_unclaimed(self) -> bool:
         """Add the items that nobody has claimed. Return False if another caller has got ahead, and must be read."""

@@ -23,7 +23,7 @@ from concoord_ray.paxos.messages import Role
 from concoord_ray.protocol.commands import ListMissingCode, Quarantine, Resume
 from concoord_ray.protocol.saved_state import EarlierState, SavedState
 from concoord_ray.protocol.snapshots import STATE_FORMAT, format_of
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE
+from concoord_ray.protocol.version_compatibility import RELEASE_OF_FORMAT
 from concoord_ray.storage.archive.chain import time_text
 
 if TYPE_CHECKING:
@@ -130,15 +130,16 @@ def open_snapshot(saved: SavedState) -> StateMachine:
 
 
 def check_kept_calls(saved: SavedState, origin: str) -> None:
-    """Raise OtherVersion if the last release's snapshot has a part of its log in it, for a quarantined object."""
+    """Raise OtherVersion if an earlier release's snapshot has a part of its log in it, for a quarantined object."""
     if not saved.snapshot or format_of(saved.snapshot) == STATE_FORMAT:
         return
     machine = open_snapshot(saved)
     cases = machine.state.quarantines.cases
     if waiting := [quarantine for quarantine in machine.quarantined if cases[quarantine.object_id].incident]:
+        writer = RELEASE_OF_FORMAT[format_of(saved.snapshot)]
         raise OtherVersion(
-            f"The state in {origin} has answered calls that only concoord_ray {OLDEST_RELEASE} can replay, since "
-            f"{waiting[0]} Nothing was changed. First resume, upgrade or delete each such object with {OLDEST_RELEASE}."
+            f"The state in {origin} has answered calls that only concoord_ray {writer} can replay, since "
+            f"{waiting[0]} Nothing was changed. First resume, upgrade or delete each such object with {writer}."
         )
 
 

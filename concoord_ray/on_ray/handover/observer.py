@@ -28,7 +28,7 @@ from concoord_ray.protocol.commands import ListUses
 from concoord_ray.protocol.net.handshake import PROTOCOL_VERSION, PYTHON_MINOR, Address
 from concoord_ray.protocol.net.probe import check_tls
 from concoord_ray.protocol.reports import Uses, decode_uses
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE, is_older
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE, is_older
 from concoord_ray.roles.messaging.member_directory import ArchiveReport
 from concoord_ray.storage.archive.chain import Chain, time_text
 from concoord_ray.storage.archive.manifest import Manifest, Successor
@@ -311,8 +311,8 @@ class Observation(Facts):
             )
         if not self.last.owner.can_hand_over:
             return (
-                f"{text}, with a release of concoord_ray before {OLDEST_RELEASE}, which this cluster can neither call "
-                f"nor follow. Nothing was changed. First update that ensemble to {OLDEST_RELEASE}."
+                f"{text}, with a release of concoord_ray before {LAST_RELEASE}, which this cluster can neither call "
+                f"nor follow. Nothing was changed. First update that ensemble to {LAST_RELEASE}."
             )
         archive = self._observer.config.archive
         return (

@@ -8,7 +8,7 @@ from concoord_ray.config import Config
 from concoord_ray.paxos.messages import Member
 from concoord_ray.paxos.replica import Replica
 from concoord_ray.protocol.client_messages import HandingOver, HeldUp, KeepAlive, Leading, NotLeader
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
 from concoord_ray.roles.replication.reply_routes import ClientOutbox
 
 
@@ -60,7 +60,7 @@ class Announcer:
         if not leadership.is_serving:
             self._outbox.send(client, NotLeader(leadership.leader_index, leadership.has_quorum))
             return
-        self._outbox.send(client, Leading(RELEASE, OLDEST_RELEASE))
+        self._outbox.send(client, Leading(RELEASE, LAST_RELEASE))
         if self._slow_method:
             self._outbox.send(client, HeldUp(self._slow_method))
 

@@ -18,7 +18,7 @@ from concoord_ray.config import Config
 from concoord_ray.errors import StorageCorrupt, StorageError
 from concoord_ray.paxos.messages import Member
 from concoord_ray.protocol.log_segments import Segment, decode_segments
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, is_older, too_old_error
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, is_older
 from concoord_ray.storage.archive.timeline import ClockReading, Stretch, continued
 
 _MAGIC = b"CCLK"
@@ -66,8 +66,8 @@ class RunInfo(msgspec.Struct, frozen=True):
 
     @property
     def can_hand_over(self) -> bool:
-        """Whether this release can go on from the state that the run would leave."""
-        return not is_older(self.release, OLDEST_RELEASE)
+        """Whether this release can take over from the run while that serves."""
+        return not is_older(self.release, LAST_RELEASE)
 
     @property
     def retention_s(self) -> float:
@@ -195,12 +195,6 @@ class Manifest(msgspec.Struct, frozen=True):
         return list(decode_segments(self.log, origin))
 
 
-class _AnyManifest(msgspec.Struct):
-    """The part of a ``Manifest`` that every release can read."""
-
-    owner: dict[str, Any] = {}
-
-
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Manifest).decode
 
@@ -220,9 +214,6 @@ def decode_manifest(data: bytes, number: int, origin: str) -> Manifest:
     try:
         manifest = _decode(checked[len(_MAGIC) :])
     except msgspec.MsgspecError as error:
-        owner = msgspec.msgpack.decode(checked[len(_MAGIC) :], type=_AnyManifest).owner
-        if is_older(owner.get("release", ""), OLDEST_RELEASE):
-            raise too_old_error(origin) from None
         raise StorageError(f"{origin} is of another format ({error}): use the version that wrote it.") from error
     if manifest.number != number:
         raise StorageCorrupt(f"{origin} is damaged: it holds manifest {manifest.number}.")

@@ -15,7 +15,7 @@ from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.gcs import Phase, Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.paxos.messages import Role
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
 from tests.support.fake_cluster import Cluster, holder, state
 
 
@@ -62,21 +62,21 @@ def test_the_last_release_can_read_both_records_throughout_an_update(
     old, new = runs
     view = gcs.find_view(old)
     assert view is not None
-    gcs._update(old, lambda run: replace(run, release=OLDEST_RELEASE))
-    cluster.store.records[gcs._origin_key(old)] = msgspec.msgpack.encode(gcs._Origin(OLDEST_RELEASE, old.config))
+    gcs._update(old, lambda run: replace(run, release=LAST_RELEASE))
+    cluster.store.records[gcs._origin_key(old)] = msgspec.msgpack.encode(gcs._Origin(LAST_RELEASE, old.config))
 
     def releases_as_the_old_members_read_them() -> list[str]:
         with monkeypatch.context() as patched:
-            patched.setattr(gcs, "RELEASE", OLDEST_RELEASE)
+            patched.setattr(gcs, "RELEASE", LAST_RELEASE)
             return [run.release for run in (gcs.find_record("here").run, gcs.find_beside("here")) if run is not None]
 
-    assert releases_as_the_old_members_read_them() == [OLDEST_RELEASE, RELEASE]
+    assert releases_as_the_old_members_read_them() == [LAST_RELEASE, RELEASE]
     restart_members._change_places(old, new, lambda run: replace(run, phase=Phase.RUNNING))
-    assert releases_as_the_old_members_read_them() == [RELEASE, OLDEST_RELEASE]
+    assert releases_as_the_old_members_read_them() == [RELEASE, LAST_RELEASE]
     if not is_undone:
         gcs.propose_view(new, view)
     restart_members._finish_last_restart("here", math.inf)
-    assert releases_as_the_old_members_read_them() == [OLDEST_RELEASE if is_undone else RELEASE]
+    assert releases_as_the_old_members_read_them() == [LAST_RELEASE if is_undone else RELEASE]
     assert cluster.store.keys("origin:") == [gcs._origin_key(old if is_undone else new)]
 
 

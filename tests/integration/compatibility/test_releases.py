@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
 from tests.integration.drivers import ROOT, Driver
 from tests.integration.waiting import until
 from tests.support.releases import unpack_release
@@ -28,7 +28,7 @@ WITH_THE_OLD_ENSEMBLE = f"""
 import sys, pytest, ray, concoord_ray as concoord
 ray.init(sys.argv[1], log_to_driver=False)
 for refused in (concoord.shutdown, concoord.recover):
-    with pytest.raises(concoord.OtherVersion, match="'old' has {OLDEST_RELEASE}"):
+    with pytest.raises(concoord.OtherVersion, match="'old' has {LAST_RELEASE}"):
         refused("old")
 """
 STAYING = """
@@ -49,7 +49,7 @@ class Releases:
     """A cluster whose nodes have the last release, and programs of either release in an empty directory."""
 
     def __init__(self, folder: Path) -> None:
-        self.old, self.new, self._folder = unpack_release(OLDEST_RELEASE, folder / "old"), str(ROOT), folder
+        self.old, self.new, self._folder = unpack_release(LAST_RELEASE, folder / "old"), str(ROOT), folder
         self.head = Driver("-c", HEAD, cwd=folder, PYTHONPATH=self.old)
         self.address = self.head.line(PATIENCE_S)
 
@@ -82,10 +82,10 @@ def test_callers_of_both_releases_use_the_ensembles_of_both(releases: Releases) 
     for release, name in ((old, "new"), (new, "old")):
         assert "account of" in releases.command(release, "ls", "--name", name)
         assert "Objects in use: 0 of" in releases.command(release, "ps", "--name", name)
-    assert f"Release {OLDEST_RELEASE}." in releases.command(new, "status", "--wait-ready", "--name", "old")
+    assert f"Release {LAST_RELEASE}." in releases.command(new, "status", "--wait-ready", "--name", "old")
     with contextlib.closing(releases.start(old, "-c", STAYING, address)) as staying:
         assert staying.line(PATIENCE_S) == "new"
-        shown = re.compile(f"Release {RELEASE}; callers: [0-9]+ of {OLDEST_RELEASE}")
+        shown = re.compile(f"Release {RELEASE}; callers: [0-9]+ of {LAST_RELEASE}")
         until(lambda: shown.search(releases.command(new, "status", "--wait-ready", "--name", "new")))
     releases.command(old, "shutdown", "--name", "old", "--yes")
     releases.command(new, "shutdown", "--name", "new", "--yes")

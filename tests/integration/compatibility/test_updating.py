@@ -13,7 +13,7 @@ import pytest
 
 import concoord_ray as concoord
 from concoord_ray.on_ray.handover.claiming import members_answer
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
 from concoord_ray.storage.archive.chain import Chain
 from concoord_ray.storage.archive.join_requests import find_offers
 from concoord_ray.storage.archive.manifest import ManifestKind
@@ -33,14 +33,14 @@ SIZE = {"CONCOORD_ACCEPTORS": "1", "CONCOORD_REPLICAS": "2"}
 
 @pytest.fixture(scope="module")
 def last_release(tmp_path_factory: pytest.TempPathFactory) -> str:
-    return unpack_release(OLDEST_RELEASE, tmp_path_factory.mktemp("last"))
+    return unpack_release(LAST_RELEASE, tmp_path_factory.mktemp("last"))
 
 
 @contextlib.contextmanager
 def busy_old_cluster(folder: Path, last_release: str, **settings: str) -> Iterator[Side]:
     """Yield a cluster of the last release with a counter under load, a holder in its block, and unfinished work."""
     with contextlib.closing(Side(release=last_release, **SIZE, **settings)) as old:
-        assert old(unfinished_work.releases) == (OLDEST_RELEASE, OLDEST_RELEASE)
+        assert old(unfinished_work.releases) == (LAST_RELEASE, LAST_RELEASE)
         assert old(sides.count) == 0
         old(sides.hold, "block")
         old(sides.hold_and_wait)
@@ -104,7 +104,7 @@ def test_a_restart_updates_the_ensemble_under_its_old_callers(
         way_back = way_back_in(command(old, "restart", "--method-timeout-s", "40"))
         total = check_noticed_nothing(old, tmp_path)
         assert f"Release {RELEASE}" in command(old, "status", "--wait-ready")
-        assert old(wallets.coins_after_three_buys, "old caller's") < 0
+        assert old(wallets.coins_after_three_buys, "old caller's") == 40
         call_as_new_caller(old, wallets.upgrade_in_the_new_ensemble)
         assert old(wallets.coins_after_three_buys, "old caller's") == 40
         assert complaints_about_the_release(old) == []
@@ -164,7 +164,7 @@ def test_a_shutdown_leaves_what_this_release_starts_from_and_a_crash_does_not(
             before = contents(tmp_path)
             for start in (concoord.init, partial(concoord.recover, force=True)):
                 with pytest.raises(
-                    AssertionError, match=f"in the log of an earlier release.*with concoord_ray {OLDEST_RELEASE}"
+                    AssertionError, match=f"in the log of an earlier release.*with concoord_ray {LAST_RELEASE}"
                 ):
                     new(partial(start, name, **saved[name]))
             assert contents(tmp_path) == before
@@ -181,7 +181,7 @@ def test_unfinished_work_goes_on_in_a_later_cluster(tmp_path: Path, last_release
     places = {"storage": str(tmp_path / "storage"), "archive": (tmp_path / "archive").as_uri()}
     settings = {f"CONCOORD_{way.upper()}": places[way]} if way in places else {}
     with contextlib.closing(Side(release=last_release, **SIZE, **settings)) as old:
-        assert old(unfinished_work.releases) == (OLDEST_RELEASE, OLDEST_RELEASE)
+        assert old(unfinished_work.releases) == (LAST_RELEASE, LAST_RELEASE)
         old(sides.hold, "block")
         old(unfinished_work.begin, tmp_path)
         if way == "backup":

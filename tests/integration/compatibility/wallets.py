@@ -1,4 +1,4 @@
-"""A class with ``max_concurrency``, which 0.8.0 has ignored. As a program, this calls the function that it is given."""
+"""A class with ``max_concurrency``. As a program, this calls the function that it is given."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import asyncio
 import sys
 from typing import Any
 
-import pytest
 import ray
 
 import concoord_ray as concoord
@@ -46,9 +45,8 @@ def coins_after_three_buys(name: str) -> int:
 
 
 def create_in_the_old_ensemble() -> None:
-    with pytest.warns(UserWarning, match=r"max_concurrency=1 is ignored: the ensemble has concoord_ray 0\.8\.0"):
-        create("new caller's")
-    concoord.get("new caller's").refill()
+    create("new caller's")
+    assert coins_after_three_buys("new caller's") == 40
 
 
 def upgrade_in_the_new_ensemble() -> None:

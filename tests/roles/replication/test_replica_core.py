@@ -17,7 +17,7 @@ from concoord_ray.protocol.client_messages import Busy, KeepAlive, Kept, Leading
 from concoord_ray.protocol.commands import NO_SLOT_AFTER, Command, Entry, ExpireSession, Keep, Keeping, encode_message
 from concoord_ray.protocol.decoding import decode_batch
 from concoord_ray.protocol.user_code_faults import FaultKind, FaultRecord
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
 from concoord_ray.roles.replication import backlog_and_batch_sizes
 from concoord_ray.roles.replication.reply_routes import ToClient
 from concoord_ray.runtime.context import current, now
@@ -817,7 +817,7 @@ def test_clients_hear_who_leads_when_they_connect_and_when_it_changes(kind: Role
     newcomer = Member(kind, 9, 9)
     core = cluster.leader.core
     core.connected(newcomer, cluster.now_s)
-    assert core.outbox.messages == [(newcomer, Leading(RELEASE, OLDEST_RELEASE))]
+    assert core.outbox.messages == [(newcomer, Leading(RELEASE, LAST_RELEASE))]
     core.outbox.messages.clear()
     isolate_acceptors(cluster)
     while core.replica.is_leader:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE
 from concoord_ray.storage.archive import ownership
 from concoord_ray.storage.archive.manifest import Manifest, ManifestKind, RunInfo, Successor
 from concoord_ray.storage.archive.ownership import (
@@ -105,7 +105,7 @@ RESERVED = replace(RELEASED, successor=GREEN)
 LEVEL = replace(LOG, owner=replace(THEIRS, generation=6))
 USUAL = dict.fromkeys(("is_silent", "owner_answers", "is_drained", "has_asked", "has_disks", "holds_here"), False)
 DRAINED = {"is_drained": True, "delays_drain": True, "writing": Writing.WORKING, "asked_by": None, "ready_guest": None}
-OTHER_PROTOCOL = replace(LOG, owner=replace(THEIRS, protocol=2, secret_id="theirs", release=OLDEST_RELEASE))
+OTHER_PROTOCOL = replace(LOG, owner=replace(THEIRS, protocol=2, secret_id="theirs", release=LAST_RELEASE))
 INCOMPATIBLE = {"last": OTHER_PROTOCOL, "owner_answers": True, "can_call_owner": False}
 LATER, CALLING = replace(LOG, owner=replace(THEIRS, release="99.0.0")), Begin(CLIENT, "id", Secret.ASKED, 5, DAY_S)
 RECOVERY = Begin(CLAIMING, "", Secret.NEW, 5, source=Source.RECOVERY)

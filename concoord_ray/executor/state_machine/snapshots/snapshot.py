@@ -10,8 +10,8 @@ snapshot checks that its bytes are intact.
 A group that cannot be pickled does not fail the snapshot. It is stored with a **gap**: with None in place of values
 such as generators, or else without data. A group with a gap is never loaded as it is, but an upgrade can start from it.
 
-A release reads its own format and that of the last release, of which ``tests/formats`` has files. Fields with defaults
-may be added to the end of a schema. Any other change needs a reader of the last format.
+A release reads every format since ``OLDEST_FORMAT``, and ``tests/formats`` has files of each. Fields with defaults may
+be added to the end of a schema. Any other change needs a reader of the earlier formats.
 """
 
 from __future__ import annotations

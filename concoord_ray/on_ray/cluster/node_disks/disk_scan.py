@@ -24,7 +24,7 @@ from concoord_ray.on_ray.cluster.node_disks.node_tasks import _answer, _scanned
 from concoord_ray.on_ray.cluster.placement.placement_groups import can_hold_members
 from concoord_ray.on_ray.cluster.placement.ray_nodes import alive_nodes
 from concoord_ray.protocol.tags import PACKAGE
-from concoord_ray.protocol.version_compatibility import CARRY_OVER, OLDEST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import RELEASE
 
 logger = logging.getLogger(__name__)
 
@@ -149,8 +149,7 @@ def ask_nodes(
             if f"No module named '{PACKAGE}." in str(error):  # It has the package, and so it may have data.
                 raise OtherVersion(
                     f"Node {node:.8} has a release of concoord_ray that {RELEASE} cannot work with. Nothing was "
-                    f"changed. Install {RELEASE} on every node. It reads no data from before {OLDEST_RELEASE}. "
-                    f"{CARRY_OVER}"
+                    f"changed. Install {RELEASE} on every node."
                 ) from error
             if "No module" in str(error):  # Without concoord_ray it never had any data.
                 logger.warning("node %s cannot list its data: %s", node, error)

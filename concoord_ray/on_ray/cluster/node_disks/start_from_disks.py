@@ -35,8 +35,8 @@ from concoord_ray.on_ray.cluster.records import gcs
 from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.layout import Layout
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
-from concoord_ray.protocol.snapshots import OLDEST_FORMAT, STATE_FORMAT
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE, too_old_error
+from concoord_ray.protocol.snapshots import OLDEST_FORMAT
+from concoord_ray.protocol.version_compatibility import RELEASE_OF_FORMAT, too_old_error
 from concoord_ray.storage.archive.manifest import Manifest
 from concoord_ray.storage.disk.acceptor_state import EnsembleMetadata
 from concoord_ray.storage.disk.data_directories import directory_of
@@ -277,6 +277,6 @@ def _plan_of(storage: str, name: str, directory_name: str, metadata: EnsembleMet
 
 
 def _release_of(disks: Iterable[NodeData]) -> str:
-    """Return the latest release that has opened an acceptor's data. Only the last two can be read."""
+    """Return the latest release that has opened an acceptor's data."""
     newest = max(votes.format for votes in all_votes(disks))
-    return RELEASE if newest == STATE_FORMAT else OLDEST_RELEASE
+    return RELEASE_OF_FORMAT[newest]

@@ -35,7 +35,7 @@ from concoord_ray.on_ray.ray_private.cluster import session_directory
 from concoord_ray.paxos.messages import Accepted, Joined, Role, is_stop_sign
 from concoord_ray.protocol.older_saved_state import older_log_error
 from concoord_ray.protocol.saved_state import SavedState
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE, RELEASE
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE
 from concoord_ray.storage.disk.acceptor_state import Stored
 from concoord_ray.storage.disk.data_directories import directory_of
 from concoord_ray.storage.disk.decided_log_files import read_saved
@@ -133,12 +133,12 @@ def find_last_snapshot(plan: Plan) -> FoundState:
         raise ConfigurationError(
             f"A node with data in {root} has an earlier release, and cannot tell whether {RELEASE} can start from "
             f"them. Nothing was changed. Install concoord_ray {RELEASE} on every node. Or start the ensemble with "
-            f"{OLDEST_RELEASE}, and then call {advise('restart', plan.name)} here."
+            f"{LAST_RELEASE}, and then call {advise('restart', plan.name)} here."
         )
     snapshots = [(slot, node) for node, data in scan.finds for slot in data.replicas.values()]
     slot, node = max(snapshots, default=(NO_SNAPSHOT, ""))
     if any(slot < acceptor.needed_below for acceptor in votes):
-        raise older_log_error(f"The state in {root}")
+        raise older_log_error(f"The state in {root}", max(acceptor.format for acceptor in votes))
     path, snapshot = disk_scan.read_on(node, read_snapshot_at, root, slot)
     origin = f"{path} on node {node:.8}"
     return FoundState(SavedState.of(snapshot).without_older_log(origin), origin, can_restart=False)

@@ -43,7 +43,7 @@ from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.ray_private.key_value_store import records
 from concoord_ray.paxos.messages import Member, Role, View, ordinal_of
 from concoord_ray.protocol.net.handshake import PROTOCOL_VERSION
-from concoord_ray.protocol.version_compatibility import CARRY_OVER, OLDEST_RELEASE, RELEASE, is_older
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE, RELEASE, is_older
 from concoord_ray.roles.messaging.member_directory import Directory, MemberReport
 
 if TYPE_CHECKING:
@@ -217,7 +217,7 @@ def find_record(name: str, prefix: str = _CURRENT) -> NameRecord:
     run = msgspec.msgpack.decode(value, type=Run)
     if header.writer != RELEASE:
         run = _with_origin(run)
-    if is_older(run.release, OLDEST_RELEASE):
+    if is_older(run.release, LAST_RELEASE):
         raise _too_far_apart(name)
     return NameRecord(name, number, run, prefix)
 
@@ -225,7 +225,7 @@ def find_record(name: str, prefix: str = _CURRENT) -> NameRecord:
 def _too_far_apart(name: str) -> OtherVersion:
     return OtherVersion(
         f"The ensemble {name!r} has a release of concoord_ray that {RELEASE} can neither call, stop nor update. "
-        f"Nothing was changed. Use its release here too. {CARRY_OVER}"
+        "Nothing was changed. Use its release here too, or update one release at a time."
     )
 
 

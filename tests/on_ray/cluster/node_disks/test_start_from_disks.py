@@ -107,7 +107,7 @@ def test_data_of_too_old_a_release_are_refused_and_left_alone(
         directory = disk.vote(0, FIRST) if role is Role.ACCEPTOR else disk.save(0, 50)
     before = {path: path.read_bytes() for path in directory.iterdir()}
     answers.left += [scan(disk)]
-    with pytest.raises(OtherVersion, match="read them with the old release"):
+    with pytest.raises(OtherVersion, match="First take the state over"):
         find_data(str(tmp_path), NAME, until_s=math.inf)
     assert {path: path.read_bytes() for path in directory.iterdir()} == before
 

@@ -26,7 +26,7 @@ from concoord_ray.on_ray.cluster.records.gcs import Run
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.paxos.membership import Size
 from concoord_ray.paxos.messages import Member, Role, View
-from concoord_ray.protocol.version_compatibility import OLDEST_RELEASE
+from concoord_ray.protocol.version_compatibility import LAST_RELEASE
 from tests.support.fake_cluster import Cluster
 
 pytestmark = pytest.mark.usefixtures("cluster")
@@ -76,7 +76,7 @@ def test_an_ensemble_that_the_first_release_runs_is_left_alone(cluster: Cluster,
     cluster.store.records["plan:old:3"] = msgspec.msgpack.encode({"plan": plan, "phase": "running"})
     ours = begun(plan_of())
     before = dict(cluster.store.records)
-    with pytest.raises(ConfigurationError, match="read them with the old release"):
+    with pytest.raises(ConfigurationError, match="one release at a time"):
         use("old")
     assert (gcs.plan_names(), gcs.find_plans()) == (["here", "old"], [ours])
     assert cluster.store.records == before
@@ -236,7 +236,7 @@ def stored_by_the_last_release(cluster: Cluster) -> None:
     """Store the record as a caller of the last release would, if a setting were new."""
     (key,) = cluster.store.keys("plan:")
     value = msgspec.msgpack.decode(cluster.store.records[key])
-    value["writer"] = OLDEST_RELEASE
+    value["writer"] = LAST_RELEASE
     del value["plan"]["config"]["max_objects"]
     cluster.store.records[key] = msgspec.msgpack.encode(value)
 
@@ -252,12 +252,12 @@ def test_a_caller_of_the_last_release_cannot_drop_the_release_or_a_setting(clust
 @pytest.mark.parametrize("refused", [shutdown, recover, partial(init, timeout_s=0)])
 def test_a_run_of_the_last_release_is_not_stopped_or_started(cluster: Cluster, refused: Callable[[str], Any]) -> None:
     plan = plan_of()
-    assert gcs.propose(Run(plan, release=OLDEST_RELEASE), gcs.find_record("here"))
-    cluster.store.records[gcs._origin_key(plan)] = msgspec.msgpack.encode(gcs._Origin(OLDEST_RELEASE, plan.config))
+    assert gcs.propose(Run(plan, release=LAST_RELEASE), gcs.find_record("here"))
+    cluster.store.records[gcs._origin_key(plan)] = msgspec.msgpack.encode(gcs._Origin(LAST_RELEASE, plan.config))
     stored_by_the_last_release(cluster)
     gcs.add_events(plan, [gcs.LoggedEvent(0, "kind", "text")])
     before = dict(cluster.store.records)
-    with pytest.raises(OtherVersion, match=f"'here' has {OLDEST_RELEASE}.*concoord.restart"):
+    with pytest.raises(OtherVersion, match=f"'here' has {LAST_RELEASE}.*concoord.restart"):
         refused("here")
     assert (cluster.store.records, cluster.running) == (before, set())
 
@@ -271,6 +271,6 @@ def test_a_run_of_a_release_before_the_last_is_left_alone(cluster: Cluster, refu
     del value["release"], value["writer"], cluster.store.records[gcs._origin_key(plan)]
     cluster.store.records[key] = msgspec.msgpack.encode(value)
     before = dict(cluster.store.records)
-    with pytest.raises(OtherVersion, match="read them with the old release"):
+    with pytest.raises(OtherVersion, match="one release at a time"):
         refused("here")
     assert (cluster.store.records, cluster.running) == (before, set())
