@@ -1,4 +1,4 @@
-"""Have ``ray.shutdown`` bring the cluster's archives up to date, in every driver that has imported this package.
+"""Have ``ray.shutdown`` bring the cluster's saved state up to date, in every driver that has imported this package.
 
 The driver need not have used the package: its tasks may have started the ensemble. And it may import Ray only later. So
 the hook is installed as soon as both are imported, and loads the rest of the package only when it is needed.
@@ -58,11 +58,11 @@ class _HookingLoader:
 def _hook_into_ray() -> None:
     from concoord_ray.on_ray.ray_private.shutdown import before_shutdown  # noqa: PLC0415
 
-    before_shutdown(_leave_archives)
+    before_shutdown(_leave)
 
 
-def _leave_archives() -> None:
-    """Bring the archives up to date, if this process is a driver that is connected to Ray."""
+def _leave() -> None:
+    """Bring the saved state up to date, if this process is a driver that is connected to Ray."""
     from concoord_ray.on_ray.ray_private.worker import is_worker, worker_id  # noqa: PLC0415
 
     if worker_id() and not is_worker():

@@ -1,6 +1,7 @@
-"""Bring the archives of a cluster up to date before a driver ends, because the cluster may end with it.
+"""Bring the saved state of a cluster up to date before a driver ends, because the cluster may end with it.
 
-A driver that has started its own Ray stops the ensembles with archives, which releases those archives. Any other driver
+A driver whose one-node Ray ends with it stops the ensembles that have ``storage=`` or an archive, as ``shutdown`` does.
+That releases the archives, and leaves a final snapshot, without which a later release could not start. Any other driver
 waits until the archives have a snapshot that includes its calls, and leaves the ensembles running.
 
 ``leave`` runs at exit, and from ``exit_hook`` in ``ray.shutdown``. At exit Python may refuse new threads, so nothing
@@ -59,7 +60,7 @@ def _is_in_environment() -> bool:
 
 
 def leave() -> None:
-    """Bring the archives up to date, once for each connection to Ray. Failures are logged, and not raised."""
+    """Bring the saved state up to date, once for each connection to Ray. Failures are logged, and not raised."""
     global _left_id  # noqa: PLW0603
     if os.getpid() != _PID or connection_id() in (b"", _left_id) or is_worker() or is_ray_client():
         return
@@ -77,7 +78,7 @@ def leave() -> None:
     has_used_archive = attached or _watched_id == connection_id() or _is_in_environment()
     if not (has_started_ray or has_used_archive):
         return
-    with _logged("cannot find the cluster's archives, which may lack the last calls"):
+    with _logged("cannot find the cluster's ensembles, so an archive may lack the last calls"):
         is_last = has_started_ray and len(ray_nodes.alive_nodes()) == 1  # The whole cluster ends with this driver.
         if is_last or not is_observer:
             _leave_runs(is_last=is_last)
@@ -85,9 +86,13 @@ def leave() -> None:
 
 def _leave_runs(*, is_last: bool) -> None:
     for plan in gcs.find_plans():
-        with _logged(f"ends before the archive of {plan.name!r} has all that was acknowledged"):
-            if plan.config.archive:
+        if plan.config.archive:
+            with _logged(f"ends before the archive of {plan.name!r} has all that was acknowledged"):
                 _leave_run(plan, is_last=is_last)
+        elif plan.config.storage and is_last:
+            # The acceptors have synced every answered call, so neither a failure nor Ctrl-C loses anything here.
+            with _logged(f"ends without a final snapshot of {plan.name!r}, whose next start replays its log"):
+                stop(plan, time.monotonic() + _RELEASE_TIMEOUT_S)
 
 
 def _leave_run(plan: Plan, *, is_last: bool) -> None:

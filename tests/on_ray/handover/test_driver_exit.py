@@ -17,8 +17,10 @@ import pytest
 
 from concoord_ray.on_ray.handover import driver_exit
 from concoord_ray.on_ray.ray_private.worker import RAYS_WORKER
+from concoord_ray.protocol.older_saved_state import OlderLog
 from concoord_ray.storage.archive.chain import Chain
 from concoord_ray.storage.archive.manifest import ManifestKind
+from concoord_ray.storage.disk.decided_log_files import read_saved
 from tests.integration.drivers import Driver, Drivers
 from tests.integration.waiting import PATIENCE_S, until
 
@@ -138,6 +140,39 @@ def test_a_driver_releases_the_archive_of_each_cluster_that_it_starts(drivers: D
     urls = [(tmp_path / name).as_uri() for name in ("first", "second")]
     drivers.run(source, connect=False, urls=urls)
     assert [Chain(url, "default").end().manifest.kind for url in urls] == [ManifestKind.RELEASE] * 2
+
+
+WITH_STORAGE = """
+import os, signal
+import ray
+import concoord_ray as concoord
+from concoord_ray.on_ray.cluster import member_requests
+
+if is_interrupted:  # Ctrl-C comes when the shutdown is under way, and has saved nothing yet.
+    member_requests.save_storage = lambda plan: os.killpg(0, signal.SIGINT)
+ray.init("local", num_cpus=1, include_dashboard=False, log_to_driver=False)
+concoord.init(storage=folder, replicas=1, acceptors=1)
+print(concoord.Counter.options(name="runs", get_if_exists=True).remote().increment())
+"""
+
+
+@pytest.mark.ray
+@pytest.mark.weekly
+def test_a_script_with_storage_leaves_a_final_snapshot_and_ctrl_c_loses_nothing(
+    drivers: Drivers, tmp_path: Path
+) -> None:
+    for count, is_interrupted in enumerate((True, False), 1):
+        driver = drivers.start(WITH_STORAGE, connect=False, folder=str(tmp_path), is_interrupted=is_interrupted)
+        assert driver.line() == str(count)
+        driver.exit_code()
+        assert ("KeyboardInterrupt" in driver.stderr()) is is_interrupted
+    saved = read_saved(next(tmp_path.glob("default/*/replica-0")))
+    assert saved is not None
+    assert saved.snapshot
+    as_the_next_release_sees_it = OlderLog()
+    for slot, value in enumerate(saved.values, saved.first_slot):
+        as_the_next_release_sees_it.add(slot, value)
+    assert as_the_next_release_sees_it.needed_below <= saved.first_slot
 
 
 def test_a_driver_leaves_each_cluster_once_though_its_id_repeats(monkeypatch: pytest.MonkeyPatch) -> None:
