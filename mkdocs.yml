@@ -12,6 +12,7 @@ markdown_extensions: [pymdownx.highlight, pymdownx.superfences]
 plugins:
   - search
   - mkdocstrings:
+      enable_inventory: false # It would list the private paths of modules.
       handlers:
         python:
           options:
@@ -78,6 +79,7 @@ nav:
       - reference/testing.md
       - reference/errors.md
   - Reference:
+      - docs/compatibility.md
       - docs/limits.md
       - docs/details.md
       - docs/glossary.md

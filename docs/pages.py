@@ -1,5 +1,6 @@
 """MkDocs hooks: lay the site out as the repository is, so that links work in both, and add the API reference."""
 
+import json
 import re
 from pathlib import Path
 
@@ -25,6 +26,7 @@ NAMES = [name for name in concoord.__all__ if name not in OMITTED]
 ERRORS = sorted(
     name for name in NAMES if isinstance(cls := getattr(concoord, name), type) and issubclass(cls, Exception)
 )
+STABLE = json.loads((ROOT / "tests/package/stable_names.json").read_text(encoding="utf-8"))
 CREATING = "Create and call these objects [like any other](handles.md), as in `concoord.{}.remote()`."
 #: The reference. Each page has a title, an introduction, and its names in order. A name with a dot is one that users
 #: meet without importing it from the top of the package.
@@ -91,6 +93,9 @@ REFERENCE = {
         " ".join(ERRORS),
     ),
 }
+_MODULES = {name.rpartition(".")[0] for _, _, names in REFERENCE.values() for name in names.split()} - {"", "testing"}
+#: Matches the private module by which mkdocstrings has found a name, in an anchor or in a link to one.
+PRIVATE_PATH = re.compile(rf'(?<=["#])concoord_ray\.(?:{"|".join(_MODULES)})\.')
 
 
 def on_files(files, config):
@@ -160,7 +165,25 @@ def on_page_markdown(markdown, **_):
     return re.sub(r"(examples/\w+)\.py\)", r"\1.md)", markdown)
 
 
+def on_post_page(output, **_):
+    """Put its level of stability beside each name of the reference."""
+
+    def with_level(heading):
+        name = PRIVATE_PATH.sub("", heading["id"]).strip('"').removeprefix("concoord_ray.")
+        level = "stable" if name in STABLE else "provisional"
+        return f'{heading[0]}<a class="level" href="../docs/compatibility.html#{level}">{level}</a>'
+
+    return re.sub(r'(?s)<h\d id=(?P<id>"concoord_ray\.[\w.]+").*?(?=</h\d>)', with_level, output)
+
+
 def on_post_build(config):
+    """Check the reference, and take private paths out of its anchors, so that links to it outlast a module's move."""
+    _check_reference(config)
+    for path in [*Path(config.site_dir).rglob("*.html"), Path(config.site_dir, "search/search_index.json")]:
+        path.write_text(PRIVATE_PATH.sub("", path.read_text(encoding="utf-8")), encoding="utf-8")
+
+
+def _check_reference(config):
     """Fail unless each public name and shipped method is on exactly one page of the reference, or is omitted."""
     pages = [Path(config.site_dir, f"reference/{page}.html").read_text(encoding="utf-8") for page in REFERENCE]
     names = [*NAMES, *(f"testing.{name}" for name in testing.__all__)]

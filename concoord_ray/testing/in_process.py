@@ -302,7 +302,7 @@ def local(*, restart_every_call: bool = False, **settings: Any) -> Iterator[Loca
     imported, that object is created again here, and the module's handle points to it.
 
     ``ray.get``, ``ray.wait`` and ``ray.cancel`` are replaced meanwhile, so that they accept the refs of ``.remote()``.
-    Ray tasks and actors cannot reach this ensemble. ``settings`` are fields of ``concoord_ray.config.Config``, and take
+    Ray tasks and actors cannot reach this ensemble. ``settings`` are fields of ``Config``, and take
     precedence over those of ``concoord.init``.
 
     The tasks that methods call, and the actors that they create, run on threads of this process. ``advance`` waits up

@@ -199,7 +199,7 @@ def init(
     ends included. If a member's port cannot be reached, ``init`` raises ConfigurationError within seconds, or warns if
     the ensemble works without that connection.
 
-    ``settings`` are fields of ``concoord_ray.config.Config``; for example ``log_to="host:port"`` sends the log messages
+    ``settings`` are fields of ``Config``; for example ``log_to="host:port"`` sends the log messages
     of all members to a ``concoord logdaemon``. Starts Ray if this process has not, as Ray's own calls do.
 
     Raises ConfigurationError if the settings cannot work or contradict the existing ensemble, or if within

@@ -197,7 +197,7 @@ def replicated(cls: Any = None, *, determinism: Determinism = "refuse", **option
     unit tests, ``Counter.__wrapped__(...)`` creates an ordinary object anywhere.
 
     Code that is certainly not deterministic is refused by the decorator (NotDeterministic), and doubtful code causes a
-    warning (NondeterminismWarning); see ``concoord_ray.api.class_checks.determinism``. ``determinism="warn"`` only
+    warning (NondeterminismWarning); the page Objects of the manual has the rules. ``determinism="warn"`` only
     warns, and ``determinism="ignore"`` does not check.
     """
 
