@@ -106,8 +106,8 @@ def durable_map(
     ``function`` is a function or a Ray task. It may also be a class, with or without ``@ray.remote``, or a
     ``functools.partial`` of one: then up to ``max_in_flight`` actors each have an instance, and call it with the items.
     An item is known by its value, or by ``key(item)``, which is then the key of its result too. That has to be
-    hashable. Results are kept in the replicas' memory. A plain item that has changed under its key keeps its old
-    result, and a warning is logged at the end.
+    hashable. Results are kept in the replicas' memory. An item that has changed under its key keeps its old result. If
+    the change is in a plain part, such as a number or a string, a warning is logged at the end.
 
     ``redo`` lists items, or their keys, whose results are to be forgotten, and computed again. True forgets all results
     of the name. False keeps all, and from then on takes them to be those of this function and of these items.

@@ -12,6 +12,7 @@ import marshal
 import math
 import pickle
 import reprlib
+import sys
 from collections.abc import Callable, Iterable
 from enum import Enum
 from numbers import Integral, Number
@@ -156,16 +157,21 @@ def _are_equal(first: Any, second: Any) -> bool:
 def digest_of(item: Any) -> bytes:
     """Return the bytes by which ``has_changed`` knows an item in a later run."""
     of_value = _hash_of_value(item)
-    return of_value + (_NO_HASH if of_value == _NO_HASH else _hash_of_pickle(item))
+    if of_value == _NO_HASH:  # It is not pickled: an array may be large, and Ray would keep a ref's value for ever.
+        return _hash_of_plain_parts(item) + _NO_HASH
+    return of_value + _hash_of_pickle(item)
 
 
 def has_changed(item: Any, digest: bytes) -> bool:
-    """Return whether an item differs from the one with this digest. That is known only if both are plain."""
+    """Return whether an item differs from the one with this digest. Only their plain parts count."""
     of_value = digest[:_HASH_BYTES]
+    of_pickle = digest[_HASH_BYTES:]
     # Most items are unchanged, and their pickles show that many times as fast. But equal items' pickles may differ.
-    if of_value == _NO_HASH or _hash_of_pickle(item) == digest[_HASH_BYTES:] != _NO_HASH:
+    if of_value == _NO_HASH or (of_pickle != _NO_HASH and of_pickle == _hash_of_pickle(item)):
         return False
-    return _hash_of_value(item) not in (of_value, _NO_HASH)
+    if (present := _hash_of_value(item)) == _NO_HASH:
+        present = _hash_of_plain_parts(item)
+    return present not in (of_value, _NO_HASH)
 
 
 def _hash_of_pickle(item: Any) -> bytes:
@@ -181,6 +187,35 @@ def _hash_of_value(item: Any) -> bytes:
         return strong_hash_of(_as_bytes(item))[:_HASH_BYTES]
     except (NoFingerprint, RecursionError):  # A value that contains itself is not plain either.
         return _NO_HASH
+
+
+def _hash_of_plain_parts(item: Any) -> bytes:
+    """Return the hash of what is plain in an item. Two items that share it need not be equal."""
+    try:
+        parts = _plain_parts(item)
+    except RecursionError:  # It contains itself.
+        return _NO_HASH
+    return _NO_HASH if parts is _NOT_PLAIN else _hash_of_value(parts)
+
+
+def _plain_parts(value: Any) -> Any:
+    """Return a value without the parts that are not plain. In a list, ``_NOT_PLAIN`` keeps the place of each."""
+    kind = type(value)
+    if issubclass(kind, getattr(sys.modules.get("pandas"), "Series", ())):
+        value = {str(label): part for label, part in value.items()}  # Texts sort several times as fast as dates.
+    elif issubclass(kind, getattr(sys.modules.get("numpy"), "bool_", ())):  # Another run may have Python's bool here.
+        value = bool(value)
+    plain = _as_plain(value)
+    if type(plain) is dict:
+        parts = {key: _plain_parts(part) for key, part in plain.items() if _is_plain(key)}
+        return {key: part for key, part in parts.items() if part is not _NOT_PLAIN}
+    if type(plain) is set:
+        return set(filter(_is_plain, plain))
+    return [_plain_parts(part) for part in plain] if type(plain) is list else plain
+
+
+def _is_plain(value: Any) -> bool:
+    return type(value) in _NEED_NO_CONVERSION or _hash_of_value(value) != _NO_HASH
 
 
 def _as_bytes(value: Any) -> bytes:
@@ -220,7 +255,8 @@ def _as_compared(value: Any) -> Any:
     if isinstance(value, float):
         return int(value) if value.is_integer() else float(value)
     if isinstance(value, Integral):
-        return int(value)
+        with contextlib.suppress(TypeError):  # NumPy's ``timedelta64`` is an Integral that may have no int.
+            return int(value)
     return "".join([value]) if kind.__module__ == "numpy" and isinstance(value, str) else value
 
 

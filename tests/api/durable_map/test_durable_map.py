@@ -18,6 +18,8 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+import pandas as pd
 import pytest
 import ray
 
@@ -483,7 +485,7 @@ def test_an_item_is_compared_although_it_was_running_or_another_of_its_chunk_has
     assert warning.endswith("redo=[2].")
 
 
-def test_only_plain_items_are_compared_and_by_their_values() -> None:
+def test_only_plain_parts_are_compared_and_by_their_values() -> None:
     text = "".join(["a", "b"])
     row = {"n": 1, "empty": math.nan, "tags": {0, 8}, "texts": [text, text], 5: Shard("mon", frozenset()), "x": 1e30}
     same = {
@@ -506,8 +508,34 @@ def test_only_plain_items_are_compared_and_by_their_values() -> None:
     assert digest_of({"id": 1, "text": "a", "scores": [0.5, None]})[:8].hex() == "0cb57e06dfaf0eb7"
 
 
-def test_items_that_are_not_plain_never_warn(caplog: pytest.LogCaptureFixture) -> None:
-    for value in (1, io.StringIO("a")), (io.StringIO("b"), 2):
+@pytest.mark.parametrize(
+    "odd",
+    [np.arange(3), np.True_, pd.NA, np.timedelta64(1, "D"), {object()}, {object(): 1}],
+    ids=lambda it: type(it).__name__,
+)
+def test_an_edit_is_noticed_beside_a_part_that_is_not_plain(odd: Any) -> None:
+    row = {"odd": odd, "text": "a"}
+    assert not has_changed(pickle.loads(pickle.dumps(row)), digest_of(row))
+    assert has_changed(row | {"text": "b"}, digest_of(row))
+
+
+def test_an_edited_row_of_a_table_warns(caplog: pytest.LogCaptureFixture) -> None:
+    for texts, n_warnings in ("ab", 0), ("ab", 0), ("ac", 1):
+        table = pd.DataFrame({"text": list(texts), "count": [1, pd.NA], "vector": [np.arange(2), np.arange(3)]})
+        concoord.durable_map(len, table.iterrows(), name="map", key=itemgetter(0))
+        assert len(caplog.messages) == n_warnings
+    assert "1 of the 2 items" in caplog.text
+    for same in pd.Series({"is_new": True}), {"is_new": np.True_}:
+        assert not has_changed(same, digest_of({"is_new": True}))
+
+
+def test_items_that_differ_only_in_an_array_cannot_share_a_key() -> None:
+    with pytest.raises(ValueError, match="Two different items have the key 1"):
+        MapItems([(1, np.zeros(2)), (1, np.ones(2))], itemgetter(0))
+
+
+def test_parts_that_are_not_plain_never_warn(caplog: pytest.LogCaptureFixture) -> None:
+    for value in (np.zeros(2), io.StringIO("a")), (np.ones(2), io.StringIO("b")):
         concoord.durable_map(len, enumerate(value), name="map", key=itemgetter(0))
     assert not caplog.messages
 
