@@ -11,14 +11,14 @@ from concoord_ray.runtime.timer import LONGEST_DELAY_S
 TIMEOUT_MAX_S = 9223372036.0
 
 
-def lock_timeout_s(timeout: float, *, blocking: bool) -> float | None:
+def lock_timeout_s(timeout: float | None, *, blocking: bool) -> float | None:
     """Return the timeout of a lock's ``acquire(blocking, timeout)``; None means forever, 0 not to wait."""
     if not blocking:
         _refuse_none(blocking)
-        if timeout != -1:
+        if timeout not in (None, -1):
             raise ValueError("can't specify a timeout for a non-blocking call")
         return 0.0
-    if timeout == -1:
+    if timeout is None or timeout == -1:
         return None
     if timeout < 0:
         raise ValueError("timeout value must be a non-negative number")

@@ -149,7 +149,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
     def acquire(
         self,
         blocking: bool = True,
-        timeout: float = -1,
+        timeout: float | None = -1,
         *,
         name: str | None = None,
         linger: float = 0.0,
@@ -159,6 +159,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         """Acquire the lock and return True.
 
         Return False if the lock does not become free within ``timeout`` seconds, or at once if ``blocking`` is False.
+        A ``timeout`` of -1 or None sets no limit.
 
         ``inspect()`` shows the caller by its ``name``. With ``linger``, the lock stays taken for that many seconds
         after the caller's process or Ray task has ended without releasing it. During that time only a caller with the
@@ -181,7 +182,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
     def acquire_fenced(
         self,
         blocking: bool = True,
-        timeout: float = -1,
+        timeout: float | None = -1,
         *,
         name: str | None = None,
         linger: float = 0.0,
@@ -285,7 +286,7 @@ class Lock(ShippedPrimitive, Enterable[int]):
         others: Iterable[Any],
         fenced: bool = True,
         blocking: bool = True,
-        timeout: float = -1,
+        timeout: float | None = -1,
         *,
         name: str | None = None,
         ttl: float | None = None,
@@ -715,7 +716,7 @@ class DMultiLock(Primitive, Enterable[int]):
         return f"<{type(self).__name__} {list(self._locks)}>"
 
     @operation
-    def acquire(self, blocking: bool = True, timeout: float = -1, *, ttl: float | None = None) -> bool:
+    def acquire(self, blocking: bool = True, timeout: float | None = -1, *, ttl: float | None = None) -> bool:
         """Acquire all locks. Return True, or False if they are not all free within ``timeout`` seconds.
 
         If the call has to wait, the result is ``PARKED``, which your method must return too.
@@ -724,7 +725,7 @@ class DMultiLock(Primitive, Enterable[int]):
         return cast("bool", self._acquire(lock_timeout_s(timeout, blocking=blocking), request))
 
     @operation
-    def acquire_fenced(self, blocking: bool = True, timeout: float = -1, *, ttl: float | None = None) -> int:
+    def acquire_fenced(self, blocking: bool = True, timeout: float | None = -1, *, ttl: float | None = None) -> int:
         """Like ``acquire``, but return the fencing token of all grants, or 0 if they were not granted."""
         request = _LockRequest(fenced=True, locks=self._locks, ttl_s=time_limit_s(ttl, "ttl"))
         return self._acquire(lock_timeout_s(timeout, blocking=blocking), request)
@@ -849,7 +850,7 @@ class Condition(ShippedPrimitive, Enterable[bool]):
 
     @method
     @takes
-    def acquire(self, blocking: bool = True, timeout: float = -1, *, name: str | None = None) -> bool:
+    def acquire(self, blocking: bool = True, timeout: float | None = -1, *, name: str | None = None) -> bool:
         """Acquire the condition's lock. Return True, or False if it did not become free within ``timeout`` seconds.
 
         ``inspect()`` shows the caller by its ``name``.
@@ -1009,7 +1010,7 @@ class Election(Shipped):
 
     @method
     @takes
-    def campaign(self, timeout: float = -1, *, name: str | None = None, linger: float = 0.0) -> int:
+    def campaign(self, timeout: float | None = -1, *, name: str | None = None, linger: float = 0.0) -> int:
         """Wait to become the leader. Return the fencing token, or 0 if not elected within ``timeout`` seconds.
 
         ``leader()`` and ``candidates()`` show the caller by its ``name``. With ``linger``, nobody else leads for that

@@ -71,8 +71,13 @@ class RateLimiter(ShippedPrimitive, KeepsTimes, Enterable[bool]):
         Return False if the permits are not available within ``timeout`` seconds, or at once if ``blocking`` is False.
 
         Permits come back only by ``refund``, even those of a call that is cancelled after its grant. Raises ValueError
-        if ``n`` is more than ``burst``.
+        if ``n`` is more than ``burst``, and TypeError if it is a bool.
         """
+        if isinstance(n, bool):  # A semaphore's first argument is ``blocking``.
+            raise TypeError(
+                f"n={n}: a rate limiter's first argument is the number of permits. Give the others by keyword, as in "
+                f"acquire(timeout=5) or acquire(blocking=False)."
+            )
         timeout_s = semaphore_timeout_s(timeout, blocking=blocking)
         n = at_least_one(n)
         if n > self._burst:

@@ -99,7 +99,7 @@ class RWLock(ShippedPrimitive):
     @method
     @takes
     def acquire_read(
-        self, blocking: bool = True, timeout: float = -1, *, name: str | None = None, ttl: float | None = None
+        self, blocking: bool = True, timeout: float | None = -1, *, name: str | None = None, ttl: float | None = None
     ) -> bool:
         """Acquire the lock to read, together with other readers. Return True, or False after ``timeout`` seconds.
 
@@ -117,7 +117,7 @@ class RWLock(ShippedPrimitive):
     @method
     @takes
     def acquire_write(
-        self, blocking: bool = True, timeout: float = -1, *, name: str | None = None, ttl: float | None = None
+        self, blocking: bool = True, timeout: float | None = -1, *, name: str | None = None, ttl: float | None = None
     ) -> bool:
         """Acquire the lock exclusively, for writing. Return True, or False after ``timeout`` seconds.
 

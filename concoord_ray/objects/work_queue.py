@@ -240,6 +240,8 @@ class WorkQueue(ShippedPrimitive, ShippedContainer, Generic[T]):
     ``put`` waits while ``maxsize`` items are ready or delayed; zero or less means no limit. Items that come back may
     exceed that limit. ``inspect`` shows who has deliveries, and who waits for items, for room, or in ``join``.
 
+    Give all arguments by keyword: ``WorkQueue.remote(2)`` raises TypeError, since a ``Queue`` takes that as its size.
+
     Keep items small: every replica has them all in memory. Pass large data by a path or a key.
     """
 

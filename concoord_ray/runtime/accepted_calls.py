@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from concoord_ray.errors import IdempotencyError, NotDeterministic
-from concoord_ray.protocol.commands import MethodFlag, ObjectInfo
+from concoord_ray.protocol.commands import Create, MethodFlag, ObjectInfo
 
 #: Special methods, called for ``len(x)``, ``x[key]``, ``with x:`` and the like. Only proxies offer them.
 OPERATORS = frozenset(
@@ -30,6 +30,20 @@ def no_method(info: ObjectInfo, method: str) -> AttributeError:
     instead = f". Write {_OF_RAYS_QUEUE[method]}" if is_queue and method in _OF_RAYS_QUEUE else _guess(info, method)
     # With a ``name``, Python's traceback would add a second guess.
     return AttributeError(f"{info.class_name!r} object has no public method {method!r}{since}{instead}", name=None)
+
+
+def shipped_class_of(info: ObjectInfo | Create) -> str | None:
+    """Return the name of an object's class, or None if that is a user's. Only those record their module."""
+    return None if info.about.module else info.class_name
+
+
+def check_constructor_arguments(info: ObjectInfo | Create, args: tuple[object, ...]) -> None:
+    """Raise TypeError for ``WorkQueue.remote(2)``. The constructor cannot: saved families and subclasses call it so."""
+    if args and shipped_class_of(info) == "WorkQueue":
+        raise TypeError(
+            f"WorkQueue takes its arguments by keyword. Write max_attempts={args[0]!r} to limit the attempts at an "
+            f"item, or maxsize={args[0]!r} to limit the items, as in a Queue."
+        )
 
 
 def cannot_create(cls: type) -> str:

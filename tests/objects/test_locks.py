@@ -256,7 +256,6 @@ def test_cancelling_an_acquire_after_the_release_leaves_the_next_holder_alone() 
         ({"timeout": -2}, ValueError),
         ({"timeout": 1e100}, OverflowError),
         ({"timeout": "soon"}, TypeError),
-        ({"timeout": None}, TypeError),
         ({"nonsense": 1}, TypeError),
     ],
 )

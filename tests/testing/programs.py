@@ -224,7 +224,8 @@ def a_block_that_outlasts_its_grant_raises() -> Any:
         async with block:
             await never.wait.aio(2 * SHORT_S)
 
-    never, lock, jobs = concoord.Event.remote(), concoord.Lock.remote(), concoord.WorkQueue.remote(5, SHORT_S)
+    never, lock = concoord.Event.remote(), concoord.Lock.remote()
+    jobs = concoord.WorkQueue.remote(visibility_timeout=SHORT_S)
     jobs.put("job")
     return [
         outcome(outlast, lock.holding(ttl=SHORT_S)),

@@ -37,7 +37,7 @@ from concoord_ray.protocol.callers import Creator
 from concoord_ray.protocol.commands import OWN, Create, HandleRef, Keep, Keeping, MethodFlag, ObjectInfo, any_has
 from concoord_ray.protocol.family_keys import IDLE_TTL
 from concoord_ray.protocol.version_compatibility import addition_in
-from concoord_ray.runtime.accepted_calls import cannot_create
+from concoord_ray.runtime.accepted_calls import cannot_create, check_constructor_arguments
 from concoord_ray.runtime.class_members import OnClass, is_shipped
 from concoord_ray.runtime.context import executing, sandboxed_call
 from concoord_ray.runtime.methods import method_flags
@@ -256,6 +256,7 @@ class ReplicatedClass(Generic[P, H_co]):
             ),
             ends_with=own_process() if self._name and self.chosen.get("lifetime") == "non_detached" else None,
         )
+        check_constructor_arguments(creation, args)
         return msgspec.structs.replace(creation, addition=addition_in(creation, "__init__", kwargs))
 
 

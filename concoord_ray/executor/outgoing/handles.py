@@ -13,9 +13,10 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Awaitable, Coroutine
-from dataclasses import dataclass, field, replace
+from dataclasses import astuple, dataclass, field, replace
 from functools import partial
 from itertools import chain
+from numbers import Number
 from typing import Any, NoReturn
 
 import msgspec
@@ -261,7 +262,7 @@ def _running_caller(*, is_blocked: bool, in_block: bool = False, has_timeout: bo
 
 @stored("StoredMethod")
 @dataclass(slots=True, unsafe_hash=True)
-class StoredMethod(AlwaysPicklable):
+class StoredMethod(AlwaysPicklable):  # noqa: PLW1641  # The dataclass makes the hash.
     """One method of a handle. ``caller.handle.Method`` describes it to users."""
 
     handle: StoredHandle
@@ -284,7 +285,15 @@ class StoredMethod(AlwaysPicklable):
         )
 
     def __bool__(self) -> bool:
-        raise TypeError(f"{self.name} of {self.handle!r} is a method: write 'await handle.{self.name}.remote()'")
+        raise self._not_called()
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, Number):
+            raise self._not_called()
+        return astuple(self) == astuple(other) if isinstance(other, StoredMethod) else NotImplemented
+
+    def _not_called(self) -> TypeError:
+        return TypeError(f"{self.name} of {self.handle!r} is a method: write 'await handle.{self.name}.remote()'")
 
     def options(
         self, *, timeout: float | None = None, idempotency_key: str | None = None, **ray_options: Any

@@ -22,6 +22,7 @@ import operator
 import threading
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from inspect import Signature
+from numbers import Number
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, NoReturn, ParamSpec, TypeVar, cast, overload
 
 import ray
@@ -87,7 +88,7 @@ from concoord_ray.protocol.commands import (
 from concoord_ray.protocol.family_keys import CONFIGURE, CONTAINS, FamilyKey, home_of, key_of, keyed_name, text_of_key
 from concoord_ray.protocol.lineage import are_related, lineage_of
 from concoord_ray.protocol.version_compatibility import addition_in
-from concoord_ray.runtime.accepted_calls import OPERATORS, no_method
+from concoord_ray.runtime.accepted_calls import OPERATORS, check_constructor_arguments, no_method, shipped_class_of
 from concoord_ray.runtime.pickling.class_versions.pinned_packages import pin
 from concoord_ray.runtime.pickling.ray_types import actor_handles, ray_refs, ray_tasks
 from concoord_ray.runtime.pickling.references import Placeholder, Reference, check_ensemble, family_keys
@@ -214,6 +215,14 @@ class Method(Generic[P, R]):
     def __bool__(self) -> bool:
         """Raise TypeError, because ``if handle.closed:`` would test the method, not its result, and always be true."""
         raise TypeError(f"{self!r} is a method: call it to get its value")
+
+    def __eq__(self, other: object) -> bool:
+        """Raise TypeError for a number, because ``latch.count == 0`` would always be false."""
+        if isinstance(other, Number):
+            raise TypeError(f"{self!r} is a method: call it, as in {self._name}(), to compare its value with {other}")
+        return NotImplemented
+
+    __hash__ = object.__hash__
 
     def options(
         self, *, timeout: float | None = None, idempotency_key: str | None = None, **ray_options: Any
@@ -422,6 +431,8 @@ class Method(Generic[P, R]):
 
         ``owner`` names the caller; by default that is the current thread or task.
         """
+        if self._name == CONFIGURE:
+            check_constructor_arguments(self._handle.concoord_info(), args)
         owner = owner or current_owner()
         block = None
         if self._flags & _MAY_MEAN_GRANT:
@@ -572,7 +583,8 @@ class Handle(HandleBase, Reference, Generic[T]):
     ```
 
     ``len(handle)``, ``handle[key]``, ``x in handle`` and the like are calls too, if the object's class supports them. A
-    handle itself is always true.
+    handle itself is true, as an actor's is. Only that of a ``Map`` or a ``Set`` raises TypeError in ``if handle:``,
+    which could mean either ``len(handle)`` or ``handle is not None``.
     """
 
     if not TYPE_CHECKING:  # For type checkers, ``Lock`` and the like are handles with their own constructors.
@@ -1016,8 +1028,18 @@ def _attach_and_hold(counted_ref: CountedReference, name: str, ensemble: str) ->
         counted_ref.hold(connection.client, at_once=True)
 
 
-#: Operators that a handle forwards as calls. ``HandleBase`` provides ``with``, and a handle is always true.
+#: Operators that a handle forwards as calls. ``HandleBase`` provides ``with``, and ``_truth_of`` makes no call.
 _OPERATORS = OPERATORS - {"__bool__", "__enter__", "__exit__"}
+
+
+def _truth_of(handle: Handle[Any]) -> bool:
+    """Return True, but raise TypeError for a ``Map`` or a ``Set``, with which ``while pending:`` would never end."""
+    if shipped_class_of(handle.concoord_info()) in ("Map", "Set"):
+        raise TypeError(
+            f"{handle!r} is neither true nor false. For a handle called pending, write 'len(pending)' to ask whether "
+            f"it has items, or 'pending is not None' to ask whether you have a handle."
+        )
+    return True
 
 
 @functools.cache
@@ -1027,7 +1049,7 @@ def _with_operators(operators: frozenset[str]) -> type[Handle[Any]]:
     def make(name: str) -> property:
         return property(lambda handle: vars(handle)[name] if name in vars(handle) else handle.__getattr__(name))
 
-    return type(Handle.__name__, (Handle,), {"__bool__": lambda _: True, **{name: make(name) for name in operators}})
+    return type(Handle.__name__, (Handle,), {"__bool__": _truth_of, **{name: make(name) for name in operators}})
 
 
 def resolve_refs(args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:

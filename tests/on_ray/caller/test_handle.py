@@ -40,7 +40,7 @@ def test_handles_have_the_operators_of_their_class(monkeypatch: pytest.MonkeyPat
     info = ObjectInfo(7, "prices", "Map", method_flags(Map))
     prices = pickle.loads(pickle.dumps(Handle("default", "an id", info)))
     assert prices["bread"] == ("__getitem__", ("bread",))
-    assert bool(prices) is bool(a_handle()) is True
+    assert bool(a_handle()) is True
     with pytest.raises(TypeError, match="not subscriptable"):
         a_handle()["bread"]  # type: ignore[index]
 

@@ -1,0 +1,110 @@
+"""What people write out of habit from similar classes either works, or is refused with what to write instead."""
+
+from __future__ import annotations
+
+import asyncio
+import operator
+import pickle
+from typing import Any
+from unittest.mock import ANY
+
+import pytest
+import ray
+
+import concoord_ray as concoord
+from concoord_ray import objects
+from concoord_ray.testing import LocalEnsemble
+
+pytestmark = pytest.mark.usefixtures("concoord_local")
+
+
+@concoord.replicated
+class Evaluator(concoord.Typed):
+    def apply(self, function: Any, *args: Any) -> Any:
+        return function(*args)
+
+
+@pytest.mark.parametrize("cls", [concoord.Map, concoord.Set])
+def test_a_map_or_a_set_is_neither_true_nor_false(cls: Any) -> None:
+    pending = cls.options(name="pending").remote()
+    family = cls.options(name="family").keyed()
+    for handle in pending, pickle.loads(pickle.dumps(pending)), concoord.get("pending"), family["key"]:
+        with pytest.raises(TypeError, match=r"'len\(pending\)'.*'pending is not None'"):
+            bool(handle)
+        assert len(handle) == 0
+    assert family
+    assert Evaluator.remote().apply(bool, pending)
+    assert Evaluator.remote().apply(lambda: bool(pending))
+
+
+def test_the_handle_of_a_users_class_is_true_whatever_its_name_and_base() -> None:
+    @concoord.replicated
+    class Map(objects.Map[str, int]):
+        pass
+
+    assert Map.remote()
+
+
+@pytest.mark.parametrize("compare", [operator.eq, operator.ne])
+def test_a_method_is_not_compared_with_a_number(compare: Any) -> None:
+    for method in concoord.Barrier.remote(2).n_waiting, concoord.CountDownLatch.remote(1).count:
+        for sides in (method, 0), (0.5, method), (method, True):
+            with pytest.raises(TypeError, match="is a method: call it"):
+                compare(*sides)
+            with pytest.raises(TypeError, match="is a method: write 'await"):
+                Evaluator.remote().apply(compare, *sides)
+
+
+def test_a_method_is_hashed_and_compared_with_all_else() -> None:
+    def matches(latch: Any) -> list[bool]:
+        others = latch.count, ANY, latch.wait, latch.count.options(timeout=1), None, "count"
+        return [latch.count in {0: 0, latch.count: 1}, *(latch.count == other for other in others)]
+
+    latch = concoord.CountDownLatch.remote(1)
+    assert matches(latch) == Evaluator.remote().apply(matches, latch) == [True] * 3 + [False] * 4
+
+
+def test_a_rate_limiter_refuses_the_arguments_of_a_semaphore() -> None:
+    limiter: Any = concoord.RateLimiter.remote(0.001)
+    for args in (True, 0.01), (False,):
+        with pytest.raises(TypeError, match="first argument is the number of permits"):
+            limiter.acquire(*args)
+    assert limiter.acquire(timeout=5)
+    assert not limiter.acquire(blocking=False)
+
+
+def test_a_work_queue_takes_its_arguments_by_keyword() -> None:
+    named = concoord.WorkQueue.options(name="jobs")
+    family = named.keyed(max_attempts=2)
+    ways: list[Any] = [concoord.WorkQueue.remote, named.keyed, lambda n: asyncio.run(named.aio(n)), family.configure]
+    for create in ways:
+        with pytest.raises(TypeError, match=r"max_attempts=2 .* maxsize=2 "):
+            create(2)
+
+
+def test_a_subclass_of_work_queue_takes_positional_arguments() -> None:
+    @concoord.replicated
+    class WorkQueue(objects.WorkQueue[str]):
+        pass
+
+    jobs = WorkQueue.remote(5, None, 1)
+    jobs.put("only")
+    assert jobs.full()
+
+
+def test_a_timeout_of_none_waits(concoord_local: LocalEnsemble) -> None:
+    lock = concoord.Lock.remote()
+    assert lock.acquire(timeout=None)
+    waiting = lock.acquire.remote(timeout=None)
+    concoord_local.wait_for_waiters()
+    concoord_local.advance(3600)
+    lock.release()
+    assert ray.get(waiting, timeout=60)
+
+
+def test_every_kind_of_lock_takes_a_timeout_of_none() -> None:
+    assert concoord.RLock.remote().acquire(blocking=False, timeout=None)
+    assert concoord.Condition.remote().acquire(timeout=None)
+    assert concoord.RWLock.remote().acquire_write(timeout=None)
+    assert concoord.MultiLock(["a", "b"]).acquire(timeout=None)
+    assert concoord.Election.remote().campaign(timeout=None)
