@@ -28,6 +28,8 @@ logger = logging.getLogger(__name__)
 
 #: The status does not wait longer for the leader's summary.
 _STATUS_TIMEOUT_S = 2.0
+#: The status warns from this many dispatchers of ended jobs on. They take a gigabyte.
+_MANY_DISPATCHERS = 20
 
 _is_shell = ContextVar("is_shell", default=False)
 
@@ -183,6 +185,20 @@ def outgoing_notes(plan: Plan, *, has_unserved_jobs: bool) -> list[str]:
     if summary.with_refs:
         notes.append(f"these objects hold ObjectRefs, whose values are not replicated: {summary.with_refs}.")
     return notes
+
+
+def dispatcher_warnings(plan: Plan) -> tuple[str, ...]:
+    """Return a warning if many jobs have ended, and have each left a dispatcher."""
+    jobs = dispatchers.jobs_with_dispatchers(plan)
+    if len(jobs) < _MANY_DISPATCHERS or len(ended := dispatchers.find_ended(jobs)) < _MANY_DISPATCHERS:
+        return ()
+    text = (
+        f"{len(ended)} ended jobs, such as {job_id_of(min(ended))}, have each left a dispatcher of 50 MB on the head "
+        f"node, since their objects may call Ray, or their refs are stored. Delete those that you no longer need: "
+        f"'concoord ls --all --name {plan.name}' shows the job that has created each object. Or move the objects to "
+        f"one job, by concoord.upgrade with force=True there."
+    )
+    return (text,)
 
 
 def _held_text(summary: OutgoingSummary) -> str:

@@ -23,6 +23,8 @@ CREATED = "created by a method"
 ACTOR_ARGUMENT = 0
 #: In place of a method's name: the call is a ``ray.kill``, and has the keywords of that.
 KILL = "__ray_kill__"
+#: The name under which ``durable_map`` loads its class. Outside of this package that is sent and upgraded as a user's.
+MAP_MODULE = "concoord_durable_map"
 
 _KEY_PREFIX = "concoord-ref|"
 _KEY = re.compile(rb"concoord-ref\|[\w/.:-]*\|\w*\|[\w.]+;")
@@ -206,7 +208,7 @@ class RefsInUse(msgspec.Struct, frozen=True, array_like=True):
     keys: set[str]
     #: The object and the ref's id for each error that no method has read, and whether its ref is gone.
     unread: list[tuple[int, str, bool]]
-    #: Whether the job has objects that may call Ray.
+    #: Whether the job has objects that may call Ray, other than finished maps.
     has_objects: bool
     #: For those of ``FindRefs.awaited`` whose calls have moved to another job: their keys there.
     moved: dict[str, str] = {}

@@ -30,6 +30,7 @@ from concoord_ray.api.objects.lookup import get
 from concoord_ray.api.objects.upgrading import upgrade_routinely
 from concoord_ray.errors import ConcoordError, ItemsFailed, NoSuchObject, ObjectExists, UnreadableValue
 from concoord_ray.on_ray.caller.ensemble_connection import stand_in
+from concoord_ray.protocol.outgoing import MAP_MODULE
 from concoord_ray.runtime.pickling.ray_types.ray_tasks import is_task_of_ray, task_parts
 
 logger = logging.getLogger(__name__)
@@ -37,8 +38,6 @@ logger = logging.getLogger(__name__)
 Item = TypeVar("Item")
 Key = TypeVar("Key", bound=Hashable)
 
-#: The name under which ``map_object`` is loaded. Outside of this package its class is a user's in every respect.
-_OBJECT_MODULE = "concoord_durable_map"
 _CLASS_NAME = "DurableMap"
 #: How often a caller fetches the outcomes so far.
 _POLL_S = 0.5
@@ -253,8 +252,8 @@ def _check_callable(function: Any, *, is_pool: bool) -> None:
 @functools.cache
 def _object_module() -> Any:
     """Load ``map_object`` as a user's module, so that its class is sent by value, checked and upgraded like any."""
-    spec: Any = importlib.util.spec_from_file_location(_OBJECT_MODULE, Path(__file__).with_name("map_object.py"))
-    module = sys.modules[_OBJECT_MODULE] = importlib.util.module_from_spec(spec)
+    spec: Any = importlib.util.spec_from_file_location(MAP_MODULE, Path(__file__).with_name("map_object.py"))
+    module = sys.modules[MAP_MODULE] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     return module
 
@@ -262,7 +261,7 @@ def _object_module() -> Any:
 def _begin_run(name: str, settings: dict[str, Any], *, redo: bytes | bool, has_items: bool) -> Any:
     """Begin a run with these settings and this job's environment, and return the handle of its object."""
     # The id makes it another version, even if the function differs only in data that a version does not cover.
-    attributes = {**settings, "__module__": _OBJECT_MODULE, "settings_id": uuid.uuid4().hex}
+    attributes = {**settings, "__module__": MAP_MODULE, "settings_id": uuid.uuid4().hex}
     cls: Any = replicated(type(_CLASS_NAME, (_object_module().MapOfChunks,), attributes))
     while True:
         try:
@@ -275,7 +274,7 @@ def _begin_run(name: str, settings: dict[str, Any], *, redo: bytes | bool, has_i
             continue
         break
     info = handle.concoord_info()
-    if (info.about.module, info.class_name) != (_OBJECT_MODULE, _CLASS_NAME):
+    if (info.about.module, info.class_name) != (MAP_MODULE, _CLASS_NAME):
         raise ObjectExists(f"The name {name!r} is that of a {info.class_name}. Give durable_map another name.")
     if not has_items:  # Its function is not checked, so it must not get the items of others.
         handle.begin(redo=redo)

@@ -4,6 +4,7 @@ It knows an item only by a **key** of 16 bytes, and never unpickles an item or a
 a few byte arrays, since an upgrade copies the state and replicas compare it, and a million values would make both slow.
 A record has the keys of some items, and a pickle for them. The callers (``durable_maps``) work out what is left to do.
 Callers of the last release upgrade it to their own class, so both classes have the same attributes and records.
+The state machine reads ``progress.n_waiting``, to tell whether a map still needs its dispatcher.
 
 Each call of ``durable_map`` begins a **run**. That upgrades the object to a subclass with the run's settings, and
 forgets the failures and the chunks that wait. Every caller that is still there then reads all anew, and adds those of

@@ -14,7 +14,7 @@ from concoord_ray.api.ensembles.status_warnings import (
     run_notes,
     starvation_notes,
 )
-from concoord_ray.api.outgoing_calls import outgoing_notes
+from concoord_ray.api.outgoing_calls import dispatcher_warnings, outgoing_notes
 from concoord_ray.client.client_thread import Client
 from concoord_ray.errors import CallTimeout, NoSuchObject, QuorumLost, SessionExpired
 from concoord_ray.on_ray.caller.ensemble_connection import connection_to, find_relay
@@ -123,8 +123,9 @@ class EnsembleStatus:
     release: str | None = None
     #: The number of processes with a session, by their release.
     callers: dict[str, int] = dataclasses.field(default_factory=dict, hash=False)
-    #: Those of the ``warnings`` that are about a limit that is 80 % used, or a certificate in the last tenth of its
-    #: life. They do not affect ``is_ready``: a readiness probe that failed for them would itself cause an outage.
+    #: Those of the ``warnings`` that are about a limit that is 80 % used, a certificate in the last tenth of its
+    #: life, or many dispatchers of ended jobs. They do not affect ``is_ready``: a readiness probe that failed for them
+    #: would itself cause an outage.
     near_limits: tuple[str, ...] = ()
     #: The largest objects and families, as of the last snapshot. Empty in a guest's status.
     sizes: Sizes = Sizes()  # noqa: RUF009  # It is frozen.
@@ -169,7 +170,9 @@ def gather_status(plan: Plan) -> EnsembleStatus:
         reports |= member_requests.find_leader(plan, replicas, _LATE_LEADER_S)
     status = _status_of(plan, Observed(plan.config, layout, nodes, reports), faults, gateways)
     closed_ports = closed_port_warnings(find_unreached(plan, reports.values()))
-    status = dataclasses.replace(status, warnings=(*closed_ports, *status.warnings))
+    of_dispatchers = dispatcher_warnings(plan)
+    warnings = (*closed_ports, *status.warnings, *of_dispatchers)
+    status = dataclasses.replace(status, warnings=warnings, near_limits=status.near_limits + of_dispatchers)
     if status.leader is not None and status.has_quorum:
         notes = outgoing_notes(plan, has_unserved_jobs=any(report.unserved_jobs for report in reports.values()))
         status = dataclasses.replace(status, notes=(*status.notes, *notes))

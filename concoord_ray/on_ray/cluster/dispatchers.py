@@ -25,9 +25,10 @@ from concoord_ray.on_ray.cluster import actors, member_requests, named_actors
 from concoord_ray.on_ray.cluster.placement import ray_nodes
 from concoord_ray.on_ray.cluster.records.run_plan import Plan
 from concoord_ray.on_ray.ray_private.actor_handles import fields_of, handle_of, is_actor_alive
+from concoord_ray.on_ray.ray_private.cluster import ended_among
 from concoord_ray.on_ray.ray_private.key_value_store import records
 from concoord_ray.on_ray.ray_private.worker import connection_id, own_job
-from concoord_ray.protocol.callers import JobEnvironment, cluster_of
+from concoord_ray.protocol.callers import JobEnvironment, cluster_of, without_further
 from concoord_ray.protocol.tags import PACKAGE
 
 logger = logging.getLogger(__name__)
@@ -138,6 +139,13 @@ def jobs_with_dispatchers(plan: Plan) -> list[str]:
     """Return the jobs for which a dispatcher of this ensemble was started in this cluster."""
     named = (key.removeprefix("dispatcher:").partition("|") for key in records().keys("dispatcher:"))
     return [job for job, _, ensemble in named if ensemble == plan.ensemble]
+
+
+def find_ended(jobs: list[str]) -> list[str]:
+    """Return those of these dispatchers' jobs that have ended, or are of an earlier cluster."""
+    running = {without_further(job) for job in jobs if cluster_of(job) == cluster_of(own_job())}
+    running.difference_update(ended_among(list(running)))
+    return [job for job in jobs if without_further(job) not in running]
 
 
 def _crashes_key(job: str, ensemble: str) -> str:

@@ -28,6 +28,7 @@ from concoord_ray.on_ray.caller import stored_refs
 from concoord_ray.on_ray.caller.ensemble_connection import EnsembleConnection, connection_to
 from concoord_ray.on_ray.cluster.dispatchers import (
     environment_of_dispatcher,
+    find_ended,
     forget_dispatcher,
     own_environment,
     read_crashes,
@@ -39,10 +40,8 @@ from concoord_ray.on_ray.dispatcher.shelf import Shelf
 from concoord_ray.on_ray.dispatcher.suspects import CrashCounts
 from concoord_ray.on_ray.ray_private import remote_functions
 from concoord_ray.on_ray.ray_private.actor_handles import handle_of, is_actor_dead
-from concoord_ray.on_ray.ray_private.cluster import ended_among
 from concoord_ray.on_ray.ray_private.object_places import sizes_of
-from concoord_ray.on_ray.ray_private.worker import own_job
-from concoord_ray.protocol.callers import JobEnvironment, cluster_of, without_further
+from concoord_ray.protocol.callers import JobEnvironment
 from concoord_ray.protocol.commands import AwaitOrders, Command, Exchange
 from concoord_ray.protocol.outgoing import RefKey, ResultKind, SentRef
 from concoord_ray.roles.process.process_priority import raise_priority
@@ -267,9 +266,8 @@ class DispatcherActor:
         """End this actor for good if its ensemble is gone, or if its job has ended and has left nothing to serve."""
         try:
             if not self._link.is_gone():
-                is_of_this_cluster = cluster_of(self._job) == cluster_of(own_job())
                 is_needed = self._dispatcher.is_needed or self._n_readers
-                if is_needed or (is_of_this_cluster and not ended_among([without_further(self._job)])):
+                if is_needed or not find_ended([self._job]):
                     return
                 if self._dispatcher.has_objects():  # The job may have created one just before its end.
                     return

@@ -38,6 +38,7 @@ from concoord_ray.protocol.execution_marker import MARKER, Marker, mark
 from concoord_ray.protocol.outgoing import (
     EXCHANGE_BYTES,
     EXCHANGE_CALLS,
+    MAP_MODULE,
     CallNews,
     CopiedObject,
     Grounds,
@@ -66,6 +67,31 @@ def find_outbox(record: Record | None) -> CallOutbox | None:
 def family_or_own_id(info: ObjectInfo) -> int:
     """Return the id under which an object has its ``TaskHistory``."""
     return info.family or info.object_id
+
+
+def needs_dispatcher(state: ReplicatedState, job: JobRecord) -> bool:
+    """Return whether a job has an object that may still call Ray with that job's files.
+
+    Any object may, except a finished map: its next run moves it to the job of that run.
+    """
+    return any(object_id in job.due or not _is_finished_map(state, object_id) for object_id in reversed(job.objects))
+
+
+def _is_finished_map(state: ReplicatedState, object_id: int) -> bool:
+    record = _find_map(state, object_id)
+    # The items that are due for a retry count as waiting.
+    return record is not None and not find_outbox(record) and not record.instance.progress.n_waiting
+
+
+def _find_map(state: ReplicatedState, object_id: int) -> Record | None:
+    record = state.objects.find_usable(object_id)
+    return record if record is not None and record.info.about.module == MAP_MODULE else None
+
+
+def find_unserved(state: ReplicatedState) -> tuple[str, ...]:
+    """Return the jobs that need a dispatcher, and have none with a session."""
+    jobs = state.dispatchers.jobs
+    return tuple(name for name, job in jobs.items() if not job.session and needs_dispatcher(state, job))
 
 
 class OutgoingCalls:
@@ -161,8 +187,9 @@ class OutgoingCalls:
         if info.object_id not in table.job_of:
             if job is None:
                 job = self._job_of_creator(record) if family is None else self._enlist(family)
+            was_needed = job in table.jobs and needs_dispatcher(self._state, table.jobs[job])
             table.enlist(info.object_id, job, is_held=info.family in table.held)
-            if len(table.jobs[job].objects) == 1:
+            if not was_needed:
                 self.report_unserved()
         if family is None and record.group.is_running:  # Otherwise only some replicas may have its class.
             table.note_tasks(info.object_id, {task.digest: name for name, task in record.code.find_tasks().items()})
@@ -299,7 +326,7 @@ class OutgoingCalls:
         for object_id in self.enlisted_among(object_ids):
             for job in table.remove(object_id):
                 self._make_due(job, object_id)
-                if not job.objects:
+                if not needs_dispatcher(self._state, job):
                     table.forget_unused()
                     self.report_unserved()
 
@@ -321,12 +348,16 @@ class OutgoingCalls:
 
     def report_unserved(self) -> None:
         """Tell the replica which jobs lack a dispatcher, so that the reconciler starts one."""
-        self._replies.applied.replace_event(DispatchersMissing(self._state.dispatchers.unserved))
+        self._replies.applied.replace_event(DispatchersMissing(find_unserved(self._state)))
 
     def _make_due(self, job: JobRecord, object_id: int) -> None:
         if not job.has_news:
             self._answer_await_orders(job)
+        # A map may get items after its dispatcher has ended, as from a driver that was paused.
+        wakes_map = not job.session and object_id not in job.due and _find_map(self._state, object_id) is not None
         job.make_due(object_id, is_news=True)
+        if wakes_map:
+            self.report_unserved()
 
     def _answer_await_orders(self, job: JobRecord) -> None:
         """Answer a dispatcher's ``AwaitOrders``, unless its client has given that up."""

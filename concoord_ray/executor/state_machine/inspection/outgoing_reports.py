@@ -16,7 +16,12 @@ from concoord_ray.executor.outgoing.actors import ActorLife, lives_with_handles
 from concoord_ray.executor.outgoing.mailbox import MOST_BYTES_OF_ALL, MOST_BYTES_OF_CLASS
 from concoord_ray.executor.outgoing.refs import Ref, watched
 from concoord_ray.executor.state_machine.effects.call_sender import find_mailbox
-from concoord_ray.executor.state_machine.effects.outgoing_calls import family_or_own_id, find_outbox
+from concoord_ray.executor.state_machine.effects.outgoing_calls import (
+    family_or_own_id,
+    find_outbox,
+    find_unserved,
+    needs_dispatcher,
+)
 from concoord_ray.executor.state_machine.effects.parked_calls import most_parked_of_objects
 from concoord_ray.executor.state_machine.state import ReplicatedState
 from concoord_ray.executor.state_machine.tables.dispatchers import JobRecord
@@ -62,7 +67,7 @@ def find_refs(state: ReplicatedState, command: FindRefs) -> bytes:
     for member_id in job.objects:
         if (outbox := find_outbox(state.objects.find_usable(member_id))) is not None:
             unread += [(member_id, ref_id, ref_id not in live_ids) for ref_id in outbox.unread_ids]
-    return encode_message(RefsInUse(keys, unread, has_objects=bool(job.objects), moved=moved))
+    return encode_message(RefsInUse(keys, unread, has_objects=needs_dispatcher(state, job), moved=moved))
 
 
 def _encoded_parts(state: ReplicatedState) -> Iterator[bytes]:
@@ -84,8 +89,8 @@ def describe_outgoing(state: ReplicatedState, _: DescribeOutgoing) -> bytes:
     """Return the encoded ``OutgoingSummary``."""
     table = state.dispatchers
     summary = OutgoingSummary(
-        jobs=[name for name, job in table.jobs.items() if job.objects],
-        stalled_jobs=[name for name in table.unserved if count_calls(state, table.jobs[name].objects)],
+        jobs=[name for name, job in table.jobs.items() if needs_dispatcher(state, job)],
+        stalled_jobs=[name for name in find_unserved(state) if count_calls(state, table.jobs[name].objects)],
         held=_name_objects(state, _find_copies_that_call_ray(state) | _find_calling_copies(state)),
         without_files=_name_objects(state, list(filter(table.waits_for_files, table.histories))),
         with_refs=_name_objects(state, {ref.holder_id for ref in list(watched.values()) if ref.kept_keys()}),

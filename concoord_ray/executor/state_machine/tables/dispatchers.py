@@ -242,11 +242,6 @@ class DispatcherTable(msgspec.Struct, array_like=True):
         """Forget the jobs that have neither objects nor a dispatcher."""
         self.jobs = {job: record for job, record in self.jobs.items() if record.objects or record.session}
 
-    @property
-    def unserved(self) -> tuple[str, ...]:
-        """The jobs that have objects, and no dispatcher with a session."""
-        return tuple(job for job, record in self.jobs.items() if record.objects and not record.session)
-
     def move_to(self, site: str, *, is_orderly: bool) -> None:
         """Prepare for a run that starts from this state. After a restart in one cluster, the dispatchers go on."""
         sites = dict.fromkeys([*self.former_sites[-_REMEMBERED:], *(record.site for record in self.jobs.values())])
