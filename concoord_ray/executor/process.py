@@ -44,7 +44,7 @@ from concoord_ray.protocol.executor_messages import (
 from concoord_ray.protocol.executor_results import Usage
 from concoord_ray.protocol.net.frames import FrameParser, Payload, frames
 
-#: Snapshots have a lower priority than calls.
+#: Snapshots have a lower priority than calls, unless the calls wait for them.
 _NICENESS = 5
 #: A dying replica's descriptors close one by one. Standard input closes at most this long after the socket.
 _DYING_S = 1.0
@@ -170,7 +170,7 @@ def main(socket_descriptor: int, marker_descriptor: int) -> None:
             if type(request) is Fork:
                 connection = connection.fork(handler.machine.usage(), is_trimmed=handler.trim())
                 continue
-            if type(request) is Save and request.is_fork:
+            if type(request) is Save and request.is_in_background:
                 os.nice(_NICENESS)
             handler.handle(request, connection.respond)
             del request  # The next request can then reuse the memory of a large one.

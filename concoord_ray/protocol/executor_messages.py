@@ -82,8 +82,8 @@ class Save(_JobMessage, tag=7):
     faults: list[FaultRecord]
     #: The faults of earlier snapshots. Their groups are tried again unless they are frozen.
     earlier: list[FaultRecord]
-    #: Whether the process was forked for this snapshot. Otherwise calls wait for it.
-    is_fork: bool = True
+    #: Whether the process was forked for this snapshot, and calls go on meanwhile. Otherwise they wait for it.
+    is_in_background: bool = True
 
 
 class Saved(_JobMessage, tag=8):

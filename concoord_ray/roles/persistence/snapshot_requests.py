@@ -80,7 +80,8 @@ class SnapshotRequests:
         is_needed = self._is_needed(core, archiver)
         if is_needed or core.state.wants_trial or supervisor.rollback.wants_snapshot:
             self._attempt = _SnapshotAttempt(is_trial=not is_needed, checked_slot=core.checked_slot)
-            supervisor.take_snapshot(partial(self._taken, core, archiver))
+            has_stopped = core.batcher.is_stopping or core.replica.is_ending
+            supervisor.take_snapshot(partial(self._taken, core, archiver), holds_up_calls=has_stopped)
 
     def _is_needed(self, core: ReplicaCore, archiver: Archiver | None) -> bool:
         if time.monotonic() < self._not_before_s or core.state.contradicts_log:

@@ -90,7 +90,7 @@ class _Replay:
                 self._append_slot(*map(self._with_kept_calls, contradictions))
             else:
                 self._is_saving = True
-                supervisor.take_snapshot(self._taken)
+                supervisor.take_snapshot(self._taken, holds_up_calls=True)
 
     def _with_kept_calls(self, fault: FaultRecord) -> FaultRecord:
         """Complete ``fault`` so that it keeps the calls that it skips, as any saved call may have been answered.

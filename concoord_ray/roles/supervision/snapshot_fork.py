@@ -34,6 +34,8 @@ class SnapshotTaker:
     def __init__(self, timeout_s: float) -> None:
         #: The function that gets the snapshot. None while no snapshot is wanted.
         self.on_taken: OnTaken | None = None
+        #: Whether no call is served until it is taken.
+        self.holds_up_calls = False
         #: The process that pickles the state. None between attempts.
         self.process: ExecutorProcess | None = None
         self.watchdog = Watchdog(timeout_s)
@@ -58,7 +60,8 @@ class SnapshotTaker:
         self._is_fork = is_fork
         self._is_in_doubt = is_in_doubt
         self.watchdog.reset()
-        process.send(Save(faults=self._faults, earlier=self._earlier_faults, is_fork=is_fork))
+        is_in_background = is_fork and not self.holds_up_calls
+        process.send(Save(faults=self._faults, earlier=self._earlier_faults, is_in_background=is_in_background))
 
     @property
     def is_waiting_for_threads(self) -> bool:

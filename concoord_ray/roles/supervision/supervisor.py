@@ -198,9 +198,10 @@ class Supervisor:
             self._spawn()
         self._advance()
 
-    def take_snapshot(self, on_taken: OnTaken) -> None:
+    def take_snapshot(self, on_taken: OnTaken, *, holds_up_calls: bool) -> None:
         """Take a snapshot that covers at least the slots passed to ``done`` so far, and call ``on_taken`` with it."""
         self._snapshots.on_taken = on_taken
+        self._snapshots.holds_up_calls = holds_up_calls
         self.rollback.wants_snapshot = False
         self._advance()
 
